@@ -6,7 +6,7 @@ Source: LP-6421 §2.2; decisions P23, P35, P36, P37.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from struct import Struct
 from typing import Final
 
@@ -100,6 +100,8 @@ class SyncPage:
     """Messages of the asked namespace and range; a slot may bring several candidates (J11)."""
     status: SyncStatus
     """The final status frame."""
+    size_bytes: int = field(default=0, compare=False)
+    """Bytes of the messages' headers and blobs, as they were counted when they came."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

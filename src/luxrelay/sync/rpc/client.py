@@ -286,7 +286,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             )
             if not pages:
                 raise self._bad("a page without a lane")
-            pace.brought(sum(_units(page.messages) for page in pages), self.address)
+            pace.brought(sum(map(_units, pages)), self.address)
             yield from pages
             pace.waits()
             del waiting[: len(pages)]
@@ -337,7 +337,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
                 deadline_s=deadline_s,
                 scope=scope,
             )
-            pace.brought(_units(page.messages), self.address)
+            pace.brought(_units(page), self.address)
             yield page
             pace.waits()
             if not page.status.has_more:
@@ -591,9 +591,9 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             raise self._bad(str(error)) from None
 
 
-def _units(messages: Sequence[WireMessage]) -> int:
-    """Return what messages are worth in rows: each one, and each half KiB of them."""
-    return len(messages) + sum(len(each.header) + len(each.blob) for each in messages) // 512
+def _units(page: SyncPage) -> int:
+    """Return what a page is worth in rows: each message, and each half KiB of them."""
+    return len(page.messages) + page.size_bytes // 512
 
 
 def _check_lane(lane: LaneRange) -> None:

@@ -508,6 +508,8 @@ class Entrance:
             if sent < size:
                 half.left = memoryview(bytes(buffer[sent:size]))
                 return
+            if size < len(buffer):  # there was no more: to hear so would cost a read, 20 us
+                return
 
     @staticmethod
     def _flush(half: _Half) -> None:

@@ -44,6 +44,7 @@ class _Lane:
     asked: LaneRange
     messages: list[WireMessage] = field(default_factory=list)
     last_seq: int = 0
+    size_bytes: int = 0
     status: SyncStatus | None = None
 
 
@@ -122,7 +123,8 @@ class PageCheck:
         """
         if not self._done:
             raise ValueError("the page ended without a status")
-        return SyncPage(messages=self._done[0].messages, status=_status_of(self._done[0]))
+        lane = self._done[0]
+        return SyncPage(messages=lane.messages, status=_status_of(lane), size_bytes=lane.size_bytes)
 
     def pages(self) -> list[LanePage]:
         """Return the pages of the lanes that were served, once the stream has ended.
@@ -138,39 +140,40 @@ class PageCheck:
                 namespace_id=lane.asked.namespace_id,
                 messages=lane.messages,
                 status=_status_of(lane),
+                size_bytes=lane.size_bytes,
             )
             for lane in self._done
         ]
 
     def _take_messages(self, entries: Iterable[pb.StoredMessage]) -> None:
-        """Keep messages and statuses in order; the hot loop of a client."""
-        lane, unpack = self._lane, SLOT.unpack_from
+        """Keep messages and statuses in order; the hot loop of a client.
+
+        What each message looks at has a local name, and the bounds are counted once a frame, which
+        is bounded itself: attributes of objects cost a microsecond of 3.5 a message.
+        """
+        lane: _Lane | None = None
+        unpack, name, last, rows, size_bytes = SLOT.unpack_from, b"", 0, 0, 0
         for entry in entries:
             header, blob = entry.header, entry.blob_data
             if not header and entry.HasField("status"):
+                self._note(lane, last, rows, size_bytes)
                 self._take_status(entry.status)
-                lane = None
+                lane, rows, size_bytes = None, 0, 0
                 continue
             size = len(header) + len(blob)
             if size > _USUAL_BYTES or len(header) < HEADER_PEEK_BYTES:
                 _check_lengths(header, blob)
             namespace_id, seq = unpack(header, c.OFFSET_NAMESPACE)
-            if lane is None or namespace_id != lane.asked.namespace_id:
-                lane = self._current(namespace_id)
-            if not lane.asked.from_seq < seq <= (lane.asked.to_seq or c.MAX_U64):
+            if lane is None or namespace_id != name:
+                lane, name = self._current(namespace_id), namespace_id
+                after, until = lane.asked.from_seq, lane.asked.to_seq or c.MAX_U64
+                last, keep = lane.last_seq, lane.messages.append
+            if not after < seq <= until:
                 raise ValueError(f"sequence {seq} is outside the asked range")
-            if seq < lane.last_seq:
-                raise ValueError(f"sequence {seq} follows {lane.last_seq}")
-            # The first message may alone exceed the byte bound; else a page could never move on.
-            self._bytes_left -= size
-            if self._any and self._bytes_left < 0:
-                raise ValueError(f"more than {self._bytes_max} bytes")
-            if not self._rows_left:
-                raise ValueError(f"more than {self._rows_max} messages")
-            self._rows_left -= 1
-            self._any = True
-            lane.last_seq = seq
-            lane.messages.append(
+            if seq < last:
+                raise ValueError(f"sequence {seq} follows {last}")
+            rows, size_bytes, last = rows + 1, size_bytes + size, seq
+            keep(
                 WireMessage(
                     header,
                     blob,
@@ -180,6 +183,23 @@ class PageCheck:
                     entry.sidecar_len,
                 )
             )
+        self._note(lane, last, rows, size_bytes)
+
+    def _note(self, lane: _Lane | None, last_seq: int, rows: int, size_bytes: int) -> None:
+        """Count what a frame brought of a lane against the bounds of the page."""
+        if lane is None:
+            return
+        lane.last_seq = last_seq
+        lane.size_bytes += size_bytes
+        several = self._any or rows > 1
+        self._any = True
+        self._rows_left -= rows
+        self._bytes_left -= size_bytes
+        # The first message may alone exceed the byte bound; else a page could never move on.
+        if several and self._bytes_left < 0:
+            raise ValueError(f"more than {self._bytes_max} bytes")
+        if self._rows_left < 0:
+            raise ValueError(f"more than {self._rows_max} messages")
 
     def _current(self, namespace_id: bytes) -> _Lane:
         """Return the lane that frames are coming in for: the one begun, or the next."""
