@@ -6,6 +6,7 @@ import itertools
 import os
 import re
 import socket
+import statistics
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -160,6 +161,27 @@ def stand(
     made.honest.close()
 
 
+def grown(memory: dict[int, int]) -> tuple[int, int]:
+    """How far memory grew over the second half, and what it was at the first one's end.
+
+    Each is the median of the last three looks of its half, where there are as many: a single look
+    may meet 15 MiB that malloc gives back a moment later, or a hostile page under way.
+    """
+    ends = [
+        statistics.median([memory[part] for part in (end - 2, end - 1, end) if part in memory])
+        for end in (5, 10)
+    ]
+    return round(ends[1] - ends[0]), round(ends[0])
+
+
+def test_memory_that_leaks_is_seen() -> None:
+    """At the same pace to the end it counts whole; a single look that is high does not."""
+    leak = {part: 1000 * part for part in range(1, 11)}
+    assert grown(leak) == (5000, 4000)
+    assert grown(dict.fromkeys(range(1, 11), 7) | {10: 900}) == (0, 7)
+    assert grown({1: 10, 5: 20, 10: 50}) == (30, 20)
+
+
 def corpus(door: str, token: str) -> list[Sequence]:
     """What once did harm at the door."""
     files = sorted(CORPUS.glob(f"{door}*.jsonl"))
@@ -203,12 +225,12 @@ class Besieged:
         for since, until in itertools.pairwise(parts):
             crew.play(range(count * since // 10, count * until // 10), stand.check)
             memory[until] = stand.watch.rss_kib()
-        half = memory[5]
         number = count
         while crew.counts["frames"] < frames:
             crew.play(range(number, number + 20), stand.check)
             number += 20
-        growth = stand.watch.rss_kib() - half
+        memory[10] = stand.watch.rss_kib()
+        growth, half = grown(memory)
         played = time.monotonic() - begun
         after = self._rested(before)
         rested = time.monotonic() - begun - played
