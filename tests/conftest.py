@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
+from forked import ForkedCommand, may_fork  # it stands in tests/doors, and so does reached
 from hypothesis import HealthCheck, settings
-from reached import RECORDER  # it stands in tests/doors
+from reached import RECORDER
 
 from luxrelay.node.folder import Runtime, read_runtime
 
@@ -196,7 +197,7 @@ class NodeProcess:
         """Folder of another package to run than the installed one, such as an older commit's."""
         self.variables: dict[str, str] = {}
         """What its environment has beside this one's."""
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: subprocess.Popen[bytes] | ForkedCommand | None = None
 
     def _environ(self) -> dict[str, str]:
         if self.source is None:
@@ -225,15 +226,7 @@ class NodeProcess:
     def start(self) -> Runtime:
         """Start the node and return where it listens once it is ready."""
         self.write_config()
-        with (self.folder / "log").open("ab") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "luxrelay", "node", "run", "--config", str(self.config)],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=self._environ(),
-            )
-        process = self.process
+        process = self.process = self._begun()
 
         def ready() -> Runtime | None:
             assert process.poll() is None, (self.folder / "log").read_text()
@@ -244,6 +237,20 @@ class NodeProcess:
         if self.source is None:
             RECORDER.started(process.pid, found.http)
         return found
+
+    def _begun(self) -> subprocess.Popen[bytes] | ForkedCommand:
+        arguments = ["node", "run", "--config", str(self.config)]
+        environment = self._environ()
+        if may_fork(environment):
+            return ForkedCommand(arguments, self.folder / "log", environment)
+        with (self.folder / "log").open("ab") as log:
+            return subprocess.Popen(
+                [sys.executable, "-m", "luxrelay", *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=environment,
+            )
 
     def run_to_end(self) -> tuple[int, str]:
         """Start a node that should fail; return its exit code and what it said."""
