@@ -34,6 +34,20 @@ _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 _LOCK_PAUSE_S: Final = 0.05
 _HOLDERS: Final = Path("/proc/locks")
 _HOLDERS_MAX: Final = 1024 * 1024
+_URI: Final = re.compile(r"\s*([A-Za-z][A-Za-z0-9+.-]*):(?:/|$)")
+"""With one slash or none, because `Path` makes ``s3a:/bucket`` of ``s3a://bucket``."""
+
+
+def uri_fault(path: Path | str) -> str:
+    """Return why a URI cannot stand for a file or folder; empty for a path.
+
+    The system takes ``s3a://bucket/x`` for a folder named ``s3a:`` in the current one, and data
+    would be written where nobody looks for it. A folder of such a name has its absolute path.
+    """
+    found = _URI.match(str(path))
+    if found is None:
+        return ""
+    return f"the URI scheme {found[1]!r} is not supported: give a local or mounted path"
 
 
 class Disk:

@@ -86,14 +86,27 @@ class ArchiveFolder:
         return any(log.glob("*.json")) or any(log.glob("*.parquet"))
 
 
+def require_local(path: Path | str) -> Path:
+    """Return the path of tables, segments or a report.
+
+    Raises:
+        ArchiveArgumentError: it is a URI.
+
+    """
+    if fault := files.uri_fault(path):
+        raise ArchiveArgumentError(fault, where=str(path))
+    return Path(path)
+
+
 def open_folder(path: Path) -> ArchiveFolder:
     """Return the archive at ``path``, which nothing has changed.
 
     Raises:
+        ArchiveArgumentError: it is a URI.
         ArchiveError: ``archive.foreign``: there is no archive, or one of a newer version.
 
     """
-    marker_path = path / MARKER
+    marker_path = require_local(path) / MARKER
     try:
         value = json.loads(marker_path.read_text(encoding="utf-8"))
         marker = Marker(**value)
@@ -131,12 +144,13 @@ def writing(path: Path) -> Iterator[ArchiveFolder]:
     What is yielded has an absolute path, without links.
 
     Raises:
-        ArchiveArgumentError: no table can lie in a folder of this name.
+        ArchiveArgumentError: it is a URI, or no table can lie in a folder of this name.
         ArchiveError: ``archive.foreign``: the folder holds something else, nothing was changed;
             ``archive.busy``: another process writes here; ``archive.failed``: the folder cannot
             be written to.
 
     """
+    require_local(path)
     path = path.resolve()  # executors and a Spark Connect server work in folders of their own
     try:
         lock = _opened(path)

@@ -42,7 +42,7 @@ from typing import TYPE_CHECKING, Final
 
 from luxrelay.archive.batches import BatchReport, BatchWriter
 from luxrelay.archive.derived import RefreshReport, refresh
-from luxrelay.archive.folder import ArchiveFolder, open_folder, writing
+from luxrelay.archive.folder import ArchiveFolder, open_folder, require_local, writing
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.options import HeadMode, ReadMode, SourceOptions
 from luxrelay.archive.rules import ArchiveRules
@@ -391,6 +391,7 @@ def ingest_segments(
         ArchiveError: as in `ingest`, and ``archive.segment`` for a file that cannot be read.
 
     """
+    require_local(segments)
     began = time.monotonic()
     with writing(out) as folder:
         prepare_tables(folder)

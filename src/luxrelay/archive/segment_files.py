@@ -22,6 +22,7 @@ import pyarrow.compute as pc
 import pyarrow.ipc
 import pyarrow.parquet as pq
 
+from luxrelay.archive.folder import require_local
 from luxrelay.archive.schema import RAW
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
@@ -49,7 +50,7 @@ def write_segments(
     """
     if f".{kind}" not in SUFFIXES or not _NAME.fullmatch(prefix):
         raise ArchiveArgumentError("kind is arrow or parquet", where="write_segments")
-    folder.mkdir(parents=True, exist_ok=True)
+    require_local(folder).mkdir(parents=True, exist_ok=True)
     paths = []
     for number, batch in enumerate(batches):
         path = folder / f"{prefix}-{number:06}.{kind}"

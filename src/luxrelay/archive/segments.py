@@ -28,6 +28,7 @@ from pyspark.sql.streaming.datasource import (
 )
 from pyspark.sql.types import StructType
 
+from luxrelay.archive.folder import require_local
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.options import DELIVERIES, Delivery
 from luxrelay.archive.schema import RAW
@@ -92,7 +93,7 @@ class SegmentOptions:
                 hint="give rows or tasks",
             )
         return cls(
-            path=Path(given["path"]),
+            path=require_local(given["path"]),
             files_max=int(number),
             deliver="tasks" if delivered == "tasks" else "rows",
         )

@@ -26,6 +26,7 @@ from luxrelay.cli.arguments import (
     SubParsers,
     add_command,
     hex_bytes,
+    local_path,
     whole_number,
 )
 from luxrelay.errors import UsageError
@@ -41,7 +42,7 @@ def register(commands: SubParsers) -> None:
         actions, "report", "write an HTML page about the archive", " --to a.html", _report
     )
     report.add_argument(
-        "--to", type=Path, default=Path("archive.html"), metavar="FILE", help="the page"
+        "--to", type=local_path, default=Path("archive.html"), metavar="FILE", help="the page"
     )
     add_relays(report, required=False)
     add_tls(report)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.cli.arguments import DEFAULT_RELAY, SubParsers, whole_number
+from luxrelay.cli.arguments import DEFAULT_RELAY, SubParsers, local_path, whole_number
 from luxrelay.cli.output import print_json, table
 from luxrelay.errors import UsageError
 from luxrelay.node.policies import read_policy_file
@@ -44,7 +44,9 @@ _SESSION.add_argument(
     metavar="KEY=VALUE",
     help="a further Spark setting; may be given again",
 )
-_SESSION.add_argument("--spark-log", type=Path, metavar="FILE", help="where Spark's output goes")
+_SESSION.add_argument(
+    "--spark-log", type=local_path, metavar="FILE", help="where Spark's output goes"
+)
 
 
 def add_action(
@@ -72,7 +74,11 @@ def add_action(
 def add_out(parser: argparse.ArgumentParser) -> None:
     """Add --out."""
     parser.add_argument(
-        "--out", type=Path, default=Path("archive"), metavar="FOLDER", help="the archive folder"
+        "--out",
+        type=local_path,
+        default=Path("archive"),
+        metavar="FOLDER",
+        help="the archive folder",
     )
 
 
@@ -109,7 +115,7 @@ def tls_of(arguments: argparse.Namespace) -> dict[str, str]:
 def add_rules(parser: argparse.ArgumentParser) -> None:
     """Add the options that say by which rules messages are checked."""
     parser.add_argument(
-        "--policies", type=Path, action="append", default=[], metavar="FILE",
+        "--policies", type=local_path, action="append", default=[], metavar="FILE",
         help="signed policies, as `luxrelay policy sign` writes them; may be given again",
     )  # fmt: skip
     parser.add_argument(
@@ -135,7 +141,7 @@ def rules_of(arguments: argparse.Namespace) -> ArchiveRules:
 def add_finality(parser: argparse.ArgumentParser) -> None:
     """Add the options that name signed statements; --network is the caller's to add."""
     parser.add_argument(
-        "--finality", type=Path, metavar="FILE", help="signed statements, one in hex a line"
+        "--finality", type=local_path, metavar="FILE", help="signed statements, one in hex a line"
     )
     parser.add_argument(
         "--finality-signer",

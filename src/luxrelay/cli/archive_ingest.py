@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from luxrelay.cli.archive_common import (
@@ -24,7 +23,7 @@ from luxrelay.cli.archive_common import (
     statements_of,
     tls_of,
 )
-from luxrelay.cli.arguments import DEFAULT_RELAY, SubParsers, whole_number
+from luxrelay.cli.arguments import DEFAULT_RELAY, SubParsers, local_path, whole_number
 from luxrelay.cli.output import Progress, printable
 from luxrelay.errors import LuxRelayError
 
@@ -102,7 +101,7 @@ def _add_running(ingest: argparse.ArgumentParser) -> None:
         help="tell the relays how far the archive is; they keep what it has not read",
     )
     ingest.add_argument(
-        "--segments", type=Path, metavar="FOLDER", help="read segment files instead of relays"
+        "--segments", type=local_path, metavar="FOLDER", help="read segment files instead of relays"
     )
     ingest.add_argument(
         "--every",

@@ -9,11 +9,10 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from luxrelay.cli.archive_common import add_out, add_rules, rules_of, show
-from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, whole_number
+from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.output import Progress, printable
 from luxrelay.errors import ArchiveError, UsageError
 from luxrelay.store import RelayStore, RelayStoreConfig
@@ -38,7 +37,11 @@ def register_restore(actions: SubParsers) -> None:
     )
     add_out(restore)
     restore.add_argument(
-        "--store", type=Path, required=True, metavar="FOLDER", help="the store; made when absent"
+        "--store",
+        type=local_path,
+        required=True,
+        metavar="FOLDER",
+        help="the store; made when absent",
     )
     restore.add_argument(
         "--namespace", metavar="HEX", action="append", help="only this one; may be given again"
@@ -88,7 +91,9 @@ def _register_serve(actions: SubParsers) -> None:
         ("key", "its private key, without a passphrase"),
         ("client-ca", "authorities whose clients alone are let in"),
     ):
-        serve.add_argument(f"--tls-{name}", type=Path, metavar="FILE", help=f"PEM file: {text}")
+        serve.add_argument(
+            f"--tls-{name}", type=local_path, metavar="FILE", help=f"PEM file: {text}"
+        )
     serve.add_argument(
         "--refresh",
         type=whole_number(1, 86_400),

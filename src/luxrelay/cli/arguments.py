@@ -11,7 +11,7 @@ from luxrelay.bus import CiphertextType, NamespaceId, TFHECiphertext, topic_name
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.sidecar import MAX_CIPHERTEXT_BYTES
 from luxrelay.errors import UsageError
-from luxrelay.files import read_bounded
+from luxrelay.files import read_bounded, uri_fault
 from luxrelay.wire import from_hex
 
 if TYPE_CHECKING:
@@ -43,6 +43,13 @@ def add_command(
     return parser
 
 
+def local_path(text: str) -> Path:
+    """Return the path of an argument; a URI is wrong usage."""
+    if fault := uri_fault(text):
+        raise argparse.ArgumentTypeError(fault)
+    return Path(text)
+
+
 def add_relay(parser: argparse.ArgumentParser) -> None:
     """Add --relay, --timeout-s and the files of TLS."""
     parser.add_argument(
@@ -57,7 +64,7 @@ def add_relay(parser: argparse.ArgumentParser) -> None:
         ("--tls-certificate", "certificate to show to the relay, PEM"),
         ("--tls-key", "private key of that certificate, PEM"),
     ):
-        parser.add_argument(name, type=Path, default=None, metavar="FILE", help=words)
+        parser.add_argument(name, type=local_path, default=None, metavar="FILE", help=words)
 
 
 def add_timeout(parser: argparse.ArgumentParser) -> None:
@@ -152,7 +159,7 @@ def add_sidecar(parser: argparse.ArgumentParser) -> None:
     """Add --sidecar and what says more of it."""
     parser.add_argument(
         "--sidecar",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="carry the TFHE ciphertext in FILE in a sidecar, which relays take in networks with "
         'signing = "bound"',

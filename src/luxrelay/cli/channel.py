@@ -38,7 +38,7 @@ from luxrelay.channel import (
     create_reliable_channel,
 )
 from luxrelay.channel.runtime.remote import RemoteMessaging
-from luxrelay.cli.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_token
 from luxrelay.cli.output import Progress, printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
@@ -85,7 +85,9 @@ def register(commands: SubParsers) -> None:
     chat.add_argument(
         "--count", type=whole_number(1, 2**31), default=0, metavar="N", help="end after N received"
     )
-    chat.add_argument("--save", type=Path, metavar="DIR", help="folder for files that others send")
+    chat.add_argument(
+        "--save", type=local_path, metavar="DIR", help="folder for files that others send"
+    )
     send = add_command(
         actions,
         "send",
@@ -93,7 +95,7 @@ def register(commands: SubParsers) -> None:
         "luxrelay channel send photo.jpg --channel room --topic /chat/1/room --key alice.pem",
         _send,
     )
-    send.add_argument("file", type=Path, metavar="FILE", help="the file")
+    send.add_argument("file", type=local_path, metavar="FILE", help="the file")
     send.add_argument("--channel", dest="name", required=True, metavar="NAME", help="its channel")
     send.add_argument(
         "--wait-s",
@@ -106,7 +108,7 @@ def register(commands: SubParsers) -> None:
         add_gateway(command)
         add_first_contact(command)
         command.add_argument("--topic", required=True, metavar="TEXT", help="its content topic")
-        command.add_argument("--key", type=Path, required=True, help="key file of the sender")
+        command.add_argument("--key", type=local_path, required=True, help="key file of the sender")
         add_passphrase_file(command)
         add_quota(command)
         _add_configuration(command)
@@ -116,7 +118,7 @@ def _add_configuration(command: argparse.ArgumentParser) -> None:
     """Add the channel's own numbers, its key, the place of its state, and --json."""
     command.add_argument(
         "--encryption-key",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="shared key of the participants, from `luxrelay keys new-shared`; without it "
         "everybody on the way can read",
@@ -124,7 +126,7 @@ def _add_configuration(command: argparse.ArgumentParser) -> None:
     places = command.add_mutually_exclusive_group()
     places.add_argument(
         "--state",
-        type=Path,
+        type=local_path,
         metavar="DIR",
         help="where the channel's state is kept over restarts (default: "
         "$XDG_DATA_HOME/luxrelay/channels, for each topic apart)",

@@ -6,14 +6,13 @@ import argparse
 import os
 import time
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
 from luxrelay.bus import Identity, IdentityType, NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
 from luxrelay.bus.fee import NONCE_BYTES, Prepaid
 from luxrelay.bus.prepaid import SignedQuota
-from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, whole_number
+from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.gateway import add_gateway, chosen_token
 from luxrelay.cli.header import header_name, header_of
 from luxrelay.cli.output import print_json
@@ -42,7 +41,9 @@ def _register_issue(actions: SubParsers) -> None:
         "--topic /chat/1/room > alice.quota",
         _issue,
     )
-    issue.add_argument("--key", type=Path, required=True, metavar="FILE", help="the issuer's key")
+    issue.add_argument(
+        "--key", type=local_path, required=True, metavar="FILE", help="the issuer's key"
+    )
     add_passphrase_file(issue)
     issue.add_argument("--network", required=True, metavar="NAME", help="network it is meant for")
     issue.add_argument(
@@ -99,13 +100,15 @@ def _register_attach(actions: SubParsers) -> None:
     )
     attach.add_argument(
         "--quota",
-        type=Path,
+        type=local_path,
         required=True,
         action="append",
         metavar="FILE",
         help="quotas in hex, one a line; the first that pays the message is taken",
     )
-    attach.add_argument("--key", type=Path, required=True, metavar="FILE", help="the owner's key")
+    attach.add_argument(
+        "--key", type=local_path, required=True, metavar="FILE", help="the owner's key"
+    )
     add_passphrase_file(attach)
     attach.add_argument(
         "input",
@@ -126,7 +129,7 @@ def _register_show(actions: SubParsers) -> None:
     )
     add_gateway(show, default=None)
     show.add_argument(
-        "quota", type=Path, nargs="+", metavar="FILE", help="quotas in hex, one a line"
+        "quota", type=local_path, nargs="+", metavar="FILE", help="quotas in hex, one a line"
     )
 
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final
 
-from luxrelay.cli.arguments import whole_number
+from luxrelay.cli.arguments import local_path, whole_number
 from luxrelay.client.http import TIMEOUT_S
 from luxrelay.errors import InputError
 from luxrelay.files import read_bounded
@@ -41,7 +40,7 @@ def add_gateway(parser: argparse.ArgumentParser, *, default: str | None = DEFAUL
     )
     parser.add_argument(
         "--token-file",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help=f"file that holds the token (default: the variable {TOKEN_VARIABLE}; never an "
         "argument, which others can read)",

@@ -18,6 +18,7 @@ from luxrelay.cli.arguments import (
     add_sidecar,
     chosen_ciphertext,
     hex_bytes,
+    local_path,
 )
 from luxrelay.cli.output import print_json
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
@@ -75,12 +76,15 @@ def _add_signing(parser: argparse.ArgumentParser) -> None:
         "--bound", metavar="NETWORK", help='sign as a network with signing = "bound" does, by name'
     )
     parser.add_argument(
-        "--blob", type=Path, metavar="FILE", help="commit to the bytes of FILE and their length"
+        "--blob",
+        type=local_path,
+        metavar="FILE",
+        help="commit to the bytes of FILE and their length",
     )
     add_sidecar(parser)
     parser.add_argument(
         "--sidecar-out",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="write the sidecar to FILE, to be published beside the header",
     )

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 from typing import Final
 
 from luxrelay.bus import SignatureScheme, SigningKey, sender_address, sha3_commitment
 from luxrelay.bus.vouching import TAG_TLS, TLS_PROOF_MAX, vouch
-from luxrelay.cli.arguments import SubParsers, add_command
+from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.output import print_json
 from luxrelay.cli.passphrase import (
     add_passphrase_file,
@@ -47,7 +46,7 @@ def register(commands: SubParsers) -> None:
     )
     group.add_argument(
         "--passphrase-file",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="encrypt the key; first line of FILE is the passphrase",
     )
@@ -64,7 +63,7 @@ def register(commands: SubParsers) -> None:
     add_passphrase_file(export)
     export.add_argument(
         "--out",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="write it to a new file instead; an existing file is never replaced",
     )
@@ -78,7 +77,7 @@ def register(commands: SubParsers) -> None:
     )
     shared.add_argument("--json", action="store_true", help="print JSON")
     for parser in (new, show, export, vouching, shared):
-        parser.add_argument("file", type=Path, metavar="FILE", help="the key file")
+        parser.add_argument("file", type=local_path, metavar="FILE", help="the key file")
     for parser in (new, show):
         parser.add_argument("--json", action="store_true", help="print JSON")
 
@@ -99,7 +98,7 @@ def _add_vouch(actions: SubParsers) -> argparse.ArgumentParser:
     )
     subject.add_argument(
         "--tls-certificate",
-        type=Path,
+        type=local_path,
         metavar="PEM",
         help="the relay's certificate, whose key it proves to sync ports; the validator's own key "
         "is Ed25519 or secp256k1 then",

@@ -9,7 +9,6 @@ import argparse
 import secrets
 from collections.abc import Sequence
 from dataclasses import asdict
-from pathlib import Path
 
 from luxrelay.bus import NamespaceId, lane, topic_namespace
 from luxrelay.bus.constants import ADDRESS_BYTES, MAX_U64, NAMESPACE_BYTES, SALT_BYTES
@@ -26,7 +25,7 @@ from luxrelay.bus.namespace import (
     namespace_id,
 )
 from luxrelay.bus.policy import default_policy
-from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, whole_number
+from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.gateway import DEFAULT_ADMIN, add_gateway, chosen_token
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.client import FollowedNamespace, RelayClient
@@ -100,7 +99,7 @@ def _register_following(actions: SubParsers) -> None:
         what.add_argument("--namespace", metavar="HEX", help="its id")
     follow.add_argument(
         "--policy-file",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="its signed policies, as `luxrelay policy sign` makes them (default: the default "
         "policy of its id)",

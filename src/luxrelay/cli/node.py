@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay.cli import token
-from luxrelay.cli.arguments import SubParsers, add_command
+from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import ConfigError, NodeError, UsageError
 from luxrelay.node.config import NodeConfig, load_config, problems_of
@@ -32,7 +32,7 @@ def register(commands: SubParsers) -> None:
     ):
         parser = add_command(actions, name, summary, f"luxrelay node {name} --config {_FILE}", run)
         parser.add_argument(
-            "--config", type=Path, required=True, metavar="FILE", help="the TOML file"
+            "--config", type=local_path, required=True, metavar="FILE", help="the TOML file"
         )
     parser.add_argument("--json", action="store_true", help="print JSON")  # check, the last one
     init = add_command(
@@ -56,7 +56,7 @@ def register(commands: SubParsers) -> None:
         help="content topic to carry; may be given several times",
     )
     init.add_argument(
-        "--out", type=Path, default=Path(_FILE), metavar="FILE", help="default %(default)s"
+        "--out", type=local_path, default=Path(_FILE), metavar="FILE", help="default %(default)s"
     )
     token.register(actions)
 

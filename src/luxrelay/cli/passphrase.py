@@ -9,6 +9,7 @@ import unicodedata
 from pathlib import Path
 
 from luxrelay.bus import SigningKey
+from luxrelay.cli.arguments import local_path
 from luxrelay.errors import InputError, UsageError
 from luxrelay.node.keyfile import needs_passphrase, read_key_file
 from luxrelay.node.keystore import PASSPHRASE_BYTES_MAX
@@ -18,7 +19,7 @@ def add_passphrase_file(parser: argparse.ArgumentParser) -> None:
     """Add --passphrase-file to a command that reads a key file."""
     parser.add_argument(
         "--passphrase-file",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="first line is the passphrase of an encrypted key (default: asked on a terminal)",
     )

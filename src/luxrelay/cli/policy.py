@@ -17,6 +17,7 @@ from luxrelay.cli.arguments import (
     add_namespace,
     chosen_namespace,
     hex_bytes,
+    local_path,
     whole_number,
 )
 from luxrelay.cli.output import print_json
@@ -61,7 +62,11 @@ def register(commands: SubParsers) -> None:
     _add_input(sign, "JSON")
     add_namespace(sign)
     sign.add_argument(
-        "--key", type=Path, required=True, metavar="FILE", help="key file of the present owner"
+        "--key",
+        type=local_path,
+        required=True,
+        metavar="FILE",
+        help="key file of the present owner",
     )
     add_passphrase_file(sign)
     sign.add_argument("--network", required=True, metavar="NAME", help="network it is meant for")

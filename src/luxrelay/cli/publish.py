@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 from luxrelay.bus import (
@@ -37,6 +36,7 @@ from luxrelay.cli.arguments import (
     chosen_ciphertext,
     chosen_namespace,
     hex_bytes,
+    local_path,
     open_relay,
     whole_number,
 )
@@ -77,14 +77,14 @@ def register(commands: SubParsers) -> None:
     add_relay(parser)
     parser.add_argument(
         "--token-file",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="file that holds a token with the scopes read and publish, when --relay is the gRPC "
         "port of a gateway (gateway.grpc_listen)",
     )
     add_token_in_clear(parser)
     add_namespace(parser)
-    parser.add_argument("--key", type=Path, required=True, help="key file of the sender")
+    parser.add_argument("--key", type=local_path, required=True, help="key file of the sender")
     add_passphrase_file(parser)
     parser.add_argument(
         "--policy-hash",

@@ -8,6 +8,7 @@ from typing import Final
 
 from luxrelay.bus import SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer, SignedQuota
+from luxrelay.cli.arguments import local_path
 from luxrelay.cli.passphrase import open_key
 from luxrelay.errors import BusArgumentError, FeeError, InputError, UsageError
 from luxrelay.files import read_bounded
@@ -21,20 +22,20 @@ def add_quota(parser: argparse.ArgumentParser) -> None:
     """Add --quota, --payer and --payer-passphrase-file to a command that signs messages."""
     parser.add_argument(
         "--quota",
-        type=Path,
+        type=local_path,
         action="append",
         metavar="FILE",
         help="pay from these prepaid quotas, in hex, one a line; may be given several times",
     )
     parser.add_argument(
         "--payer",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="key file of the quotas' owner (default: the sender's key)",
     )
     parser.add_argument(
         "--payer-passphrase-file",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="first line is the passphrase of --payer (default: asked on a terminal)",
     )

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from luxrelay.cli.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import Progress, print_json, table
 from luxrelay.errors import InputError, UsageError
 from luxrelay.sim.plots import write_plots
@@ -45,11 +45,14 @@ def register(commands: SubParsers) -> None:
     )
     run.add_argument("--json", action="store_true", help="print the whole report as JSON")
     run.add_argument(
-        "--out", type=Path, metavar="DIR", help="write the report and its plots into this folder"
+        "--out",
+        type=local_path,
+        metavar="DIR",
+        help="write the report and its plots into this folder",
     )
     run.add_argument(
         "--baseline",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="an earlier report; print what differs from it",
     )
@@ -67,7 +70,7 @@ def register(commands: SubParsers) -> None:
         "luxrelay sim replay node-7.jsonl",
         _replay,
     )
-    again.add_argument("file", type=Path, metavar="FILE", help="the recording")
+    again.add_argument("file", type=local_path, metavar="FILE", help="the recording")
 
 
 def _list(arguments: argparse.Namespace) -> int:

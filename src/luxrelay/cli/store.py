@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus import NamespaceId
-from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, whole_number
+from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.output import Progress, print_json, table
 from luxrelay.cli.store_import import register_import
 from luxrelay.errors import InputError, UsageError
@@ -93,7 +93,7 @@ def _register_export(actions: SubParsers) -> None:
     )
     export.add_argument(
         "--out",
-        type=Path,
+        type=local_path,
         metavar="PATH",
         help="file to write (default standard output); for segments a folder",
     )
@@ -119,14 +119,14 @@ def _register_export(actions: SubParsers) -> None:
     )
     _add_folder(repair)
     repair.add_argument(
-        "--out", type=Path, metavar="NEW", required=True, help="folder for the new store"
+        "--out", type=local_path, metavar="NEW", required=True, help="folder for the new store"
     )
     repair.add_argument("--json", action="store_true", help="print JSON")
 
 
 def _add_folder(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "folder", type=Path, metavar="FOLDER", help="a node's data folder, or the store in it"
+        "folder", type=local_path, metavar="FOLDER", help="a node's data folder, or the store in it"
     )
 
 

@@ -29,7 +29,7 @@ from luxrelay.bus import (
 )
 from luxrelay.bus import constants as c
 from luxrelay.bus.bound import verify_header_bound
-from luxrelay.cli.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import Progress, print_json, printable
 from luxrelay.errors import InputError, LuxRelayError
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
@@ -58,10 +58,13 @@ def register_import(actions: SubParsers) -> None:
         _import,
     )
     add.add_argument(
-        "folder", type=Path, metavar="FOLDER", help="a node's data folder; made when absent"
+        "folder", type=local_path, metavar="FOLDER", help="a node's data folder; made when absent"
     )
     add.add_argument(
-        "file", type=Path, metavar="FILE", help="JSON lines of store export; - for standard input"
+        "file",
+        type=local_path,
+        metavar="FILE",
+        help="JSON lines of store export; - for standard input",
     )
     add.add_argument(
         "--ttl-hours",

@@ -18,6 +18,7 @@ from luxrelay.cli.arguments import (
     add_namespace,
     chosen_namespace,
     hex_bytes,
+    local_path,
     whole_number,
 )
 from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_token
@@ -100,7 +101,7 @@ def register(commands: SubParsers) -> None:
     )
     parser.add_argument(
         "--place",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="keep the positions in FILE and go on from there the next time",
     )

@@ -6,11 +6,16 @@ import argparse
 import os
 import sys
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus import NamespaceId
-from luxrelay.cli.arguments import SubParsers, add_command, add_timeout, chosen_namespace
+from luxrelay.cli.arguments import (
+    SubParsers,
+    add_command,
+    add_timeout,
+    chosen_namespace,
+    local_path,
+)
 from luxrelay.cli.output import Progress, print_json, printable, table
 from luxrelay.errors import StoreError, SyncRemoteError, SyncUnreachableError, UsageError
 from luxrelay.node.config import NodeConfig, load_config
@@ -37,7 +42,7 @@ def register(commands: SubParsers) -> None:
         _sync,
     )
     sync.add_argument(
-        "--config", type=Path, required=True, metavar="FILE", help="the node's TOML file"
+        "--config", type=local_path, required=True, metavar="FILE", help="the node's TOML file"
     )
     sync.add_argument(
         "--relay",

@@ -12,7 +12,7 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
-from luxrelay.cli.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import print_json, table
 from luxrelay.errors import UsageError
 from luxrelay.files import write_whole
@@ -34,7 +34,7 @@ def register(actions: SubParsers) -> None:
     )
     new.add_argument(
         "--out",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="write the token to a new file of mode 0600 instead of printing it",
     )
@@ -80,7 +80,7 @@ def register(actions: SubParsers) -> None:
     revoke.add_argument("id", metavar="ID", help="the token's id, 8 hex digits")
     for command in (new, shown, revoke):
         command.add_argument(
-            "--config", type=Path, required=True, metavar="FILE", help="the node's TOML file"
+            "--config", type=local_path, required=True, metavar="FILE", help="the node's TOML file"
         )
         command.add_argument("--json", action="store_true", help="print JSON")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from luxrelay.cli.arguments import SubParsers, add_command
+from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.output import print_json
 from luxrelay.errors import VectorError
 from luxrelay.testing.vectors import VectorReport, check_vectors, foreign_answers, write_vectors
@@ -35,7 +35,7 @@ def register(commands: SubParsers) -> None:
     for parser in (write, check):
         parser.add_argument(
             "--dir",
-            type=Path,
+            type=local_path,
             default=Path("vectors"),
             metavar="DIR",
             help="the folder of the kinds' folders (default %(default)s)",

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from luxrelay.node.checks import Key, boolean, one_of, text, whole
+from luxrelay.node.checks import Key, boolean, one_of, path_text, whole
 
 if TYPE_CHECKING:
     from luxrelay.channel import ChannelDefaults, RateLimitConfig, SdsConfig, SegmentationConfig
@@ -91,7 +91,7 @@ CHANNEL_KEYS: Final = (
         "encryption_key_file",
         "",
         "path",
-        text(0),
+        path_text(),
         "File of a shared key, from `luxrelay keys new-shared`, with which channels that bring no "
         "encryption of their own are encrypted; in the clear when empty.",
     ),

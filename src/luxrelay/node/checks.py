@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from luxrelay.files import uri_fault
 from luxrelay.net.names import host_objection, host_port_objection, peer_id_objection
 
 Check = Callable[[Any], str | None]
@@ -19,6 +20,16 @@ def text(minimum: int = 1, maximum: int = 4096) -> Check:
     def check(value: Any) -> str | None:
         fits = isinstance(value, str) and minimum <= len(value) <= maximum and "\0" not in value
         return None if fits else f"text of {minimum} to {maximum} characters, none of them NUL"
+
+    return check
+
+
+def path_text(minimum: int = 0) -> Check:
+    """Return a check for the path of a file or folder, which is no URI."""
+    plain = text(minimum)
+
+    def check(value: Any) -> str | None:
+        return plain(value) or ("a local or mounted path, no URI" if uri_fault(value) else None)
 
     return check
 

@@ -26,6 +26,7 @@ from luxrelay.node.checks import (
     match,
     multiaddress,
     one_of,
+    path_text,
     text,
     whole,
 )
@@ -65,7 +66,7 @@ TUNING_KEYS: Final = (
         "places",
         "",
         "path",
-        text(0),
+        path_text(),
         "File of networks with autonomous system and region, one a line such as "
         "192.0.2.0/24,64500,EU; without it neither counts (LP-6420 §6.1).",
     ),
@@ -276,7 +277,7 @@ GUARD_KEYS: Final = (
         "file",
         "",
         "path",
-        text(0, 4096),
+        path_text(),
         "File of signed finality statements, one in hex a line, read again when it changes; "
         "without one every message is pending (J9). A relative path starts at the file's folder.",
     ),
@@ -371,7 +372,7 @@ KEYS: Final = (
         "data_dir",
         None,
         "path",
-        text(),
+        path_text(1),
         "Folder of the store and the identity key; made when missing. "
         "A relative path starts at the file's folder.",
     ),
@@ -608,7 +609,7 @@ KEYS: Final = (
         "tls_certificate",
         "",
         "path",
-        text(0, 4096),
+        path_text(),
         "Certificate chain of the sync port, PEM; without it the port speaks in the clear.",
     ),
     Key(
@@ -616,7 +617,7 @@ KEYS: Final = (
         "tls_key",
         "",
         "path",
-        text(0, 4096),
+        path_text(),
         "Private key of that certificate, PEM without a passphrase; sync peers are shown both.",
     ),
     Key(
@@ -624,7 +625,7 @@ KEYS: Final = (
         "tls_client_ca",
         "",
         "path",
-        text(0, 4096),
+        path_text(),
         "Authorities whose clients are let in (mutual TLS), PEM; without it everybody is.",
     ),
     Key(
@@ -632,7 +633,7 @@ KEYS: Final = (
         "tls_peer_ca",
         "",
         "path",
-        text(0, 4096),
+        path_text(),
         "Authorities of the relays in peers, PEM; with it they are dialled over TLS.",
     ),
     Key(
@@ -929,7 +930,7 @@ KEYS: Final = (
         "policy_file",
         "",
         "path",
-        text(0, 4096),
+        path_text(),
         "File of signed policy documents; with it the node also checks writers, signature schemes "
         "and sidecars. A relative path starts at the file's folder.",
     ),

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay.channel.state import ChannelScope, Row, RowStore, StateTable
-from luxrelay.errors import ChannelError
+from luxrelay.errors import ChannelArgumentError, ChannelError
+from luxrelay.files import uri_fault
 
 _SCHEMA_VERSION: Final = 1
 _SUFFIXES: Final = ("", "-wal", "-journal", "-shm")
@@ -31,9 +32,14 @@ class SqlitePersistence:
             acknowledged on one topic must not be sent on another. Empty for ``folder`` itself.
         blocking: Make calls in worker threads; a program without other work may say False.
 
+    Raises:
+        ChannelArgumentError: the folder is a URI.
+
     """
 
     def __init__(self, folder: Path | str, *, topic: str = "", blocking: bool = True) -> None:
+        if fault := uri_fault(folder):
+            raise ChannelArgumentError(fault, where=str(folder))
         self._folder = Path(folder)
         if topic:
             self._folder /= hashlib.sha256(topic.encode()).hexdigest()[:32]

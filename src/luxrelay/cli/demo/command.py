@@ -16,7 +16,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, TextIO
 
-from luxrelay.cli.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.demo.archiving import ArchivingAct, archive, missing_extra, require_java
 from luxrelay.cli.demo.outcome import CorruptOutcome, DemoOutcome
 from luxrelay.cli.demo.plan import Plan
@@ -58,7 +58,7 @@ def register(commands: SubParsers) -> None:
     )
     parser.add_argument(
         "--input",
-        type=Path,
+        type=local_path,
         metavar="FILE",
         help="JSON lines {channel, sender, sent_ms, text}, plain or .gz; generated without it",
     )
@@ -85,7 +85,7 @@ def register(commands: SubParsers) -> None:
     )
     parser.add_argument(
         "--out",
-        type=Path,
+        type=local_path,
         default=Path("demo-out"),
         metavar="DIR",
         help="folder for relays, archive and report; an earlier demo's is emptied "

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from luxrelay.errors import ConfigError
 from luxrelay.gate import is_loopback
-from luxrelay.node.checks import Check, Key, boolean, list_of, match, one_of, text, whole
+from luxrelay.node.checks import Check, Key, boolean, list_of, match, one_of, path_text, whole
 
 _KIB: Final = 1024
 _MIB: Final = 1024 * 1024
@@ -81,10 +81,10 @@ class GatewayConfig:
         "nobody, anybody, or whoever reaches a gateway that listens on loopback."
     )  # fmt: skip
     tls_certificate: str = _key(
-        "", "path", text(0, 4096), "PEM file of the certificate chain; with it both listeners "
+        "", "path", path_text(), "PEM file of the certificate chain; with it both listeners "
         "speak TLS only. A relative path starts at the file's folder."
     )  # fmt: skip
-    tls_key: str = _key("", "path", text(0, 4096), "PEM file of its private key.")
+    tls_key: str = _key("", "path", path_text(), "PEM file of its private key.")
     behind_proxy: bool = _key(
         False, "", boolean, "Whether a proxy in front ends TLS; without it and without a "
         "certificate the gateway listens on loopback only."

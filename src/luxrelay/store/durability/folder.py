@@ -16,8 +16,8 @@ import re
 from pathlib import Path
 from typing import Final
 
-from luxrelay.errors import StoreError
-from luxrelay.files import holder, make_folder, read_bounded, sync_folder
+from luxrelay.errors import StoreArgumentError, StoreError
+from luxrelay.files import holder, make_folder, read_bounded, sync_folder, uri_fault
 
 MARKER: Final = "luxrelay-store"
 DATABASE: Final = "db"
@@ -48,8 +48,11 @@ class Folder:
         Raises:
             StoreError: ``store.foreign``, ``store.version``, ``store.locked`` or ``store.io``;
                 an existing folder is then as it was.
+            StoreArgumentError: the path is a URI.
 
         """
+        if fault := uri_fault(path):
+            raise StoreArgumentError(fault, where=str(path))
         try:
             fresh = _is_fresh(path)
             flags = os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK | (os.O_CREAT if fresh else 0)

@@ -1,0 +1,96 @@
+"""No URI becomes a local folder: each option of each command, each key, each call of the library."""
+
+import argparse
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from luxrelay.archive.folder import open_folder, writing
+from luxrelay.archive.segment_files import write_segments
+from luxrelay.archive.segments import SegmentOptions
+from luxrelay.channel.runtime.sqlite import SqlitePersistence
+from luxrelay.cli.arguments import local_path
+from luxrelay.cli.main import build_parser, main
+from luxrelay.errors import LocalError
+from luxrelay.files import uri_fault
+from luxrelay.node.settings import KEYS
+from luxrelay.store import RelayStore
+
+pytestmark = pytest.mark.trial
+URIS = (
+    "s3a://bucket/x",
+    "S3://bucket",
+    "hdfs:///x",
+    "file:/x",
+    "abfss://a@b/c",
+    " gs://b",
+    "s3://",
+)
+
+
+@pytest.fixture(autouse=True)
+def _nothing_is_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.chdir(tmp_path)
+    yield
+    assert not [each for each in tmp_path.iterdir() if each.is_dir()]
+
+
+def places(parser: argparse.ArgumentParser, words: list[str]) -> Iterator[list[str]]:
+    """Yield what stands before each argument that names a file or folder."""
+    before: list[str] = []
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for name, inner in action.choices.items():
+                yield from places(inner, [*words, name])
+        elif action.type in {Path, local_path} or action.metavar in {"FOLDER", "PATH"}:
+            yield [*words, *(action.option_strings[:1] or before)]
+        if not action.option_strings:
+            before.append("x")
+
+
+def test_each_option_of_each_command_refuses_one_by_name(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """Before anything is read, written or told to a relay."""
+    found = list(places(build_parser(), []))
+    assert ["archive", "ingest", "--out"] in found
+    assert ["store", "import", "x"] in found
+    for words in found:
+        with pytest.raises(SystemExit) as ended:
+            main([*words, URIS[0]])
+        assert ended.value.code == 2
+        assert "the URI scheme 's3a' is not supported" in capsys.readouterr().err, words
+
+
+def test_each_key_of_the_configuration_refuses_one(capsys: pytest.CaptureFixture[str]) -> None:
+    """A data folder on an object store was a local one too."""
+    Path("relay.toml").write_text(f'[node]\ndata_dir = "{URIS[0]}"\n')
+    assert main(["node", "check", "--config", "relay.toml"]) == 1
+    assert "no URI" in "".join(capsys.readouterr())
+    assert not [key.name for key in KEYS if key.unit == "path" and not key.check(URIS[0])]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda uri: writing(Path(uri)).__enter__(),
+        lambda uri: open_folder(Path(uri)),
+        lambda uri: write_segments(Path(uri), [], prefix="a"),
+        lambda uri: SegmentOptions.parse({"path": uri}),
+        lambda uri: RelayStore.open(Path(uri), now_ms=1_700_000_000_000),
+        SqlitePersistence,
+    ],
+    ids=["ingest", "query", "export", "source", "store", "channel"],
+)
+def test_the_library_refuses_one(call: Callable[[str], object]) -> None:
+    """Also when `Path` has taken a slash out of it."""
+    for uri in URIS:
+        with pytest.raises(LocalError, match="the URI scheme"):
+            call(uri)
+
+
+@pytest.mark.parametrize("path", ["archive", "/mnt/s3a:/x", "run-12:30", "a/b:/c", "-", "."])
+def test_a_colon_alone_makes_none(path: str) -> None:
+    """Only a first part that is a scheme does."""
+    assert not uri_fault(path)
