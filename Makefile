@@ -9,8 +9,9 @@ OUT ?= demo-out
 ARGS ?=
 PART ?=
 SHOTS ?=
-# Tests that run at a time; what wants Spark keeps to one of the workers.
+# Tests that run at a time; those with processes and sockets wait much, so there is one more of them.
 JOBS ?= 2
+WAITING_JOBS ?= $(shell expr $(JOBS) + 1)
 MESSAGES ?= 1000
 SEQUENCES ?= 100000
 SEED ?= 15
@@ -56,15 +57,19 @@ types: $(STAMPS)/packages  ## mypy, strict
 
 .PHONY: unit
 unit: $(STAMPS)/packages  ## unit, property and house tests: no network, no processes
-	$(BIN)/pytest -n $(JOBS) tests/unit tests/property tests/house tests/fuzz
+	$(BIN)/pytest -n $(JOBS) --dist worksteal tests/unit tests/property tests/house tests/fuzz
 
 .PHONY: integration
-integration: setup  ## real libp2p, RocksDB, gRPC, Spark, processes that are killed
-	$(BIN)/pytest -n $(JOBS) --dist loadgroup tests/integration tests/adversary tests/chaos -m 'not long'
+integration: setup  ## real libp2p, RocksDB, gRPC, processes that are killed
+	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests/integration tests/adversary tests/chaos -m 'not long and not spark'
+
+.PHONY: spark
+spark: setup  ## the tests that start Spark with Delta: the archive, the demonstration, the story; CI runs them after make test
+	$(BIN)/pytest -n $(JOBS) --dist worksteal tests/integration tests/chaos -m 'spark and not long'
 
 .PHONY: trials
 trials: setup  ## inputs that once failed, and their siblings, each at a door of a running node
-	$(BIN)/pytest -n $(JOBS) --dist loadgroup tests -m 'trial and not long'
+	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests -m 'trial and not long'
 
 .PHONY: first-hour
 first-hour: $(STAMPS)/packages  ## the demonstration as its help says, from an installed wheel: without the archive beside two busy loops, then with it; it fetches packages

@@ -1,5 +1,6 @@
 """What all tests share: hypothesis profiles, workload and vectors beside the checkout."""
 
+import gc
 import gzip
 import json
 import os
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
-from forked import ForkedCommand, may_fork  # it stands in tests/doors, and so does reached
+from forked import ForkedCommand, may_fork, run_command  # in tests/doors, as is reached
 from hypothesis import HealthCheck, settings
 from reached import RECORDER
 
@@ -36,20 +37,16 @@ SHARED = Path(__file__).resolve().parents[2] / "shared"
 """Data beside the checkout, where there is any; a clone works without."""
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    """The marker of pytest-xdist is known without it as well (``-p no:xdist``)."""
-    config.addinivalue_line("markers", "xdist_group(name): tests that one worker takes together")
+def pytest_configure() -> None:
+    """Commands under test hear Ctrl-C."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A shell starts what runs in its background so, and the commands under test inherit it.
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """One worker takes all that wants Spark, so that one session serves it; else a file whole."""
-    for item in items:
-        spark = item.get_closest_marker("spark") is not None
-        group = "spark" if spark else str(item.path.relative_to(item.config.rootpath))
-        item.add_marker(pytest.mark.xdist_group(group))
+def pytest_collection_finish() -> None:
+    """Modules and tests live to the end: each full collection would walk them in vain."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -197,6 +194,8 @@ class NodeProcess:
         """Folder of another package to run than the installed one, such as an older commit's."""
         self.variables: dict[str, str] = {}
         """What its environment has beside this one's."""
+        self.forks = True
+        """False for a test of how a process ends: it is started, whatever its environment."""
         self.process: subprocess.Popen[bytes] | ForkedCommand | None = None
 
     def _environ(self) -> dict[str, str]:
@@ -241,7 +240,7 @@ class NodeProcess:
     def _begun(self) -> subprocess.Popen[bytes] | ForkedCommand:
         arguments = ["node", "run", "--config", str(self.config)]
         environment = self._environ()
-        if may_fork(environment):
+        if self.forks and may_fork(environment):
             return ForkedCommand(arguments, self.folder / "log", environment)
         with (self.folder / "log").open("ab") as log:
             return subprocess.Popen(
@@ -254,6 +253,9 @@ class NodeProcess:
 
     def run_to_end(self) -> tuple[int, str]:
         """Start a node that should fail; return its exit code and what it said."""
+        if self.forks and may_fork(self._environ()):
+            done = run_command("node", "run", "--config", self.config, variables=self.variables)
+            return done.returncode, done.stderr
         done = subprocess.run(
             [sys.executable, "-m", "luxrelay", "node", "run", "--config", str(self.config)],
             stdin=subprocess.DEVNULL,
@@ -302,15 +304,26 @@ def eventually_fixture() -> Callable[..., object]:
 
 
 @pytest.fixture
-def new_node(tmp_path: Path) -> Iterator[Callable[[str], NodeProcess]]:
+def new_node(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[Callable[[str], NodeProcess]]:
     """A maker of node processes, all ended with the test."""
     nodes: list[NodeProcess] = []
 
     def make(name: str) -> NodeProcess:
         node = NodeProcess(tmp_path / name)
+        node.forks = request.node.get_closest_marker("unforked") is None
         nodes.append(node)
         return node
 
     yield make
     for node in nodes:
         node.kill()
+
+
+@pytest.fixture(scope="module")
+def module_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
+    """One node process for the tests of a file; not started yet."""
+    node = NodeProcess(tmp_path_factory.mktemp("node"))
+    yield node
+    node.kill()

@@ -147,7 +147,7 @@ def run(
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
     options = ["-q", "-x", "-p", "no:cacheprovider", "-p", "no:randomly", "--durations=0"]
     if jobs:
-        options += ["-n", str(jobs), "--dist", "loadgroup"]
+        options += ["-n", str(jobs), "--dist", "worksteal"]
     command = [sys.executable, "-m", "pytest", *options, *tests]
     with subprocess.Popen(
         command, cwd=tree, env=environment, stdin=subprocess.DEVNULL, text=True,

@@ -6,32 +6,43 @@ Theory of operation
 what a node imports and nothing else, and forks for each node. *Runs* the command as a shell would:
 arguments, environment, folder, standard files, signals and exit code are those of a process of its
 own. *Differs* in what happens while modules load: signals that come then meet a process that runs
-already, and variables that the system, Python or a library read then would do nothing. An
+already, and variables that the system, Python or a library read then would do nothing; and at
+the end threads are waited for, but the interpreter is not taken down. An
 environment in which others differ than those of `READ_LATER` is for a process that is started.
 """
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
+import multiprocessing.connection
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+import tempfile
+import threading
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Final
-from unittest.mock import patch
 
-LOADED: Final = ("luxrelay.cli.main", "luxrelay.cli.node", "luxrelay.node.node")
+import luxrelay.sync.rpc  # noqa: F401  it sets a variable, which `BEFORE` has to have
+
+LOADED: Final = (
+    *(f"luxrelay.cli.{name}" for name in ("main", "node", "channel", "subscribe", "sync")),
+    "luxrelay.node.node",
+)
 """What the server imports."""
-READ_LATER: Final = ("LUXRELAY_", "XDG_", "PYTEST_")
+READ_LATER: Final = ("LUXRELAY_", "XDG_", "PYTEST_", "PYSPARK_", "SPARK_")
 """How the variables begin that nothing reads while modules load."""
 BEFORE: Final = dict(os.environ)
 """The environment that the server has."""
 _CONTEXT: Final = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(list(LOADED))
+_LOCK: Final = threading.Lock()
+"""A start looks at all other children, and an exit code can be read once."""
 
 
 def may_fork(environment: dict[str, str]) -> bool:
@@ -49,21 +60,40 @@ class ForkedCommand:
         arguments: What follows ``luxrelay``.
         log: Its standard output and standard error are written behind what is there.
         environment: All of its variables.
+        errors: Takes its standard error in the place of ``log``.
+        waits: Its standard input stays open and empty; else it is at its end.
 
     """
 
-    def __init__(self, arguments: Sequence[str], log: Path, environment: dict[str, str]) -> None:
-        given = (tuple(arguments), str(log), environment, str(Path.cwd()))
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        log: Path,
+        environment: dict[str, str],
+        *,
+        errors: Path | None = None,
+        waits: bool = False,
+    ) -> None:
+        self.args = ["luxrelay", *arguments]
+        files = (log.absolute(), (errors or log).absolute())
+        for file in files:
+            file.touch()
+        given = (tuple(arguments), files, environment, Path.cwd(), waits)
         self._process = _CONTEXT.Process(target=_run, args=given, daemon=True)
-        # Else it would import pytest first, which is the main module here.
-        with patch.dict(sys.modules, {"__main__": ModuleType("__main__")}):
-            self._process.start()
+        with _LOCK:
+            # Else it would import pytest first, which is the main module here.
+            main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
+            try:
+                self._process.start()
+            finally:
+                sys.modules["__main__"] = main
         assert self._process.pid is not None
         self.pid: int = self._process.pid
 
     def poll(self) -> int | None:
         """Return its exit code, below zero for a signal; None while it runs."""
-        return self._process.exitcode
+        with _LOCK:
+            return self._process.exitcode
 
     def wait(self, timeout: float | None = None) -> int:
         """Return its exit code once it has ended.
@@ -72,8 +102,9 @@ class ForkedCommand:
             TimeoutExpired: it runs on.
 
         """
-        self._process.join(timeout)
-        code = self._process.exitcode
+        if self.poll() is None:
+            multiprocessing.connection.wait([self._process.sentinel], timeout)
+        code = self.poll()
         if code is None:
             raise subprocess.TimeoutExpired("luxrelay", timeout or 0.0)
         return code
@@ -89,17 +120,48 @@ class ForkedCommand:
         self.send_signal(signal.SIGKILL)
 
 
-def _run(arguments: tuple[str, ...], log: str, environment: dict[str, str], folder: str) -> None:
+def run_command(
+    *words: object,
+    variables: Mapping[str, str] | None = None,
+    timeout: float = 120.0,
+    waits: bool = False,
+) -> subprocess.CompletedProcess[str]:
+    """Run a command to its end, with further variables of `READ_LATER`; ``waits`` as above.
+
+    Raises:
+        TimeoutExpired: it did not end within ``timeout`` seconds, and was killed.
+
+    """
+    assert all(name.startswith(READ_LATER) for name in variables or ())
+    environment = {**os.environ, **(variables or {})}
+    with tempfile.TemporaryDirectory() as folder:
+        out, err = Path(folder, "out"), Path(folder, "err")
+        command = ForkedCommand([*map(str, words)], out, environment, errors=err, waits=waits)
+        try:
+            code = command.wait(timeout)
+        finally:
+            command.kill()
+        return subprocess.CompletedProcess(command.args, code, out.read_text(), err.read_text())
+
+
+def _run(
+    arguments: tuple[str, ...],
+    files: tuple[Path, Path],
+    environment: dict[str, str],
+    folder: Path,
+    waits: bool,
+) -> None:
     """Be the command, from a fork on."""
+    gc.freeze()  # a collection would write to every page that it shares with the server
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(folder)
-    written = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
-    nothing = os.open(os.devnull, os.O_RDONLY)
-    for source, place in ((nothing, 0), (written, 1), (written, 2)):
+    read = os.pipe()[0] if waits else os.open(os.devnull, os.O_RDONLY)
+    written = [os.open(file, os.O_WRONLY | os.O_APPEND) for file in files]
+    for place, source in enumerate((read, *written)):
         os.dup2(source, place)
-    os.close(written)
-    os.close(nothing)
+        os.close(source)
+    sys.stdin = os.fdopen(0, closefd=False)
     sys.argv = ["luxrelay", *arguments]
     from luxrelay.cli.main import main
 

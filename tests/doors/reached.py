@@ -98,6 +98,7 @@ WATCHED: Final[dict[tuple[str, str], Callable[[Any], Reading]]] = {
     ("luxrelay.archive.batches", "BatchWriter"): lambda made: Counter(
         {ARCHIVE: sum(batch.messages for batch in made.batches)}
     ),
+    ("forked", "ForkedCommand"): lambda made: of_process(getattr(made, "args", ())),
     ("subprocess", "Popen"): lambda made: of_process(getattr(made, "args", ())),
 }
 """Classes that count in the test's process, and how they are read."""

@@ -63,6 +63,7 @@ def test_it_loads_nothing_of_the_tests(new_node: Callable[[str], Any]) -> None:
     runtime = new_node("node").start()
     server = psutil.Process(runtime.pid).parent()
     assert server is not None
+    assert server.pid != os.getpid(), "it was started: a variable differs from the server's"
     assert server.num_threads() == 1
     mapped = Path(f"/proc/{server.pid}/maps").read_text()
     assert "pyarrow" not in mapped

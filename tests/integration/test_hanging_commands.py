@@ -18,6 +18,7 @@ from typing import Any
 
 import anyio
 import pytest
+from forked import run_command
 from hanging_ports import GATEWAYS, RELAYS, Encrypted, Listener, opened
 
 from luxrelay.bus import topic_namespace
@@ -119,8 +120,7 @@ def folder(tmp_path: Path) -> Path:
     run("keys", "new", str(tmp_path / "key.pem"))
     key = ["--key", str(tmp_path / "key.pem")]
     whose = ["--network", "test", "--owner", "11" * 20, "--messages", "1", "--topic", TOPIC]
-    issued = start("fees", "issue", *key, *whose)
-    (tmp_path / "quota").write_text(issued.communicate()[0])
+    (tmp_path / "quota").write_text(run_command("fees", "issue", *key, *whose).stdout)
     (tmp_path / "file").write_bytes(b"hello")
     (tmp_path / "relay.toml").write_text(
         f'[node]\nname = "relay"\nnetwork = "test"\ndata_dir = "data"\n'
@@ -142,14 +142,9 @@ def start(*words: str) -> subprocess.Popen[str]:
 
 
 def run(*words: str, end_s: float = END_S) -> tuple[int, str]:
-    """Return a command's exit code and what it said of errors; -9 for one that did not end."""
-    process = start(*words)
-    try:
-        process.wait(end_s)
-    except subprocess.TimeoutExpired:
-        process.kill()
-    _, said = process.communicate()
-    return process.returncode, said
+    """Return a command's exit code and what it said of errors; its input stays open and empty."""
+    done = run_command(*words, timeout=end_s, waits=True)
+    return done.returncode, done.stderr
 
 
 def test_every_command_that_takes_an_address_is_tried() -> None:

@@ -70,6 +70,7 @@ def listener() -> Iterator[Callable[[str], Listener]]:
 
 
 @pytest.mark.trial
+@pytest.mark.unforked
 @pytest.mark.parametrize("kind", PEERS)
 def test_a_relay_that_does_not_answer_holds_neither_rounds_nor_the_end(
     kind: str,
@@ -95,6 +96,7 @@ def test_a_relay_that_does_not_answer_holds_neither_rounds_nor_the_end(
 
 
 @pytest.mark.trial
+@pytest.mark.unforked
 def test_an_answer_of_nothing_to_a_comparison_is_blamed_and_asked_again(
     new_node: Callable[[str], Any],
 ) -> None:
@@ -131,6 +133,7 @@ def test_an_answer_of_nothing_to_a_comparison_is_blamed_and_asked_again(
 
 
 @pytest.mark.trial
+@pytest.mark.unforked
 def test_a_full_queue_does_not_hold_the_end(new_node: Callable[[str], Any]) -> None:
     """A gossip peer that takes nothing, with messages waiting for it, is no reason to stay."""
     node = new_node("node")
@@ -146,6 +149,7 @@ def test_a_full_queue_does_not_hold_the_end(new_node: Callable[[str], Any]) -> N
 
 
 @pytest.mark.trial
+@pytest.mark.unforked
 def test_clients_that_take_nothing_do_not_hold_the_end(new_node: Callable[[str], Any]) -> None:
     """Connections to every port that say nothing, or half a request, are no reason to stay."""
     node = new_node("node")
@@ -185,6 +189,7 @@ def publish(sync: str, count: int, size: int = 20) -> None:
 
 
 @pytest.mark.trial
+@pytest.mark.unforked
 def test_a_reload_that_hangs_or_breaks_holds_neither_the_node_nor_the_end(
     new_node: Callable[[str], Any], eventually: Callable[..., Any]
 ) -> None:
@@ -204,6 +209,7 @@ def test_a_reload_that_hangs_or_breaks_holds_neither_the_node_nor_the_end(
 
 
 @pytest.mark.trial
+@pytest.mark.unforked
 @pytest.mark.parametrize("side", ["asked", "asking"])
 def test_a_comparison_that_stays_half_open_does_not_hold_the_end(
     side: str, new_node: Callable[[str], Any]
@@ -238,6 +244,7 @@ def test_a_comparison_that_stays_half_open_does_not_hold_the_end(
 
 
 @pytest.mark.trial
+@pytest.mark.unforked
 def test_a_subscriber_that_does_not_read_does_not_hold_the_end(
     new_node: Callable[[str], Any],
 ) -> None:
@@ -257,6 +264,7 @@ def test_a_subscriber_that_does_not_read_does_not_hold_the_end(
 
 
 @pytest.mark.trial
+@pytest.mark.unforked
 def test_an_archive_that_hangs_does_not_hold_the_end(
     new_node: Callable[[str], Any],
     listener: Callable[[str], Listener],
@@ -298,6 +306,7 @@ socket.getaddrinfo = hangs
 
 
 @pytest.mark.trial
+@pytest.mark.unforked
 def test_a_name_that_is_never_answered_does_not_hold_the_end(
     new_node: Callable[[str], Any], tmp_path: Path, eventually: Callable[..., Any]
 ) -> None:

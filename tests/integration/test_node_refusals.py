@@ -3,13 +3,12 @@
 import json
 import os
 import socket
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from forked import run_command
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
 TOPIC = "/chat/1/room"
@@ -17,15 +16,7 @@ TOPIC = "/chat/1/room"
 
 def command(*words: str, environ: dict[str, str] | None = None) -> tuple[int, str, str]:
     """Run the command; return its exit code, its output and its errors."""
-    done = subprocess.run(
-        [sys.executable, "-m", "luxrelay", *words],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-        env={**os.environ, **(environ or {})},
-    )
+    done = run_command(*words, variables=environ)
     return done.returncode, done.stdout, done.stderr
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import trio
+from forked import run_command
 
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.fee import FeeProof
@@ -87,11 +87,7 @@ def client_of(node: NodeProcess, place: Runtime) -> Iterator[RelayClient]:
 
 def publish(place: Runtime, key: Path, *words: object) -> subprocess.CompletedProcess[str]:
     """Run the command with a sender's key."""
-    return subprocess.run(
-        [sys.executable, "-m", "luxrelay", "publish", "--relay", place.sync, "--topic", TOPIC,
-         "--key", str(key), *map(str, words)],
-        capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
+    return run_command("publish", "--relay", place.sync, "--topic", TOPIC, "--key", key, *words)
 
 
 def now_ms() -> int:

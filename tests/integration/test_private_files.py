@@ -20,6 +20,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
+from forked import run_command
 
 Eventually = Callable[..., Any]
 NOBODY = 65534
@@ -43,14 +44,7 @@ READ = (
 
 def luxrelay(*words: object, seconds: float = 60.0) -> subprocess.CompletedProcess[str]:
     """Run a command as users do; one that hangs fails the test."""
-    return subprocess.run(
-        [sys.executable, "-m", "luxrelay", *map(str, words)],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=seconds,
-        check=False,
-    )
+    return run_command(*words, timeout=seconds)
 
 
 def gated(new_node: Callable[[str], Any], name: str) -> Any:

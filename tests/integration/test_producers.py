@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from forked import run_command
 
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, lane, topic_namespace
 from luxrelay.bus.namespace import (
@@ -40,13 +39,7 @@ def said() -> Callable[..., str]:
     """Runs a command that must succeed, as users run it, and returns what it printed."""
 
     def run(*arguments: object) -> str:
-        done = subprocess.run(
-            [sys.executable, "-m", "luxrelay", *map(str, arguments)],
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=120,
-        )
+        done = run_command(*arguments)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
 from luxrelay.archive.chart_data import Chart, Outage, Series
-from luxrelay.archive.folder import require_local
 from luxrelay.bus import Code
 from luxrelay.files import write_whole
 
@@ -82,7 +81,7 @@ class RunReport:
 def report(run: RunReport, *, out: Path) -> Path:
     """Write the page about ``run`` to ``out``, whole or not at all, and return its path."""
     page = render(run)
-    require_local(out).parent.mkdir(parents=True, exist_ok=True)
+    out.parent.mkdir(parents=True, exist_ok=True)
     write_whole(out, page.encode(), mode=0o644)
     return out
 

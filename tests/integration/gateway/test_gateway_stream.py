@@ -371,7 +371,7 @@ def test_a_revoked_token_ends_its_subscription(stand: Stand) -> None:
 
 def test_a_token_that_expires_ends_its_subscription(stand: Stand) -> None:
     """The node closes the WebSocket with a code of its own; the clock decides, not the file."""
-    text, _ = stand.tokens.new("reader", ["read"], now_ms() - 86_400_000 + 500, days=1)
+    text, _ = stand.tokens.new("reader", ["read"], now_ms() - 86_400_000 + 3_000, days=1)
     with RelayClient(stand.address, token=text, timeout_s=20) as client:
         events = subscribe(client, Subscribe(namespaces=[PARENT]), retry=NO_RETRY)
 
