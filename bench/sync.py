@@ -116,7 +116,9 @@ def serve(channel: Connection) -> None:
         store = RelayStore.open(Path(folder) / "store", ROOMY, now_ms=now_ms())
         for group in messages(MESSAGES):
             store.put_many(group, now_ms())
-        server = RelaySyncServer(store, SyncServerConfig(port=0, fairness=FREE), clock_ms=now_ms)
+        # All clients have one address here, and connect at once before anything is timed.
+        config = SyncServerConfig(port=0, fairness=FREE, address_connections_burst=8 * CLIENTS)
+        server = RelaySyncServer(store, config, clock_ms=now_ms)
         channel.send(server.start())
         while channel.recv() != "stop":
             used = resource.getrusage(resource.RUSAGE_SELF)
@@ -313,7 +315,7 @@ def with_checks(client: RelaySyncClient) -> None:
 def shares(address: str, used: Callable[[], tuple[int, float]]) -> None:
     """Print how evenly many clients are served at once."""
     before, done = used()[0], []
-    ready = threading.Barrier(CLIENTS)
+    ready = threading.Barrier(CLIENTS, timeout=60)
 
     def pull() -> None:
         with RelaySyncClient(address) as client:

@@ -20,6 +20,10 @@ later. The lowest start is next, less
 what a call has gained by waiting (`ageing_bytes_per_s`), so that a low weight is slower and never
 starves (P33). Bytes are known only when read: a turn is charged an estimate, corrected afterwards.
 
+*Reading waits for sending*: both need the interpreter, and reading would win. Then the pages of 200
+clients stand in memory at once and all end last. Only what was read a moment ago counts, so slow
+readers leave the others ``sending_bytes_max`` each ``sending_s``, which is above the usual rate.
+
 *Inputs and what they may cause*: ``open`` a refusal; ``ask``, ``done``, ``close`` and ``wake``
 grants; ``wake`` also the end of a stalled call.
 
@@ -32,7 +36,7 @@ has taken nothing for ``stall_s``.
 weights in the same order, because points alone starve everybody else (P33). Its ages in seconds are
 milliseconds (P32).
 
-*What else to change when you change this*: ``rpc/turns.py`` (the driver), ``rpc/calls.py``.
+*What else to change when you change this*: ``rpc/fair_queue.py`` (the driver), ``rpc/calls.py``.
 
 Source: LP-6421 §6.1, §6.2; decisions P32, P33, P34; 21-40 to 21-42.
 """
@@ -57,6 +61,10 @@ class FairnessConfig:
     """Calls that read the store at once."""
     held_bytes_max: int = 64 * 1024 * 1024
     """Bytes read and not yet taken by their readers, all calls together; beyond it nobody reads."""
+    sending_bytes_max: int = 2 * 1024 * 1024
+    """Of those, bytes read within the last `sending_s`; beyond it reading waits for sending."""
+    sending_s: float = 0.1
+    """After this long, held bytes wait for a slow reader and not for this server, seconds."""
     peer_streams_max: int = 4
     """Calls of one peer that take part at once; further ones wait (P34)."""
     peer_calls_max: int = 32
@@ -152,6 +160,7 @@ class _Call:
     waiting: bool = False
     reading: bool = False
     held: int = 0
+    sending_until: float = 0.0
     stalled_at: float = float("inf")
     estimate: int = 64 * 1024
 
@@ -224,7 +233,7 @@ class FairQueue:
         self._reading -= 1
         peer.finish += (size - entry.estimate) / entry.weight
         entry.estimate = max(1, size)
-        entry.held = size
+        entry.held, entry.sending_until = size, now + self._config.sending_s
         entry.stalled_at = now + self._config.stall_s if size else float("inf")
         self._held += size
         peer.outgoing.take(size, now)
@@ -272,7 +281,7 @@ class FairQueue:
 
     def wake_at(self) -> float | None:
         """Return when `wake` has something to do, monotonic seconds; None for never."""
-        soonest = min((each.stalled_at for each in self._calls.values()), default=float("inf"))
+        soonest = min([each.stalled_at for each in self._calls.values()], default=float("inf"))
         if self._wake_at is not None:
             soonest = min(soonest, self._wake_at)
         return None if soonest == float("inf") else soonest
@@ -301,6 +310,10 @@ class FairQueue:
             chosen = self._next(now)
             if chosen is None:
                 return
+            sending = [c for c in self._calls.values() if c.held and c.sending_until > now]
+            if sum([each.held for each in sending]) >= self._config.sending_bytes_max:
+                self._wake_at = min(each.sending_until for each in sending)
+                return
             entry = self._calls[chosen]
             self._virtual = max(self._virtual, entry.start)
             entry.waiting, entry.reading = False, True
@@ -313,8 +326,11 @@ class FairQueue:
         lowest = float("inf")
         pause = float("inf")
         general = self._out.wait(now)
+        ageing = self._config.ageing_bytes_per_s
         for call, entry in self._calls.items():
-            if not entry.waiting:
+            # Rates are asked only of a call that would win: all calls pass here for each turn.
+            key = entry.start - (now - entry.asked_at) * ageing if entry.waiting else lowest
+            if key >= lowest:
                 continue
             peer = self._peers[entry.peer]
             if call not in peer.calls[: self._config.peer_streams_max]:
@@ -323,9 +339,7 @@ class FairQueue:
             if wait > 0:
                 pause = min(pause, wait)
                 continue
-            key = entry.start - (now - entry.asked_at) * self._config.ageing_bytes_per_s
-            if key < lowest:
-                best, lowest = call, key
+            best, lowest = call, key
         if best is None and pause < float("inf"):
             self._wake_at = now + pause
         return best

@@ -379,3 +379,18 @@ def test_refuse_a_configuration_that_cannot_work(changes: dict[str, float]) -> N
     """Bounds are positive, and weights keep the order of LP-6421 §6.2."""
     with pytest.raises(SyncArgumentError):
         FairnessConfig(**changes)
+
+
+def test_reading_waits_for_sending_and_not_for_a_slow_reader() -> None:
+    """Until what was just read is taken, or for `sending_s`."""
+    world = World()
+    first, second, third = (world.open(peer) for peer in "abc")
+    queue = world.queue
+    assert queue.drain() == [Grant(first)]
+    queue.done(first, FREE.sending_bytes_max, 0.0)
+    assert (queue.drain(), queue.wake_at()) == ([], FREE.sending_s)
+    queue.close(first, 0.0)
+    assert queue.drain() == [Grant(second)]
+    queue.done(second, FREE.sending_bytes_max, 0.0)
+    queue.wake(FREE.sending_s)
+    assert queue.drain() == [Grant(third)]

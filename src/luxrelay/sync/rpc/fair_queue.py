@@ -80,6 +80,7 @@ class Turnstile:
         self._next = 0
         self._closed = False
         self._watcher: threading.Thread | None = None
+        self._watched_until: float | None = None
         self.stalled = 0
         """Calls ended because their reader took nothing."""
 
@@ -190,7 +191,10 @@ class Turnstile:
             else:
                 self.stalled += 1
                 cancels.append(waiter.cancel)
-        self._changed.notify()
+        # The watcher is woken only to wait less: each waking takes the interpreter from a reader.
+        wake_at = self._queue.wake_at()
+        if wake_at is not None and (self._watched_until is None or wake_at < self._watched_until):
+            self._changed.notify()
         return cancels
 
     def _watch(self) -> None:
@@ -198,7 +202,7 @@ class Turnstile:
             with self._changed:
                 if self._closed:
                     return
-                wake_at = self._queue.wake_at()
+                wake_at = self._watched_until = self._queue.wake_at()
                 now = time.monotonic()
                 if wake_at is None or wake_at > now:
                     self._changed.wait(None if wake_at is None else wake_at - now)
