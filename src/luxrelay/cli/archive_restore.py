@@ -15,6 +15,7 @@ from luxrelay.cli.archive_common import add_out, add_rules, rules_of, show
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.output import Progress, printable
 from luxrelay.errors import ArchiveError, UsageError
+from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import RelayStore, RelayStoreConfig
 
 if TYPE_CHECKING:
@@ -131,6 +132,8 @@ def _restore(arguments: argparse.Namespace) -> int:
             progress=lambda read: progress.update(f"{read:,} messages read"),
         )
     progress.close()
+    if arguments.store.name == STORE_FOLDER:
+        print(complete_folder(arguments.store.parent), file=sys.stderr)
     show(
         arguments,
         {

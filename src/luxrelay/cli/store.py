@@ -19,6 +19,7 @@ from luxrelay.cli.output import Progress, print_json, table
 from luxrelay.cli.store_import import register_import
 from luxrelay.errors import InputError, UsageError
 from luxrelay.files import write_whole
+from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import (
     NamespaceHead,
     NamespaceQuery,
@@ -119,7 +120,7 @@ def _register_export(actions: SubParsers) -> None:
     )
     _add_folder(repair)
     repair.add_argument(
-        "--out", type=local_path, metavar="NEW", required=True, help="folder for the new store"
+        "--out", type=local_path, metavar="NEW", required=True, help="the new data folder"
     )
     repair.add_argument("--json", action="store_true", help="print JSON")
 
@@ -131,7 +132,7 @@ def _add_folder(parser: argparse.ArgumentParser) -> None:
 
 
 def _store_folder(given: Path) -> Path:
-    inner = given / "store"
+    inner = given / STORE_FOLDER
     return inner if (inner / MARKER).exists() else given
 
 
@@ -235,7 +236,11 @@ def _verify(arguments: argparse.Namespace) -> int:
 
 
 def _repair(arguments: argparse.Namespace) -> int:
-    found = salvage(_claimed_folder(arguments.folder), arguments.out, RelayStoreConfig())
+    old, new = _claimed_folder(arguments.folder), arguments.out
+    if new.exists() and (not new.is_dir() or any(new.iterdir())):
+        raise UsageError("the folder for the repaired store is not empty", where=str(new))
+    found = salvage(old, new / STORE_FOLDER, RelayStoreConfig())
+    print(complete_folder(new, old.parent if old.name == STORE_FOLDER else None), file=sys.stderr)
     if arguments.json:
         print_json(
             {
@@ -285,8 +290,6 @@ def _export(arguments: argparse.Namespace) -> int:
     if arguments.namespace is not None:
         chosen = NamespaceId(hex_bytes(arguments.namespace, 20, "--namespace"))
     if arguments.format != "json":
-        from luxrelay.cli.store import export_segments  # noqa: PLC0415  it imports us
-
         return export_segments(arguments, chosen)
     count = 0
 

@@ -32,6 +32,7 @@ from luxrelay.bus.bound import verify_header_bound
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import Progress, print_json, printable
 from luxrelay.errors import InputError, LuxRelayError
+from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.text import parse_json
 from luxrelay.wire import from_hex
@@ -98,7 +99,7 @@ def _import(arguments: argparse.Namespace) -> int:
     progress = Progress()
     with (
         _opened(arguments.file) as lines,
-        RelayStore.open(arguments.folder / "store", config, now_ms=now_ms) as store,
+        RelayStore.open(arguments.folder / STORE_FOLDER, config, now_ms=now_ms) as store,
     ):
         for batch in _batches(proven(lines, source, refused, now_ms, arguments.bound)):
             told = store.put_many(batch, now_ms)
@@ -107,6 +108,7 @@ def _import(arguments: argparse.Namespace) -> int:
                 why = store.why_full(batch[told.index(PutOutcome.FULL)])
             progress.update(f"{outcomes.total():,} messages read")
     progress.close()
+    print(complete_folder(arguments.folder), file=sys.stderr)
     for line in refused.named:
         print(printable(line), file=sys.stderr)
     if refused.count > len(refused.named):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -126,6 +127,44 @@ class DataFolder:
         if runtime is not None and runtime.pid == os.getpid():
             with suppress(OSError):  # its process id tells a stale file anyway
                 (self.path / RUNTIME_FILE).unlink(missing_ok=True)
+
+
+def complete_folder(path: Path, old: Path | None = None) -> str:
+    """Make a folder with a restored store one that a node starts on; return what its identity is.
+
+    Args:
+        path: Holds the store.
+        old: The data folder that it replaces: identity, tokens, bans and all else but the store
+            are copied from there.
+
+    Raises:
+        NodeError: the disk refuses it (``store.io``).
+        KeyFileError: the identity cannot be used.
+
+    Source: P58.
+
+    """
+    try:
+        if old is not None and (old / IDENTITY_FILE).exists():
+            # The identity comes last: a node refuses a folder that was left half done.
+            apart = {STORE_FOLDER, RUNTIME_FILE, IDENTITY_FILE}
+            for entry in old.iterdir():
+                if entry.name not in apart and not path.resolve().is_relative_to(entry.resolve()):
+                    (shutil.copytree if entry.is_dir() else shutil.copy2)(entry, path / entry.name)
+            shutil.copy2(old / IDENTITY_FILE, path / IDENTITY_FILE)
+            return f"{path} has the identity and the tokens of {old}: run one of the two only"
+        names = {entry.name for entry in path.iterdir()}
+    except OSError as error:
+        raise NodeError(
+            f"cannot write the data folder: {error}", where=str(path), code="store.io"
+        ) from error
+    if IDENTITY_FILE in names:
+        return f"{path} keeps its identity"
+    if names != {STORE_FOLDER}:  # a node makes all of its folder private, whoever's it is
+        return f"{path} holds other files and no {IDENTITY_FILE}: no node starts on it as it is"
+    read_or_create(path / IDENTITY_FILE)
+    DataFolder(path)
+    return f"{path} has a new identity; copy the old {IDENTITY_FILE} over it to keep a peer id"
 
 
 def _without_identity(path: Path, names: set[str]) -> NodeError:
