@@ -1,4 +1,4 @@
-"""No URI becomes a local folder: each option of each command, each key, each call of the library."""
+"""No URI becomes a local folder: each option of each command, each key, and the library."""
 
 import argparse
 from collections.abc import Callable, Iterator

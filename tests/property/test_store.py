@@ -78,6 +78,11 @@ DESCRIPTIONS = st.fixed_dictionaries(
 )
 
 
+def within(gaps: list[tuple[int, int]]) -> list[int]:
+    """Return the sequences of some gaps."""
+    return [seq for first, last in gaps for seq in range(first, last + 1)]
+
+
 class StoreAgainstOracle(RuleBasedStateMachine):
     """Does everything twice."""
 
@@ -195,18 +200,26 @@ class StoreAgainstOracle(RuleBasedStateMachine):
             "held": held,
         }
         expected = self.slow.matches(NamespaceQuery(**fields), self.now)
+        told: list[int] = []
         found: list[Any] = []
         cursor = b""
         while True:
             answer = self.fast.query(NamespaceQuery(**fields, cursor=cursor), self.now)
             assert len(answer.messages) <= (limit or CONFIG.page_messages_default)
             found += answer.messages
+            told += within(answer.gaps)
             if not answer.has_more:
                 break
             # An offset counts matches of the first page only, and page_rows_max may end it early.
             fields["offset"] = 0
             cursor = answer.next_cursor
 
+        served = {message.seq for message in found}
+        assert not served & set(told), "what is served is no gap"
+        if served and not offset and ages == (None, None):
+            latest = self.fast.head(namespace).latest_seq
+            asked = range(min(served), min(seqs[1] or latest, latest) + 1)
+            assert set(asked) <= served | set(told), "each sequence is served or told (P53)"
         if offset == 0 or len(self.slow.held) < CONFIG.page_rows_max:
             assert [
                 (message.header_bytes, message.blob, message.received_at, message.expires_at)
@@ -269,7 +282,10 @@ class StoreAgainstOracle(RuleBasedStateMachine):
             sizes += head.size_bytes
             assert head == self.slow.head(namespace, head.size_bytes)
             expected = self.slow.gaps(namespace) if namespace in self.slow.known else []
-            assert self.fast.gaps(namespace) == expected
+            assert self.fast.expected(namespace) == expected
+            held = {each.slot[1] for each in self.slow.held if each.slot[0] == namespace}
+            absent = set(range(min(held, default=head.latest_seq + 1), head.latest_seq + 1)) - held
+            assert within(self.fast.gaps(namespace)) == sorted(absent | set(within(expected)))
         stats = self.fast.stats()
         assert (stats.messages, stats.size_bytes) == (len(self.slow.held), sizes)
         assert self.lanes(oracle.PARENT) == sorted(

@@ -123,7 +123,8 @@ def test_only_what_may_go_goes(begun: int, steps: list[tuple[str, object]], chun
                 heads = [store.head(SPACE) for store in (plain, thin)]
                 assert heads[0].contiguous_seq == heads[1].contiguous_seq
                 assert heads[0].latest_header_hash == heads[1].latest_header_hash
-                assert plain.gaps(SPACE) == thin.gaps(SPACE)
+                assert plain.expected(SPACE) == thin.expected(SPACE)
+                assert thin.gaps(SPACE) == told[1]
             held = {m.seq for m in all_of(plain, now)[0]}
             missing = {
                 seq for first, last in all_of(thin, now)[1] for seq in range(first, last + 1)

@@ -14,7 +14,6 @@ from typing import Final, Literal
 from luxrelay.archive.offsets import Offsets, parse_offsets
 from luxrelay.bus import constants as c
 from luxrelay.errors import ArchiveArgumentError
-from luxrelay.files import uri_fault
 from luxrelay.text import parse_json
 from luxrelay.wire import from_hex
 
@@ -140,7 +139,7 @@ class _PathText:
     name: str
 
     def __call__(self, option: str, value: str) -> dict[str, object]:
-        if not value or "\0" in value or len(value) > PATH_CHARS_MAX or uri_fault(value):
+        if not value or "\0" in value or len(value) > PATH_CHARS_MAX:
             raise _wrong(option, value, "the path of a file")
         return {self.name: value}
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -44,6 +45,7 @@ class ArchiveStorePage:
     has_more: bool
     next_cursor: bytes
     earliest_seq: int
+    gaps: Sequence[tuple[int, int]] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +72,9 @@ class ArchiveStore:
         ArchiveError: ``archive.foreign`` or ``archive.setup``.
 
     """
+
+    cursor_key = b""
+    """None: a gateway joins these pages with its store's by positions that it makes (P54)."""
 
     def __init__(self, path: Path) -> None:
         self._lock, self._search_lock = threading.Lock(), threading.Lock()
@@ -126,7 +131,18 @@ class ArchiveStore:
             has_more=more,
             next_cursor=b"" if last is None else last.seq.to_bytes(8, "big") + last.content_id,
             earliest_seq=self.head(query.namespace_id).earliest_seq,
+            gaps=self._gaps(query, [each.place for each in page.messages]),
         )
+
+    def _gaps(self, query: NamespaceQuery, places: Sequence[AnswerPlace]) -> list[tuple[int, int]]:
+        """Return the gaps before the rows of a page that may lie in its span of time (P53)."""
+        began = int.from_bytes(query.cursor[:8], "big") or query.from_seq
+        before = AnswerPlace(0, b"", max(began, self.head(query.namespace_id).floor), b"")
+        return [
+            (one.seq + 1, other.seq - 1)
+            for one, other in pairwise([before, *places])
+            if other.seq - one.seq > 1 and query.meets(one.timestamp, other.timestamp)
+        ]
 
     def query_time(self, query: TimeQuery, now_ms: int) -> IndexPage:
         """Return one page of all namespaces in the order of a store's index of time."""

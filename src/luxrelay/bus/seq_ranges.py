@@ -37,6 +37,42 @@ def without(ranges: SeqRanges, seq: int) -> list[tuple[int, int]]:
     return [*ranges[:index], *rest, *ranges[index + 1 :]]
 
 
+def gaps_begin(served_seq: int, *, row_seq: int, floor_seq: int, latest_seq: int) -> int:
+    """Return the lowest sequence that is a gap when it is missing, at every door (P53).
+
+    What lies below the earliest message has left the window, unless it is above the floor: then it
+    is expected still, or was thinned.
+
+    Args:
+        served_seq: Lowest sequence served; 0 when none is.
+        row_seq: Lowest sequence with a row, expired or not; 0 without one.
+        floor_seq: Nothing at or below it is expected.
+        latest_seq: Highest sequence ever stored.
+
+    """
+    begin = served_seq or latest_seq + 1
+    return begin if 0 < row_seq <= floor_seq + 1 else min(begin, floor_seq + 1)
+
+
+def begins_too_early(
+    from_seq: int, from_ms: int, *, earliest_seq: int, latest_seq: int, window_start_ms: int
+) -> bool:
+    """Return True when a query asks for what has left the window, so that it is not complete.
+
+    Args:
+        from_seq: The query's lower bound, exclusive.
+        from_ms: Its lowest timestamp, Unix milliseconds; 0 for none.
+        earliest_seq: Lowest sequence served; 0 when none is.
+        latest_seq: Highest sequence ever stored.
+        window_start_ms: Nothing with a later timestamp has expired, Unix milliseconds.
+
+    Source: P23, P53.
+
+    """
+    lowest = earliest_seq or latest_seq + 1
+    return from_seq + 1 < lowest and from_ms <= max(0, window_start_ms)
+
+
 @dataclass(slots=True)
 class ToldGaps:
     """Gaps that a subscriber was told and that may be filled still; a copy is all that it needs."""
@@ -49,7 +85,7 @@ class ToldGaps:
         """Remember a gap, both ends inclusive."""
         gaps = self.ranges.setdefault(namespace_id, [])
         if gaps and first <= gaps[-1][1] + 1:  # told again, from an earlier begin
-            gaps[:] = _merged(sorted((*gaps, (first, last))))
+            gaps[:] = merged(sorted((*gaps, (first, last))))
         else:
             gaps.append((first, last))
         del gaps[:-GAPS_MAX]
@@ -74,7 +110,7 @@ class ToldGaps:
                 yield namespace_id, first, last
 
 
-def _merged(ranges: SeqRanges) -> list[tuple[int, int]]:
+def merged(ranges: SeqRanges) -> list[tuple[int, int]]:
     """Return ascending ranges, those joined that meet."""
     found: list[tuple[int, int]] = []
     for first, last in ranges:

@@ -82,6 +82,8 @@ class Code(IntEnum):
     """The sidecar's container is not the one the header refers to (LP-6411 §2.10)."""
     UNCHECKABLE = 1214
     """The policy asks what this node cannot find out: a balance, an identity (LP-6410 §4)."""
+    CATCHING_UP = 1215
+    """The node has just started and may be behind its peers; publish again (P55)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from luxrelay.bus import MsgHeader, check_sidecar
+from luxrelay.bus import MsgHeader, NamespaceId, check_sidecar
 from luxrelay.cli.arguments import (
     SubParsers,
     add_command,
@@ -20,9 +20,10 @@ from luxrelay.cli.arguments import (
 )
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import HeaderError, SyncRemoteError
-from luxrelay.sync import PeerHead, RelaySyncClient, WireMessage
+from luxrelay.sync import PeerHead, RelaySyncClient, SyncStatus, WireMessage
 
 _U64 = 2**64 - 1
+_GAPS_NAMED = 10
 
 
 def register(commands: SubParsers) -> None:
@@ -92,10 +93,10 @@ def _add_bounds(query: argparse.ArgumentParser) -> None:
 def _query(arguments: argparse.Namespace) -> int:
     namespace = chosen_namespace(arguments)
     shown: list[tuple[MsgHeader, WireMessage]] = []
-    more = False
+    statuses: dict[NamespaceId, SyncStatus] = {}
     with open_relay(arguments) as relay:
         heads = list(relay.list_heads(namespace)) if arguments.lanes else []
-        chosen = [h.namespace_id for h in heads if h.messages] if arguments.lanes else [namespace]
+        chosen = [h.namespace_id for h in heads if h.latest_seq] if arguments.lanes else [namespace]
         for each in chosen:
             page = relay.sync_page(
                 each,
@@ -105,12 +106,24 @@ def _query(arguments: argparse.Namespace) -> int:
                 from_time=arguments.from_ms,
                 to_time=arguments.to_ms,
             )
-            more |= page.status.has_more
+            statuses[each] = page.status
             shown += [(_decode(message, relay.address), message) for message in page.messages]
         if arguments.sidecars:
             shown = [(h, replace(m, sidecar=_sidecar(relay, h, m))) for h, m in shown]
+    more = any(status.has_more for status in statuses.values())
     if arguments.json:
-        print_json({"messages": [_as_json(h, m) for h, m in shown], "hasMore": more})
+        print_json(
+            {
+                "messages": [_as_json(h, m) for h, m in shown],
+                "hasMore": more,
+                "complete": all(status.complete for status in statuses.values()),
+                "gaps": [
+                    {"namespaceId": "0x" + name.hex(), "first": gap.first, "last": gap.last}
+                    for name, status in statuses.items()
+                    for gap in status.gaps
+                ],
+            }
+        )
         return 0
     rows = [
         (h.namespace_id.hex()[:12], h.seq, _moment(h.timestamp), h.blob_len, _payload(h, m))
@@ -124,13 +137,29 @@ def _query(arguments: argparse.Namespace) -> int:
         print(f"luxrelay: {words}", file=sys.stderr)
     if more:
         print("more messages follow: raise --limit or --from-seq")
+    for name, status in statuses.items():
+        if words := _missing(status):
+            print(f"luxrelay: {name.hex()[:12]} is not complete: {words}", file=sys.stderr)
     return 0
+
+
+def _missing(status: SyncStatus) -> str:
+    """Return what a page lacks; empty when it lacks nothing (P53)."""
+    if status.gaps:
+        named = ", ".join(f"{gap.first} to {gap.last}" for gap in status.gaps[:_GAPS_NAMED])
+        rest = " …" if len(status.gaps) > _GAPS_NAMED else ""
+        return f"{sum(gap.size for gap in status.gaps):,} missing ({named}{rest})"
+    if status.complete or status.has_more:
+        return ""
+    if status.earliest_seq:
+        return f"the relay holds it from sequence {status.earliest_seq} on"
+    return "its messages have left the relay"
 
 
 def _head(arguments: argparse.Namespace) -> int:
     namespace = chosen_namespace(arguments)
     with open_relay(arguments) as relay:
-        heads = [head for head in relay.list_heads(namespace) if head.messages]
+        heads = [head for head in relay.list_heads(namespace) if head.latest_seq]
     if arguments.json:
         print_json([_head_json(head) for head in heads])
         return 0
@@ -207,6 +236,7 @@ def _head_json(head: PeerHead) -> dict[str, Any]:
         "latestSeq": head.latest_seq,
         "finalizedSeq": head.finalized_seq,
         "latestTimestamp": head.latest_timestamp,
+        "floorSeq": head.floor_seq,
         "messages": head.messages,
         "sizeBytes": head.size_bytes,
     }

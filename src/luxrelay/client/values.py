@@ -94,6 +94,11 @@ class Receipt:
     """Peers that have announced it to the node since."""
     retry_after_ms: int = 0
     """Milliseconds after which the same message may be taken; 0 when time alone changes nothing."""
+    fate: str = ""
+    """``stored``, ``superseded``, ``expired``, ``thinned`` or ``evicted``; empty for a message that
+    the node never stored or does not remember, and from an older node (P56)."""
+    superseded_by: bytes = b""
+    """Content id of the message that has won its slot, 32 bytes; sign anew at ``expected_seq``."""
 
     @property
     def retry_after(self) -> float | None:
@@ -113,6 +118,8 @@ class Receipt:
             digest=from_hex(str(value["digest"] or "")),
             seen_back=int(value["seenBack"]),
             retry_after_ms=int(value.get("retryAfterMs", 0)),  # an older node does not say
+            fate=str(value.get("fate") or ""),
+            superseded_by=from_hex(str(value.get("supersededBy") or "")),
         )
 
 

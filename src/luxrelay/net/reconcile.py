@@ -21,7 +21,7 @@ Implications".
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, fields, replace
 from random import Random
@@ -252,12 +252,17 @@ class ReconcileStreams:
         return StreamClient(PREFIX + peer_text(peer), carrier, deadlines)
 
     @asynccontextmanager
-    async def clients(self, rng: Random) -> AsyncIterator[list[StreamClient]]:
+    async def clients(
+        self, rng: Random, among: Container[str] | None = None
+    ) -> AsyncIterator[list[StreamClient]]:
         """Yield clients of a few connected peers; closed afterwards, and when this is cancelled.
 
         Closing ends what a worker thread waits for, so that a node that stops need not wait.
+        With ``among`` only peers of these ids, base58, are chosen.
         """
         peers = sorted(self._host.connected())
+        if among is not None:
+            peers = [peer for peer in peers if peer_text(peer) in among]
         chosen = rng.sample(peers, min(len(peers), self._config.asked_max))
         made = [self.client(peer) for peer in chosen]
         async with trio.open_nursery() as nursery:

@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeVar, get_args
 
-from luxrelay.bus import MsgHeader, sender_address, verify_header
+from luxrelay.bus import MsgHeader, sender_address, sha3_commitment, verify_header
 from luxrelay.bus import constants as c
 from luxrelay.bus.bound import verify_header_bound
 from luxrelay.errors import (
@@ -227,7 +227,7 @@ class OlderMessages:
 
         def ask() -> bytes | None:
             blob = self._client.get_blob(commitment)
-            if blob is not None and hashlib.sha3_256(blob).digest() != commitment:
+            if blob is not None and sha3_commitment(blob) != commitment:
                 raise self._bad("a blob of another commitment")
             return blob
 

@@ -48,6 +48,7 @@ from luxrelay.node.policies import CurrentPolicies, carried_of
 from luxrelay.node.serving import meter_of, serving_of
 from luxrelay.node.stages.deliver import Feed
 from luxrelay.node.stages.verify import Judge, JudgeConfig, StoreKnowledge
+from luxrelay.node.start_gate import StartGate
 from luxrelay.node.subscription_messages import StoreFollowing
 from luxrelay.node.tracing import Traces
 from luxrelay.node.tuning import read_places
@@ -159,9 +160,8 @@ def assemble(
     carried = _carried(config, store, policies)
     guards = make_guards(config, store)
     judge = judge_of(config, store, policies, guards)
-    net_config, meter = net_config_of(config), meter_of(config)
+    net_config, meter, spread = net_config_of(config), meter_of(config), LoopSpread()
     host = _host(config, identity, net_config, meter)
-    spread = LoopSpread()
     blobs = blob_side_of(config, identity, host, store, carried=carried, rng=rng, clock_ms=wall_ms)
     clocks = PeerClocks(peers_min=config.peering.clock_peers_min)
     feed = Feed(trio.lowlevel.current_trio_token().run_sync_soon, wall_ms)
@@ -183,6 +183,7 @@ def assemble(
         carried=carried,
         announced=lambda peer, stamp_ms: clocks.announced(peer, stamp_ms, steady_ms()),
     )
+    doors.gate = StartGate(_start_wait_ms(config, store) / 1000)
     driver = spread.driver = _driver(config, net_config, host, doors, rng=rng, clocks=clocks)
     carried.told = _follower(config, driver, policies, blobs.news.tell)
     blame = GossipBlame(driver.app_score, steady_ms)
@@ -216,6 +217,13 @@ def assemble(
         carried=carried,
         network=_network(config, net_config, doors, driver),
     )
+
+
+def _start_wait_ms(config: NodeConfig, store: RelayStore) -> int:
+    """Return how long publishers wait for the first catch-up at most; 0 where none comes (P55)."""
+    limits = config.sync_limits
+    compares = config.gossip_peers and limits.reconcile_interval_ms and store.stats().namespaces
+    return limits.start_wait_ms if config.sync_peers or compares else 0
 
 
 def _network(
@@ -327,6 +335,7 @@ def _server(
         serving_of(config),
         clock_ms=wall_ms,
         publisher=doors if config.allow_publish else None,
+        hold=doors.gate.hold,
         followed=followed,
         handoff=store if config.allow_handoff else None,
         subscribed=carried,

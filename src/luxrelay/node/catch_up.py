@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, astuple, dataclass
 from typing import Any, Final
 
-from luxrelay.bus import Code, MsgHeader, NamespaceId, Verdict, VerdictKind
+from luxrelay.bus import ACCEPTED, Code, MsgHeader, NamespaceId, Verdict, VerdictKind
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.conduct import Cause
 from luxrelay.errors import LuxRelayError, SyncProtocolError
@@ -33,7 +33,7 @@ from luxrelay.node.totals import BLOBS
 from luxrelay.store import NamespaceHead, RelayStore, StoredMessage, TimeQuery
 from luxrelay.sync import ClientTls, PeerHead, RelaySyncClient, WireMessage
 from luxrelay.sync.fetch import Blame, FetchConfig
-from luxrelay.sync.postponed import PostponedMessages, Spans
+from luxrelay.sync.postponed import DeclinedMessages, PostponedMessages, Spans, Terms, joined
 from luxrelay.sync.report import (
     AcceptResult,
     CatchUpProgress,
@@ -53,11 +53,26 @@ WINDOWS_MAX: Final = 256
 """Peers whose links are remembered for comparisons; the one compared with longest ago is not."""
 PAUSE_MIN_S: Final = 0.1
 """Between two catch-ups, however long one takes."""
+PAUSE_FIRST_S: Final = 0.25
+"""Between two attempts while publishers wait for the first one that a peer answers (P55)."""
 POSTPONED_MAX: Final = 65_536
 """Messages remembered that came before their time."""
 RECONCILE_TRIES: Final = 3
 """Peers tried for one comparison: some are away, or do not know the stream."""
 _ALREADY_HERE: Final = frozenset({Code.DUPLICATE, Code.CONTENTION})
+_DECLINED: Final = frozenset(
+    {
+        Code.STORE_FULL,
+        Code.EXPIRED,
+        Code.INVALID_NAMESPACE,
+        Code.POLICY_VIOLATION,
+        Code.FEE_TOO_LOW,
+        Code.UNCHECKABLE,
+        Code.UNSUPPORTED_COMMITMENT,
+        Code.UNSUPPORTED_SCHEME,
+    }
+)
+"""Why a message is ignored here, and would be again under the same terms (P57)."""
 
 
 class StoreSink:
@@ -69,9 +84,12 @@ class StoreSink:
         self._doors = doors
         self._postponed = postponed
         self._noting = threading.Lock()  # catching up and comparing have threads of their own
+        self._declined = DeclinedMessages(postponed.entries_max, self._terms)
+        self.declined = 0
+        """Messages that came and are not kept here."""
         self.early = 0
         """Messages that came before their time."""
-        self.gaps = store.gaps
+        self.gaps = store.expected
         self.skip_to = store.skip_to
         self.pages = 0
         """Pages that were judged; who watches a round sees by it that it moves on."""
@@ -88,7 +106,11 @@ class StoreSink:
     def postponed(self, now_ms: int) -> Mapping[str, Spans]:
         """Return what each peer is not asked for now."""
         with self._noting:
-            return self._postponed.spans(now_ms)
+            return joined(self._postponed.spans(now_ms), self._declined.spans(now_ms))
+
+    def _terms(self, namespace_id: NamespaceId, parent: NamespaceId) -> Terms:
+        roomy = self._store.keeps_older(namespace_id, parent)
+        return Terms(self._doors.policy_hashes(parent), roomy)
 
     def accept(
         self, peer: str, parent: NamespaceId, messages: Sequence[WireMessage]
@@ -96,7 +118,13 @@ class StoreSink:
         """Judge and store one page; return what became of each message."""
         verdicts = self._doors.history(parent, messages)  # who served them is not kept (P35)
         for message, verdict in zip(messages, verdicts, strict=True):
-            if verdict.code is Code.TIMESTAMP_INVALID:
+            if verdict is ACCEPTED:
+                continue
+            if verdict.kind is VerdictKind.IGNORE and verdict.code in _DECLINED:
+                with self._noting:
+                    self.declined += 1
+                    self._declined.note(peer, message.namespace_id, parent, message.seq)
+            elif verdict.code is Code.TIMESTAMP_INVALID:
                 due_ms = MsgHeader.decode(message.header).timestamp - LIVE_TOLERANCE_MS
                 with self._noting:
                     self.early += 1
@@ -133,6 +161,8 @@ class CatchUpTotals:
     """Messages that a peer claimed to hold and did not deliver."""
     early: int = 0
     """Messages that came before their time, and are not asked for again until then."""
+    declined: int = 0
+    """Messages that came and are not kept here; they are not asked for again (P57)."""
     reconciliations: int = 0
     """Comparisons of the whole window with a peer."""
     reconcile_rounds: int = 0
@@ -220,7 +250,7 @@ class CatchUpLoop:
         self._open()
         with self._lock:
             self._began_ms, pages = self._steady_ms(), self._sink.pages
-        complete = True
+        complete = answered = True
         postponed = self._sink.postponed(self._clock_ms())
         for parent in self._parents():
             if self._stopping.is_set():
@@ -238,10 +268,13 @@ class CatchUpLoop:
                     )
             except LuxRelayError as error:
                 log(logging.ERROR, "catch-up failed", namespace=_named(parent), error=str(error))
-                complete = False
+                complete = answered = False
                 continue
             complete &= report.complete
+            answered &= not (report.cancelled or all(peer.given_up for peer in report.peers))
             self._note(parent, report)
+        if answered:
+            self._doors.gate.open()
         with self._lock:
             brought = self._sink.pages > pages
             self._took_ms = self._steady_ms() - self._began_ms if brought else 0
@@ -289,6 +322,7 @@ class CatchUpLoop:
     def _reconciled_with(self, client: RelaySyncClient) -> bool:
         """Compare with one peer; False when it cannot be had."""
         postponed = self._sink.postponed(self._clock_ms()).get(client.address)
+        whole = True
         for parent in self._parents():
             if self._stopping.is_set():
                 return True
@@ -311,6 +345,9 @@ class CatchUpLoop:
                     self._blame(PeerReport(peer=client.address, unusable=1))
                 return False
             self._note_reconciled(parent, report)
+            whole &= not report.cut
+        if whole and not self._peers:
+            self._doors.gate.open()
         return True
 
     def _window_of(self, peer: str) -> LinkWindow:
@@ -356,7 +393,8 @@ class CatchUpLoop:
 
         Source: decision P24.
         """
-        return max(PAUSE_MIN_S, (self._interval_ms - self._took_ms) / 1000)
+        pause_s = max(PAUSE_MIN_S, (self._interval_ms - self._took_ms) / 1000)
+        return min(pause_s, PAUSE_FIRST_S) if self._doors.gate.left_ms() else pause_s
 
     def lag(self) -> dict[NamespaceId | None, int]:
         """Return how many messages each parent and its lanes lacked after the last catch-up.
@@ -455,6 +493,7 @@ class CatchUpLoop:
         """Return the counters by name."""
         with self._lock:
             self._totals.early = self._sink.early
+            self._totals.declined = self._sink.declined
             return {name: getattr(self._totals, name) for name in CatchUpTotals.__slots__}
 
     def view(self) -> dict[str, Any]:
@@ -472,6 +511,7 @@ class CatchUpLoop:
             # Without a peer there is nobody to be level with: neither true nor false.
             "complete": complete if self._peers else None,
             "running": running,
+            "publishing_waits_ms": self._doors.gate.left_ms(),
             "penalties": penalties,
             "postponed": len(self._postponed),
             "fetching": self._fetching(),

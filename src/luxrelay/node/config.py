@@ -111,6 +111,7 @@ class SyncLimits:
     postponed_max: int
     reconcile_interval_ms: int
     stall_ms: int
+    start_wait_ms: int
     reconcile_stream: bool
 
 
@@ -482,6 +483,7 @@ def _sync_limits(
         postponed_max=sync["postponed_max"],
         reconcile_interval_ms=sync["reconcile_interval_ms"],
         stall_ms=sync["stall_ms"],
+        start_wait_ms=sync["start_wait_ms"],
         reconcile_stream=sync["reconcile_stream"],
     )
 

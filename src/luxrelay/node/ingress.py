@@ -86,8 +86,10 @@ from luxrelay.node.stages.verify import (
     PeerVerdicts,
     VerdictCounts,
 )
+from luxrelay.node.start_gate import StartGate
 from luxrelay.node.tracing import Traces
 from luxrelay.store import IncomingMessage, NamespaceHead, PutOutcome
+from luxrelay.store.messages import Fate, MessageTrace
 from luxrelay.sync import PublishItem, PublishReceipt, QuotaUse, WireMessage
 
 if TYPE_CHECKING:
@@ -109,6 +111,7 @@ class ReceiptBook:
         self._peers_kept = peers_kept
         self._lock = threading.Lock()
         self._receipts: OrderedDict[bytes, PublishReceipt] = OrderedDict()
+        self._traces: dict[bytes, MessageTrace] = {}
         self._by_slot: dict[bytes, bytes] = {}
         self._shown: dict[bytes, set[bytes]] = {}
 
@@ -116,7 +119,7 @@ class ReceiptBook:
         with self._lock:
             return len(self._receipts)
 
-    def note(self, receipt: PublishReceipt) -> PublishReceipt:
+    def note(self, receipt: PublishReceipt, trace: MessageTrace | None = None) -> PublishReceipt:
         """Remember an accepted message; return the receipt as it stands.
 
         A message that is published again keeps what is known of it: to how many peers it went,
@@ -129,13 +132,21 @@ class ReceiptBook:
             if before is not None:
                 receipt = replace(receipt, peers_sent=max(before.peers_sent, receipt.peers_sent))
             self._receipts[receipt.digest] = receipt
+            if trace is not None:
+                self._traces.setdefault(receipt.digest, trace)
             self._by_slot[receipt.message_id] = receipt.digest
             if len(self._receipts) > self._kept:
                 digest, old = self._receipts.popitem(last=False)
                 if self._by_slot.get(old.message_id) == digest:
                     del self._by_slot[old.message_id]
                 self._shown.pop(digest, None)
+                self._traces.pop(digest, None)
             return self._standing(receipt)
+
+    def trace(self, digest: bytes) -> MessageTrace | None:
+        """Return what finds a message in the store; None for one that is not remembered."""
+        with self._lock:
+            return self._traces.get(digest)
 
     def shown(self, peer: bytes, message_ids: Sequence[MessageId]) -> None:
         """Count that ``peer`` has announced or sent these messages to us."""
@@ -157,7 +168,17 @@ class ReceiptBook:
             ]
 
     def _standing(self, receipt: PublishReceipt) -> PublishReceipt:
-        return replace(receipt, seen_back=len(self._shown.get(receipt.digest, ())))
+        shown = self._shown.get(receipt.digest)
+        return replace(receipt, seen_back=len(shown)) if shown else receipt
+
+
+_GONE: Final = {
+    Fate.SUPERSEDED: (Code.CONTENTION, "another message has won its slot; sign it anew (J11)"),
+    Fate.EXPIRED: (Code.EXPIRED, "its time to live is over (P14)"),
+    Fate.THINNED: (Code.EXPIRED, "it went early, because its namespace is thinned (J3)"),
+    Fate.EVICTED: (Code.STORE_FULL, "it made room for newer messages; peers may hold it (P13)"),
+}
+"""Code and reason of the receipt of a message that was stored and is no more."""
 
 
 def _unknown(digest: Digest) -> PublishReceipt:
@@ -351,6 +372,9 @@ class NodeStore(Protocol):
     def why_full(self, message: IncomingMessage) -> str:
         """Return what a message that is FULL finds no room in."""
 
+    def fate(self, trace: MessageTrace, now_ms: int) -> tuple[Fate, bytes]:
+        """Return what has become of a message, and the content id that superseded it."""
+
     def has(self, content_id: ContentId) -> bool:
         """Return True when the content is stored."""
 
@@ -428,9 +452,10 @@ class Doors:
         )
         self._fees = fees
         self._traces = traces if traces is not None and traces.on else None
+        self.gate = StartGate()
+        """What publishers wait at; a node with peers puts a shut one here (P55)."""
         self.book = ReceiptBook()
         """Receipts given out; `receipts` answers from it."""
-        self.receipts = self.book.receipts
         self.quotas: Callable[[Sequence[bytes]], list[QuotaUse]] = (
             (lambda accounts: [QuotaUse(account=each) for each in accounts])
             if fees is None
@@ -474,6 +499,8 @@ class Doors:
         Source: user-05, user-07.
         """
         found = [self._published(item) for item in items]
+        if not (self.gate.passed or (early := self.gate.hold()).accepted):
+            return [self._put_off(entry, early) for entry in found]
         candidates = [entry for entry in found if isinstance(entry, Candidate)]
         judged = iter(self._pass("publish", candidates, LIVE_RULES))
         verdicts = [entry if isinstance(entry, Verdict) else next(judged) for entry in found]
@@ -487,12 +514,47 @@ class Doors:
         if self._demanded is not None:
             self._demand(fresh, self._demanded)
         peers = iter(self._announce(fresh))
-        receipts = []
+        receipts, now_ms = [], self._clock_ms()
         for entry, verdict in zip(found, verdicts, strict=True):
             self.counts.add("publish", verdict)
             sent = next(peers) if verdict.accepted else 0
-            receipts.append(self.book.note(self._receipt(entry, verdict, sent)))
+            trace = None if isinstance(entry, Verdict) else MessageTrace.of(entry.header, now_ms)
+            receipts.append(self.book.note(self._receipt(entry, verdict, sent), trace))
         return receipts
+
+    def _put_off(self, entry: Candidate | Verdict, early: Verdict) -> PublishReceipt:
+        verdict = entry if isinstance(entry, Verdict) else early
+        self.counts.add("publish", verdict)
+        return self._receipt(entry, verdict, 0)
+
+    def receipts(self, digests: Sequence[bytes]) -> list[PublishReceipt]:
+        """Return what has become of published messages, as the store has it now (P56).
+
+        Raises:
+            StoreError: the store cannot be read.
+
+        """
+        now_ms = self._clock_ms()
+        return [self._followed(each, now_ms) for each in self.book.receipts(digests)]
+
+    def _followed(self, receipt: PublishReceipt, now_ms: int) -> PublishReceipt:
+        trace = self.book.trace(receipt.digest)
+        if trace is None:
+            return receipt
+        fate, winner = self._store.fate(trace, now_ms)
+        if fate is Fate.STORED:
+            return replace(receipt, stored=True, fate=fate.value)
+        code, reason = _GONE[fate]
+        return replace(
+            receipt,
+            verdict=VerdictKind.IGNORE,
+            code=code,
+            reason=reason,
+            stored=False,
+            fate=fate.value,
+            superseded_by=winner,
+            expected_seq=self._store.head(trace.namespace_id).latest_seq + 1 if winner else 0,
+        )
 
     @staticmethod
     def _demand(candidates: Sequence[Candidate], demanded: Callable[[NamespaceId], object]) -> None:
@@ -515,6 +577,10 @@ class Doors:
         for verdict in verdicts:
             self.counts.add("sync", verdict)
         return verdicts
+
+    def policy_hashes(self, parent: NamespaceId) -> frozenset[bytes]:
+        """Return the policies by which messages of a namespace are judged now."""
+        return self._judge.policy_hashes(parent)
 
     def fault(self) -> str:
         """Return why the disk refused the last write; empty while it takes them.
@@ -687,14 +753,14 @@ class Doors:
         header = entry.header
         lost = verdict.code in {Code.CONTENTION, Code.SEQUENCE_GAP}
         expected = self._store.head(header.namespace_id).latest_seq + 1 if lost else 0
+        # Publishing again after a long time meets another rule first, and is still safe.
+        stored = verdict.accepted or verdict.code is Code.DUPLICATE or self._holds(header)
         return PublishReceipt(
             verdict=verdict.kind,
             code=verdict.code,
             reason=self._told_reason(header, verdict),
-            stored=verdict.accepted
-            or verdict.code is Code.DUPLICATE
-            # Publishing again after a long time meets another rule first, and is still safe.
-            or self._holds(header),
+            stored=stored,
+            fate=Fate.STORED.value if stored else "",
             peers_sent=peers_sent,
             message_id=message_id(header.namespace_id, header.seq),
             expected_seq=expected,

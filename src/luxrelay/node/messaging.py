@@ -32,6 +32,7 @@ from luxrelay.client import LaneSigner
 from luxrelay.errors import LuxRelayError, MessagingError
 from luxrelay.node.ingress import wall_ms
 from luxrelay.node.stages.deliver import Feed, Note
+from luxrelay.node.start_gate import StartGate
 from luxrelay.store import NamespaceQuery, RelayStore, StoredMessage
 from luxrelay.sync import PublishItem, PublishReceipt
 
@@ -71,6 +72,8 @@ class MessagingParts:
     """Longest payload that is taken: as long as the longest blob the node keeps, or less."""
     bound_network: str = ""
     """Name of a network with bound signatures; empty for literal ones (H3)."""
+    gate: StartGate = field(default_factory=StartGate)
+    """What a sender waits at before it reads its head (P55)."""
     defaults: ChannelDefaults = field(default_factory=ChannelDefaults)
     """What channels over it have when their openers say nothing else."""
 
@@ -230,6 +233,8 @@ class NodeMessaging:
     def _send(self, signer: LaneSigner, payload: bytes) -> ChannelReceipt:
         """Publish; a worker thread, one at a time."""
         parts, parent = self._parts, signer.parent
+        if not (early := parts.gate.hold()).accepted:
+            raise MessagingError(early.reason)
         head = parts.store.head(signer.namespace_id)
         signer.follow(head.latest_seq, head.latest_timestamp)
         for _ in range(ATTEMPTS_MAX):
@@ -304,6 +309,7 @@ class LentMessaging:
             payload_bytes_max=min(PAYLOAD_BYTES_MAX, config.store_limits.largest_blob),
             bound_network=config.network if config.signing == "bound" else "",
             defaults=self._defaults,
+            gate=parts.doors.gate,
         )
 
     def _policy_of(self, parent: NamespaceId) -> bytes | None:

@@ -56,6 +56,7 @@ from luxrelay.node.assembly import (
     require_ephemeral,
     store_config_of,
 )
+from luxrelay.node.catch_up import PAUSE_FIRST_S
 from luxrelay.node.config import NamespaceEntry, NodeConfig
 from luxrelay.node.folder import DataFolder, Runtime
 from luxrelay.node.gateway.assembly import NodeParts, gateway_of
@@ -70,6 +71,7 @@ from luxrelay.node.observe import Observer, ObserverStats, Views
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.node.rounds import KINDS, Rounds, abandoned_on_cancel
 from luxrelay.node.serving import pages_of
+from luxrelay.node.start_gate import StartGate
 from luxrelay.node.status import Readiness, views_of
 from luxrelay.node.subscription_config import followed_topics
 from luxrelay.node.tracing import open_traces
@@ -478,7 +480,7 @@ class Node:
         modules = Modules(
             wanted,
             ModulesConfig(stop_s=0.6 * self._config.stop_grace_ms / 1000),
-            stopping=self._readiness.stopping.set,
+            stopping=partial(self._stopping, parts),
         )
         self._hanging = modules.hanging
         views = views_of(
@@ -493,6 +495,10 @@ class Node:
             channels=lambda: {} if self._lent is None else self._lent.totals(),
         )
         return modules
+
+    def _stopping(self, parts: Parts) -> None:
+        self._readiness.stopping.set()
+        parts.doors.gate.release()
 
     def _pages_stats(self) -> ObserverStats:
         return ObserverStats() if self._observer is None else self._observer.stats()
@@ -567,6 +573,7 @@ class Node:
                 ):
                     nursery.start_soon(keep, kind, partial(work, parts))
                 nursery.start_soon(keep, "blame", parts.blame.keep)
+                nursery.start_soon(_watch_gate, parts.doors.gate)
         finally:
             if self._readiness.stopping.is_set():
                 # Its threads may still ask the loop; one that hangs is left behind.
@@ -610,11 +617,15 @@ class Node:
 
     async def _keep_reconciled(self, parts: Parts) -> None:
         pause_s = self._config.sync_limits.reconcile_interval_ms / 1000
+        configured = {address.rpartition("/")[2] for address in self._config.gossip_peers}
         while pause_s:
-            # Not all nodes at once: half the time, and up to as much again.
             pause = self._rounds.pause_s("reconcile", pause_s, 10 * pause_s)
-            await trio.sleep(pause * (0.5 + self._rng.random()))
-            async with parts.streams.clients(self._rng) as others:
+            # Without sync peers a comparison is the catch-up that publishers wait for, and no
+            # stranger's word counts for it (P55).
+            first = parts.doors.gate.left_ms() and not self._config.sync_peers
+            # Not all nodes at once: half the time, and up to as much again.
+            await trio.sleep(PAUSE_FIRST_S if first else pause * (0.5 + self._rng.random()))
+            async with parts.streams.clients(self._rng, configured if first else None) as others:
 
                 def cut(others: Sequence[RelaySyncClient] = others) -> None:
                     for client in others:
@@ -742,6 +753,16 @@ class Node:
         log(logging.INFO, "reloaded", changed=changes.taken)
         if changes.refused:
             log(logging.WARNING, "these need a restart", keys=changes.refused)
+
+
+async def _watch_gate(gate: StartGate) -> None:
+    """Say that publishers wait, and when they were let in without a catch-up."""
+    if gate.passed:
+        return
+    log(logging.INFO, "publishing waits for the first catch-up", most_ms=gate.left_ms())
+    await trio.sleep(gate.left_ms() / 1000)
+    if not gate.passed:
+        log(logging.WARNING, "publishing goes on without a catch-up; heads may be behind the peers")
 
 
 @asynccontextmanager

@@ -31,74 +31,9 @@ from luxrelay.node.checks import (
     whole,
 )
 from luxrelay.node.gateway.config import GATEWAY_KEYS, HOST_NAME
-from luxrelay.node.peer_keys import PEER_ADDRESS, PEER_KEYS
+from luxrelay.node.peer_keys import PEER_ADDRESS, PEER_KEYS, TUNING_KEYS
 from luxrelay.node.port_keys import PORT_KEYS
 from luxrelay.node.store_keys import STORE_KEYS
-
-TUNING_KEYS: Final = (
-    Key(
-        "gossip",
-        "mesh",
-        [],
-        "",
-        list_of(match(r"[a-z_]{1,40}=[0-9a-z.+-]{1,24}", "a change such as 'd=8'"), 64),
-        "Numbers of the router that differ from their defaults (LP-6420 §4.1): names of "
-        "`GossipParams`, such as 'd=8' and 'd_hi=16'. The whole set is checked at the start (G13).",
-    ),
-    Key(
-        "gossip",
-        "scores",
-        [],
-        "",
-        list_of(
-            match(
-                r"[a-z_0-9]{1,40}(\.[a-z_0-9]{1,40})?=[0-9a-z.+-]{1,24}",
-                "a change such as 'namespace.weight=0.7'",
-            ),
-            64,
-        ),
-        "Numbers of the scores that differ from their defaults (LP-6420 §5, G18): names of "
-        "`ScoreParams`, or a topic's of `TopicScoreParams`, such as "
-        "'headers_global.mesh_deliveries_weight=0.5'.",
-    ),
-    Key(
-        "gossip",
-        "places",
-        "",
-        "path",
-        path_text(),
-        "File of networks with autonomous system and region, one a line such as "
-        "192.0.2.0/24,64500,EU; without it neither counts (LP-6420 §6.1).",
-    ),
-    Key(
-        "gossip",
-        "system_peers_max",
-        8,
-        "peers",
-        whole(1, 1000),
-        "Peers of one autonomous system, with `places` (LP-6420 §6.1, G21).",
-    ),
-    Key(
-        "gossip",
-        "regions_min",
-        0,
-        "regions",
-        whole(0, 100),
-        "Regions that peers should be of, with `places`; the last places are kept for those that "
-        "are missing (LP-6420 §6.1, G21).",
-    ),
-    Key(
-        "gossip",
-        "outbound_distinct_min",
-        4,
-        "networks",
-        whole(0, 100),
-        "Networks (an IPv4 /16, an IPv6 /32) that outbound peers should be of; the last places are "
-        "kept for those that are missing (LP-6420 §6.1, G21).",
-    ),
-)
-"""Further keys of the section ``gossip``."""
-
 
 _PEER_ID: Final = match(r"[1-9A-HJ-NP-Za-km-z]{16,128}", "a peer id such as 12D3KooW…")
 OPERATORS_MAX: Final = 32
@@ -585,6 +520,15 @@ KEYS: Final = (
         whole(0, _DAY_MS),
         "About how often the whole window is compared with one peer, a sync peer or one of gossip, "
         "which finds forks of a slot and what heads do not show; 0 for never.",
+    ),
+    Key(
+        "sync",
+        "start_wait_ms",
+        10_000,
+        "milliseconds",
+        whole(0, _DAY_MS),
+        "How long publishing and heads for signing wait at most for the first catch-up after a "
+        "start; 0 takes the risk that a sender signs sequences which peers hold already (P55).",
     ),
     Key(
         "sync",

@@ -6,11 +6,11 @@ Source: LP-6421 §1.2; decisions P11, P14, P27, J6, J11.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
-from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.errors import HeaderError, StoreArgumentError, StoreError
 
@@ -49,6 +49,39 @@ class PutOutcome(IntEnum):
     FULL = 4
     """No room: the namespace's quota, `max_storage_bytes` or `namespaces_max` is reached, and
     nothing older makes room (P2)."""
+
+
+class Fate(StrEnum):
+    """What has become of a message that was stored (P56)."""
+
+    STORED = "stored"
+    SUPERSEDED = "superseded"
+    """Another content has won its slot (J11, P40)."""
+    EXPIRED = "expired"
+    """Its time is past (P14)."""
+    THINNED = "thinned"
+    """It went early in a namespace with a ratio (J3)."""
+    EVICTED = "evicted"
+    """It made room (P13)."""
+
+
+class MessageTrace(NamedTuple):
+    """What tells a message's fate when its row is gone."""
+
+    namespace_id: NamespaceId
+    seq: int
+    content_id: ContentId
+    sender: bytes
+    """The senderPubKey field."""
+    timestamp: int
+    received_at: int
+    """Unix milliseconds."""
+
+    @classmethod
+    def of(cls, header: MsgHeader, received_at: int) -> MessageTrace:
+        """Return the trace of a header that came then."""
+        slot = header.namespace_id, header.seq
+        return cls(*slot, header.content_id, header.sender_pub_key, header.timestamp, received_at)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

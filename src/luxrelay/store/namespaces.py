@@ -205,6 +205,9 @@ class NamespaceState:
     """Sequence up to which the archive has read; None without a handoff (J8)."""
     runs: HeldRuns = field(default_factory=HeldRuns)
     """Sequences held above ``contiguous``; rebuilt from the rows at start."""
+    gone: tuple[int, list[tuple[int, int]]] | None = field(default=None, compare=False)
+    """How many gaps below the contiguous head a reader looked for in the rows, and those
+    that it found; None until then, and after each change there (P53)."""
 
     def copy(self) -> NamespaceState:
         """Return an independent copy."""
@@ -222,6 +225,7 @@ class NamespaceState:
             size_bytes=self.size_bytes,
             watermark=self.watermark,
             runs=self.runs.copy(),
+            gone=self.gone,
         )
 
     def holds(self, seq: int) -> bool:
@@ -236,15 +240,18 @@ class NamespaceState:
             self.contiguous = self.runs.take_from(seq) if self.runs else seq
         elif seq > self.contiguous:
             self.runs.add(seq)
+        else:
+            self.gone = None
 
     def raise_floor(self, seq: int) -> None:
         """Expect nothing at or below ``seq`` any more."""
+        self.gone = None
         if seq > self.floor:
             self.floor = seq
             self.contiguous = self.runs.take_from(max(self.contiguous, seq))
 
     def gaps(self, first: int, last: int, limit: int) -> list[tuple[int, int]]:
-        """Return the lowest ``limit`` holes in ``[first, last]``, none above ``latest``."""
+        """Return the lowest ``limit`` expected gaps in ``[first, last]``, none above ``latest``."""
         return self.runs.gaps(max(first, self.contiguous + 1), min(last, self.latest), limit)
 
     def head(self) -> NamespaceHead:
@@ -277,6 +284,9 @@ def check_names(*names: bytes, where: str) -> None:
 
 LOW_WATER_PERCENT: Final = 90
 """Once something was full, making room goes on down to this share of it (P13)."""
+ROOMY_PERCENT: Final = 75
+"""Below this share older messages are asked for again. It is far below the low-water mark, so that
+making room never leads to fetching what has just made it (P57)."""
 _SHARES: Final = 16
 """One namespace pays at least this fraction of what an account must free, so that accounts of
 many equal namespaces need few steps."""

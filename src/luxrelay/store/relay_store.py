@@ -32,6 +32,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import replace
+from hashlib import sha3_256
 from itertools import islice
 from pathlib import Path
 from types import TracebackType
@@ -235,6 +236,8 @@ class RelayStore(StoreReading):
         self.config = config
         self._folder = folder
         self._database = database
+        self.cursor_key = sha3_256(b"cursors" + database.identity()).digest()
+        """Seals cursors; of RocksDB's random name, so it outlasts a restart (P54)."""
         self._opened_at = now_ms
         self._read_only = read_only
         self._gate = CallGate()

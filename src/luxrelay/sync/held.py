@@ -14,6 +14,7 @@ from typing import Final
 
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
+from luxrelay.bus.seq_ranges import merged
 from luxrelay.sync.heads import SeqRange
 
 BLOCK_SEQS: Final = 256
@@ -114,3 +115,8 @@ def lacking(theirs: Iterable[SeqRange], ours: Sequence[SeqRange]) -> list[SeqRan
         if first <= span.last:
             found.append(SeqRange(first, span.last))
     return found
+
+
+def union(spans: Iterable[SeqRange]) -> list[SeqRange]:
+    """Return the sequences of any intervals as ascending, disjoint ones."""
+    return [SeqRange(*each) for each in merged(sorted((span.first, span.last) for span in spans))]

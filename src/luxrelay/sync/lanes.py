@@ -12,14 +12,17 @@ Source: 21-26; P25: holes are tracked and asked for again from other peers; deci
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from typing import NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
 
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.heads import PeerHead, SeqRange, missing_up_to, overlap
 from luxrelay.sync.messages import SyncStatus
 from luxrelay.sync.peers import PeerRecord
 from luxrelay.sync.report import Outcome
+
+_DISOWNED_MAX: Final = 16
+"""Gaps of a peer and lane that one run can give up; the next run goes on."""
 
 
 class Hole(NamedTuple):
@@ -204,8 +207,11 @@ class LaneRecord:
     """It waits for a peer."""
     unkept: bool = False
     """A valid message was not kept: nothing may be skipped over it."""
-    held_back: bool = False
-    """A peer is not asked for what it has: nothing may be skipped over that either."""
+    held_back: dict[int, int] = field(default_factory=dict)
+    """The highest sequence that a peer is not asked for, by its bit: while it has it, nothing may
+    be skipped over that either."""
+    disowned: dict[int, Sequence[SeqRange]] = field(default_factory=dict)
+    """The first gaps that a peer has named, by its bit."""
     resume: Resume | None = None
     """How to go on with a range that is not finished."""
 
@@ -249,7 +255,7 @@ class LaneRecord:
     def put_off(self, spans: Sequence[SeqRange], peer: PeerRecord) -> None:
         """Do not ask the peer for these sequences in this run; nothing is skipped over them."""
         if spans and self.holes.mark(spans, peer.bit):
-            self.held_back = True
+            self.held_back[peer.bit] = spans[-1].last
 
     def reached(self, contiguous_seq: int) -> None:
         """Take the store's word for how far it has come."""
@@ -299,6 +305,8 @@ class LaneRecord:
             self.proven = max(self.proven, valid[-1].last)
             self.parent = asked.parent
         self.unkept = self.unkept or Outcome.UNKEPT in outcomes
+        if status.gaps:
+            self.disowned.setdefault(asked.peer.bit, status.gaps[:_DISOWNED_MAX])
         self._note_claims(asked.peer, covered, status, {seq for seq, _ in came})
         if status.has_more and status.next_cursor and last < asked.span.last:
             self.resume = Resume(
@@ -316,7 +324,9 @@ class LaneRecord:
         if head is None or not status.earliest_seq:
             return
         earliest = max(head.earliest_seq, status.earliest_seq)
-        claim = SeqRange(max(earliest, covered.first), min(head.contiguous_seq, covered.last))
+        # A contiguous head claims nothing at or below its floor (P53).
+        first = max(earliest, head.floor_seq + 1, covered.first)
+        claim = SeqRange(first, min(head.contiguous_seq, covered.last))
         if claim.first <= claim.last:
             kept = [overlap(hole.span, claim) for hole in self.holes]
             peer.withheld += sum(
@@ -338,7 +348,7 @@ class LaneRecord:
 
         """
         given_up: list[SeqRange] = []
-        kept_back = self.unkept or self.held_back
+        kept_back = self.unkept or any(map(self._holds_back, peers))
         while self.holes and not kept_back and self.holes[0].first == self.contiguous + 1:
             first, seq = self.holes[0].first, self._gone_to(peers, peers_min)
             if seq < first:
@@ -347,6 +357,11 @@ class LaneRecord:
             self.holes.remove(given_up[-1])
             self.contiguous = (self.holes[0].first - 1) if self.holes else self.proven
         return given_up
+
+    def _holds_back(self, peer: PeerRecord) -> bool:
+        head = peer.heads.get(self.namespace_id)
+        last = self.held_back.get(peer.bit, 0)
+        return bool(last) and (head is None or 0 < head.earliest_seq <= last)
 
     def _gone_to(self, peers: Sequence[PeerRecord], peers_min: int) -> int:
         """Return up to where the lowest hole is gone everywhere; 0 when it is not."""
@@ -364,4 +379,9 @@ class LaneRecord:
                 seq = min(seq, head.earliest_seq - 1)
             elif not hole.tried & peer.bit:
                 return 0
+            else:  # it has older ones; what it names as a gap below its floor is gone there too
+                for gap in self.disowned.get(peer.bit, ()):
+                    if gap.first <= hole.first <= min(gap.last, head.floor_seq):
+                        forgetful += 1
+                        seq = min(seq, gap.last, head.floor_seq)
         return seq if forgetful >= peers_min else 0

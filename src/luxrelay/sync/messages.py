@@ -195,6 +195,11 @@ class PublishReceipt:
     """Peers that have announced the message to the node since."""
     retry_after_ms: int = 0
     """Milliseconds after which the same message may be taken; 0 when time alone changes nothing."""
+    fate: str = ""
+    """``stored``, ``superseded``, ``expired``, ``thinned`` or ``evicted``; empty for a message that
+    the node never stored or does not remember, and from an older node (P56)."""
+    superseded_by: bytes = b""
+    """Content id of the message that has won its slot, 32 bytes; sign anew at ``expected_seq``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,20 +8,32 @@ Theory of operation
   Bounds: `entries_max` messages; beyond it the one put off longest ago is forgotten, and fetched
     once more.
 
-Source: decisions G36, H14, P25.
+`DeclinedMessages`: what peers served and this node does not keep, for room, age or policy.
+
+  Asked for again: when the policies of its namespace are others, when there is room where there was
+    none, when the clock was set back, and after `DECLINED_MS` for whatever else may have changed.
+  Bounds: `entries_max` ranges, those of the lane that was noted first are forgotten.
+
+Source: decisions G36, H14, P25, P57.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.heads import SeqRange
+from luxrelay.sync.held import union
 from luxrelay.sync.lanes import spans_of
 
 Spans = Mapping[NamespaceId, Sequence[SeqRange]]
 """Ascending, disjoint sequences by namespace."""
+DECLINED_MS: Final = 3_600_000
+"""How long a lane's declined messages are remembered at most."""
 
 
 class PostponedMessages:
@@ -33,7 +45,7 @@ class PostponedMessages:
     """
 
     def __init__(self, entries_max: int) -> None:
-        self._entries_max = entries_max
+        self.entries_max = entries_max
         self._due: OrderedDict[tuple[str, NamespaceId, int], int] = OrderedDict()
 
     def __len__(self) -> int:
@@ -43,7 +55,7 @@ class PostponedMessages:
         """Do not ask the peer for the message until then, Unix milliseconds."""
         self._due[peer, namespace_id, seq] = due_ms
         self._due.move_to_end((peer, namespace_id, seq))
-        if len(self._due) > self._entries_max:
+        if len(self._due) > self.entries_max:
             self._due.popitem(last=False)
 
     def spans(self, now_ms: int) -> Mapping[str, Spans]:
@@ -60,3 +72,74 @@ class PostponedMessages:
             peer: {name: spans_of(sorted(seqs)) for name, seqs in lanes.items()}
             for peer, lanes in found.items()
         }
+
+
+class Terms(NamedTuple):
+    """What decides whether a valid message of a namespace is kept."""
+
+    policy_hashes: frozenset[bytes]
+    roomy: bool
+
+
+@dataclass(slots=True)
+class _Declined:
+    parent: NamespaceId
+    terms: Terms
+    until_ms: int
+    ranges: list[tuple[int, int]]
+
+
+class DeclinedMessages:
+    """Remembers them as ranges.
+
+    Args:
+        entries_max: Ranges remembered, each counted once a peer.
+        terms: Returns the present terms of a namespace under a parent.
+
+    """
+
+    def __init__(
+        self, entries_max: int, terms: Callable[[NamespaceId, NamespaceId], Terms]
+    ) -> None:
+        self._entries_max = entries_max
+        self._terms = terms
+        self._lanes: OrderedDict[tuple[str, NamespaceId], _Declined] = OrderedDict()
+        self._ranges = 0
+        self._now_ms = 0
+
+    def note(self, peer: str, namespace_id: NamespaceId, parent: NamespaceId, seq: int) -> None:
+        """Do not ask the peer for the message; its time counts from the last call of `spans`."""
+        lane = self._lanes.get((peer, namespace_id))
+        if lane is None:
+            terms, until_ms = self._terms(namespace_id, parent), self._now_ms + DECLINED_MS
+            lane = self._lanes[peer, namespace_id] = _Declined(parent, terms, until_ms, [])
+        if lane.ranges and lane.ranges[-1][1] == seq - 1:
+            lane.ranges[-1] = lane.ranges[-1][0], seq
+            return
+        lane.ranges.append((seq, seq))
+        self._ranges += 1
+        while self._ranges > self._entries_max:
+            self._ranges -= len(self._lanes.popitem(last=False)[1].ranges)
+
+    def spans(self, now_ms: int) -> Mapping[str, Spans]:
+        """Return what is not to be asked now, by peer; what may be kept by now is forgotten."""
+        set_back, self._now_ms = now_ms < self._now_ms - LIVE_TOLERANCE_MS, now_ms
+        found: defaultdict[str, dict[NamespaceId, list[SeqRange]]] = defaultdict(dict)
+        for (peer, name), lane in list(self._lanes.items()):
+            before, lane.terms = lane.terms, self._terms(name, lane.parent)
+            other = lane.terms.policy_hashes != before.policy_hashes
+            if other or lane.terms.roomy > before.roomy or set_back or lane.until_ms <= now_ms:
+                self._ranges -= len(self._lanes.pop((peer, name)).ranges)
+            else:
+                found[peer][name] = union(SeqRange(*each) for each in lane.ranges)
+        return found
+
+
+def joined(one: Mapping[str, Spans], other: Mapping[str, Spans]) -> Mapping[str, Spans]:
+    """Return the sequences of both, by peer and namespace."""
+    found = {peer: dict(lanes) for peer, lanes in one.items()}
+    for peer, lanes in other.items():
+        ours = found.setdefault(peer, {})
+        for name, spans in lanes.items():
+            ours[name] = union([*ours.get(name, ()), *spans])
+    return found

@@ -149,7 +149,7 @@ def test_publish_subscribe_and_read(opened: Stand) -> None:
             refused(partial(gateway.ReadBlob, request, **shown(text)))
             for request in (
                 pb.ReadBlobRequest(commitment=commitment, offset=7),
-                pb.ReadBlobRequest(commitment=bytes(32)),
+                pb.ReadBlobRequest(commitment=b"c" * 32),
                 pb.ReadBlobRequest(commitment=b"short"),
             )
         ]

@@ -123,7 +123,7 @@ class Sink:
 
     def gaps(self, namespace_id: NamespaceId, limit: int) -> list[tuple[int, int]]:
         """Return our holes."""
-        return self.store.gaps(namespace_id, limit)
+        return self.store.expected(namespace_id, limit)
 
     def accept(
         self, peer: str, parent: NamespaceId, messages: Sequence[WireMessage]

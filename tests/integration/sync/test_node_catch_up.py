@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import random
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -20,7 +21,7 @@ from luxrelay.node.catch_up import CatchUpLoop
 from luxrelay.node.ingress import Doors
 from luxrelay.node.missing_blobs import WantedBlobs
 from luxrelay.node.stages.verify import Judge, JudgeConfig, StoreKnowledge
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig, WhenFull
 from luxrelay.sync import SyncClientConfig, SyncServerConfig, SyncStore
 from luxrelay.sync.report import PeerReport
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
@@ -445,3 +446,69 @@ def test_nothing_is_compared_while_a_catch_up_brings_it(
     assert not node.loop.expects(PARENT)
     node.loop.reconcile()
     assert compared() == 2
+
+
+def test_a_peer_that_gave_a_gap_up_is_no_liar(
+    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+) -> None:
+    """Its head claims nothing below its floor, and we give the gap up as well (P53)."""
+    sender = Sender()
+    theirs = harbour.store([sender.message(seq) for seq in (1, 2, 3, 7, 8)])
+    theirs.skip_to(sender.lane, PARENT, 6)
+    nodes.append(node := OwnNode(tmp_path / "own", [harbour.serve(theirs, now_ms=NOW)]))
+    node.loop.once()
+    assert node.loop.totals()["withheld"] == 0
+    assert (node.store.gaps(sender.lane), node.store.expected(sender.lane)) == ([(4, 6)], [])
+
+    theirs.put_many([sender.message(5)], NOW)
+    node.loop.reconcile()
+    assert node.store.gaps(sender.lane) == [(4, 4), (6, 6)], "with room, it is taken after all"
+
+
+def test_what_was_declined_is_given_up_once_the_peer_has_forgotten_it(
+    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+) -> None:
+    """Else the contiguous head would wait for it for an hour (P57)."""
+    sender = Sender()
+    large = sender.message(1, bytes(3_000), ahead_ms=-25_000)
+    theirs = harbour.store([large, sender.message(2)])
+    peers = [harbour.serve(theirs, now_ms=NOW)]
+    nodes.append(node := OwnNode(tmp_path / "own", peers, namespace_quota_bytes=2_000))
+    node.loop.once()
+    assert (node.loop.totals()["declined"], node.store.expected(sender.lane)) == (1, [(1, 1)])
+    theirs.expire(large.header.timestamp + theirs.config.cold_store_ttl_ms)
+    node.loop.once()
+    assert node.store.head(sender.lane).contiguous_seq == 2
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_no_message_moves_once_unequal_relays_have_converged(
+    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path, seed: int
+) -> None:
+    """Whatever their room, way to be full and thinning, with deletion cycles between (P57)."""
+    rng, senders = random.Random(seed), [Sender() for _ in range(3)]
+    messages = [
+        sender.message(seq, rng.randbytes(rng.choice([10, 500, 4_000])))
+        for sender in senders
+        for seq in range(1, rng.randrange(2, 50))
+    ]
+    bounds: dict[str, Any] = {
+        "namespace_quota_bytes": rng.choice([3_000, 20_000, 60_000, 500_000]),
+        "when_full": rng.choice(list(WhenFull)),
+        "thin_ratios": rng.choice([{}, {PARENT: 2}]),
+        "thin_after_ms": 1,
+    }
+    theirs = harbour.store(messages)
+    nodes.append(node := OwnNode(tmp_path / "own", [harbour.serve(theirs, now_ms=NOW)], **bounds))
+
+    def pages_after(rounds: int) -> object:
+        for _ in range(rounds):
+            node.loop.once()
+            node.loop.reconcile()
+            node.store.expire(NOW)
+        return node.loop.moved()[0]
+
+    converged = pages_after(10)
+    assert converged
+    assert pages_after(3) == converged, bounds
+    assert node.loop.totals()["failures"] == 0

@@ -77,6 +77,7 @@ def serve(tmp_path: Path) -> Iterator[Serve]:
 
     def start(*messages: IncomingMessage) -> str:
         store = RelayStore.open(tmp_path / f"store{len(ends)}", now_ms=NOW)
+        store.cursor_key = b""  # as an archive, it takes positions
         store.put_many(messages, NOW)
         server = RelaySyncServer(store, SyncServerConfig(port=0), clock_ms=lambda: NOW)
         ends.extend((store.close, lambda: server.stop(0)))
@@ -128,7 +129,8 @@ def test_slots_and_blobs(honest: OlderMessages) -> None:
     assert [each.header for each in honest.slots([header.message_id, b"\x00" * 32])] == [header]
     assert honest.slots([b"\x00" * 32]) == []
     assert honest.blob(header.blob_commitment) == b"text 2"
-    assert honest.blob(b"\x00" * 32) is None
+    assert honest.blob(b"\x01" * 32) is None
+    assert honest.blob(bytes(32)) == b""
 
 
 @pytest.mark.parametrize("lie", ["signature", "payload"])
@@ -174,6 +176,7 @@ class Repeating:
 def test_an_archive_that_goes_back_leads_nobody_round(tmp_path: Path) -> None:
     """A page before its cursor would be read for ever."""
     with RelayStore.open(tmp_path / "store", now_ms=NOW) as store:
+        store.cursor_key = b""  # as an archive, it takes positions
         store.put_many([_message(KEY.sign_header(_header(seq))) for seq in (1, 2, 3)], NOW)
         server = RelaySyncServer(Repeating(store), SyncServerConfig(port=0), clock_ms=lambda: NOW)
         older = OlderMessages(f"127.0.0.1:{server.start()}", config=PATIENT)

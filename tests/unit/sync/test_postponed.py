@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.bus.header import NamespaceId
-from luxrelay.sync.postponed import PostponedMessages
+from luxrelay.sync.postponed import DECLINED_MS, DeclinedMessages, PostponedMessages, Terms
 
 LANE = NamespaceId(b"l" * 20)
 OTHER = NamespaceId(b"o" * 20)
@@ -50,3 +51,38 @@ def test_the_newest_are_kept_within_the_bound(put: list[Entry], most: int, now_m
         for seq in range(span.first, span.last + 1)
     }
     assert found == {key for key, due_ms in kept.items() if due_ms > now_ms}
+
+
+FULL = Terms(frozenset({b"policy"}), roomy=False)
+
+
+@pytest.mark.parametrize(
+    ("terms", "later_ms", "kept"),
+    [
+        (FULL, DECLINED_MS - 1, True),
+        (FULL, DECLINED_MS, False),
+        (FULL, -60_000, False),
+        (FULL._replace(roomy=True), 1, False),
+        (FULL._replace(policy_hashes=frozenset()), 1, False),
+    ],
+)
+def test_what_was_declined_is_asked_for_when_terms_change(
+    terms: Terms, later_ms: int, kept: bool
+) -> None:
+    """Room, policies, a clock that is set back, or an hour (P57)."""
+    present = [FULL]
+    declined = DeclinedMessages(10, lambda *_: present[0])
+    declined.spans(100_000)
+    for seq in (4, 5, 9, 3):
+        declined.note("a", LANE, OTHER, seq)
+    present[0] = terms
+    assert declined.spans(100_000 + later_ms) == ({"a": {LANE: [(3, 5), (9, 9)]}} if kept else {})
+
+
+def test_declined_ranges_are_bounded() -> None:
+    """A run of any length is one; the lane that was noted first makes room."""
+    declined = DeclinedMessages(2, lambda *_: FULL)
+    for peer in "abc":
+        for seq in range(1, 100):
+            declined.note(peer, LANE, OTHER, seq)
+    assert declined.spans(0) == {peer: {LANE: [(1, 99)]} for peer in "bc"}

@@ -165,7 +165,7 @@ def _namespace(store: RelayStore, carried: CarriedNamespace) -> dict[str, Any]:
     missing = 0
     for lane in lanes:
         behind = lane.latest_seq - lane.contiguous_seq
-        gaps = store.gaps(lane.namespace_id, GAPS_MAX) if behind else []
+        gaps = store.expected(lane.namespace_id, GAPS_MAX) if behind else []
         lacking = sum(last - first + 1 for first, last in gaps)
         missing += lacking
         rows.append(

@@ -75,6 +75,7 @@ def gateway_of(node: NodeParts) -> GatewayService:
     parts = GatewayParts(
         store=node.store,
         publish=node.doors.publish,
+        gate=node.doors.gate,
         blob=node.blob,
         older=older_of(config),
         calls=node.calls,

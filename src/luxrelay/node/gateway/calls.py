@@ -138,6 +138,8 @@ def receipt_json(receipt: PublishReceipt) -> dict[str, Any]:
         "digest": hex_text(receipt.digest) if receipt.digest else None,
         "seenBack": receipt.seen_back,
         "retryAfterMs": receipt.retry_after_ms,
+        "fate": receipt.fate or None,
+        "supersededBy": hex_text(receipt.superseded_by) if receipt.superseded_by else None,
     }
 
 

@@ -21,7 +21,8 @@ from luxrelay.bus import Code, MessageId, NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
 from luxrelay.bus.policy_json import policy_to_json
 from luxrelay.bus.registry import PolicySource
-from luxrelay.errors import GatewayError
+from luxrelay.bus.seq_ranges import begins_too_early
+from luxrelay.errors import GatewayError, SyncArgumentError
 from luxrelay.gossip import PeerId
 from luxrelay.net import NetStats
 from luxrelay.net.addresses import peer_text
@@ -50,6 +51,7 @@ from luxrelay.node.gateway.http_auth import Rates
 from luxrelay.node.gateway.problem import failure
 from luxrelay.node.gateway.store_and_archive import Found, StoreAndArchive
 from luxrelay.node.gateway.subscription import InOrder
+from luxrelay.node.start_gate import StartGate
 from luxrelay.store import (
     NamespaceQuery,
     QueryPage,
@@ -60,9 +62,14 @@ from luxrelay.store import (
 )
 from luxrelay.sync import PublishItem, PublishReceipt, QuotaUse, SyncServerConfig
 from luxrelay.sync.cost import price_of_refused
+from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.rpc.metering import SharedMeter
 from luxrelay.sync.rpc.stats import SyncCounters
 
+LIMIT_DEFAULT: Final = 100
+"""Entries of a page that names no limit, or 0."""
+_HEADER_GAPS: Final = 100
+"""Gaps that fit into the header of a page as bytes; a page of the store ends before more."""
 _RANGE: Final = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})", re.ASCII)
 _IMMUTABLE: Final = "public, max-age=31536000, immutable"
 _REFUSED: Final = {
@@ -71,6 +78,7 @@ _REFUSED: Final = {
     Code.CONTENTION: "gateway.conflict",
     Code.SEQUENCE_GAP: "gateway.conflict",
     Code.RATE_LIMITED: "gateway.rate",
+    Code.CATCHING_UP: "gateway.busy",
 }
 """Error codes of refusals that are not the message's own fault alone."""
 
@@ -108,6 +116,8 @@ class GatewayParts:
     """Counts calls over gRPC beside those of the sync port; None counts them apart."""
     meter: SharedMeter | None = None
     """What callers may cost, at all doors of the node together."""
+    gate: StartGate = field(default_factory=StartGate)
+    """What heads for signing wait at (P55)."""
     older: OlderMessages | None = None
     """An archive that is asked for what the store has no more; None without one."""
     in_order: InOrder | None = None
@@ -159,7 +169,7 @@ class Gateway:
         """Return what has become of a message that was published here."""
         digest: bytes = request.values["digest"]
         (receipt,) = await self._parts.work.run(partial(self._parts.receipts, [digest]))
-        if not receipt.stored:
+        if not receipt.fate:
             raise GatewayError(
                 "this node does not remember the message",
                 where=hex_text(digest),
@@ -175,33 +185,46 @@ class Gateway:
 
     async def query(self, request: Request) -> Response:
         """Return one page of a namespace, ascending by sequence."""
-        values = request.values
+        values, parts, store = request.values, self._parts, self._parts.store
+        seqs, times = (values["after_seq"], values["to_seq"]), (values["from_ms"], values["to_ms"])
+        if 0 < values["to_seq"] < values["after_seq"]:
+            raise GatewayError(
+                "to_seq lies below after_seq", where="query to_seq", hint="send 0 for the latest"
+            )
+        seal = CursorSeal.of_page(store.cursor_key, values["namespace"], seqs, times)
         query = NamespaceQuery(
             namespace_id=NamespaceId(values["namespace"]),
             from_seq=values["after_seq"],
             to_seq=values["to_seq"],
             from_time=values["from_ms"],
             to_time=values["to_ms"],
-            limit=min(values["limit"], self._parts.config.page_messages_max),
-            max_bytes=self._parts.config.page_bytes_max,
+            limit=_limit(values["limit"], parts.config.page_messages_max),
+            max_bytes=parts.config.page_bytes_max,
             offset=values["offset"],
-            cursor=_cursor(values["cursor"], 40),
+            cursor=_position(seal, values["cursor"]),
+            gaps_max=_HEADER_GAPS - 1 if request.accepts(MESSAGES_TYPE) else 0,
         )
-        store = self._parts.store
 
         def shown(page: QueryPage) -> Response:
-            parent = store.head(query.namespace_id).parent
+            head = store.head(query.namespace_id)
             store.mark_regressed(page.messages)
-            expired = query.from_seq + 1 < page.earliest_seq and not query.cursor
+            archived = parts.older is not None and query.cursor  # its pages came before this one
+            expired = not archived and begins_too_early(
+                query.from_seq,
+                query.from_time,
+                earliest_seq=page.earliest_seq,
+                latest_seq=head.latest_seq,
+                window_start_ms=parts.clock_ms() - parts.sync.window_ms,
+            )
             about = {
                 "complete": not (page.has_more or page.gaps or expired),
                 "hasMore": page.has_more,
-                "nextCursor": page.next_cursor.hex(),
+                "nextCursor": seal.seal(page.next_cursor).hex(),
                 "earliestSeq": page.earliest_seq,
                 "lastSeq": page.last_seq,
-                "gaps": [{"first": first, "last": last} for first, last in page.gaps[:1000]],
+                "gaps": [{"first": first, "last": last} for first, last in page.gaps],
             }
-            return _page(request, [(each, parent) for each in page.messages], about)
+            return _page(request, [(each, head.parent) for each in page.messages], about)
 
         return await self._holdings.page(query, shown)
 
@@ -209,23 +232,22 @@ class Gateway:
         """Return messages of all namespaces by time, or of one sender (P38)."""
         values = request.values
         store, config, sender = self._parts.store, self._parts.config, values["sender"]
+        times = values["from_ms"], values["to_ms"]
+        seal = CursorSeal.of_search(store.cursor_key, sender or b"", times)
         bounds = {
+            "cursor": _position(seal, values["cursor"]),
             "from_time": values["from_ms"],
             "to_time": values["to_ms"],
-            "limit": min(values["limit"], config.page_messages_max),
+            "limit": _limit(values["limit"], config.page_messages_max),
             "max_bytes": config.page_bytes_max,
         }
-        query: TimeQuery | SenderQuery
-        if sender is None:
-            query = TimeQuery(cursor=_cursor(values["cursor"], 68), **bounds)
-        else:
-            query = SenderQuery(sender=sender, cursor=_cursor(values["cursor"], 60), **bounds)
+        query = TimeQuery(**bounds) if sender is None else SenderQuery(sender=sender, **bounds)
 
         def shown(page: Found) -> Response:
             about = {
                 "complete": not (page.has_more or page.partial),
                 "hasMore": page.has_more,
-                "nextCursor": page.next_cursor.hex(),
+                "nextCursor": seal.seal(page.next_cursor).hex(),
             }
             found = [(each, store.head(each.namespace_id).parent) for each in page.messages]
             store.mark_regressed(page.messages)
@@ -257,23 +279,30 @@ class Gateway:
         """Return the heads of a namespace and its lanes, or of all namespaces (J6)."""
         values = request.values
         parent = None if values["parent"] is None else NamespaceId(values["parent"])
-        limit = min(values["limit"], self._parts.config.heads_max)
-        cursor = _cursor(values["cursor"], c.NAMESPACE_BYTES)
+        limit = _limit(values["limit"], self._parts.config.heads_max)
+        seal = CursorSeal.of_heads(self._parts.store.cursor_key, parent or b"")
+        cursor = _position(seal, values["cursor"])
         heads, following = await self._parts.work.run(
             partial(self._parts.store.heads, parent, cursor, limit)
         )
         return as_json(
-            {"heads": [head_json(each) for each in heads], "nextCursor": following.hex()}
+            {"heads": [head_json(each) for each in heads], "nextCursor": seal.seal(following).hex()}
         )
 
     async def head(self, request: Request) -> Response:
         """Return how far a namespace reaches; zeros for an unknown one."""
+        if self._parts.gate.left_ms():
+            early = await trio.to_thread.run_sync(self._parts.gate.hold)
+            if not early.accepted:
+                error = GatewayError(early.reason, code="gateway.busy")
+                error.retry_after_ms = early.retry_after_ms
+                raise error
         namespace_id = NamespaceId(request.values["namespace"])
         head = await self._parts.work.run(partial(self._parts.store.head, namespace_id))
         return as_json(head_json(head))
 
     async def gaps(self, request: Request) -> Response:
-        """Return what is missing between the floor and the latest sequence."""
+        """Return what is not held up to the latest sequence, whatever the cause (P53)."""
         namespace_id = NamespaceId(request.values["namespace"])
         store = self._parts.store
 
@@ -410,10 +439,16 @@ def peer_rows(
     return sorted(rows, key=lambda row: str(row["peerId"]))
 
 
-def _cursor(cursor: bytes, length: int) -> bytes:
-    if len(cursor) not in (0, length):
-        raise GatewayError("not a cursor that this call gave", where="query cursor")
-    return cursor
+def _limit(asked: int, most: int) -> int:
+    """Return the size of a page; a store would take 0 for a default of its own, above the cap."""
+    return min(asked or LIMIT_DEFAULT, most)
+
+
+def _position(seal: CursorSeal, cursor: bytes) -> bytes:
+    try:
+        return seal.open(cursor)
+    except SyncArgumentError as error:
+        raise GatewayError(error.what, where="query cursor", hint=error.hint) from None
 
 
 def _page(
@@ -422,7 +457,9 @@ def _page(
     if request.accepts(MESSAGES_TYPE):
         text = json.dumps(about, separators=(",", ":"))
         if len(text) > 8192:  # a header is no place for a thousand gaps
-            text = json.dumps({**about, "gaps": about["gaps"][:100]}, separators=(",", ":"))
+            text = json.dumps(
+                {**about, "gaps": about["gaps"][:_HEADER_GAPS]}, separators=(",", ":")
+            )
         return Response(
             content_type=MESSAGES_TYPE, body=records(found), headers=[("Luxrelay-Page", text)]
         )

@@ -26,7 +26,7 @@ from luxrelay.node.gateway.calls import (
     text_of,
     whole,
 )
-from luxrelay.node.gateway.http import Gateway
+from luxrelay.node.gateway.http import LIMIT_DEFAULT, Gateway
 from luxrelay.node.gateway.problem import CONTENT_TYPE
 from luxrelay.node.gateway.schemas import Schema, ref
 from luxrelay.node.gateway.websocket import Streams
@@ -39,10 +39,16 @@ NAMESPACE: Final = Param(
     name="namespace", place="path", kind=hex_of(20), sentence="Namespace id, 40 hex digits."
 )
 _LIMIT: Final = Param(
-    name="limit", kind=_U64, default=100, sentence="Most entries; more than the cap means the cap."
+    name="limit",
+    kind=_U64,
+    default=LIMIT_DEFAULT,
+    sentence="Most entries; 0 means the default, more than the cap the cap.",
 )
 _CURSOR: Final = Param(
-    name="cursor", kind=cursor_of(80), default=b"", sentence="nextCursor of the page before."
+    name="cursor",
+    kind=cursor_of(80),
+    default=b"",
+    sentence="nextCursor of the page before, of the same query at the same node (P54).",
 )
 _OFFSET: Final = Param(
     name="offset",
@@ -131,7 +137,8 @@ def public_routes(gateway: Gateway, streams: Streams) -> list[Route]:
             ),
             scope=Scope.PUBLISH,
             statuses=(404,),
-            sentence="seenBack grows while peers announce the message to the node.",
+            sentence="fate says whether it is stored still; a superseded one is to be signed anew "
+            "at expectedSeq. seenBack grows while peers announce the message to the node.",
         ),
         read(
             "/v1/quotas/{account}",

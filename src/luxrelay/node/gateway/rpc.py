@@ -45,6 +45,7 @@ from luxrelay.store import (
     TimeQuery,
 )
 from luxrelay.sync import PublishItem, PublishReceipt, QuotaUse, SyncServerConfig
+from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.rpc.backing import StorePage
 from luxrelay.sync.rpc.gateway_server import AdminRpcServer, GatewayRpcServer
 from luxrelay.sync.rpc.service import RelaySyncServer
@@ -219,15 +220,17 @@ class GatewayApi:
 
     def search(self, sender: bytes, from_ms: int, to_ms: int, limit: int, cursor: bytes) -> Found:
         """Return a page of a sender's messages, or of all by time when ``sender`` is empty."""
+        seal = CursorSeal.of_search(self._parts.store.cursor_key, sender, (from_ms, to_ms))
         bounds: dict[str, Any] = {
             "from_time": from_ms,
             "to_time": to_ms,
             "limit": min(limit or 100, self._parts.config.page_messages_max),
             "max_bytes": min(PAGE_BYTES, self._parts.config.page_bytes_max),
-            "cursor": cursor,
+            "cursor": seal.open(cursor),
         }
         query = SenderQuery(sender=sender, **bounds) if sender else TimeQuery(**bounds)
-        return self._wait(partial(self._holdings.search, query, lambda found: found))
+        page: Found = self._wait(partial(self._holdings.search, query, lambda found: found))
+        return replace(page, next_cursor=seal.seal(page.next_cursor))
 
     def gaps(
         self, namespace_id: NamespaceId, limit: int
@@ -370,6 +373,7 @@ class GatewayRpc:
                 carries=parts.carried.asked,
             ),
             beyond=beyond,
+            hold=parts.gate.hold,
             desk=GatewayApi(self._gateway, None, parts, self._holdings),
             guard=LoopGuard(self._tokens, parts.rates, anonymous, parts),
             tls=gateway_tls_of(self._parts.config),

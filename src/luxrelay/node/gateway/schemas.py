@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from luxrelay.store.messages import Fate
+
 Schema = Mapping[str, Any]
 
 _U64: Final = {"type": "integer", "minimum": 0, "maximum": 2**64 - 1}
@@ -160,6 +162,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "expectedSeq": _U64,
             "digest": {"anyOf": [{"type": "null"}, bytes_in_hex(32)]},
             "seenBack": _COUNT,
+            "fate": {"enum": [*(each.value for each in Fate), None]},
+            "supersededBy": {"anyOf": [{"type": "null"}, bytes_in_hex(32)]},
             "retryAfterMs": _COUNT,
         }
     ),

@@ -24,6 +24,7 @@ from functools import partial
 from typing import TypeVar
 
 from luxrelay.bus import MessageId
+from luxrelay.bus.constants import ZERO_HASH
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.node.archive_fallback import (
     SLOTS_MAX,
@@ -247,6 +248,8 @@ class StoreAndArchive:
             GatewayError: too many wait for the store or the archive.
 
         """
+        if commitment == ZERO_HASH:  # of the empty blob, which has no row (H11)
+            return b""
         held = await self._work.run(partial(self._blob, commitment))
         return held if held is not None else await self.archived_blob(commitment)
 

@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import groupby
 from typing import Final, Protocol
 
 from luxrelay.bus import (
@@ -36,8 +37,7 @@ from luxrelay.bus import (
 from luxrelay.bus.bound import verify_header_bound
 from luxrelay.bus.constants import SIDECAR_BYTES
 from luxrelay.bus.finality import FinalityOracle
-from luxrelay.bus.policy import NamespacePolicy
-from luxrelay.bus.registry import PolicySource
+from luxrelay.bus.registry import PolicyRecord, PolicySource
 from luxrelay.bus.semantics import (
     FREE_ONLY,
     ORDER_RULES,
@@ -284,9 +284,12 @@ class Judge:
         # Nothing is written meanwhile, so a namespace of the group is looked up once.
         names = {candidate.header.namespace_id for candidate in candidates}
         reached = {name: self._known.contiguous_seq(name) for name in names}
-        contexts = [
-            self._context(candidate, now_ms, rates, reached, live=live) for candidate in candidates
-        ]
+        if live:
+            contexts = [
+                self._context(each, now_ms, rates, reached, live=True) for each in candidates
+            ]
+        else:
+            contexts = list(self._history_contexts(candidates, now_ms, reached))
         verdicts = [
             self._cheap(candidate, context, ordered)
             for candidate, context in zip(candidates, contexts, strict=True)
@@ -307,6 +310,23 @@ class Judge:
                 )
         return verdicts
 
+    def _history_contexts(
+        self, candidates: Sequence[Candidate], now_ms: int, reached: Mapping[NamespaceId, int]
+    ) -> Iterator[ValidationContext]:
+        """Yield the context of each; neighbours of one lane under the same policies share one."""
+        for _, run in groupby(
+            candidates, lambda each: (each.header.namespace_id, each.parent, self._records(each))
+        ):
+            alike = list(run)
+            yield from [self._context(alike[0], now_ms, None, reached, live=False)] * len(alike)
+
+    def _records(self, candidate: Candidate) -> tuple[PolicyRecord, ...]:
+        if self._registry is None:
+            return ()
+        header, parent = candidate.header, candidate.parent
+        seq = header.seq if header.namespace_id == parent else None  # a lane counts for itself
+        return self._registry.in_force(parent, seq, header.timestamp)
+
     def _context(
         self,
         candidate: Candidate,
@@ -317,13 +337,8 @@ class Judge:
         live: bool,
     ) -> ValidationContext:
         header, parent = candidate.header, candidate.parent
-        hashes = self._policies.get(parent, frozenset())
-        policies: dict[bytes, NamespacePolicy] = {}
-        if self._registry is not None:
-            seq = header.seq if header.namespace_id == parent else None  # a lane counts for itself
-            records = self._registry.in_force(parent, seq, header.timestamp)
-            policies = {record.policy_hash: record.policy for record in records}
-            hashes = hashes | policies.keys()
+        policies = {record.policy_hash: record.policy for record in self._records(candidate)}
+        hashes = self._policies.get(parent, frozenset()).union(policies)
 
         def over_limit(header: MsgHeader) -> bool:
             return rates is not None and rates.over(
@@ -372,6 +387,12 @@ class Judge:
         ):
             return ignore(Code.DUPLICATE, "the message is stored already (LP-6421 §3.2)")
         return self._around(candidate, now_ms)
+
+    def policy_hashes(self, parent: NamespaceId) -> frozenset[bytes]:
+        """Return the hashes of a namespace's policies as they stand now."""
+        registry = self._registry
+        records = () if registry is None else registry.in_force(parent, None, self._clock_ms())
+        return self._policies.get(parent, frozenset()) | {each.policy_hash for each in records}
 
     def in_order(
         self, header: MsgHeader, parent: NamespaceId, position: int, before_ms: int | None

@@ -4,17 +4,20 @@ A page is bounded in messages, bytes and rows looked at, and says whether more i
 is a position in the key order, so it stays right when messages before or after it come and go.
 Expired messages are passed over whether or not the deletion cycle has been there (P14).
 
-Source: LP-6421 §4.1; decisions P7, P8, P14, P18, P19, P20, P21, P22, P23, J8.
+Source: LP-6421 §4.1; decisions P7, P8, P14, P18, P19, P20, P21, P22, P23, P53, J8.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
+from struct import Struct
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MessageId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.seq_ranges import gaps_begin, merged
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import blobs, layout
 from luxrelay.store.config import RelayStoreConfig
@@ -28,6 +31,8 @@ from luxrelay.store.writing.special_batches import thinned_runs
 CURSOR_BYTES: Final = 8 + c.HASH_BYTES
 """Sequence and content id of the last message seen."""
 _INLINE: Final = BlobPlace.INLINE
+_SEQ: Final = Struct(f">{c.NAMESPACE_BYTES}xQ")
+"""The sequence in a message key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,12 +64,14 @@ class NamespaceQuery:
     """``next_cursor`` of the page before; empty for the first."""
     held: bool = False
     """True for the archive: what is past its time and still here is served too (J8)."""
+    gaps_max: int = 0
+    """Gaps after which the page ends; 0 or more than the cap means the cap."""
 
     def __post_init__(self) -> None:
         """Refuse what no query can mean."""
         if len(self.namespace_id) != c.NAMESPACE_BYTES:
             raise _bad("namespace_id", "must be 20 bytes")
-        for name in ("from_seq", "to_seq", "limit", "max_bytes", "offset"):
+        for name in ("from_seq", "to_seq", "limit", "max_bytes", "offset", "gaps_max"):
             if not 0 <= getattr(self, name) <= c.MAX_U64:
                 raise _bad(name, "must be a u64")
         for name in ("from_time", "to_time"):
@@ -76,6 +83,10 @@ class NamespaceQuery:
     def admits(self, timestamp: int) -> bool:
         """Return True when a message with this timestamp is asked for."""
         return self.from_time <= timestamp and (not self.to_time or timestamp <= self.to_time)
+
+    def meets(self, first_ms: int, last_ms: int) -> bool:
+        """Return True when a message between two timestamps may be asked for."""
+        return self.from_time <= last_ms and (not self.to_time or first_ms <= self.to_time)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,8 +104,8 @@ class QueryPage:
     last_seq: int
     """Sequence of the last message of the page; 0 for an empty page."""
     gaps: list[tuple[int, int]]
-    """Missing ``[first, last]`` between where the page began and where it ended (P23), thinned ones
-    included (J3)."""
+    """Missing ``[first, last]`` between where the page began and where it ended (P23), whatever the
+    cause; of a span of time, those that may lie in it (P53)."""
 
 
 @dataclass(slots=True)
@@ -105,6 +116,7 @@ class PageBounds:
     bytes: int
     rows: int
     skip: int
+    gaps: int
 
     @classmethod
     def of(cls, config: RelayStoreConfig, limit: int, max_bytes: int, skip: int = 0) -> PageBounds:
@@ -114,6 +126,7 @@ class PageBounds:
             bytes=min(max_bytes or config.page_bytes_max, config.page_bytes_max),
             rows=config.page_rows_max,
             skip=skip,
+            gaps=config.gaps_max,
         )
 
 
@@ -130,6 +143,14 @@ class PageScan:
     passed: int = 0
     """Highest sequence before it that is past its time and not yet deleted."""
     more: bool = False
+    gaps: list[tuple[int, int]] = field(default_factory=list)
+    """What is missing before the rows that were served."""
+    slot_goes_on: bool = False
+    """It ends with an expired candidate of a slot that has another one, which is served."""
+    reached: int = 0
+    """Sequence of the last row served, or the one after which the page begins."""
+    reached_ms: int = 0
+    """Timestamp of that row, in a query by time; 0 without one."""
 
 
 def read_page(
@@ -150,31 +171,45 @@ def read_page(
         raise _bad("offset", f"is above {config.offset_max}; use the cursor")
     skip = 0 if query.cursor else query.offset
     bounds = PageBounds.of(config, query.limit, query.max_bytes, skip)
+    bounds.gaps = min(query.gaps_max or bounds.gaps, bounds.gaps)
     began = layout.read_u64(query.cursor) if query.cursor else query.from_seq
-    if state is None or began == c.MAX_U64 or not state.messages:
-        earliest = 0
-        scan = PageScan()
-    else:
-        scan = _scan(slices, query, bounds, _start_key(query, state), now_ms)
+    scan, earliest = PageScan(reached=began), 0
+    if state is not None and began < c.MAX_U64 and state.messages:
+        if query.to_time and (before := read_predecessor(slices, state, began + 1)):
+            scan.reached_ms = before[1]
+        end = layout.slot_key(query.namespace_id, query.to_seq or c.MAX_U64)
+        rows = slices.scan(layout.HEADERS, _start_key(query, state), layout.after(end))
+        _scan(slices, rows, scan, query=query, bounds=bounds, now_ms=now_ms)
         earliest = state.earliest
         if began < earliest or scan.passed:
             # Reading from the beginning shows whether the rows there are still served.
             earliest = scan.first_served or (scan.passed + 1 if scan.more else 0)
-    ended = query.to_seq or c.MAX_U64
-    if scan.more:
-        ended = min(ended, layout.split_slot(scan.last_key)[1])
-    gaps = [] if state is None else state.gaps(began + 1, ended, config.gaps_max)
-    if config.thin_ratios:
-        more = thinned_runs(slices, query.namespace_id, began + 1, ended, config.gaps_max)
-        gaps = sorted([*more, *gaps])[: config.gaps_max]
     return QueryPage(
         messages=scan.messages,
         has_more=scan.more,
         next_cursor=scan.last_key[c.NAMESPACE_BYTES :] if scan.more else b"",
         earliest_seq=earliest,
         last_seq=scan.messages[-1].seq if scan.messages else 0,
-        gaps=gaps,
+        gaps=[] if state is None else _page_gaps(scan, state, query, earliest),
     )
+
+
+def _page_gaps(
+    scan: PageScan, state: NamespaceState, query: NamespaceQuery, earliest: int
+) -> list[tuple[int, int]]:
+    """Return the gaps before the rows of a page, and the one behind them."""
+    gaps, ended = scan.gaps, min(query.to_seq or state.latest, state.latest)
+    if scan.more:
+        ended = layout.split_slot(scan.last_key)[1]
+        ended -= scan.slot_goes_on
+    if scan.reached < ended and query.meets(scan.reached_ms, state.latest_timestamp):
+        gaps.append((scan.reached + 1, ended))
+    if query.cursor:  # its reader has begun: what went between two pages is a gap to it
+        return gaps
+    begin = gaps_begin(
+        earliest, row_seq=state.earliest, floor_seq=state.floor, latest_seq=state.latest
+    )
+    return [(max(first, begin), last) for first, last in gaps if last >= begin]
 
 
 def _start_key(query: NamespaceQuery, state: NamespaceState) -> bytes:
@@ -184,32 +219,94 @@ def _start_key(query: NamespaceQuery, state: NamespaceState) -> bytes:
 
 
 def _scan(
-    slices: Slices, query: NamespaceQuery, bounds: PageBounds, start: bytes, now_ms: int
-) -> PageScan:
-    scan = PageScan()
+    slices: Slices,
+    rows: Iterator[tuple[bytes, bytes]],
+    scan: PageScan,
+    *,
+    query: NamespaceQuery,
+    bounds: PageBounds,
+    now_ms: int,
+) -> None:
+    """Read rows into ``scan`` until the page is full; the hot loop of every reader."""
     timed = bool(query.from_time or query.to_time)
-    last, lowest = query.to_seq, 0 if query.held else now_ms + 1
-    prefix = layout.slot_key(query.namespace_id, last) if last else query.namespace_id
-    parts_of, rows_max = layout.row_parts, bounds.rows
-    for rows, (key, value) in enumerate(
-        slices.scan(layout.HEADERS, start, layout.after(prefix)), start=1
-    ):
-        if rows > rows_max:
-            scan.more = True
-            break
+    lowest = 0 if query.held else now_ms + 1
+    parts_of, seq_of = layout.row_parts, _SEQ.unpack_from
+    reached, reached_ms, first_served, last_key = scan.reached, scan.reached_ms, 0, b""
+    for key, value in islice(rows, bounds.rows):
         parts = parts_of(value)
+        (seq,) = seq_of(key)
         if parts[1] >= lowest:
-            scan.first_served = scan.first_served or layout.split_slot(key)[1]
-            if not timed or query.admits(layout.timestamp_of(parts[6])):
+            stamp = layout.timestamp_of(parts[6]) if timed else 0
+            gap = seq - reached > 1 and query.meets(reached_ms, stamp)
+            if gap and len(scan.gaps) == bounds.gaps:
+                scan.more = True  # no gap goes untold: the next page begins with it
+                break
+            if not timed or query.admits(stamp):
                 if bounds.skip:
                     bounds.skip -= 1
                 elif not take_message(slices, scan, bounds, parts):
                     scan.more = True
                     break
-        elif not scan.first_served:
-            scan.passed = layout.split_slot(key)[1]
-        scan.last_key = key
-    return scan
+            if gap:
+                scan.gaps.append((reached + 1, seq - 1))
+            reached, reached_ms, first_served = seq, stamp, first_served or seq
+        elif not first_served:
+            scan.passed = seq
+        last_key = key
+    else:
+        key, _ = next(rows, (b"", b""))
+        scan.more = bool(key)
+    if scan.more and seq_of(last_key)[0] > reached and seq_of(key) == seq_of(last_key):
+        slot = key[: layout.SLOT_BYTES]
+        rest = slices.scan(layout.HEADERS, key, layout.after(slot))
+        scan.slot_goes_on = any(layout.expires_at_of(value) >= lowest for _, value in rest)
+    scan.reached, scan.reached_ms = reached, reached_ms
+    scan.first_served, scan.last_key = first_served, last_key
+
+
+def read_gaps(
+    slices: Slices, state: NamespaceState, config: RelayStoreConfig, limit: int
+) -> list[tuple[int, int]]:
+    """Return the lowest ``limit`` gaps of a namespace, expected or not.
+
+    Source: P53.
+    """
+    most, gone = state.gone or (0, [])
+    if most < limit:
+        gone = _gone(slices, state, config, limit + 1)
+        state.gone = limit, gone
+    known = [(first, min(last, state.latest)) for first, last in gone[:limit]]
+    known += state.gaps(1, state.latest, limit + 1)
+    return merged([(first, last) for first, last in known if first <= last])[:limit]
+
+
+def _gone(
+    slices: Slices, state: NamespaceState, config: RelayStoreConfig, most: int
+) -> list[tuple[int, int]]:
+    """Return the lowest gaps that are not expected, some ``most``.
+
+    Whatever goes raises the floor, but what is thinned. So rows are read up to the floor only, and
+    in a namespace that loses its oldest first none stands there.
+    """
+    name, reached = state.namespace_id, state.earliest
+    if not reached:
+        return []
+    gaps: list[tuple[int, int]] = []
+    if reached < state.floor:
+        stop = layout.after(layout.slot_key(name, state.floor))
+        for key in slices.keys(layout.HEADERS, layout.slot_key(name, reached), stop):
+            (seq,) = _SEQ.unpack_from(key)
+            if seq - reached > 1:
+                gaps.append((reached + 1, seq - 1))
+                if len(gaps) == most:
+                    return gaps
+            reached = seq
+        if reached < state.floor:
+            gaps.append((reached + 1, state.floor))
+    # Too few rows tell of thinning under an earlier configuration.
+    if config.thin_ratios or state.messages < state.latest - min(state.floor, state.earliest - 1):
+        gaps += thinned_runs(slices, name, min(state.floor + 1, c.MAX_U64), state.contiguous, most)
+    return merged(gaps)
 
 
 def take_message(slices: Slices, scan: PageScan, bounds: PageBounds, row: RowParts) -> bool:

@@ -9,10 +9,11 @@ Source: LP-6421 §2.2, §4, §5.2; decisions as cited in the modules below this 
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from luxrelay.bus import ContentId, MessageId, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import layout
 from luxrelay.store.blobs import holds_blob, holds_sidecar, read_blob
@@ -20,8 +21,8 @@ from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.durability.sync import CallGate
 from luxrelay.store.ledger import HitRate, Ledger, read_heads
 from luxrelay.store.merkle import root_of
-from luxrelay.store.messages import StoredMessage, require_ms
-from luxrelay.store.namespaces import NamespaceHead
+from luxrelay.store.messages import Fate, MessageTrace, StoredMessage, require_ms
+from luxrelay.store.namespaces import ROOMY_PERCENT, NamespaceHead
 from luxrelay.store.reading.indexes import (
     BucketQuery,
     IndexPage,
@@ -38,12 +39,14 @@ from luxrelay.store.reading.query import (
     NamespaceQuery,
     QueryPage,
     mark_regressed,
+    read_gaps,
     read_messages,
     read_page,
     read_predecessor,
     slot_holders,
 )
 from luxrelay.store.rocks import Database
+from luxrelay.store.slices import expiry_of
 
 
 class StoreReading:
@@ -175,6 +178,48 @@ class StoreReading:
         with self._gate.passage():
             return slot_holders(self._ledger.slices, namespace_id, seq)
 
+    def fate(self, trace: MessageTrace, now_ms: int) -> tuple[Fate, bytes]:
+        """Return what has become of a stored message, and the content id that superseded it.
+
+        It follows from the rows, so nothing is written for it. A message whose slot is empty and
+        whose time is past counts as expired, however it went.
+
+        Source: P56.
+        """
+        with self._gate.passage():
+            slices = self._ledger.slices
+            entry = slices.get(layout.CONTENTS, trace.content_id)
+            if entry is not None:
+                served = layout.decode_content(entry)[2] > now_ms
+                return (Fate.STORED if served else Fate.EXPIRED), b""
+            holders = slot_holders(slices, trace.namespace_id, trace.seq)
+            if trace.sender in holders:
+                return Fate.SUPERSEDED, holders[trace.sender]
+            # Expiry and eviction raise the floor; above it only a rival takes a message's place.
+            if holders and trace.seq > self._ledger.head(trace.namespace_id).floor:
+                return Fate.SUPERSEDED, min(holders.values())
+            if expiry_of(self.config, trace.received_at, trace.timestamp) <= now_ms:
+                return Fate.EXPIRED, b""
+            thinned = slices.get(layout.THINNED, layout.slot_key(trace.namespace_id, trace.seq))
+            return (Fate.EVICTED if thinned is None else Fate.THINNED), b""
+
+    def keeps_older(self, namespace_id: NamespaceId, parent: NamespaceId) -> bool:
+        """Return whether messages of a namespace that went, or found no room, would stay now.
+
+        Not where they are thinned, and not in a quota or store above `ROOMY_PERCENT`.
+
+        Source: P57.
+        """
+        config, ledger, quotas = self.config, self._ledger, self._ledger.quotas
+        if config.thin_ratios.get(namespace_id) or config.thin_ratios.get(parent):
+            return False
+        account = quotas.account_of(namespace_id, parent)
+        return (
+            100 * quotas.size_bytes(account) < ROOMY_PERCENT * quotas.quota(account)
+            and 100 * ledger.size_bytes < ROOMY_PERCENT * config.max_storage_bytes
+            and (namespace_id in ledger.states or len(ledger.states) < config.namespaces_max)
+        )
+
     def predecessor(self, namespace_id: NamespaceId, seq: int) -> tuple[int, int] | None:
         """Return sequence and timestamp of the nearest message before ``seq``; None without one.
 
@@ -215,7 +260,12 @@ class StoreReading:
             return read_contents(self._ledger.slices, self.config, content_ids, now_ms)
 
     def stamps(
-        self, namespaces: frozenset[NamespaceId] | None, from_ms: int, to_ms: int, limit: int
+        self,
+        namespaces: frozenset[NamespaceId] | None,
+        from_ms: int,
+        to_ms: int,
+        limit: int,
+        without: Mapping[NamespaceId, SeqRanges] | None = None,
     ) -> Stamps:
         """Return timestamp and content id of every message in a span of time.
 
@@ -224,6 +274,7 @@ class StoreReading:
             from_ms: Lowest timestamp, Unix milliseconds; 0 for no bound.
             to_ms: Highest timestamp, inclusive; 0 for no bound.
             limit: Ids at most, the oldest first; 40 bytes of memory each.
+            without: Sequences that are left out, by namespace (P57).
 
         Source: J5, J11.
 
@@ -233,6 +284,9 @@ class StoreReading:
         stop = layout.u64(to_ms + 1) if 0 < to_ms < c.MAX_U64 else b""
         with self._gate.passage():
             keys = self._ledger.slices.keys(layout.TIMES, layout.u64(from_ms), stop)
+            if without:
+                slots = ((key, *layout.split_slot(key[8:])) for key in keys)
+                keys = (key for key, name, seq in slots if not inside(without.get(name, ()), seq))
             return gather(keys, namespaces, limit)
 
     def tree_root(self) -> bytes:
@@ -302,21 +356,37 @@ class StoreReading:
             return read_heads(self._database, self._ledger, parent, cursor, bound)
 
     def gaps(self, namespace_id: NamespaceId, limit: int = 0) -> list[tuple[int, int]]:
-        """Return the lowest missing ``[first, last]`` between floor and latest sequence.
+        """Return the lowest ``[first, last]`` without a row, up to the latest sequence.
+
+        Whatever the cause; below the earliest row only what is above the floor. This is what
+        readers are told, `expected` is what peers are asked for.
 
         Args:
             namespace_id: The namespace; an unknown one has no gaps.
             limit: 1 to gaps_max; 0 and more than that mean gaps_max.
 
-        Source: P25.
+        Source: P53.
 
         """
-        if limit < 0:
-            raise StoreArgumentError("limit is negative", where="gaps")
-        bound = min(limit or self.config.gaps_max, self.config.gaps_max)
+        bound = self._gaps_bound(limit)
+        with self._gate.passage():
+            state = self._ledger.states.get(namespace_id)
+            return read_gaps(self._ledger.slices, state, self.config, bound) if state else []
+
+    def expected(self, namespace_id: NamespaceId, limit: int = 0) -> list[tuple[int, int]]:
+        """Return the lowest gaps above the contiguous head; arguments as in `gaps`.
+
+        Source: P25, P53.
+        """
+        bound = self._gaps_bound(limit)
         with self._gate.passage():
             state = self._ledger.states.get(namespace_id)
             return [] if state is None else state.gaps(1, state.latest, bound)
+
+    def _gaps_bound(self, limit: int) -> int:
+        if limit < 0:
+            raise StoreArgumentError("limit is negative", where="gaps")
+        return min(limit or self.config.gaps_max, self.config.gaps_max)
 
     def watermark(self, namespace_id: NamespaceId) -> int | None:
         """Return how far the archive has read; None when none reads the namespace (J8)."""

@@ -810,6 +810,7 @@ class Group:
         charge = layout.charge_bytes(row)
         self._held -= self._rows.remove(where, slot, content, row, charge)
         self._count(state, -1, -charge)
+        state.gone = None
 
     def _count(self, state: NamespaceState, messages: int, size_bytes: int) -> None:
         state.messages += messages

@@ -8,16 +8,21 @@ Source: decisions P22, P37, J6; architecture, rule 10.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from luxrelay.bus.header import ContentId, MessageId, MsgHeader, NamespaceId
+from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.bus.verdict import Verdict
 from luxrelay.sync.following import FollowEvent, SubscribeWanted
 from luxrelay.sync.idset import Stamps
 from luxrelay.sync.messages import PublishItem, PublishReceipt, QuotaUse
 
 if TYPE_CHECKING:  # naming a store must not load RocksDB
     from luxrelay.store import BucketQuery, NamespaceQuery
+
+Hold = Callable[[float], Verdict]
+"""Holds a caller for so many seconds at most until heads are fit for signing (P55)."""
 
 
 class StoreRow(Protocol):
@@ -95,6 +100,11 @@ class StorePage(Protocol):
         """Lowest sequence that the store serves from where the query begins; 0 without one."""
         ...
 
+    @property
+    def gaps(self) -> Sequence[tuple[int, int]]:
+        """What is missing within the page; asked of pages by time, whose rows do not show it."""
+        ...
+
 
 class StoreHead(Protocol):
     """How far a namespace reaches."""
@@ -158,6 +168,11 @@ class StoreHead(Protocol):
 class SyncStore(Protocol):
     """What the service reads."""
 
+    @property
+    def cursor_key(self) -> bytes:
+        """Seals the cursors that clients are given; empty where they are positions (P54)."""
+        ...
+
     def query(self, query: NamespaceQuery, now_ms: int) -> StorePage:
         """Return one page of a namespace."""
         ...
@@ -179,7 +194,7 @@ class SyncStore(Protocol):
         ...
 
     def gaps(self, namespace_id: NamespaceId, limit: int) -> Sequence[tuple[int, int]]:
-        """Return the lowest missing ``(first, last)`` below the latest sequence."""
+        """Return the lowest missing ``(first, last)`` below the latest sequence (P53)."""
         ...
 
     def watermark(self, namespace_id: NamespaceId) -> int | None:
@@ -197,7 +212,12 @@ class SyncStore(Protocol):
         ...
 
     def stamps(
-        self, namespaces: frozenset[NamespaceId] | None, from_ms: int, to_ms: int, limit: int
+        self,
+        namespaces: frozenset[NamespaceId] | None,
+        from_ms: int,
+        to_ms: int,
+        limit: int,
+        without: Mapping[NamespaceId, SeqRanges] | None = None,
     ) -> Stamps:
         """Return timestamp and content id of every message in a span of time."""
         ...
@@ -212,6 +232,18 @@ class SyncStore(Protocol):
 
     def bucket_ids(self, query: BucketQuery, now_ms: int) -> tuple[Sequence[ContentId], bytes]:
         """Return the content ids of a bucket that are past no cut-off, and the next cursor."""
+        ...
+
+
+class ComparedStore(SyncStore, Protocol):
+    """Our own store in a comparison with a relay."""
+
+    def expected(self, namespace_id: NamespaceId, limit: int) -> Sequence[tuple[int, int]]:
+        """Return the lowest gaps that peers are still asked for (P53)."""
+        ...
+
+    def keeps_older(self, namespace_id: NamespaceId, parent: NamespaceId) -> bool:
+        """Return whether messages that went, or found no room, would stay now (P57)."""
         ...
 
 

@@ -15,7 +15,7 @@ from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.heads import SeqRange
 from luxrelay.sync.held import HeldLane, held_spans, lacking
 from luxrelay.sync.negentropy import Initiator
-from luxrelay.sync.rpc.backing import StoreHead, SyncStore
+from luxrelay.sync.rpc.backing import ComparedStore, StoreHead
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.reconcile_driver import ReconcilePlan
 from luxrelay.sync.rpc.reconciling import ids_of
@@ -75,7 +75,7 @@ class Comparison:
 
 def compare_with(
     client: RelaySyncClient,
-    store: SyncStore,
+    store: ComparedStore,
     *,
     parent: NamespaceId | None,
     now_ms: int,
@@ -125,7 +125,7 @@ def compare_with(
     )
 
 
-def _heads(store: SyncStore, parent: NamespaceId | None) -> Sequence[StoreHead]:
+def _heads(store: ComparedStore, parent: NamespaceId | None) -> Sequence[StoreHead]:
     found: list[StoreHead] = []
     cursor = b""
     while True:
@@ -136,7 +136,7 @@ def _heads(store: SyncStore, parent: NamespaceId | None) -> Sequence[StoreHead]:
 
 
 def _compared(
-    store: SyncStore,
+    store: ComparedStore,
     namespace: NamespaceId,
     head: StoreHead | None,
     lane: HeldLane | None,
@@ -148,7 +148,7 @@ def _compared(
     gaps = store.gaps(namespace, limit) if latest else ()
     ours, cut = held_spans(earliest, latest, gaps, limit)
     # What lies below our earliest was here or is expected no more: nobody lacks it.
-    settled, _ = held_spans(1 if latest else 0, latest, gaps, limit)
+    settled, _ = held_spans(1 if latest else 0, latest, store.expected(namespace, limit), limit)
     difference = LaneDifference(
         namespace_id=namespace,
         ours=sum(span.size for span in ours),

@@ -22,6 +22,8 @@ PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 """Bytes of headers and blobs of a page at most (P18)."""
 IDS_MAX: Final = 1_000
 """Message ids of one GetMessages call at most (P22)."""
+WITHOUT_MAX: Final = 16_384
+"""Ranges of sequences that one reconciliation leaves out, some 30 bytes each (P57)."""
 LANES_MAX: Final = 256
 """Namespaces of one SyncNamespace call at most."""
 WATERMARKS_MAX: Final = 1_000

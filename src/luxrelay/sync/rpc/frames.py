@@ -370,6 +370,8 @@ def to_receipt(frame: node_pb.PublishReceipt) -> PublishReceipt:
         digest=frame.digest,
         seen_back=frame.seen_back,
         retry_after_ms=frame.retry_after_ms,
+        fate=frame.fate,
+        superseded_by=frame.superseded_by,
     )
 
 
@@ -389,6 +391,8 @@ def from_receipts(receipts: Iterable[PublishReceipt]) -> node_pb.PublishReceipts
                 digest=each.digest,
                 seen_back=each.seen_back,
                 retry_after_ms=min(each.retry_after_ms, 2**32 - 1),
+                fate=each.fate,
+                superseded_by=each.superseded_by,
             )
             for each in receipts
         ],

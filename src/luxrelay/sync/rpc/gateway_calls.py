@@ -118,7 +118,7 @@ class GatewayServicer(_Desk, RelayGatewayServicer):
     def ListGaps(  # noqa: N802 - the name in relay_gateway.proto
         self, request: pb.GapsRequest, context: grpc.ServicerContext
     ) -> pb.GapsResponse:
-        """Return what is missing between the floor and the latest sequence."""
+        """Return what is not held up to the latest sequence, whatever the cause (P53)."""
 
         def work() -> pb.GapsResponse:
             check_length("GapsRequest.namespace_id", request.namespace_id)

@@ -14,7 +14,7 @@ from typing import Protocol
 import grpc
 
 from luxrelay.sync.rpc import relay_gateway_pb2, relay_node_pb2, relay_sync_pb2
-from luxrelay.sync.rpc.backing import ArchiveFallback, FollowedNode, Publisher, SyncStore
+from luxrelay.sync.rpc.backing import ArchiveFallback, FollowedNode, Hold, Publisher, SyncStore
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.gateway_calls import AdminServicer, GatewayServicer, SearchServicer
 from luxrelay.sync.rpc.gateway_desk import GatewayDesk, SearchedStore
@@ -47,6 +47,7 @@ class GatewayRpcServer(RelaySyncServer):
         tls: Certificate; None serves in the clear.
         counters: Counts the calls, with those of another server or alone.
         beyond: Knows what the store has no more; None without.
+        hold: What GetNamespaceHead waits for after a start; None for nothing.
         meter: What callers may cost, shared by all doors of a node; None counts nothing.
 
     """
@@ -70,6 +71,7 @@ class GatewayRpcServer(RelaySyncServer):
         tls: ServerTls | None = None,
         counters: SyncCounters | None = None,
         beyond: ArchiveFallback | None = None,
+        hold: Hold | None = None,
         meter: SharedMeter | None = None,
     ) -> None:
         super().__init__(
@@ -82,6 +84,7 @@ class GatewayRpcServer(RelaySyncServer):
             counters=counters,
             guard=guard,
             beyond=beyond,
+            hold=hold,
             meter=meter,
         )
         self._desk = desk

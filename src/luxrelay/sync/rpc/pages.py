@@ -1,8 +1,8 @@
 """`PageReader`: store rows to the frames of one SyncNamespace page, in constant memory.
 
 A page is read in slices and sent in frames; what it holds in memory is one slice and one frame.
-The cursor on the wire is a position, the sequence and content id of the last message sent: it stays
-right when messages come and go, and it survives a restart of the relay.
+The cursor on the wire is a sealed position, the sequence and content id of the last message sent:
+it stays right when messages come and go, and it survives a restart of the relay.
 
 Frames of SyncNamespace as bytes, joined from a store's rows without a protobuf object a message.
 
@@ -15,16 +15,19 @@ J11, P36.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, Protocol
 
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
+from luxrelay.bus.seq_ranges import begins_too_early, gaps_begin
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store import NamespaceQuery
+from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.heads import SeqRange
 from luxrelay.sync.messages import LaneRange, SyncStatus
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
@@ -164,10 +167,14 @@ class ServedPageRequest:
     """Bytes of a blob above which it is left out; 0 for none."""
     held: bool
     """Also what is past its time and waits for the archive (J8)."""
+    cursor_key: bytes = field(repr=False)
+    """The store's (P54)."""
 
     @classmethod
-    def check(cls, request: pb.SyncRequest, config: SyncServerConfig) -> ServedPageRequest:
-        """Return the request as it will be served.
+    def check(
+        cls, request: pb.SyncRequest, config: SyncServerConfig, cursor_key: bytes = b""
+    ) -> ServedPageRequest:
+        """Return the request as it will be served, with positions in place of its cursors.
 
         Raises:
             SyncArgumentError: a field is out of range; the text names it.
@@ -175,7 +182,7 @@ class ServedPageRequest:
         """
         _check_time("from_timestamp", request.from_timestamp)
         _check_time("to_timestamp", request.to_timestamp)
-        lanes = _lanes(request, config)
+        lanes = _lanes(request, config, cursor_key)
         return cls(
             lanes=lanes,
             several=bool(request.lanes),
@@ -187,11 +194,12 @@ class ServedPageRequest:
             frame_size=min(request.max_frame_bytes or config.frame_bytes, config.frame_bytes),
             blob_size=request.max_blob_bytes,
             held=request.held,
+            cursor_key=cursor_key,
         )
 
     @property
     def timed(self) -> bool:
-        """True when timestamps decide as well, so that absent sequences are no gaps."""
+        """True when timestamps decide as well, so that rows alone show no gaps."""
         return bool(self.from_time or self.to_time)
 
 
@@ -284,15 +292,25 @@ class PageReader:
         """Yield full frames of one namespace; its last messages stay in the open one."""
         cursor = scan.lane.cursor
         while scan.more:
-            page, sizes = self._read(self._slice(scan.lane, cursor))
+            page, sizes = self._read(self._slice(scan.lane, cursor, scan.gaps_left))
             if cursor == scan.lane.cursor:
                 scan.begin(page.earliest_seq)
             rows = page.messages[: scan.admit(page.messages[: self._fitting(sizes)])]
-            yield from self._filled(rows, sizes)
-            scan.more = page.has_more or len(rows) < len(page.messages)
-            if len(rows) < len(page.messages) or self._full():
+            if self._request.timed:
+                scan.note(page.gaps)
+            cut, cursor = len(rows) < len(page.messages), page.next_cursor
+            scan.more = page.has_more or cut
+            # While a slow reader is waited for, its bytes are held once, and not as rows as well.
+            frames = deque(self._filled(rows, sizes))
+            del page, rows
+            while frames:
+                yield frames.popleft()
+            if (
+                cut
+                or self._full()
+                or (self._request.timed and scan.messages and not scan.gaps_left)
+            ):
                 break
-            cursor = page.next_cursor
 
     def _read(self, asked: NamespaceQuery) -> tuple[StorePage, list[int]]:
         """Return a page and the sizes of its messages."""
@@ -340,7 +358,7 @@ class PageReader:
         if self._frame.count:
             yield self._frame.take()
 
-    def _slice(self, lane: LaneRange, cursor: bytes) -> NamespaceQuery:
+    def _slice(self, lane: LaneRange, cursor: bytes, gaps_max: int) -> NamespaceQuery:
         """Return the store query for the next rows: no more than still belong to this page."""
         request, config = self._request, self._config
         return NamespaceQuery(
@@ -352,6 +370,7 @@ class PageReader:
             limit=min(config.read_messages, request.rows - self.messages),
             max_bytes=min(config.read_bytes, max(1, request.size - self.size_bytes)),
             cursor=cursor,
+            gaps_max=gaps_max if request.timed else 0,
             held=request.held,
         )
 
@@ -386,7 +405,14 @@ class _LaneScan:
         cursor = self.lane.cursor
         # The lowest sequence this page may bring, candidates of the cursor's slot apart.
         first = (int.from_bytes(cursor[:8], "big") if cursor else self.lane.from_seq) + 1
-        self._expected = max(first, self._earliest)
+        head = self._head
+        begin = gaps_begin(
+            self._earliest,
+            row_seq=head.earliest_seq,
+            floor_seq=head.floor,
+            latest_seq=head.latest_seq,
+        )
+        self._expected = first if cursor else max(first, begin)
 
     def admit(self, rows: Sequence[StoreRow]) -> int:
         """Count rows; return how many until the status would have to name too many gaps."""
@@ -406,25 +432,47 @@ class _LaneScan:
         self.messages += admitted
         return admitted
 
+    def note(self, gaps: Sequence[tuple[int, int]]) -> None:
+        """Take the store's word for the gaps of a slice by time."""
+        self._gaps += [
+            SeqRange(*gap) for gap in gaps[: self._config.gaps_max + 1 - len(self._gaps)]
+        ]
+
+    @property
+    def gaps_left(self) -> int:
+        """Gaps that the status has room for, beside one at the end of the range."""
+        return max(0, self._config.gaps_max - len(self._gaps))
+
     def status(self, now_ms: int) -> SyncStatus:
         """Return how the namespace ended on this page."""
         latest, last, more = self._head.latest_seq, self._last, self.more
         if not (more or self._request.timed):
             top = min(self.lane.to_seq or latest, latest)
-            if self._expected <= top and self._earliest:
+            if self._expected <= top:
                 self._gaps.append(SeqRange(self._expected, top))
-        lowest = self._earliest or latest + 1
-        # A time that begins where nothing can have expired yet asks for nothing too old.
-        fresh = self._request.from_time > max(0, now_ms - self._config.window_ms)
-        too_old = self.lane.from_seq + 1 < lowest and not fresh
+        if more and last:  # what lies behind it is the next page's
+            self._gaps = [gap for gap in self._gaps if gap.first < last.seq]
+        too_old = begins_too_early(
+            self.lane.from_seq,
+            self._request.from_time,
+            earliest_seq=self._earliest,
+            latest_seq=latest,
+            window_start_ms=now_ms - self._config.window_ms,
+        )
         return SyncStatus(
             complete=not (more or self._gaps or too_old),
             last_seq=last.seq if last else 0,
             has_more=more,
             earliest_seq=self._earliest,
             gaps=tuple(self._gaps),
-            next_cursor=_cursor(last) if more and last else b"",
+            next_cursor=self._cursor(last) if more and last else b"",
         )
+
+    def _cursor(self, row: StoreRow) -> bytes:
+        lane, request = self.lane, self._request
+        seqs, times = (lane.from_seq, lane.to_seq), (request.from_time, request.to_time)
+        seal = CursorSeal.of_page(request.cursor_key, lane.namespace_id, seqs, times)
+        return seal.seal(row.seq.to_bytes(8, "big") + row.header.content_id)
 
 
 def _sizes(page: StorePage, blob_max: int) -> list[int]:
@@ -458,28 +506,27 @@ def _fill(row: StoreRow, frame: pb.StoredMessage, blob_max: int) -> None:
         frame.sidecar_len = row.sidecar_len
 
 
-def _cursor(row: StoreRow) -> bytes:
-    return row.seq.to_bytes(8, "big") + row.header.content_id
-
-
-def _lanes(request: pb.SyncRequest, config: SyncServerConfig) -> tuple[LaneRange, ...]:
+def _lanes(request: pb.SyncRequest, config: SyncServerConfig, key: bytes) -> tuple[LaneRange, ...]:
+    times = request.from_timestamp, request.to_timestamp
     if not request.lanes:
-        return (_lane(request),)
+        return (_lane(request, key, times),)
     if request.namespace_id:
         raise _bad("namespace_id", "lanes are given as well", "leave one of them out")
     if len(request.lanes) > config.lanes_max:
         raise _bad("lanes", f"there are {len(request.lanes)}", f"send {config.lanes_max} at most")
-    lanes = tuple(_lane(each) for each in request.lanes)
+    lanes = tuple(_lane(each, key, times) for each in request.lanes)
     if len({lane.namespace_id for lane in lanes}) != len(lanes):
         raise _bad("lanes", "a namespace is named twice", "name each once")
     return lanes
 
 
-def _lane(asked: pb.SyncRequest | pb.LaneRange) -> LaneRange:
+def _lane(asked: pb.SyncRequest | pb.LaneRange, key: bytes, times: tuple[int, int]) -> LaneRange:
     if len(asked.namespace_id) != c.NAMESPACE_BYTES:
         raise _bad("namespace_id", f"it has {len(asked.namespace_id)} bytes", "send 20 bytes")
     if asked.to_seq and asked.to_seq < asked.from_seq:
         raise _bad("to_seq", "it lies below from_seq", "send 0 for the latest")
+    seal = CursorSeal.of_page(key, asked.namespace_id, (asked.from_seq, asked.to_seq), times)
+    position = seal.open(asked.cursor)
     seq = int.from_bytes(asked.cursor[:8], "big")
     inside = asked.from_seq < seq <= (asked.to_seq or c.MAX_U64)
     if asked.cursor and (len(asked.cursor) != CURSOR_BYTES or not inside):
@@ -492,7 +539,7 @@ def _lane(asked: pb.SyncRequest | pb.LaneRange) -> LaneRange:
         namespace_id=NamespaceId(asked.namespace_id),
         from_seq=asked.from_seq,
         to_seq=asked.to_seq,
-        cursor=asked.cursor,
+        cursor=position,
     )
 
 

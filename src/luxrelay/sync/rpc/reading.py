@@ -15,11 +15,12 @@ import grpc
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import MessageId, NamespaceId, message_id
 from luxrelay.errors import SyncArgumentError
+from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.fairness import is_recent
 from luxrelay.sync.negentropy import ReconcileConfig
 from luxrelay.sync.reconcile import TreeConfig
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
-from luxrelay.sync.rpc.backing import ArchiveFallback, StoreHead, SyncStore
+from luxrelay.sync.rpc.backing import ArchiveFallback, Hold, StoreHead, SyncStore
 from luxrelay.sync.rpc.callers import Caller, ProvenValidators
 from luxrelay.sync.rpc.calls import CallBook, ServedCall
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, SyncServerConfig
@@ -50,10 +51,12 @@ class SyncServicer(RelaySyncServicer):
         subscribed: Container[NamespaceId] = frozenset(),
         uplink: BlobUplink,
         beyond: ArchiveFallback | None = None,
+        hold: Hold | None = None,
     ) -> None:
         self._store = store
         self._uplink = uplink
         self._beyond = beyond
+        self._hold = hold
         self._subscribed = subscribed
         self._config = config
         self._validators = ProvenValidators(config.validators, config.validator_keys)
@@ -74,10 +77,11 @@ class SyncServicer(RelaySyncServicer):
         with self._calls.call(
             "SyncNamespace", context, stream=True, weigh=partial(self._weigh, request)
         ) as call:
+            store = self._open_store(call)
             reader = PageReader(
-                self._open_store(call),
+                store,
                 self._config,
-                ServedPageRequest.check(request, self._config),
+                ServedPageRequest.check(request, self._config, store.cursor_key),
                 turns=call.turn,
                 beyond=self._beyond,
                 now_ms=self._clock_ms(),
@@ -104,12 +108,18 @@ class SyncServicer(RelaySyncServicer):
     def GetNamespaceHead(  # noqa: N802 - the name of the specification
         self, request: pb.NamespaceHeadRequest, context: grpc.ServicerContext
     ) -> pb.NamespaceHeadResponse:
-        """Return the head of one namespace."""
-        with self._calls.call("GetNamespaceHead", context) as call, call.turn():
+        """Return the head of one namespace; senders sign by it, so it waits for a catch-up."""
+        with self._calls.call("GetNamespaceHead", context) as call:
             check_length("NamespaceHeadRequest.namespace_id", request.namespace_id)
-            head = self._open_store(call).head(NamespaceId(request.namespace_id))
-            self._calls.counters.sent(heads=1)
-            return self._head(head, self._clock_ms())
+            if self._hold is not None:
+                # Outside of a turn, and a refusal with its reason comes before the deadline.
+                early = self._hold(context.time_remaining() / 2)
+                if not early.accepted:
+                    call.refuse(grpc.StatusCode.RESOURCE_EXHAUSTED, early.reason)
+            with call.turn():
+                head = self._open_store(call).head(NamespaceId(request.namespace_id))
+                self._calls.counters.sent(heads=1)
+                return self._head(head, self._clock_ms())
         raise AssertionError  # the call above returns or aborts
 
     def ListHeads(  # noqa: N802 - the name in relay_sync.proto
@@ -148,7 +158,9 @@ class SyncServicer(RelaySyncServicer):
                 check_length("GetBlobRequest.commitment", request.commitment, c.HASH_BYTES)
                 blob = self._open_store(call).get_blob(request.commitment, self._clock_ms())
                 turn.read(len(blob or b""))
-            if blob is None and self._beyond is not None:
+            if request.commitment == c.ZERO_HASH:  # of the empty blob, which has no row (H11)
+                blob = b""
+            elif blob is None and self._beyond is not None:
                 blob = self._beyond.blob(request.commitment)
             self._calls.counters.sent(size_bytes=len(blob or b""))
             return pb.GetBlobResponse(found=blob is not None, blob=blob or b"")
@@ -269,7 +281,8 @@ class SyncServicer(RelaySyncServicer):
     ) -> Iterator[pb.NamespaceHeadResponse]:
         now_ms = self._clock_ms()
         parent = NamespaceId(request.parent_id) if request.parent_id else None
-        cursor, sent = request.cursor, 0
+        seal = CursorSeal.of_heads(store.cursor_key, request.parent_id)
+        cursor, sent = seal.open(request.cursor), 0
         while True:
             room = request.limit - sent if request.limit else self._config.heads_read
             with turns() as turn:
@@ -277,7 +290,7 @@ class SyncServicer(RelaySyncServicer):
                 frames = [self._head(head, now_ms) for head in heads]
                 turn.read(len(frames) * HEAD_BYTES)
             if frames:
-                frames[-1].next_cursor = cursor
+                frames[-1].next_cursor = seal.seal(cursor)
             yield from frames
             sent += len(heads)
             self._calls.counters.sent(heads=len(heads))

@@ -8,7 +8,7 @@ lacking is fetched and handed to the sink, which verifies it like every other me
 Only what both sides should hold is compared: neither what may have expired on one side nor what may
 still be on its way, with room for clocks apart.
 
-Source: decisions J4, J5, J11, P26; ADR 0006 §8.
+Source: decisions J4, J5, J11, P26, P57; ADR 0006 §8.
 """
 
 from __future__ import annotations
@@ -18,26 +18,29 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, fields, replace
+from itertools import chain, islice
 from typing import Final, Protocol
 
 from luxrelay.bus.header import ContentId, MsgHeader, NamespaceId
 from luxrelay.errors import HeaderError, SyncArgumentError, SyncProtocolError
 from luxrelay.sync.heads import SeqRange
-from luxrelay.sync.held import held_spans, lacking
+from luxrelay.sync.held import held_spans, lacking, union
 from luxrelay.sync.messages import LaneRange, PageFlow, WireMessage
 from luxrelay.sync.negentropy import Initiator, ReconcileConfig
 from luxrelay.sync.postponed import Spans
 from luxrelay.sync.reconcile import TreeConfig, TreeInitiator
 from luxrelay.sync.report import AcceptResult, Outcome
-from luxrelay.sync.rpc.backing import SyncStore
+from luxrelay.sync.rpc.backing import ComparedStore
 from luxrelay.sync.rpc.client import RelaySyncClient
-from luxrelay.sync.rpc.config import LANES_MAX
+from luxrelay.sync.rpc.config import LANES_MAX, WITHOUT_MAX
 from luxrelay.sync.rpc.reconciling import StoreTree, ids_of
 from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
 _HEADS_READ: Final = 1_000
 _PAGE_MESSAGES: Final = 1_000
+_UNWANTED_GAPS: Final = 8
+"""Gaps of a lane that are left out one by one; the others as one, with what lies between."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,7 +124,7 @@ class ReconcileSink(Protocol):
 
 def reconcile_with(
     client: RelaySyncClient,
-    store: SyncStore,
+    store: ComparedStore,
     sink: ReconcileSink,
     *,
     parent: NamespaceId | None,
@@ -166,7 +169,7 @@ class _Run:
     def __init__(
         self,
         client: RelaySyncClient,
-        store: SyncStore,
+        store: ComparedStore,
         sink: ReconcileSink,
         *,
         parent: NamespaceId | None,
@@ -180,6 +183,8 @@ class _Run:
         self._plan = plan
         self._scope = scope
         self._rejected: set[ContentId] = set()
+        self._theirs: dict[NamespaceId, tuple[NamespaceId, int]] = {}
+        """Parent and first sequence at the relay, of lanes that we know or ask for."""
         self._silence_s = TransferConfig().silence_s
         self._window = LinkWindow()
         self._clock = time.monotonic
@@ -196,13 +201,19 @@ class _Run:
         report.methods.append("intervals")
         report.rounds += 1
         wanted: dict[NamespaceId, tuple[NamespaceId, list[SeqRange]]] = {}
+        noted = 0
         for lane in self._client.list_held(self._parent, scope=self._scope):
             report.bytes_received += lane.wire_bytes
-            spans = lacking(lane.spans, self._ours(lane.namespace_id))
-            spans = lacking(spans, self.postponed.get(lane.namespace_id, ()))
-            if spans:
-                wanted[lane.namespace_id] = (lane.parent_id, spans)
-                report.lacking += sum(span.size for span in spans)
+            name, ours = lane.namespace_id, self._ours(lane.namespace_id)
+            spans = lacking(lacking(lane.spans, ours), self.postponed.get(name, ()))
+            report.lacking += sum(span.size for span in spans)
+            if spans and noted > self._plan.spans_max:  # a list of 2 KB is 128 KB in memory
+                report.cut = True
+            elif spans:
+                wanted[name] = (lane.parent_id, spans)
+                noted += len(spans)
+            if lane.spans and (ours or name in wanted or name in self.postponed):
+                self._theirs[name] = lane.parent_id, lane.spans[0].first
         numbered = [
             (number, parent, LaneRange(namespace_id=name, from_seq=s.first - 1, to_seq=s.last))
             for name, (parent, spans) in wanted.items()
@@ -284,7 +295,7 @@ class _Run:
     def _ours(self, namespace: NamespaceId) -> tuple[SeqRange, ...]:
         """Return what we hold, and what is below everything we expect still."""
         head, limit = self._store.head(namespace), self._plan.intervals_max
-        gaps = self._store.gaps(namespace, limit)
+        gaps = self._store.expected(namespace, limit)
         spans, _ = held_spans(1 if head.latest_seq else 0, head.latest_seq, gaps, limit)
         return spans
 
@@ -295,11 +306,33 @@ class _Run:
         to_ms = max(1, now_ms - plan.settle_ms)
         if self._parent is None and self._same_tree(now_ms):
             return
-        held = ids_of(self._store, self._parent, from_ms, to_ms, plan.ranges.set_max)
+        without = list(islice(chain.from_iterable(map(self._unwanted, self._theirs)), WITHOUT_MAX))
+        most = plan.ranges.set_max
+        held = ids_of(self._store, self._parent, from_ms, to_ms, most, without=without)
         initiator = Initiator(held, plan.ranges)
-        self._exchange(initiator, "ranges", from_ms, to_ms)
+        self._exchange(initiator, "ranges", from_ms, to_ms, without)
         # What was invalid a moment ago is not asked for again, nor held against the relay twice.
         self._fetch_contents([each for each in initiator.need if each not in self._rejected])
+
+    def _unwanted(self, name: NamespaceId) -> list[LaneRange]:
+        """Return what the relay holds of a lane and our store would not keep (P57).
+
+        A content id says nothing of its slot, so the relay has to leave these out.
+        """
+        (parent, first), store = self._theirs[name], self._store
+        spans = list(self.postponed.get(name, ()))
+        if not store.keeps_older(name, parent):
+            head, limit = store.head(name), self._plan.intervals_max
+            held, _ = held_spans(head.earliest_seq, head.latest_seq, store.gaps(name, limit), limit)
+            settled = [SeqRange(first, head.contiguous_seq)] if first <= head.contiguous_seq else []
+            gone = lacking(settled, held)
+            spans += gone[:_UNWANTED_GAPS]
+            if rest := gone[_UNWANTED_GAPS:]:
+                spans.append(SeqRange(rest[0].first, rest[-1].last))
+        return [
+            LaneRange(namespace_id=name, from_seq=span.first - 1, to_seq=span.last)
+            for span in union(spans)
+        ]
 
     def _same_tree(self, now_ms: int) -> bool:
         """Compare the roots alone."""
@@ -311,12 +344,22 @@ class _Run:
         return equal
 
     def _exchange(
-        self, initiator: Initiator | TreeInitiator, method: str, from_ms: int, to_ms: int
+        self,
+        initiator: Initiator | TreeInitiator,
+        method: str,
+        from_ms: int,
+        to_ms: int,
+        without: Sequence[LaneRange] = (),
     ) -> None:
         report = self.report
         report.methods.append(method)
         sent, received = self._client.reconcile(
-            initiator, parent=self._parent, from_ms=from_ms, to_ms=to_ms, scope=self._scope
+            initiator,
+            parent=self._parent,
+            from_ms=from_ms,
+            to_ms=to_ms,
+            without=without,
+            scope=self._scope,
         )
         report.rounds += initiator.rounds
         report.bytes_sent += sent

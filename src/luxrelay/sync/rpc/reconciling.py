@@ -7,22 +7,26 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import grpc
 
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
+from luxrelay.bus.seq_ranges import merged
 from luxrelay.errors import ReconcileError, SyncArgumentError
 from luxrelay.store import BucketQuery
 from luxrelay.sync.cost import Price, price_of_bytes
 from luxrelay.sync.idset import SortedIds
+from luxrelay.sync.messages import LaneRange
 from luxrelay.sync.negentropy import RANGE_BYTES_MIN, ReconcileConfig, Responder
 from luxrelay.sync.reconcile import TreeConfig, TreeResponder
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
 from luxrelay.sync.rpc.backing import SyncStore
 from luxrelay.sync.rpc.calls import ServedCall
+from luxrelay.sync.rpc.config import WITHOUT_MAX
 
 _HEADS_READ: Final = 1_000
 _BREATH_S: Final = 0.0001
@@ -58,10 +62,23 @@ class StoreTree:
 
 
 def ids_of(
-    store: SyncStore, parent: NamespaceId | None, from_ms: int, to_ms: int, limit: int
+    store: SyncStore,
+    parent: NamespaceId | None,
+    from_ms: int,
+    to_ms: int,
+    limit: int,
+    *,
+    without: Iterable[LaneRange | pb.LaneRange] = (),
 ) -> SortedIds:
-    """Return what a store holds of a parent and its lanes, or of everything, in a span of time."""
-    stamps, ids = store.stamps(namespaces_of(store, parent), from_ms, to_ms, limit)
+    """Return what a store holds of a parent and its lanes, or of everything, in a span of time.
+
+    The sequences of ``without`` are left out: one of the two sides would not keep them (P57).
+    """
+    ranges: defaultdict[NamespaceId, list[tuple[int, int]]] = defaultdict(list)
+    for each in without:
+        ranges[NamespaceId(each.namespace_id)].append((each.from_seq + 1, each.to_seq or c.MAX_U64))
+    left_out = {name: merged(sorted(found)) for name, found in ranges.items()}
+    stamps, ids = store.stamps(namespaces_of(store, parent), from_ms, to_ms, limit, left_out)
     return SortedIds(stamps, ids)
 
 
@@ -108,7 +125,7 @@ class ReconcileDesk:
             first = next(requests, None)
             if first is None:
                 return
-            with call.turn(Price.SET):
+            with call.turn(Price.SET + min(len(first.without), WITHOUT_MAX) * Price.RANGE):
                 answer = self._open(first, store)
             request: pb.ReconcileRequest | None = first
             for _ in range(self._ranges.rounds_max + self._tree.rounds_max):
@@ -147,8 +164,14 @@ class ReconcileDesk:
                     raise SyncArgumentError(
                         f"{name} looks like seconds", where="ReconcileRequest", hint="send ms"
                     )
-            limit = self._ranges.set_max
-            held = ids_of(store, parent, first.from_timestamp, first.to_timestamp, limit)
+            if len(first.without) > WITHOUT_MAX:
+                raise SyncArgumentError(
+                    f"{len(first.without):,} ranges",
+                    where="ReconcileRequest.without",
+                    hint=f"send {WITHOUT_MAX:,} at most",
+                )
+            times = first.from_timestamp, first.to_timestamp
+            held = ids_of(store, parent, *times, self._ranges.set_max, without=first.without)
             return Responder(held, self._ranges, breathe=_breathe).receive
         if first.method == pb.RECONCILE_METHOD_TREE and parent is None:
             return TreeResponder(StoreTree(store, self._clock_ms), self._tree).receive

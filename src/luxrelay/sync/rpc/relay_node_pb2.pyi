@@ -112,6 +112,8 @@ class PublishReceipt(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     SEEN_BACK_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
+    FATE_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     verdict: _builtins.int
     """0 accept, 1 ignore, 2 reject"""
     code: _builtins.int
@@ -130,6 +132,10 @@ class PublishReceipt(_message.Message):
     """peers that have announced it to this node since"""
     retry_after_ms: _builtins.int
     """the same message may be taken after so long; 0 = time alone changes nothing"""
+    fate: _builtins.str
+    """stored, superseded, expired, thinned, evicted; empty = never stored, or not remembered"""
+    superseded_by: _builtins.bytes
+    """content id of the message that has won its slot, 32 bytes"""
     def __init__(
         self,
         *,
@@ -143,10 +149,12 @@ class PublishReceipt(_message.Message):
         digest: _builtins.bytes = ...,
         seen_back: _builtins.int = ...,
         retry_after_ms: _builtins.int = ...,
+        fate: _builtins.str = ...,
+        superseded_by: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "digest", b"digest", "expected_seq", b"expected_seq", "message_id", b"message_id", "peers_sent", b"peers_sent", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "seen_back", b"seen_back", "stored", b"stored", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "digest", b"digest", "expected_seq", b"expected_seq", "fate", b"fate", "message_id", b"message_id", "peers_sent", b"peers_sent", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "seen_back", b"seen_back", "stored", b"stored", "superseded_by", b"superseded_by", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -595,6 +595,7 @@ class ReconcileRequest(_message.Message):
     FROM_TIMESTAMP_FIELD_NUMBER: _builtins.int
     TO_TIMESTAMP_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
+    WITHOUT_FIELD_NUMBER: _builtins.int
     method: Global___ReconcileMethod.ValueType
     """in the first request only, as the three below"""
     parent_id: _builtins.bytes
@@ -605,6 +606,10 @@ class ReconcileRequest(_message.Message):
     """inclusive, Unix milliseconds; 0 = open"""
     payload: _builtins.bytes
     """a message of the method"""
+    @_builtins.property
+    def without(self) -> _containers.RepeatedCompositeFieldContainer[Global___LaneRange]:
+        """first request of RANGES: what the asker would not keep, 16,384 at most"""
+
     def __init__(
         self,
         *,
@@ -613,10 +618,11 @@ class ReconcileRequest(_message.Message):
         from_timestamp: _builtins.int = ...,
         to_timestamp: _builtins.int = ...,
         payload: _builtins.bytes = ...,
+        without: _abc.Iterable[Global___LaneRange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_timestamp", b"from_timestamp", "method", b"method", "parent_id", b"parent_id", "payload", b"payload", "to_timestamp", b"to_timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_timestamp", b"from_timestamp", "method", b"method", "parent_id", b"parent_id", "payload", b"payload", "to_timestamp", b"to_timestamp", "without", b"without"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

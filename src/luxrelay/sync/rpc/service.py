@@ -38,7 +38,14 @@ from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync.arrivals import ArrivalsConfig
 from luxrelay.sync.cost import Payer, Price, price_of_piece
 from luxrelay.sync.rpc import relay_node_pb2, relay_sync_pb2
-from luxrelay.sync.rpc.backing import ArchiveFallback, FollowedNode, Handoff, Publisher, SyncStore
+from luxrelay.sync.rpc.backing import (
+    ArchiveFallback,
+    FollowedNode,
+    Handoff,
+    Hold,
+    Publisher,
+    SyncStore,
+)
 from luxrelay.sync.rpc.calls import CallBook
 from luxrelay.sync.rpc.config import (
     FRAME_BYTES_MAX,
@@ -111,6 +118,7 @@ class RelaySyncServer:
         counters: Counts the calls, with those of another server or alone.
         guard: Knows the tokens of callers; None lets everybody in.
         beyond: Knows what the store has no more; None for a port that answers from it alone.
+        hold: What GetNamespaceHead waits for after a start; None for nothing.
         meter: What callers may cost, shared by all doors of a node; None counts nothing.
         uplink: What is sent of blobs, by all doors of a node or alone.
 
@@ -138,6 +146,7 @@ class RelaySyncServer:
         counters: SyncCounters | None = None,
         guard: Guard | None = None,
         beyond: ArchiveFallback | None = None,
+        hold: Hold | None = None,
         meter: SharedMeter | None = None,
         uplink: BlobUplink | None = None,
     ) -> None:
@@ -157,6 +166,7 @@ class RelaySyncServer:
             clock_ms,
             subscribed=subscribed,
             beyond=beyond,
+            hold=hold,
             uplink=uplink or BlobUplink(time.monotonic),
         )
         self._node = NodeServicer(

@@ -13,6 +13,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.header import ContentId, NamespaceId
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store import NamespaceQuery
+from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.held import BLOCK_SEQS, held_spans, to_steps
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
 from luxrelay.sync.rpc.backing import StoreHead, SyncStore
@@ -36,7 +37,8 @@ class SetAnswers:
     ) -> Iterator[pb.HeldNamespace]:
         """Yield the interval lists of a parent and its lanes, or of every namespace."""
         parent = NamespaceId(request.parent_id) if request.parent_id else None
-        cursor, sent = request.cursor, 0
+        seal = CursorSeal.of_heads(store.cursor_key, request.parent_id)
+        cursor, sent = seal.open(request.cursor), 0
         while True:
             room = request.limit - sent if request.limit else self._config.heads_read
             with turns() as turn:
@@ -44,7 +46,7 @@ class SetAnswers:
                 frames = [self._held(head, store) for head in heads]
                 turn.read(sum(frame.ByteSize() for frame in frames))
             if frames:
-                frames[-1].next_cursor = cursor
+                frames[-1].next_cursor = seal.seal(cursor)
             yield from frames
             sent += len(heads)
             self._counters.sent(heads=len(heads))

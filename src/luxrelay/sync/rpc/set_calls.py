@@ -9,6 +9,7 @@ import queue
 import time
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from itertools import islice
 from typing import Final
 
@@ -18,7 +19,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.header import ContentId, NamespaceId
 from luxrelay.errors import ReconcileError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.held import HeldLane, from_steps
-from luxrelay.sync.messages import BlobAnswer, PageFlow, WireMessage
+from luxrelay.sync.messages import BlobAnswer, LaneRange, PageFlow, WireMessage
 from luxrelay.sync.negentropy import Initiator
 from luxrelay.sync.reconcile import TreeInitiator
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
@@ -222,6 +223,7 @@ class SetCalls(RelayConnection):
         parent: bytes | None = None,
         from_ms: int = 0,
         to_ms: int = 0,
+        without: Sequence[LaneRange] = (),
         scope: CallScope | None = None,
     ) -> tuple[int, int]:
         """Run a reconciliation to its end; what it found is in the initiator.
@@ -232,6 +234,7 @@ class SetCalls(RelayConnection):
                 compares.
             from_ms: Lowest timestamp compared, Unix milliseconds; 0 for no bound.
             to_ms: Highest timestamp compared; 0 for no bound.
+            without: Sequences that the relay leaves out of its set; an older one does not (P57).
             scope: Lets another thread cancel the call.
 
         Returns:
@@ -273,13 +276,11 @@ class SetCalls(RelayConnection):
             from_timestamp=from_ms,
             to_timestamp=to_ms,
             payload=initiator.start(),
+            without=[pb.LaneRange(**asdict(each)) for each in without],
         )
         sent, received = first.ByteSize(), 0
         timeout = max(silence_s, self.config.transfer_s)
-        answers = self._stream(
-            begin,
-            scope,
-        )
+        answers = self._stream(begin, scope)
         try:
             for answer in answers:
                 received += answer.ByteSize()
@@ -314,6 +315,8 @@ class SetCalls(RelayConnection):
         Source: LP-6421 §5.2, P28.
 
         """
+        if commitment == c.ZERO_HASH:  # of the empty blob, which has no parts (H11)
+            return b""
         came, total, left = bytearray(), 1, RESUMES_MAX
         count, barren, began = 0, 0, False
         while len(came) < total:

@@ -49,7 +49,9 @@ def test_every_nth_stays_and_the_rest_is_told(
     assert page.earliest_seq == 10
     head = store.head(parent)
     assert (head.contiguous_seq, head.latest_seq, head.messages, head.floor) == (25, 25, 3, 0)
-    assert store.gaps(parent) == []  # nothing is missing that a peer should bring
+    assert store.expected(parent) == []  # nothing is missing that a peer should bring
+    assert store.gaps(parent, 1) == page.gaps[:1]
+    assert store.gaps(parent) == page.gaps
     assert store.stats().thinned == 22
     assert store.verify() == []
 
@@ -157,7 +159,7 @@ def test_what_lies_above_a_hole_stays(
     store.put_many([forge.message(seq) for seq in (1, 2, 3, 4, 7, 8, 9)], now)
     store.expire(now + OLD)
     assert held(store, parent, now) == [4, 7, 8, 9]
-    assert store.gaps(parent) == [(5, 6)]
+    assert store.expected(parent) == [(5, 6)]
     before = store.head(parent)
     store.close()
 

@@ -30,7 +30,7 @@ def read(monkeypatch: pytest.MonkeyPatch, *bring: int) -> bytes | None:
 
     monkeypatch.setattr(RelaySyncClient, "get_blob_parts", asked)
     with RelaySyncClient("127.0.0.1:1") as client:
-        return client.get_blob(bytes(32))
+        return client.get_blob(b"c" * 32)
 
 
 def test_some_askings_in_a_row_may_bring_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

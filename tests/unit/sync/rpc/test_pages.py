@@ -172,18 +172,18 @@ def test_stop_between_slices() -> None:
     [
         ([1, 2, 3], {}, []),
         ([1, 4], {}, [(2, 3)]),
-        ([5, 6], {}, []),
+        ([5, 6], {}, [(1, 4)]),
         ([5, 8], {"from_seq": 5}, [(6, 7)]),
         ([1, 8], {"to_seq": 4}, [(2, 4)]),
         ([1, 8], {"to_seq": 20}, [(2, 7)]),
-        ([5, 8], {"to_seq": 3}, []),
+        ([5, 8], {"to_seq": 3}, [(1, 3)]),
         ([], {}, []),
     ],
 )
 def test_name_gaps_in_the_covered_range(
     seqs: list[int], fields: dict[str, int], gaps: list[tuple[int, int]]
 ) -> None:
-    """P23: gaps begin at the relay's earliest sequence and end with range or latest."""
+    """P23, P53: gaps begin above the relay's floor and end with range or latest."""
     _, status = read(ListStore([row(seq, 0) for seq in seqs]), **fields)
     assert status.gaps == tuple(gaps)
 

@@ -119,7 +119,7 @@ def test_what_the_stream_does_not_carry(servicer: SyncServicer) -> None:
     client = StreamClient("peer", Direct(AnsweringStream(servicer, "peer", 5.0)))
 
     with pytest.raises(SyncRemoteError, match="not over this stream"):
-        client.get_blob(bytes(32))
+        client.get_blob(b"c" * 32)
     with pytest.raises(SyncRemoteError, match="INVALID_ARGUMENT"):
         client.sync_page(NAMESPACE, from_time=1_800_000_000)
     client.close()

@@ -1,0 +1,306 @@
+"""Every door says the same of what is held and what is gone, and takes its own cursors alone."""
+
+import json
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Any
+
+import grpc
+import pytest
+
+from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, topic_namespace
+from luxrelay.cli.main import main
+from luxrelay.client import LaneSigner, Query, RelayClient
+from luxrelay.errors import SyncRemoteError
+from luxrelay.node.folder import DataFolder, Runtime
+from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.following import FollowedGap, FollowedLive, SubscribeWanted
+from luxrelay.sync.rpc import relay_gateway_pb2 as gateway_pb
+from luxrelay.sync.rpc import relay_sync_pb2 as pb
+from luxrelay.sync.rpc.relay_gateway_pb2_grpc import RelayGatewayStub
+from luxrelay.sync.rpc.relay_sync_pb2_grpc import RelaySyncStub
+
+pytestmark = pytest.mark.trial
+PARENT = topic_namespace("/chat/1/room")
+MINUTE_MS = 60_000
+Gaps = list[tuple[int, int]]
+KINDS: dict[str, tuple[Gaps, bool]] = {
+    "whole": ([], True),
+    "equivocated": ([], True),
+    "never seen": ([(5, 6)], False),
+    "not begun": ([(1, 2)], False),
+    "skipped": ([(5, 6)], False),
+    "skipped in part": ([(4, 7)], False),
+    "expired": ([(5, 6)], False),
+    "expired last": ([(9, 10)], False),
+    "expired first": ([], False),
+    "expired all": ([], False),
+    "refused": ([(5, 5)], False),
+    "evicted": ([], False),
+    "thinned": ([(1, 2), (4, 5), (7, 8)], False),
+}
+"""Lanes of ten messages: their gaps, and whether a reader of the whole has all."""
+
+
+@dataclass
+class Relay:
+    """A node on a store with one lane of each kind."""
+
+    node: Any
+    at: Runtime
+    lanes: dict[str, NamespaceId]
+    stamp_ms: int
+
+    def get(self, path: str) -> tuple[int, Any]:
+        """Return status and JSON of the gateway."""
+        try:
+            with urllib.request.urlopen(f"http://{self.at.gateway}{path}", timeout=60) as answer:
+                return answer.status, json.load(answer)
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code, json.load(error)
+
+
+def filled(folder: DataFolder, now_ms: int) -> dict[str, NamespaceId]:
+    """Make each kind of gap in the way in which a store comes to it."""
+    keys = {kind: SigningKey.generate() for kind in (*KINDS, "sparse")}
+    lanes = {kind: LaneSigner(key, PARENT).namespace_id for kind, key in keys.items()}
+    config = RelayStoreConfig(
+        cold_store_ttl_ms=60 * MINUTE_MS,
+        thin_ratios={lanes["thinned"]: 3},
+        thin_after_ms=1,
+        namespace_quotas={lanes["evicted"]: 4_000, lanes["refused"]: 20_000},
+    )
+    then_ms = now_ms - 2 * MINUTE_MS
+
+    def put(kind: str, seqs: Iterable[int], *, old: bool = False, blob: bytes = b"a") -> Any:
+        stamp = then_ms - old * 59 * MINUTE_MS
+        signed = [LaneSigner(keys[kind], PARENT, next_seq=n).sign(blob, stamp + n) for n in seqs]
+        headers = [MsgHeader.decode(each.header) for each in signed]
+        came = then_ms + 1_000
+        return store.put_many(
+            [
+                IncomingMessage(header=h, blob=blob, parent=PARENT, received_at=came)
+                for h in headers
+            ],
+            came,
+        )
+
+    early = {"expired": (5, 6), "expired last": (9, 10), "expired first": (1, 2)}
+    with RelayStore.open(folder.store, config, now_ms=then_ms) as store:
+        for kind, seqs in {**early, "expired all": range(1, 11)}.items():
+            put(kind, seqs, old=True)
+            put(kind, [seq for seq in range(1, 11) if seq not in seqs])
+        for kind in ("never seen", "not begun", "skipped", "skipped in part", "refused"):
+            put(kind, [seq for seq in range(1, 11) if seq not in within(KINDS[kind][0])])
+        for kind in ("whole", "equivocated", "evicted", "thinned"):
+            put(kind, range(1, 11))
+        put("equivocated", range(1, 11), blob=b"b")
+        put("sparse", range(1, 2_200, 2))
+        assert put("refused", [5], blob=bytes(30_000)) == [PutOutcome.FULL]
+        store.skip_to(lanes["skipped"], PARENT, 6)
+        store.skip_to(lanes["skipped in part"], PARENT, 5)
+        store.expire(now_ms)
+    return lanes
+
+
+@pytest.fixture(scope="module")
+def relay(module_node: Any) -> Relay:
+    """One node for all questions."""
+    folder, now_ms = DataFolder(module_node.folder / "data"), time.time_ns() // 1_000_000
+    folder.identity()
+    lanes = filled(folder, now_ms)
+    module_node.sections["sync"]["known_hosts"] = ["127.0.0.1"]
+    module_node.sections["gateway"] = {
+        "listen": "127.0.0.1:0", "grpc_listen": "127.0.0.1:0", "admin_listen": "",
+        "requests_per_s": 100_000, "page_messages_max": 400, "gap_wait_ms": 1,
+    }  # fmt: skip
+    return Relay(module_node, module_node.start(), lanes, now_ms - 2 * MINUTE_MS)
+
+
+def within(gaps: Gaps) -> list[int]:
+    """Return the sequences of some gaps."""
+    return [seq for first, last in gaps for seq in range(first, last + 1)]
+
+
+def pairs(gaps: Iterable[Any]) -> Gaps:
+    """Return gaps of JSON or of gRPC."""
+    return [(g["first"], g["last"]) if isinstance(g, dict) else (g.first, g.last) for g in gaps]
+
+
+def pages(client: RelayClient, lane: NamespaceId, limit: int) -> Iterator[Any]:
+    """Yield a lane's pages over HTTP."""
+    cursor = ""
+    while True:
+        page = client.page(Query(namespace_id=lane, limit=limit, cursor=cursor))
+        yield page
+        if not (cursor := page.next_cursor):
+            return
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_every_door_names_the_same_gaps(
+    relay: Relay, kind: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """In one page and in pages of one message, in lists of gaps and of what is held (P53)."""
+    lane, (gaps, complete) = relay.lanes[kind], KINDS[kind]
+    _, page = relay.get(f"/v1/namespaces/{lane.hex()}/messages")
+    served = [each["header"]["seq"] for each in page["messages"]]
+    assert (pairs(page["gaps"]), page["complete"]) == (gaps, complete)
+    assert complete == (served == list(range(1, 11)))
+    with RelayClient(relay.at.gateway) as client:
+        assert client.gaps(lane) == gaps
+        assert [gap for each in pages(client, lane, 1) for gap in each.gaps] == gaps
+    for address in (relay.at.sync, relay.at.grpc):
+        with RelaySyncClient(address) as rpc:
+            status = rpc.sync_page(lane).status
+            assert (pairs(status.gaps), status.complete) == (gaps, complete)
+            assert status.earliest_seq == page["earliestSeq"]
+            small = rpc.iter_pages(lane, page_messages=1)
+            assert [gap for each in small for gap in pairs(each.status.gaps)] == gaps
+            (held,) = [each for each in rpc.list_held(PARENT) if each.namespace_id == lane]
+            assert within(pairs(held.spans)) == served
+    with grpc.insecure_channel(relay.at.grpc) as channel:
+        asked = gateway_pb.GapsRequest(namespace_id=lane)
+        assert pairs(RelayGatewayStub(channel).ListGaps(asked, timeout=60).gaps) == gaps
+    words = ["query", "--relay", relay.at.sync, "--namespace", lane.hex()]
+    assert main([*words, "--json"]) == 0
+    said = json.loads(capsys.readouterr().out)
+    assert (pairs(said["gaps"]), said["complete"]) == (gaps, complete)
+    assert main(words) == 0
+    assert ("is not complete" not in capsys.readouterr().err) == complete
+
+
+@pytest.mark.parametrize("kind", ["skipped", "expired", "expired last"])
+def test_a_subscriber_is_told_what_is_gone(relay: Relay, kind: str) -> None:
+    """Before it is told that it is live."""
+    lane = relay.lanes[kind]
+    with RelaySyncClient(relay.at.sync) as rpc:
+        events = rpc.subscribe(SubscribeWanted(namespaces=[lane], positions={lane: 1}))
+        stored = takewhile(lambda event: not isinstance(event, FollowedLive), events)
+        assert pairs(each for each in stored if isinstance(each, FollowedGap)) == KINDS[kind][0]
+        events.close()
+
+
+@pytest.mark.parametrize(("first", "last", "gaps"), [(1, 3, []), (3, 8, [(5, 6)]), (8, 10, [])])
+def test_a_span_of_time_has_the_gaps_that_may_lie_in_it(
+    relay: Relay, first: int, last: int, gaps: Gaps
+) -> None:
+    """By the timestamps of the messages around them."""
+    lane, since, until = relay.lanes["skipped"], relay.stamp_ms + first, relay.stamp_ms + last
+    path = f"/v1/namespaces/{lane.hex()}/messages?from_ms={since}&to_ms={until}"
+    _, page = relay.get(path)
+    with RelaySyncClient(relay.at.sync) as rpc:
+        status = rpc.sync_page(lane, from_time=since, to_time=until).status
+    assert pairs(page["gaps"]) == pairs(status.gaps) == gaps
+    assert page["complete"] == status.complete == (not gaps)
+    _, rest = relay.get(f"{path}&after_seq=4")
+    assert pairs(rest["gaps"]) == gaps
+
+
+def test_more_gaps_than_an_answer_holds_end_the_page(relay: Relay) -> None:
+    """None is cut off."""
+    with RelayClient(relay.at.gateway) as client:
+        told = [gap for page in pages(client, relay.lanes["sparse"], 1_000) for gap in page.gaps]
+    assert within(told) == list(range(2, 2_199, 2))
+    with RelaySyncClient(relay.at.sync) as rpc:
+        timed = rpc.iter_pages(relay.lanes["sparse"], from_time=relay.stamp_ms, page_messages=2_000)
+        assert [gap for page in timed for gap in pairs(page.status.gaps)] == told
+
+
+def test_a_head_is_shown_when_its_messages_are_gone(
+    relay: Relay, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Its sender goes on behind it."""
+    assert main(["head", "--relay", relay.at.sync, "--namespace", PARENT.hex(), "--json"]) == 0
+    heads = {each["namespaceId"][2:]: each for each in json.loads(capsys.readouterr().out)}
+    head = heads[relay.lanes["expired all"].hex()]
+    assert (head["latestSeq"], head["messages"]) == (10, 0)
+
+
+def changed(cursor: bytes) -> list[bytes]:
+    """Return byte strings that look like a cursor."""
+    places = (7, len(cursor) - 9, len(cursor) - 1)
+    flipped = [cursor[:at] + bytes([cursor[at] ^ 1]) + cursor[at + 1 :] for at in places]
+    return [*flipped, bytes(len(cursor)), cursor[:-1], cursor + b"\0", b"a"]
+
+
+def test_a_cursor_over_http_holds_for_its_query_alone(relay: Relay) -> None:
+    """Another lane's, other bounds', another kind's and a changed one are refused (P54)."""
+    lane, other = (f"/v1/namespaces/{relay.lanes[k].hex()}/messages?" for k in ("whole", "skipped"))
+    senders = [relay.get(each)[1]["messages"][0]["sender"] for each in (lane, other)]
+    queries = [
+        *(lane, other, f"{lane}after_seq=1&", f"{lane}to_seq=9&"),
+        *(f"{lane}from_ms={relay.stamp_ms}&", f"/v1/messages?from_ms={relay.stamp_ms}&"),
+        *("/v1/messages?", *(f"/v1/messages?sender={each}&" for each in senders)),
+        *("/v1/namespaces?", f"/v1/namespaces?parent={PARENT.hex()}&"),
+    ]
+    cursors = [bytes.fromhex(relay.get(f"{each}limit=2")[1]["nextCursor"]) for each in queries]
+    assert len(set(cursors)) == len(queries)
+    for query, own in zip(queries, cursors, strict=True):
+        assert relay.get(f"{query}limit=3&cursor={own.hex()}")[0] == 200
+        for cursor in {*cursors, *changed(own)} - {own}:
+            status, problem = relay.get(f"{query}cursor={cursor.hex()}")
+            assert (status, problem["detail"][:10]) == (400, "bad cursor"), query
+
+
+def test_a_cursor_over_grpc_holds_for_its_query_alone(relay: Relay) -> None:
+    """Pages, searches, and both lists of namespaces."""
+    lanes = relay.lanes["whole"], relay.lanes["skipped"]
+    with grpc.insecure_channel(relay.at.grpc) as channel:
+        sync, gateway = RelaySyncStub(channel), RelayGatewayStub(channel)
+
+        def page(lane: bytes, cursor: bytes) -> Any:
+            asked = pb.SyncRequest(namespace_id=lane, max_messages=2, cursor=cursor)
+            return list(sync.SyncNamespace(asked))[-1].status
+
+        calls: list[Callable[[bytes], Any]] = [
+            lambda c: page(lanes[0], c),
+            lambda c: page(lanes[1], c),
+            lambda c: gateway.SearchMessages(gateway_pb.SearchRequest(limit=2, cursor=c)),
+            lambda c: list(sync.ListHeads(pb.ListHeadsRequest(limit=2, cursor=c)))[-1],
+            lambda c: list(sync.ListHeld(pb.ListHeldRequest(limit=2, cursor=c)))[-1],
+        ]
+        cursors = [call(b"").next_cursor for call in calls]
+        for call, own in zip(calls, cursors, strict=True):
+            assert call(own).next_cursor > own
+            for cursor in {*cursors, *changed(own)} - {own}:
+                with pytest.raises(grpc.RpcError, match=r"(?s)INVALID_ARGUMENT.*bad cursor"):
+                    call(cursor)
+
+
+def test_a_cursor_outlasts_a_restart_and_holds_at_no_other_relay(
+    relay: Relay, new_node: Callable[[str], Any]
+) -> None:
+    """And it is the same at both doors."""
+    lane = relay.lanes["whole"]
+    _, page = relay.get(f"/v1/namespaces/{lane.hex()}/messages?limit=4")
+    cursor = bytes.fromhex(page["nextCursor"])
+    assert relay.node.stop() == 0
+    relay.at = relay.node.start()
+    with RelaySyncClient(relay.at.sync) as rpc:
+        assert [each.seq for each in rpc.sync_page(lane, cursor=cursor).messages] == [*range(5, 11)]
+    with (
+        RelaySyncClient(new_node("other").start().sync) as rpc,
+        pytest.raises(SyncRemoteError, match="bad cursor"),
+    ):
+        rpc.sync_page(lane, cursor=cursor)
+
+
+def test_odd_bounds_mean_over_http_what_they_mean_over_grpc(relay: Relay) -> None:
+    """No limit passes the cap, a range does not run backwards, an empty blob is a blob."""
+    lane = f"/v1/namespaces/{relay.lanes['sparse'].hex()}/messages"
+    for path in (lane, "/v1/messages"):
+        sizes = [len(relay.get(f"{path}?limit={n}")[1]["messages"]) for n in (0, 2**64 - 1)]
+        assert sizes == [100, 400]
+    assert relay.get(f"{lane}?after_seq=50&to_seq=40")[0] == 400
+    assert relay.get(f"{lane}?after_seq={2**64 - 1}")[1]["messages"] == []
+    with RelayClient(relay.at.gateway) as client, RelaySyncClient(relay.at.sync) as rpc:
+        assert client.blob(bytes(32)) == rpc.get_blob(bytes(32)) == b""
+    with grpc.insecure_channel(relay.at.sync) as channel:
+        assert RelaySyncStub(channel).GetBlob(pb.GetBlobRequest(commitment=bytes(32))).found

@@ -1,0 +1,226 @@
+"""What a relay has acknowledged: over a restart behind its peers, when it goes, in a restore."""
+
+import json
+import signal
+import time
+import urllib.request
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
+from luxrelay.cli.main import main
+from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.errors import ClientRefusedError, SyncUnreachableError
+from luxrelay.node.folder import Runtime
+from luxrelay.node.gateway.tokens import TokenFile
+from luxrelay.node.start_gate import HELD_MAX
+from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient, SyncClientConfig
+
+pytestmark = pytest.mark.trial
+PARENT = topic_namespace("/chat/1/room")
+GATEWAY = {"listen": "127.0.0.1:0", "admin_listen": ""}
+NewNode = Callable[[str], Any]
+
+
+def now_ms() -> int:
+    """Return the wall clock."""
+    return time.time_ns() // 1_000_000
+
+
+def signed(signer: LaneSigner, blobs: Iterable[bytes], age_ms: int = 0) -> list[PublishItem]:
+    """Return the signer's next messages."""
+    made = [signer.sign(blob, now_ms() - age_ms) for blob in blobs]
+    return [PublishItem(header=each.header, blob=each.blob, parent_id=PARENT) for each in made]
+
+
+def publish(at: Runtime, items: list[PublishItem]) -> list[PublishReceipt]:
+    """Return the receipts of messages that are all stored."""
+    with RelaySyncClient(at.sync) as client:
+        receipts = list(client.publish(items))
+    assert {each.fate for each in receipts} == {"stored"}, receipts[0]
+    return receipts
+
+
+def held(at: Runtime) -> int:
+    """Return how many messages a relay holds, as its peers ask."""
+    with RelaySyncClient(at.sync) as client:
+        return sum(head.messages for head in client.list_heads(PARENT))
+
+
+def catch_up(at: Runtime) -> Any:
+    """Return what the status page says of catching up."""
+    with urllib.request.urlopen(f"http://{at.http}/status", timeout=60) as answer:
+        return json.load(answer)["catch_up"]
+
+
+def token_of(node: Any) -> str:
+    """Return a new token of a node."""
+    return TokenFile(node.folder / "data", 10).new("app", ["publish", "read"], now_ms())[0]
+
+
+@pytest.mark.parametrize("peers", ["sync", "gossip"])
+def test_a_relay_that_starts_behind_its_peer_names_no_old_head(
+    new_node: NewNode, peers: str
+) -> None:
+    """While the peer is slow, senders are told to wait; then they learn the true head (P55)."""
+    ahead, behind, key = new_node("ahead"), new_node("behind"), SigningKey.generate()
+    signer = LaneSigner(key, PARENT)
+    items, there = signed(signer, [b"first"] * 25), ahead.start()
+    publish(there, items)
+    publish(behind.start(), items[:5])
+    behind.stop()
+    behind.sections["gateway"] = GATEWAY
+    behind.sections["sync"]["start_wait_ms"] = 600_000
+    behind.sections[peers]["peers"] = [there.sync if peers == "sync" else there.gossip[0]]
+    ahead.process.send_signal(signal.SIGSTOP)
+    here, lane = behind.start(), signer.namespace_id
+    assert held(here) == 5, "peers are answered at once"
+    assert catch_up(here)["publishing_waits_ms"] > 0
+    hasty = SyncClientConfig(call_s=4, busy_wait_s=0)
+    with RelaySyncClient(here.sync, config=hasty) as client, ThreadPoolExecutor() as pool:
+        rival = signed(LaneSigner(key, PARENT, next_seq=6), [b"second"])
+        sent = pool.submit(lambda: list(client.publish(rival)))
+        with pytest.raises(SyncUnreachableError, match="catches up with its peers") as refused:
+            client.get_head(lane)
+        assert refused.value.retry_after_ms
+        ahead.process.send_signal(signal.SIGCONT)
+        while (receipt := sent.result()[0]).code == Code.CATCHING_UP:
+            sent = pool.submit(lambda: list(client.publish(rival)))
+        assert (receipt.stored, receipt.expected_seq) == (False, 26)
+        assert client.get_head(lane).latest_seq == 25
+
+
+def test_who_cannot_be_held_is_told_how_long(new_node: NewNode, eventually: Any) -> None:
+    """Over HTTP, for a head and in a receipt; those who are held keep no node from ending."""
+    node, signer = new_node("alone"), LaneSigner(SigningKey.generate(), PARENT)
+    node.sections["gateway"] = GATEWAY
+    node.sections["sync"] |= {"peers": ["127.0.0.1:1"], "start_wait_ms": 600_000}
+    at, token = node.start(), token_of(node)
+
+    def ask() -> None:
+        with RelayClient(at.gateway, token=token) as client:
+            client.head(signer.namespace_id)
+
+    with ThreadPoolExecutor(HELD_MAX + 1) as pool, RelayClient(at.gateway, token=token) as client:
+        asked = [pool.submit(ask) for _ in range(HELD_MAX + 1)]
+        error = eventually(lambda: [each for each in asked if each.done()])[0].exception()
+        assert isinstance(error, ClientRefusedError)
+        assert (error.status, error.retry_after) == (503, 1.0)
+        (receipt,) = client.publish([signer.sign(b"early", now_ms())])
+        assert (receipt.stored, receipt.code, receipt.retry_after) == (False, Code.CATCHING_UP, 1.0)
+        assert "sync.start_wait_ms" in receipt.reason
+        assert node.stop() == 0
+
+
+def test_a_relay_whose_peers_are_away_serves_after_its_time(
+    new_node: NewNode, eventually: Any
+) -> None:
+    """And says that it may be behind."""
+    node = new_node("alone")
+    node.sections["sync"] |= {"peers": ["127.0.0.1:1"], "start_wait_ms": 2_000}
+    publish(node.start(), signed(LaneSigner(SigningKey.generate(), PARENT), [b"a"]))
+    eventually(lambda: "goes on without a catch-up" in (node.folder / "log").read_text())
+
+
+def test_relays_that_wait_answer_each_other(new_node: NewNode) -> None:
+    """So those that start together and name each other do not wait for their time."""
+    first, second = new_node("first"), new_node("second")
+    first.sections["sync"] |= {"peers": ["127.0.0.1:1"], "start_wait_ms": 600_000}
+    second.sections["sync"] |= {"peers": [first.start().sync], "start_wait_ms": 600_000}
+    publish(second.start(), signed(LaneSigner(SigningKey.generate(), PARENT), [b"a"]))
+
+
+def test_a_receipt_follows_its_message(new_node: NewNode, eventually: Any) -> None:
+    """Stored, superseded, evicted and expired, alike over gRPC and HTTP (P56)."""
+    peer, node, key = new_node("peer"), new_node("node"), SigningKey.generate()
+    there = peer.start()
+    node.sections["gateway"] = GATEWAY
+    node.sections["store"] = {"ttl_ms": 600_000, "namespace_quota_bytes": 50_000}
+    node.sections["sync"] |= {"peers": [there.sync], "reconcile_interval_ms": 300}
+    at = node.start()
+    rivals = [signed(LaneSigner(key, PARENT), [blob], 3_000)[0] for blob in (b"a", b"b")]
+    winner, loser = sorted(rivals, key=lambda each: MsgHeader.decode(each.header).content_id)
+    (lost,) = publish(at, [loser])
+    publish(there, [winner])
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    first, *_, last = publish(at, signed(signer, [bytes(5_000)] * 20))
+    digests = [each.digest for each in (lost, first, last)]
+    with RelaySyncClient(at.sync) as rpc, RelayClient(at.gateway, token=token_of(node)) as client:
+        eventually(lambda: not rpc.get_receipts(digests)[0].stored, 60)
+        for receipts in (rpc.get_receipts(digests), [client.receipt(each) for each in digests]):
+            assert [(r.fate, r.stored, r.superseded_by, r.expected_seq) for r in receipts] == [
+                ("superseded", False, MsgHeader.decode(winner.header).content_id, 2),
+                ("evicted", False, b"", 0),
+                ("stored", True, b"", 0),
+            ]
+    brief = new_node("brief")
+    brief.sections["store"] = {"ttl_ms": 5_000}
+    with RelaySyncClient((at := brief.start()).sync) as rpc:
+        (receipt,) = publish(at, signed(LaneSigner(key, PARENT), [b"a"]))
+        eventually(lambda: rpc.get_receipts([receipt.digest])[0].fate == "expired", 60)
+
+
+@pytest.mark.parametrize(
+    "store",
+    [
+        {"namespace_quota_bytes": 60_000},
+        {"namespace_quota_bytes": 60_000, "when_full": "refuse"},
+        {"namespace_quota_bytes": 1_000},
+        {"ttl_ms": 5_000},
+        {"blob_bytes_max": 100},
+        {"blob_cache_bytes": 20_000},
+    ],
+    ids=["evicts", "refuses", "too large", "too old", "no blobs", "few blobs"],
+)
+def test_nothing_moves_between_unequal_relays_once_they_have_met(
+    new_node: NewNode, eventually: Any, store: dict[str, object]
+) -> None:
+    """What the smaller one would not keep is not fetched again and again (P57)."""
+    large, small = new_node("large"), new_node("small")
+    large.sections["sync"]["known_hosts"] = ["127.0.0.1"]
+    there = large.start()
+    for lane in range(3):
+        blobs = [bytes([lane, number]) * 500 for number in range(50)]
+        publish(there, signed(LaneSigner(SigningKey.generate(), PARENT), blobs, 6_000))
+    small.sections["store"] |= store
+    small.sections["sync"] |= {"peers": [there.sync], "reconcile_interval_ms": 200}
+    here = small.start()
+
+    def sent_after_some_rounds() -> list[str]:
+        before = catch_up(here)
+        for name in ("runs", "reconciliations"):
+            eventually(lambda name=name: catch_up(here)[name] > before[name] + 2)
+        with urllib.request.urlopen(f"http://{there.http}/metrics", timeout=60) as answer:
+            lines = answer.read().decode().splitlines()
+        return [line for line in lines if line.startswith("luxrelay_sync_bytes_served_total")]
+
+    (met,) = sent_after_some_rounds()
+    assert float(met.split()[-1]) > 150_000
+    assert sent_after_some_rounds() == [met]
+
+
+def test_a_node_starts_on_what_import_and_repair_make(
+    new_node: NewNode, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Each says whose identity the folder has (P58)."""
+    old, imported, repaired = new_node("old"), new_node("imported"), new_node("repaired")
+    data, file, was = str(old.folder / "data"), str(tmp_path / "messages.jsonl"), old.start()
+    signer, token = LaneSigner(SigningKey.generate(), PARENT), token_of(old)
+    publish(was, signed(signer, [b"a"] * 7))
+    assert main(["store", "export", data, "--out", file]) == 0
+    old.stop()
+    for said in ("has a new identity", "keeps its identity"):
+        assert main(["store", "import", str(imported.folder / "data"), file]) == 0
+        assert said in capsys.readouterr().err
+    assert main(["store", "repair", data, "--out", str(repaired.folder / "data")]) == 0
+    assert "has the identity and the tokens of" in capsys.readouterr().err
+    repaired.sections["gateway"] = GATEWAY
+    new, same = imported.start(), repaired.start()
+    assert (held(new), held(same)) == (7, 7)
+    assert new.peer_id != was.peer_id == same.peer_id
+    with RelayClient(same.gateway, token=token) as client:
+        assert client.publish([signer.sign(b"on", now_ms())])[0].stored
