@@ -9,9 +9,9 @@ OUT ?= demo-out
 ARGS ?=
 PART ?=
 SHOTS ?=
-# Tests that run at a time; those with processes and sockets wait much, so there is one more of them.
+# Tests that run at a time; those with processes and sockets wait much, so there are twice as many.
 JOBS ?= 2
-WAITING_JOBS ?= $(shell expr $(JOBS) + 1)
+WAITING_JOBS ?= $(shell expr $(JOBS) + $(JOBS))
 MESSAGES ?= 1000
 SEQUENCES ?= 100000
 SEED ?= 15
@@ -61,11 +61,15 @@ unit: $(STAMPS)/packages  ## unit, property and house tests: no network, no proc
 
 .PHONY: integration
 integration: setup  ## real libp2p, RocksDB, gRPC, processes that are killed
-	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests/integration tests/adversary tests/chaos -m 'not long and not spark'
+	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests/integration tests/chaos -m 'not long and not spark'
 
 .PHONY: spark
 spark: setup  ## the tests that start Spark with Delta: the archive, the demonstration, the story; CI runs them after make test
 	$(BIN)/pytest -n $(JOBS) --dist worksteal tests/integration tests/chaos -m 'spark and not long'
+
+.PHONY: adversary-short
+adversary-short: $(STAMPS)/packages  ## 600 hostile sequences at each door, and what once did harm; CI runs them after make test
+	$(BIN)/pytest -n $(JOBS) tests/adversary
 
 .PHONY: trials
 trials: setup  ## inputs that once failed, and their siblings, each at a door of a running node

@@ -19,7 +19,7 @@ def test_ci_runs_the_readmes_commands_to_the_letter() -> None:
     lines = SCRIPT.read_text().splitlines()
 
     assert commands == ["make demo", "make test"]
-    assert {*commands, "make spark", "make first-hour"} <= set(lines)
+    assert {*commands, "make spark", "make adversary-short", "make first-hour"} <= set(lines)
 
 
 @pytest.mark.parametrize(

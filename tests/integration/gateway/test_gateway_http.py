@@ -49,6 +49,8 @@ def test_publish_json_and_binary_and_read_back(stand: Any) -> None:
 
     assert answer.status == 200
     assert answer.json["receipts"][0] | {"digest": ""} == {
+        "fate": "stored",
+        "supersededBy": None,
         "verdict": "accept", "code": 0, "codeName": "ok", "reason": "", "stored": True,
         "peersSent": 2, "messageId": "0x" + message_id(signer.namespace_id, 1).hex(),
         "expectedSeq": 0, "digest": "", "seenBack": 0, "retryAfterMs": 0,
@@ -162,7 +164,7 @@ def test_blob_ranges(standing: Any) -> None:
     with standing.client() as client:
         assert client.blob(sha3_commitment(blob), 100, 199) == blob[100:200]
         with pytest.raises(ClientRefusedError, match=r"gateway\.absent"):
-            client.blob(bytes(32))
+            client.blob(b"c" * 32)
 
 
 def test_pages_join_and_say_what_is_missing(stand: Any) -> None:

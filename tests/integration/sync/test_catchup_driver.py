@@ -262,6 +262,8 @@ def test_cancel_a_call_that_hangs(harbour: Any) -> None:
     release = threading.Event()
 
     class Hanging:
+        cursor_key = b""
+
         def heads(self, *_: Any) -> Any:
             entered.set()
             release.wait(30)

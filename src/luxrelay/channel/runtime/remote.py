@@ -253,7 +253,7 @@ class RemoteMessaging:
             raise failed(error) from error
         except (ClientRemoteError, ClientUnreachableError) as error:
             raise failed(error) from error
-        return payload if sha3_commitment(payload) == hint else None
+        return payload if payload and sha3_commitment(payload) == hint else None
 
 
 async def _push(
