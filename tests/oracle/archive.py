@@ -63,6 +63,8 @@ class Row:
 class ListStore:
     """Serves rows from memory, whatever they are; fits `SyncStore`."""
 
+    cursor_key = b"key"
+
     def __init__(self) -> None:
         self.rows: dict[NamespaceId, list[Row]] = defaultdict(list)
         self.positions: dict[NamespaceId, list[bytes]] = {}

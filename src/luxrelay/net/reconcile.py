@@ -40,11 +40,9 @@ from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, SyncClientConfig
 from luxrelay.sync.rpc.reading import SyncServicer
 from luxrelay.sync.rpc.stream_answers import AnsweringStream
 from luxrelay.sync.rpc.stream_calls import CarrierError, StreamClient
-from luxrelay.sync.rpc.stream_kinds import StreamKind
+from luxrelay.sync.rpc.stream_kinds import PREFIX, StreamKind
 
 RECONCILE: Final = "/lux/relay/reconcile/1.0.0"
-PREFIX: Final = "p2p:"
-"""Before the peer id in a peer's name, so that it is no address of a sync peer."""
 PIECE_BYTES: Final = 16 * 1024
 """Bytes of an answer that a peer takes in `ReconcileStreamConfig.idle_s`: 13 kbit/s."""
 _READ_BYTES: Final = 262_144

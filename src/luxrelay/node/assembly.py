@@ -32,7 +32,7 @@ from luxrelay.net import GossipDriver, NetConfig, RelayHost
 from luxrelay.net.addresses import peer_id_from_text
 from luxrelay.net.bans import BanList, steady_ms
 from luxrelay.net.peer_clocks import ClockOffset, PeerClocks
-from luxrelay.net.reconcile import PREFIX, ReconcileStreams
+from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node.blob_side import BlobSide, blob_side_of
 from luxrelay.node.carried import CarriedNamespace, CarriedNamespaces
 from luxrelay.node.catch_up import CatchUpLoop
@@ -57,6 +57,7 @@ from luxrelay.store.stats import DeclaredRate
 from luxrelay.sync.report import PeerReport
 from luxrelay.sync.rpc.metering import SharedMeter
 from luxrelay.sync.rpc.service import RelaySyncServer
+from luxrelay.sync.rpc.stream_kinds import PREFIX
 
 PULL_INTERVAL_MAX_MS: Final = 10_000
 """A node that looks at its peers' heads less often than this does not live by catching up."""
@@ -374,6 +375,7 @@ def _catch_up(
         stopping=stopping,
         wanted=blobs.wanted,
         clock_ms=wall_ms,
+        steady_ms=steady_ms,
         others=blobs.peers,
         fetching=blobs.fetching,
         kept=lambda commitment, length: blobs.hint_at(commitment, length, spread),

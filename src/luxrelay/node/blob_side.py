@@ -45,10 +45,9 @@ from luxrelay.store import RelayStore
 from luxrelay.sync.fetch import AskBlob, FetchConfig
 from luxrelay.sync.messages import BlobAnswer
 from luxrelay.sync.rpc.scope import CallScope
+from luxrelay.sync.rpc.stream_kinds import PREFIX
 from luxrelay.sync.rpc.uplink import BlobUplink
 
-PREFIX: Final = "p2p:"
-"""Stands before the peer id in a source's name."""
 NAMED_MAX: Final = 6
 """Peers asked first, because they announced, brought or hinted at the blob."""
 BUSY_AGAIN_MS: Final = 500

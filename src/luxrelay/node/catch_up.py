@@ -21,8 +21,6 @@ from luxrelay.bus import ACCEPTED, Code, MsgHeader, NamespaceId, Verdict, Verdic
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.conduct import Cause
 from luxrelay.errors import LuxRelayError, SyncProtocolError
-from luxrelay.net.bans import steady_ms
-from luxrelay.net.reconcile import PREFIX
 from luxrelay.node.blobs import FETCHING, MissingBlobs
 from luxrelay.node.ingress import Doors
 from luxrelay.node.logs import log
@@ -44,6 +42,7 @@ from luxrelay.sync.report import (
 from luxrelay.sync.rpc.blob_driver import OtherSources
 from luxrelay.sync.rpc.catchup_driver import run_catchup
 from luxrelay.sync.rpc.reconcile_driver import ReconcilePlan, ReconcileReport, reconcile_with
+from luxrelay.sync.rpc.stream_kinds import PREFIX
 from luxrelay.sync.transfer import LinkWindow
 
 _HEADS_READ: Final = 1_000
@@ -187,7 +186,7 @@ class CatchUpLoop:
         stopping: threading.Event,
         wanted: WantedBlobs,
         clock_ms: Callable[[], int],
-        steady_ms: Callable[[], int] = steady_ms,
+        steady_ms: Callable[[], int],
         tls: ClientTls | None = None,
         ttl_ms: int = 600_000,
         postponed_max: int = POSTPONED_MAX,

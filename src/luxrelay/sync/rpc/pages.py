@@ -15,11 +15,13 @@ J11, P36.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import accumulate
 from typing import Final, Protocol
 
 from luxrelay.bus import constants as c
@@ -331,6 +333,8 @@ class PageReader:
     def _fitting(self, sizes: Sequence[int]) -> int:
         """Return how many of these still belong to the page, by their bytes."""
         total = self.size_bytes
+        if total + sum(sizes) <= self._request.size:
+            return len(sizes)
         for index, size in enumerate(sizes):
             total += size
             if total > self._request.size and (index or self.messages):
@@ -340,18 +344,17 @@ class PageReader:
     def _filled(self, rows: Sequence[StoreRow], sizes: Sequence[int]) -> Iterator[bytes]:
         """Yield the frames that ``rows`` fill, and leave the last of them open."""
         frame, rows_max, size_max = self._frame, self._request.frame_rows, self._request.frame_size
-        count, size_bytes, start = frame.count, frame.size_bytes, 0
-        for index in range(len(rows)):
-            size = sizes[index]
-            if count and (count >= rows_max or size_bytes + size > size_max):
-                frame.extend(rows[start:index], size_bytes - frame.size_bytes)
+        ends, start = list(accumulate(sizes[: len(rows)], initial=0)), 0
+        self.messages += len(rows)
+        self.size_bytes += ends[-1]
+        while start < len(rows):
+            fitting = bisect_right(ends, ends[start] + size_max - frame.size_bytes) - 1
+            # An empty frame takes one message of any size.
+            stop = max(min(fitting, start + rows_max - frame.count), start + (not frame.count))
+            frame.extend(rows[start:stop], ends[stop] - ends[start])
+            if stop < len(rows):
                 yield frame.take()
-                count, size_bytes, start = 0, 0, index
-            self.messages += 1
-            self.size_bytes += size
-            count += 1
-            size_bytes += size
-        frame.extend(rows[start:], size_bytes - frame.size_bytes)
+            start = stop
 
     def _flush(self) -> Iterator[bytes]:
         """Yield the open frame, if it has anything."""

@@ -49,6 +49,8 @@ REQUESTS: Final[dict[StreamKind, Any]] = {
     StreamKind.LIST_HEADS: pb.ListHeadsRequest,
 }
 """What each call is asked with."""
+PREFIX: Final = "p2p:"
+"""Before the peer id in the name of a peer over streams, so that it is no sync peer's address."""
 PART: Final = b"\x00"
 END: Final = b"\x01"
 REFUSED: Final = b"\x02"
