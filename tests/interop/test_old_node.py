@@ -59,6 +59,8 @@ frames got their bounds."""
 PARENT = topic_namespace("/chat/1/room")
 COUNT = 20
 """Messages published at each node."""
+PAGES_COUNT = 1_020
+"""More than a page of a catch-up holds."""
 FAR_MS = 3_600_000
 """An interval that never ends within a test: what crosses then came by another way."""
 
@@ -189,7 +191,7 @@ def test_either_catches_up_from_the_other(
     other = "new" if asker == "old" else "old"
     holder = configured(new_node, other, kinds[other])
     held = holder.start()
-    publish(held)
+    publish(held, PAGES_COUNT)
     node = configured(new_node, asker, kinds[asker])
     if way == "heads":
         node.sections["sync"] |= {"peers": [held.sync]}
@@ -198,8 +200,10 @@ def test_either_catches_up_from_the_other(
         node.sections["sync"] |= {"reconcile_interval_ms": 300}
     runtime = node.start()
 
-    eventually(lambda: messages(runtime) == COUNT)
+    eventually(lambda: messages(runtime) == PAGES_COUNT)
 
+    with urllib.request.urlopen(f"http://{held.http}/metrics", timeout=30) as answer:
+        assert b"INVALID_ARGUMENT" not in answer.read(), "sealed cursors come back as they went"
     assert node.stop() == 0
     assert holder.stop() == 0
 
