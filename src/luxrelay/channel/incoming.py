@@ -14,7 +14,7 @@ Source: SDS (incoming buffer, sweep); decision C6.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -252,6 +252,16 @@ class Incoming:
             if fetch is not None:
                 times.append(fetch)
         return min(times, default=None)
+
+    def waits(self) -> Iterator[tuple[bytes, float]]:
+        """Yield what is missing, and since when."""
+        return ((name.encode(), missing.since) for name, missing in self._missing.items())
+
+    def resume(self, waited_s: Callable[[bytes], float]) -> None:
+        """Count the time that each was missing before a restart."""
+        for name, missing in self._missing.items():
+            missing.since -= waited_s(name.encode())
+        self._missing = dict(sorted(self._missing.items(), key=lambda each: each[1].since))
 
     def restore_lost(self, rows: Iterable[Row]) -> None:
         """Have the lost ids that were kept; other rows are not looked at."""

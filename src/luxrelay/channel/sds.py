@@ -203,6 +203,7 @@ class Sds:
         self._outgoing = OutgoingMessages(config, journal)
         self._log = LocalLog(config, journal, self._outgoing.__contains__)
         self._incoming = Incoming(config, journal)
+        self.waits, self.resume = self._incoming.waits, self._incoming.resume
         self._repair = Repair(sender_id, config.repair, journal)
         self._plan = SyncPlan(config, self._log, rng, now)
         self._actions: list[Action] = []

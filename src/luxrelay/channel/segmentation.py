@@ -33,7 +33,7 @@ Source: segmentation specification, revisions B and C; decision C4.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
@@ -186,7 +186,7 @@ class Reassembly:
         return next(iter(self._sets.values())).deadline + self._config.set_timeout_ms / 1000
 
     def restore(self, rows: Iterable[Row], now: float) -> None:
-        """Begin from what was kept; waiting times begin anew.
+        """Begin from what was kept; waiting times begin anew, until `resume`.
 
         Args:
             rows: Rows of the tables SETS, SEGMENTS and COMPLETED; others are not looked at.
@@ -219,7 +219,18 @@ class Reassembly:
                 found.size += len(segment.payload)
                 self._size += len(segment.payload)
 
+    def resume(self, waited_s: Callable[[bytes], float]) -> None:
+        """Count the time that each set went without a segment before a restart."""
+        for (name, _), found in zip(self.waits(), self._sets.values(), strict=True):
+            found.deadline -= waited_s(name)
+        for key in sorted(self._sets, key=lambda key: self._sets[key].deadline):
+            self._sets[key] = self._sets.pop(key)
+
     # Queries
+
+    def waits(self) -> Iterator[tuple[bytes, float]]:
+        """Yield each set, under another name after each segment, and when its last one came."""
+        return ((b"%s%d" % (key, one.size), one.deadline) for key, one in self._sets.items())
 
     @property
     def held(self) -> int:

@@ -32,7 +32,9 @@ Source: reliable-channel-api; decisions C1, C2, C6, C7.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from luxrelay.channel.actions import (
@@ -61,7 +63,7 @@ from luxrelay.channel.requests import Requests
 from luxrelay.channel.sds import Sds
 from luxrelay.channel.segmentation import Complete, Reassembly
 from luxrelay.channel.segments import split
-from luxrelay.channel.state import Journal, Row, StateTable
+from luxrelay.channel.state import Journal, KeptWaits, Row, StateTable
 from luxrelay.channel.wire import SdsMessage
 from luxrelay.errors import (
     ChannelArgumentError,
@@ -152,6 +154,7 @@ class ChannelSession:
             - (overhead if encryption is not None else 0)
         )
         self._journal = Journal()
+        self._kept = KeptWaits(self._journal)
         self._requests = Requests(self._journal, config.segments_remembered_max)
         self._sds = Sds(channel_id, sender_id, sds, self._journal, rng, now=now, now_ms=now_ms)
         self._outbox = Outbox(
@@ -304,13 +307,15 @@ class ChannelSession:
         self._sds.wake(now, now_ms)
         for given in self._reassembly.wake(now):
             self._announcer.lost(given.sender_id, given.payload_hash.hex(), given.reason.value)
+        if self._kept.write_at is not None and self._kept.write_at <= now:
+            self._kept.write(self._waits(), now)
         self._outbox.flush(now, now_ms)
         self._pump(now, now_ms)
 
     def wake_at(self) -> float:
         """Return when `wake` has something to do."""
         times = (self._sds.wake_at(), self._reassembly.wake_at(), self._outbox.wake_at())
-        return min(at for at in times if at is not None)
+        return min(at for at in (*times, self._kept.write_at) if at is not None)
 
     def drain(self) -> list[SessionAction]:
         """Return what is to be done, in order, once `changes` are durable."""
@@ -381,10 +386,13 @@ class ChannelSession:
                 self._last_seen_ms = int.from_bytes(row.value, "big")
             self._outbox.restore(row)
             self._requests.restore(row)
+            self._kept.restore(row)
         self._journal.put(StateTable.META, b"version", version)
         self._reassembly.restore(rows, now)
         self._announcer.restore(rows, taken)
         self._sds.restore(rows, now, now_ms)
+        self._sds.resume(self._kept.waited_s)
+        self._reassembly.resume(self._kept.waited_s)
         self._pump(now, now_ms)
 
     # What serves them
@@ -403,6 +411,11 @@ class ChannelSession:
         for message_id, error in failures:
             self._fail(message_id, error)
         self._actions += self._announcer.drain()
+        if self._kept.write_at is None and any(self._waits()):
+            self._kept.begin(now)
+
+    def _waits(self) -> Iterator[tuple[bytes, float]]:
+        return chain(self._sds.waits(), self._reassembly.waits())
 
     def _do(self, action: Action, now: float, now_ms: int) -> None:
         """Do one action of SDS."""

@@ -16,7 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Protocol, runtime_checkable
+from hashlib import blake2b
+from struct import Struct
+from typing import Final, Protocol, runtime_checkable
 
 
 class StateTable(IntEnum):
@@ -148,3 +150,52 @@ class Journal:
         rows = [Row(table, key, value) for (table, key), value in self._rows.items()]
         self._rows.clear()
         return rows
+
+
+WAITS_KEPT_S: Final = 5.0
+"""How often waiting times are written while anything waits; a restart adds so much at most."""
+_WAITS: Final = b"waits"
+_WAIT: Final = Struct(">8sd")
+"""A hash of what is waited for, and the seconds so far."""
+
+
+class KeptWaits:
+    """How long missing messages and partial payloads have been waited for, over restarts.
+
+    Only time in which the channel was open counts, for nothing could come otherwise. Without it a
+    program that never runs for a whole timeout would never be told of a loss. One row of META,
+    which earlier versions pass over.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._waited_s: dict[bytes, float] = {}
+        self.write_at: float | None = None
+        """When `write` is due, monotonic seconds; None while nothing waits."""
+
+    def begin(self, now: float) -> None:
+        """Something waits."""
+        if self.write_at is None:
+            self.write_at = now + WAITS_KEPT_S
+
+    def write(self, waits: Iterable[tuple[bytes, float]], now: float) -> None:
+        """Keep these names, each with the monotonic time since which it is waited for."""
+        self.write_at = None
+        if value := b"".join(_WAIT.pack(_short(name), now - since) for name, since in waits):
+            self._journal.put(StateTable.META, _WAITS, value)
+        else:
+            self._journal.remove(StateTable.META, _WAITS)
+
+    def restore(self, row: Row) -> None:
+        """Go on from what was kept; other rows are not looked at."""
+        if row.table is StateTable.META and row.key == _WAITS and row.value:
+            whole = len(row.value) // _WAIT.size * _WAIT.size
+            self._waited_s = dict(_WAIT.iter_unpack(row.value[:whole]))
+
+    def waited_s(self, name: bytes) -> float:
+        """Return how long a name was waited for before the restart, seconds."""
+        return self._waited_s.get(_short(name), 0.0)
+
+
+def _short(name: bytes) -> bytes:
+    return blake2b(name, digest_size=8).digest()

@@ -21,6 +21,7 @@ from luxrelay.channel import (
     Counting,
     MemoryPersistence,
     MessageDispatched,
+    MessageLost,
     MessageReceived,
     MessageSendError,
     MessageSent,
@@ -873,3 +874,34 @@ def test_every_segment_has_a_request_id(backend: str) -> None:
             assert a.requests_of(ReliableSendId("none")) == ()
 
     run(backend, main)
+
+
+@pytest.mark.trial
+@pytest.mark.parametrize("what", ["message", "segment"])
+def test_a_loss_is_told_however_often_the_program_restarts(what: str) -> None:
+    """Ten minutes of being open count, in sessions of ninety seconds; time between does not."""
+    segments = SegmentationConfig(segment_size_bytes=1_000, set_timeout_ms=600_000)
+    sds = SdsConfig(bloom_capacity=100, persistence=MemoryPersistence())
+
+    async def main() -> None:
+        async with Wire() as wire:
+            slow = RateLimitConfig(
+                enabled=what == "segment", messages_per_epoch=1, counting=Counting.EVERY_SEGMENT
+            )
+            async with opened(wire, "a", segmentation_config=segments, rate_limit_config=slow) as a:
+                if what == "message":
+                    await a.send(b"before b listens")
+                    await anyio.sleep(1)
+                async with opened(wire, "b", sds=sds, segmentation_config=segments):
+                    await a.send(bytes(10 if what == "message" else 2_000))
+                    await anyio.sleep(1)
+            told: list[bool] = []
+            for _ in range(7):
+                await anyio.sleep(200)
+                async with opened(wire, "b", sds=sds, segmentation_config=segments) as b:
+                    with anyio.move_on_after(91) as session:
+                        await until(b, MessageLost)
+                told.append(not session.cancelled_caught)
+        assert told == [False] * 6 + [True]
+
+    run("virtual", main)
