@@ -14,15 +14,19 @@ import base64
 import hashlib
 import re
 import sys
+import sysconfig
 from collections.abc import Iterator
-from importlib.metadata import Distribution, distributions
+from importlib.metadata import Distribution, PackagePath, distributions
 from pathlib import Path
 from typing import Final
+from zipfile import ZipFile
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 OURS: Final = "luxrelay"
 UNPINNED: Final = frozenset({OURS, "pip", "setuptools", "wheel"})
 """What an environment brings by itself."""
+BUNDLED: Final = Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled")
+"""The wheels that it brings them from."""
 ALLOWED: Final = re.compile(
     r"MIT|Apache|BSD|PSF|Python Software Foundation|MPL|Mozilla|CC0|ISC|Public Domain|Zlib|CNRI|CMU"
 )
@@ -78,8 +82,20 @@ def changed_files(package: Distribution) -> Iterator[str]:
             yield f"{file} is missing"
             continue
         digest = base64.urlsafe_b64encode(hashlib.sha256(path.read_bytes()).digest())
-        if digest.rstrip(b"=").decode() != file.hash.value:
+        if digest.rstrip(b"=").decode() != file.hash.value and not is_bundled(package, file):
             yield f"{file} was changed"
+
+
+def is_bundled(package: Distribution, file: PackagePath) -> bool:
+    """Return whether a file is byte for byte the one in this Python's own wheel of the package.
+
+    Whoever builds a Python may patch the pip that it brings and leave its RECORD as it was. That
+    pip is trusted as far as the interpreter is.
+    """
+    for wheel in BUNDLED.glob(f"{package.metadata['Name']}-{package.version}-*.whl"):
+        with ZipFile(wheel) as files:
+            return str(file) in files.namelist() and files.read(str(file)) == file.read_binary()
+    return False
 
 
 def faults_of(package: Distribution, pinned: dict[str, str]) -> Iterator[str]:

@@ -6,6 +6,7 @@ from importlib.metadata import Distribution, PathDistribution
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
+from zipfile import ZipFile
 
 import pytest
 
@@ -64,6 +65,19 @@ def test_faults_are_found(package: Distribution, tmp_path: Path) -> None:
         "toy 1.0: licence AGPL-3.0",
         "toy 1.0: toy.py was changed",
     ]
+
+
+def test_a_patch_that_came_with_python_is_no_fault(
+    package: Distribution, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Any other change of the same file still is one."""
+    monkeypatch.setattr(CHECK, "BUNDLED", tmp_path)
+    with ZipFile(tmp_path / "toy-1.0-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("toy.py", "patched\n")
+    (tmp_path / "toy.py").write_text("patched\n")
+    assert list(CHECK.changed_files(package)) == []
+    (tmp_path / "toy.py").write_text("evil\n")
+    assert list(CHECK.changed_files(package)) == ["toy.py was changed"]
 
 
 def test_ci_runs_it() -> None:
