@@ -87,6 +87,7 @@ def test_a_relay_that_starts_behind_its_peer_names_no_old_head(
         with pytest.raises(SyncUnreachableError, match="catches up with its peers") as refused:
             client.get_head(lane)
         assert refused.value.retry_after_ms
+        assert "token" not in str(refused.value), "none would help"
         ahead.process.send_signal(signal.SIGCONT)
         while (receipt := sent.result()[0]).code == Code.CATCHING_UP:
             sent = pool.submit(lambda: list(client.publish(rival)))

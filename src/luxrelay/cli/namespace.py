@@ -162,7 +162,13 @@ def _print_followed(arguments: argparse.Namespace, entries: Sequence[FollowedNam
         print_json(shown)
         return
     rows = [
-        (to_hex(each.namespace_id), printable(each.content_topic), each.origin, each.documents)
+        (
+            to_hex(each.namespace_id),
+            printable(each.content_topic),
+            each.origin,
+            # Only those that came with a call are counted; 0 would read as no policy.
+            "as configured" if each.origin == "file" else each.documents,
+        )
         for each in entries
     ]
     print(table(("namespace", "content topic", "origin", "policies"), rows))

@@ -173,6 +173,8 @@ class Gateway:
             raise GatewayError(
                 "this node does not remember the message",
                 where=hex_text(digest),
+                hint="it remembers its newest receipts, and none over a restart; "
+                "GET /v1/messages/{messageId} shows what holds the slot",
                 code="gateway.absent",
             )
         return as_json(receipt_json(receipt))

@@ -40,6 +40,7 @@ _LONGER: Final = (
 _UNPROVEN: Final = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED})
 _SHOW: Final = "show a token or a certificate that it knows, with the scope that the call needs"
 _LESS: Final = "ask later or for less at once, or show the relay a token or a certificate"
+_STARTING: Final = "ask again then, or another relay; its log says which peers do not answer"
 TOLD_S: Final = 0.5
 """Waits from this length on are told, seconds."""
 DETAIL_CHARS_MAX: Final = 300
@@ -90,10 +91,11 @@ def translated(
         again = _AGAIN.search(said) if code is grpc.StatusCode.RESOURCE_EXHAUSTED else None
         if again:
             words = "the relay is busy"
+        later = _STARTING if "start_wait_ms" in said else _LESS
         busy = SyncUnreachableError(
             f"{words}{waited} ({said})",
             where=address,
-            hint=_LONGER if code in _SILENT else _LESS if again else None,
+            hint=_LONGER if code in _SILENT else later if again else None,
         )
         if again:
             if again[1]:
