@@ -134,19 +134,23 @@ def test_a_peer_behind_a_slow_link_is_spared_and_becomes_whole(
     two = slow.start()
     eventually(lambda: any(row["score"] and row["score"]["topics"] for row in rows(one)), 60)
     signer = LaneSigner(SigningKey.generate(), PARENT)
-    seen_slow = False
 
     with RelaySyncClient(one.sync) as client:
-        for _ in range(COUNT // 10):
-            signed = [signer.sign(bytes(SIZE), time.time_ns() // 1_000_000) for _ in range(10)]
+
+        def spared_after(count: int, size: int) -> float:
+            signed = [signer.sign(bytes(size), time.time_ns() // 1_000_000) for _ in range(count)]
             items = [PublishItem(header=s.header, blob=s.blob, parent_id=PARENT) for s in signed]
             client.publish(items)
-            seen_slow |= sample(one, "luxrelay_gossip_slow_peers") == 1
+            return sample(one, "luxrelay_gossip_slow_spared_total")
 
-    eventually(lambda: held(two) == COUNT, 180)
-    assert seen_slow or sample(one, "luxrelay_gossip_slowed_total") >= 1
+        for _ in range(COUNT // 10):
+            spared_after(10, SIZE)
+        # On a fast machine the burst is over before slow_after_ms; only later messages are spared.
+        eventually(lambda: spared_after(1, PIECE), 60)
+
+    eventually(lambda: held(two) == signer.next_seq - 1, 180)
+    assert sample(one, "luxrelay_gossip_slowed_total") >= 1
     assert logged(fast, "peer is slow")
-    assert sample(one, "luxrelay_gossip_slow_spared_total") > 0
     assert sample(one, "luxrelay_net_stalled_peers_total") == 0
     assert sample(one, "luxrelay_net_overflowed_peers_total") == 0
     assert not logged(fast, "peer lost")

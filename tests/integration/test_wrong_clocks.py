@@ -265,7 +265,7 @@ def test_a_relay_whose_network_is_a_black_hole_is_not_ready(
     assert "no byte of any peer came for" in " ".join(health(runtime)[1]["warnings"])
     assert health(single) == (200, health(single)[1])
     assert health(single)[1]["quiet_s"] is None
-    hole.closed.clear()
-    eventually(lambda: health(runtime)[0] == 200)
-    assert quiet() <= 3
+    # The log is written at a look once a second, so the silence lasts until then.
     eventually(lambda: "no byte of any peer came for" in (node.folder / "log").read_text())
+    hole.closed.clear()
+    eventually(lambda: health(runtime)[0] == 200 and quiet() <= 3)

@@ -14,6 +14,8 @@ CHUNK = 25
 """Messages published before everybody has to have them: go queues 32 for a peer."""
 LANGUAGES = ("js", "go")
 MESH_OF_TWO = {"d": 2, "dLo": 2, "dHi": 2, "dOut": 0}
+MESH_OF_ALL = {"d": 6, "dLo": 5, "dHi": 12, "dOut": 2}
+"""Nobody grafts at D_lo or above: with js-libp2p's 4, two of six may never graft each other."""
 NO_MESH = {"d": 0, "dLo": 0, "dHi": 0, "dOut": 0}
 
 
@@ -22,9 +24,10 @@ async def test_mixed_mesh_delivers_each_message_once(lab: Any, version: str) -> 
     """What any of two peers of each language publishes arrives at the five others, once (G29)."""
     protocols = [f"/meshsub/{version}"]
     async with trio.open_nursery() as nursery:
-        ours = [await lab.own(nursery) for _ in range(2)]
-        js = [await lab.foreign(nursery, "js", protocols=protocols) for _ in range(2)]
-        go = [await lab.foreign(nursery, "go", protocols=protocols) for _ in range(2)]
+        ours = [await lab.own(nursery, d_lo=MESH_OF_ALL["dLo"]) for _ in range(2)]
+        theirs = {"protocols": protocols, "mesh": MESH_OF_ALL}
+        js = [await lab.foreign(nursery, "js", **theirs) for _ in range(2)]
+        go = [await lab.foreign(nursery, "go", **theirs) for _ in range(2)]
         peers = [*ours, *js, *go]
         await lab.connected(ours[0], js[0], go[0], ours[1], js[1], go[1])
         await lab.meshed(*peers)
