@@ -110,6 +110,10 @@ soak: setup  ## memory over 1,000,000 messages and 10,000 connects, in the route
 	LUXRELAY_SOAK_NET_MESSAGES=$(SOAK_MESSAGES) LUXRELAY_SOAK_NET_CONNECTS=$(SOAK_CONNECTS) LUXRELAY_NET_DEADLINE_S=14400 \
 	  $(BIN)/pytest tests/integration/net/test_net_soak.py -s -o faulthandler_timeout=0
 
+.PHONY: soak-whole
+soak-whole: setup  ## two hours of three relays, an archive and 20 clients with churn, kills and expiry: nothing grows, nothing is lost; ARGS="--minutes 20 --rate 300"
+	$(BIN)/python bench/soak_whole.py $(ARGS)
+
 .PHONY: cluster
 cluster: setup  ## the archive's page, command by command, and its pipeline on a standalone Spark cluster and through Spark Connect: processes on the loopback, ten minutes
 	$(BIN)/pytest tests/integration/archive/test_archive_cluster.py tests/integration/test_docs_commands.py::test_how_to_archive -o faulthandler_timeout=0

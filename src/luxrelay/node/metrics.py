@@ -652,6 +652,9 @@ def _store(store: StoreStats, now_ms: int) -> Iterable[Metric]:
     yield _gauge("relay_store_messages", "Messages stored.", store.messages)
     yield _gauge("relay_store_size_bytes", "Bytes of messages stored.", store.size_bytes)
     yield _gauge("luxrelay_store_namespaces", "Namespaces with a head.", store.namespaces)
+    yield _gauge("luxrelay_store_disk_bytes", "Bytes of the store's files.", store.disk_bytes)
+    yield _gauge("luxrelay_store_wal_bytes", "Bytes of its write-ahead log.", store.wal_bytes)
+    yield _gauge("luxrelay_store_handoffs", "Namespaces that an archive reads.", store.handoffs)
     oldest = store.oldest_timestamp
     window = max(0.0, (now_ms - oldest) / 1000) if oldest else 0.0
     yield _gauge("relay_store_window_seconds", "Age of the oldest message.", window)

@@ -82,6 +82,15 @@ STORE_KEYS: Final = (
         "Time to the next deletion after one that found more than it may delete at once "
         "(GC_SHORT_INTERVAL, J2).",
     ),
+    Key(
+        "store",
+        "wal_bytes_max",
+        0,
+        "bytes",
+        whole(0, 2**50),
+        "Size of the write-ahead log at which it is flushed; it lies on disk beside "
+        "max_storage_bytes. 0 for a quarter of that, from 4 to 256 MiB (P69).",
+    ),
 )
 """In the order of the documentation."""
 
@@ -98,6 +107,7 @@ class StoreLimits:
     hot_bytes_max: int
     hot_ttl_ms: int
     gc_short_interval_ms: int
+    wal_bytes_max: int | None
 
     @property
     def largest_blob(self) -> int:
@@ -108,6 +118,6 @@ class StoreLimits:
 def store_limits_of(values: Mapping[str, Any]) -> StoreLimits:
     """Return the limits that the checked values of ``[store]`` mean."""
     found = {key.name: values[key.name] for key in STORE_KEYS}
-    for name in ("blob_cache_bytes", "blob_ttl_ms"):
+    for name in ("blob_cache_bytes", "blob_ttl_ms", "wal_bytes_max"):
         found[name] = found[name] or None
     return StoreLimits(**found)

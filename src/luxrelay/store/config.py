@@ -161,6 +161,9 @@ class RelayStoreConfig:
     """Memory for rows not yet in table files, all families together."""
     block_cache_bytes: int = 64 * MIB
     """Memory for blocks of table files."""
+    wal_bytes_max: int | None = None
+    """Bytes of the write-ahead log, beside max_storage_bytes; None for a quarter of that, from 4 to
+    256 MiB (P69)."""
 
     def __post_init__(self) -> None:
         """Refuse what the store could not work with."""
@@ -221,6 +224,19 @@ class RelayStoreConfig:
         stay_ms = min(self.cold_store_ttl_ms, self.retention_window_ms)
         return min(max(stay_ms // 10, MINUTE_MS), DAY_MS)
 
+    def wal_bound(self, held_bytes: int | None = None) -> int:
+        """Return the bytes that the write-ahead log may have.
+
+        Args:
+            held_bytes: Logical bytes that the store holds after a deletion cycle; None for the
+                bound at any time.
+
+        Source: P69.
+
+        """
+        most = self.wal_bytes_max or min(max(self.max_storage_bytes // 4, _WAL_LEAST), _WAL_MOST)
+        return most if held_bytes is None else min(most, max(2 * held_bytes, _WAL_LEAST))
+
     def blob_bound(self) -> int | None:
         """Return the bytes that all blobs may have; None for no bound of their own.
 
@@ -266,6 +282,8 @@ class RelayStoreConfig:
         return max(share, DEFAULT_QUOTA_BYTES_MIN)
 
 
+_WAL_LEAST: Final = 4 * MIB
+_WAL_MOST: Final = 256 * MIB
 _NETWORK: Final = {
     "retention_window_ms": 30 * DAY_MS,
     "gc_batch_limit": 100_000,
@@ -276,7 +294,7 @@ _NO_BOUNDS: Final = frozenset(
     {"blobs_enabled", "durability", "when_full", "namespace_quotas", "thin_ratios"}
 )
 _OPTIONAL: Final = frozenset(
-    {"blob_cache_bytes", "blob_ttl_ms", "namespace_quota_bytes", "slice_ms"}
+    {"blob_cache_bytes", "blob_ttl_ms", "namespace_quota_bytes", "slice_ms", "wal_bytes_max"}
 )
 
 

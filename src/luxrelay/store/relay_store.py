@@ -530,7 +530,13 @@ class RelayStore(StoreReading):
         self._recovery.try_again()
         with self._gate.passage():
             self._touch()
-            return self._collector.cycle(now_ms, now)
+            stats = self._collector.cycle(now_ms, now)
+            # Messages of a short life are dropped while still in memory, so no write buffer ever
+            # fills, and one unflushed head keeps the log of all of them (P69).
+            if self._database.file_bytes()[0] > self.config.wal_bound(self._ledger.size_bytes):
+                with self._writer.lock:
+                    self._database.flush()
+            return stats
 
     def verify(self) -> list[str]:
         """Return one line for each row without its message and the reverse; empty when sound.
@@ -553,7 +559,10 @@ class RelayStore(StoreReading):
         with self._gate.passage():
             oldest = next(self._ledger.slices.keys(layout.TIMES, b"", b""), None)
         counters = self._writer.counters
+        wal_bytes, disk_bytes = self._database.file_bytes()
         return StoreStats(
+            wal_bytes=wal_bytes,
+            disk_bytes=disk_bytes,
             messages=self._ledger.messages,
             namespaces=len(self._ledger.states),
             size_bytes=self._ledger.size_bytes,

@@ -8,6 +8,7 @@ Source: architecture, rule 8; decisions P9.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -29,9 +30,9 @@ from luxrelay.errors import StoreError
 MIB: Final = 1024 * 1024
 OPEN_FILES_MAX: Final = 512
 LOG_FILES_MAX: Final = 4
-LOG_FILE_BYTES_MAX: Final = 4 * MIB
-WAL_BYTES_MAX: Final = 256 * MIB
-"""Above it the oldest rows in memory are written to table files and their log is dropped."""
+LOG_FILE_BYTES_MAX: Final = MIB
+MANIFEST_BYTES_MAX: Final = 4 * MIB
+"""Every slice that comes or goes is a record there; RocksDB's own bound is a gibibyte."""
 BLOOM_BITS_PER_KEY: Final = 10
 """A message is looked for by its id in every slice: where it is not, this spares the read."""
 _CURRENT: Final = "CURRENT"
@@ -184,6 +185,7 @@ class Database:
         "_path",
         "_root",
         "_tables",
+        "_wal_bytes_max",
         "_write_buffer_bytes",
         "failed",
     )
@@ -195,12 +197,14 @@ class Database:
         *,
         write_buffer_bytes: int,
         block_cache_bytes: int,
+        wal_bytes_max: int,
         read_only: bool,
     ) -> None:
         """Use `open`."""
         self._path = path
         self._families = tuple(families)
         self._write_buffer_bytes = write_buffer_bytes
+        self._wal_bytes_max = wal_bytes_max
         self._cache = Cache(block_cache_bytes)
         self.failed = False
         """True once a write was refused: RocksDB refuses every other until `reopen`."""
@@ -215,6 +219,7 @@ class Database:
         *,
         write_buffer_bytes: int,
         block_cache_bytes: int,
+        wal_bytes_max: int = 256 * MIB,
         read_only: bool = False,
     ) -> Database:
         """Return the database in ``path``, created when there is none.
@@ -225,6 +230,7 @@ class Database:
                 as well.
             write_buffer_bytes: Memory for rows not yet in table files.
             block_cache_bytes: Memory for blocks of table files.
+            wal_bytes_max: Bytes of the write-ahead log above which its oldest rows are flushed.
             read_only: Show the database as it is now, beside a process that writes it; nothing is
                 created or changed, and later writes are not seen.
 
@@ -237,6 +243,7 @@ class Database:
             families,
             write_buffer_bytes=write_buffer_bytes,
             block_cache_bytes=block_cache_bytes,
+            wal_bytes_max=wal_bytes_max,
             read_only=read_only,
         )
 
@@ -254,7 +261,7 @@ class Database:
                 names |= dict.fromkeys(Rdict.list_cf(str(self._path), Options(raw_mode=True)))
             root = Rdict(
                 str(self._path),
-                _database_options(size, read_only=read_only),
+                _database_options(size, self._wal_bytes_max, read_only=read_only),
                 {name: _family_options(self._cache, size) for name in names},
                 access,
             )
@@ -368,6 +375,26 @@ class Database:
             self.failed = True
             raise _ours(error, self._path) from error
 
+    def file_bytes(self) -> tuple[int, int]:
+        """Return the bytes of the write-ahead log, and of all files with it."""
+        log = every = 0
+        with suppress(OSError), os.scandir(self._path) as files:
+            for file in files:
+                with suppress(FileNotFoundError):  # compacted away meanwhile
+                    size = file.stat().st_size
+                    every += size
+                    log += size if file.name.endswith(".log") else 0
+        return log, every
+
+    def flush(self) -> None:
+        """Rows in memory go to table files in the background; their log is deleted after that."""
+        try:
+            for table in self._tables.values():
+                table.rows.flush(wait=False)
+        except Exception as error:
+            self.failed = True
+            raise _ours(error, self._path) from error
+
     def identity(self) -> bytes:
         """Return the name that RocksDB gave the database when it made it, 64 bytes at most."""
         try:
@@ -426,7 +453,7 @@ def _bound(stop: bytes, kind: bytes) -> bytes:
     return bytes([kind[0] + 1])
 
 
-def _database_options(write_buffer_bytes: int, *, read_only: bool) -> Options:
+def _database_options(write_buffer_bytes: int, wal_bytes_max: int, *, read_only: bool) -> Options:
     options = Options(raw_mode=True)
     options.create_if_missing(create_if_missing=not read_only)
     options.create_missing_column_families(create_missing_cfs=not read_only)
@@ -434,7 +461,8 @@ def _database_options(write_buffer_bytes: int, *, read_only: bool) -> Options:
     # One thread writes: what lets several insert side by side would only cost it time.
     options.set_allow_concurrent_memtable_write(allow=False)
     options.set_enable_write_thread_adaptive_yield(enabled=False)
-    options.set_max_total_wal_size(WAL_BYTES_MAX)
+    options.set_max_total_wal_size(wal_bytes_max)
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX)
     # A reader beside a writer opens every table file at once: the writer may remove its name.
     options.set_max_open_files(-1 if read_only else OPEN_FILES_MAX)
     options.set_keep_log_file_num(LOG_FILES_MAX)

@@ -102,6 +102,10 @@ class StoreStats:
     """Logical bytes of all messages, index rows included."""
     max_storage_bytes: int
     """The bound on ``size_bytes``."""
+    wal_bytes: int
+    """Bytes of the write-ahead log on disk; they are not part of ``size_bytes`` (P69)."""
+    disk_bytes: int
+    """Bytes of all files of the database, the write-ahead log included."""
     oldest_timestamp: int
     """Timestamp of the oldest message, milliseconds; 0 without one (P15)."""
     opened_at: int

@@ -86,6 +86,7 @@ def _open(folder: Folder, config: RelayStoreConfig, *, read_only: bool) -> Datab
         layout.FAMILIES,
         write_buffer_bytes=config.write_buffer_bytes,
         block_cache_bytes=config.block_cache_bytes,
+        wal_bytes_max=config.wal_bound(),
         read_only=read_only,
     )
 
