@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from luxrelay.bus import NamespaceId
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.output import Progress, print_json, table
-from luxrelay.cli.store_import import register_import
+from luxrelay.cli.store_import import register_import, state_lines
 from luxrelay.errors import InputError, UsageError
 from luxrelay.files import write_whole
 from luxrelay.node.folder import STORE_FOLDER, complete_folder
@@ -109,6 +109,11 @@ def _register_export(actions: SubParsers) -> None:
         default="export:0",
         metavar="NAME",
         help="what the archive calls the relay in segments (default %(default)s)",
+    )
+    export.add_argument(
+        "--with-state",
+        action="store_true",
+        help="for a backup as JSON lines: also heads, watermarks and what prepaid quotas have paid",
     )
 
     repair = add_command(
@@ -241,6 +246,7 @@ def _repair(arguments: argparse.Namespace) -> int:
         raise UsageError("the folder for the repaired store is not empty", where=str(new))
     found = salvage(old, new / STORE_FOLDER, RelayStoreConfig())
     print(complete_folder(new, old.parent if old.name == STORE_FOLDER else None), file=sys.stderr)
+    code = 1 if not found.messages and (found.expected or found.damaged or found.refused) else 0
     if arguments.json:
         print_json(
             {
@@ -252,7 +258,7 @@ def _repair(arguments: argparse.Namespace) -> int:
                 "manifestRebuilt": bool(found.rebuilt),
             }
         )
-        return 0
+        return code
     print(
         f"{found.messages:,} messages salvaged, {max(0, found.expected - found.messages):,} fewer "
         f"than were counted, {found.blobs_lost:,} without their blob"
@@ -263,7 +269,7 @@ def _repair(arguments: argparse.Namespace) -> int:
             + (", the manifest was rebuilt" if found.rebuilt else ""),
             file=sys.stderr,
         )
-    return 0
+    return code
 
 
 def _gc(arguments: argparse.Namespace) -> int:
@@ -304,6 +310,8 @@ def _export(arguments: argparse.Namespace) -> int:
                     shown["sidecar"] = "0x" + sidecar.hex()
                 yield json.dumps(shown).encode() + b"\n"
                 count += 1
+        for entry in state_lines(store, chosen) if arguments.with_state else ():
+            yield json.dumps(entry).encode() + b"\n"
 
     with look(arguments) as store:
         if arguments.out is None:
@@ -380,6 +388,8 @@ def export_segments(arguments: argparse.Namespace, chosen: NamespaceId | None) -
 
     if arguments.out is None:
         raise UsageError("segments need a folder", where="--out")
+    if arguments.with_state:
+        raise UsageError("segments hold messages alone", where="--with-state")
     with look(arguments) as store:
         heads = [head for head in heads_of(store) if chosen in {None, head.namespace_id}]
         paths = write_segments(

@@ -2,9 +2,9 @@
 
 Nothing in the file is believed: each line proves itself by its header's signature, its blob by the
 commitment, a lane by its derivation. A line that does not is named and left out; the others are
-stored.
+stored. Heads and accounts of quotas have no signature, so they count with ``--with-state`` only.
 
-Source: LP-6411 §4; decisions J6, J11.
+Source: LP-6411 §4; decisions J6, J11, P70.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import argparse
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -32,8 +32,10 @@ from luxrelay.bus.bound import verify_header_bound
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import Progress, print_json, printable
 from luxrelay.errors import InputError, LuxRelayError
+from luxrelay.node.fees import is_fee_document
 from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.store.namespaces import NamespaceState, check_names
 from luxrelay.text import parse_json
 from luxrelay.wire import from_hex
 
@@ -81,6 +83,12 @@ def register_import(actions: SubParsers) -> None:
         default="",
         help="the network is one of bound signatures, and this is its name",
     )
+    add.add_argument(
+        "--with-state",
+        action="store_true",
+        help="believe the heads, watermarks and quota accounts of export --with-state, which "
+        "nobody has signed: for a file of your own",
+    )
     add.add_argument("--json", action="store_true", help="print JSON")
 
 
@@ -92,8 +100,7 @@ def _import(arguments: argparse.Namespace) -> int:
         cold_store_ttl_ms=span,
         retention_window_ms=span,
     )
-    source = str(arguments.file)
-    refused = Refusals()
+    source, refused = str(arguments.file), Refusals()
     outcomes: Counter[PutOutcome] = Counter()
     why = ""
     progress = Progress()
@@ -101,14 +108,18 @@ def _import(arguments: argparse.Namespace) -> int:
         _opened(arguments.file) as lines,
         RelayStore.open(arguments.folder / STORE_FOLDER, config, now_ms=now_ms) as store,
     ):
-        for batch in _batches(proven(lines, source, refused, now_ms, arguments.bound)):
+        state = ImportedState(store, believed=arguments.with_state)
+        found = proven(lines, source, refused, now_ms, arguments.bound, state=state.take)
+        for batch in _batches(found):
             told = store.put_many(batch, now_ms)
+            state.keep_heads(m for m, o in zip(batch, told, strict=True) if o is PutOutcome.EXPIRED)
             outcomes.update(told)
             if not why and PutOutcome.FULL in told:
                 why = store.why_full(batch[told.index(PutOutcome.FULL)])
             progress.update(f"{outcomes.total():,} messages read")
+        state.write()
     progress.close()
-    print(complete_folder(arguments.folder), file=sys.stderr)
+    print(complete_folder(arguments.folder), state.summary(), sep="\n", file=sys.stderr)
     for line in refused.named:
         print(printable(line), file=sys.stderr)
     if refused.count > len(refused.named):
@@ -160,8 +171,126 @@ class Refusals:
             self.named.append(line)
 
 
+def state_lines(store: RelayStore, chosen: NamespaceId | None) -> Iterator[dict[str, Any]]:
+    """Yield what a store knows beside its messages, as `ImportedState` reads it."""
+    for state in store.states():
+        if chosen in {None, state.namespace_id}:
+            yield {
+                "state": "head",
+                "namespaceId": "0x" + state.namespace_id.hex(),
+                "parentId": "0x" + state.parent.hex(),
+                "floorSeq": state.floor,
+                "latestSeq": state.latest,
+                "finalizedSeq": state.finalized,
+                "latestHeaderHash": "0x" + state.latest_hash.hex(),
+                "latestTimestamp": state.latest_timestamp,
+                "watermark": state.watermark,
+            }
+    for key, value in store.documents.items():
+        yield {"state": "document", "key": "0x" + key.hex(), "value": "0x" + value.hex()}
+
+
+class ImportedState:
+    """Heads and documents on their way into a store; none is ever lowered (P70)."""
+
+    def __init__(self, store: RelayStore, *, believed: bool) -> None:
+        """Write into ``store``; lines that are not ``believed`` are only counted."""
+        self._store = store
+        self._believed = believed
+        self._heads: list[NamespaceState] = []
+        self._lines = 0
+
+    def take(self, line: dict[str, Any]) -> None:
+        """Take a line of `state_lines`.
+
+        Raises:
+            LuxRelayError: it is none, or the store refuses it.
+
+        """
+        if line["state"] == "head":
+            head = _head(line)
+            if self._believed:
+                self._add(head)
+        elif line["state"] == "document":
+            key, value = _bytes(line, "key"), _bytes(line, "value")
+            if not is_fee_document(key, value):
+                raise InputError("expected the account of a quota", where="key or value")
+            # Big-endian counts behind equal limits: the greater bytes have paid more.
+            if self._believed and value > self._store.documents.get(key, b""):
+                self._store.documents[key] = value
+        else:
+            raise InputError("expected head or document", where="state")
+        self._lines += 1
+
+    def keep_heads(self, expired: Iterable[IncomingMessage]) -> None:
+        """A message that is too old to be stored still proves that its sequence was used."""
+        for message in expired:
+            header = message.header
+            self._add(
+                NamespaceState(
+                    namespace_id=header.namespace_id,
+                    parent=message.parent,
+                    floor=header.seq,
+                    latest=header.seq,
+                    latest_hash=header.header_hash,
+                    latest_timestamp=header.timestamp,
+                )
+            )
+
+    def _add(self, head: NamespaceState) -> None:
+        self._heads.append(head)
+        if len(self._heads) == BATCH:
+            self.write()
+
+    def write(self) -> None:
+        """Everything taken is durable."""
+        heads, self._heads = self._heads, []
+        self._store.resume(heads)
+
+    def summary(self) -> str:
+        """Return what was done, and what follows when nothing was."""
+        if self._believed and self._lines:
+            return f"{self._lines:,} heads and accounts restored"
+        why = f"{self._lines:,} passed over" if self._lines else "the file has none"
+        return (
+            f"no heads or accounts restored ({why}): a lane without messages begins anew and a "
+            "spent quota pays again, unless export and import both have --with-state"
+        )
+
+
+def _head(line: dict[str, Any]) -> NamespaceState:
+    def number(name: str) -> int:
+        found = line.get(name)
+        if type(found) is not int or not 0 <= found <= c.MAX_U64:
+            raise InputError("expected a whole number of 64 bits", where=name)
+        return found
+
+    name, parent, digest = (
+        _bytes(line, k) for k in ("namespaceId", "parentId", "latestHeaderHash")
+    )
+    check_names(name, parent, where="namespaceId or parentId")
+    if len(digest) != c.HASH_BYTES:
+        raise InputError(f"expected {c.HASH_BYTES} bytes", where="latestHeaderHash")
+    return NamespaceState(
+        namespace_id=NamespaceId(name),
+        parent=NamespaceId(parent),
+        floor=number("floorSeq"),
+        latest=number("latestSeq"),
+        finalized=number("finalizedSeq"),
+        latest_hash=digest,
+        latest_timestamp=number("latestTimestamp"),
+        watermark=None if line.get("watermark") is None else number("watermark"),
+    )
+
+
 def proven(
-    lines: BinaryIO, source: str, refused: Refusals, now_ms: int, bound: str = ""
+    lines: BinaryIO,
+    source: str,
+    refused: Refusals,
+    now_ms: int,
+    bound: str = "",
+    *,
+    state: Callable[[dict[str, Any]], None] | None = None,
 ) -> Iterator[IncomingMessage]:
     """Yield the messages of lines that prove themselves; what is wrong with others is listed.
 
@@ -171,6 +300,7 @@ def proven(
         refused: Takes ``source:line: what is wrong`` for each line that is no message.
         now_ms: Unix milliseconds; nothing comes from beyond it.
         bound: Name of a network with bound signatures; empty for LP-6411's own (H3).
+        state: Takes the lines of `state_lines`; without it they are refused.
 
     """
     number = 0
@@ -184,7 +314,11 @@ def proven(
         if not line.strip():
             continue
         try:
-            yield _message(parse_json(line), now_ms, bound)
+            value = parse_json(line)
+            if state is not None and isinstance(value, dict) and "state" in value:
+                state(value)
+            else:
+                yield _message(value, now_ms, bound)
         except (LuxRelayError, ValueError) as error:
             refused.add(f"{source}:{number}: {error}")
 

@@ -101,6 +101,13 @@ _ROW: Final = Struct(">QQQQQ")
 _END: Final = Struct(">Q")
 
 
+def is_fee_document(key: bytes, value: bytes) -> bool:
+    """Return whether a document has the form in which a `FeeDesk` keeps its accounts."""
+    if key == _FORGOTTEN:
+        return len(value) == _END.size
+    return key.startswith(_PREFIX) and len(value) == _ROW.size
+
+
 class FeeDesk:
     """The fee verifiers of a node and its ledger; any thread may call."""
 

@@ -54,7 +54,7 @@ from luxrelay.store.maintenance import audit
 from luxrelay.store.maintenance.upgrade import open_for_reading, open_for_writing
 from luxrelay.store.merkle import MerkleTree
 from luxrelay.store.messages import IncomingMessage, PutOutcome, require_ms
-from luxrelay.store.namespaces import Equivocation, Lack, check_names
+from luxrelay.store.namespaces import Equivocation, Lack, NamespaceState, check_names
 from luxrelay.store.reading.store_reading import StoreReading
 from luxrelay.store.retention import Collector, CycleStats
 from luxrelay.store.rocks import Database
@@ -442,6 +442,29 @@ class RelayStore(StoreReading):
         self._recovery.try_again()
         with self._gate.passage():
             self._writer.skip_to(namespace_id, parent, seq)
+            self._make_durable()
+
+    def states(self) -> list[NamespaceState]:
+        """Return the state of every namespace ever known, for a backup (P70)."""
+        with self._gate.passage():
+            return [
+                layout.decode_state(key, value)
+                for family in (layout.NAMESPACES, layout.FORGOTTEN)
+                for key, value in self._database.scan(family, b"", b"")
+            ]
+
+    def resume(self, states: Sequence[NamespaceState]) -> None:
+        """No head, floor or watermark is below that of a backup's ``states``, durably.
+
+        Raises:
+            StoreError: ``store.io`` or ``store.closed``.
+
+        Source: P70.
+
+        """
+        self._recovery.try_again()
+        with self._gate.passage():
+            self._writer.resume(states)
             self._make_durable()
 
     def apply_finality(

@@ -166,10 +166,11 @@ def _fill(database: Database, fresh: Database, config: RelayStoreConfig, result:
 def _states(database: Database) -> dict[NamespaceId, NamespaceState]:
     """Return the old state rows that can be read."""
     states: dict[NamespaceId, NamespaceState] = {}
-    with suppress(StoreError):
-        for key, value in database.scan(layout.NAMESPACES, b"", b""):
-            with suppress(StoreError):
-                states[NamespaceId(key)] = layout.decode_state(key, value)
+    for family in (layout.FORGOTTEN, layout.NAMESPACES):
+        with suppress(StoreError):
+            for key, value in database.scan(family, b"", b""):
+                with suppress(StoreError):
+                    states[NamespaceId(key)] = layout.decode_state(key, value)
     return states
 
 

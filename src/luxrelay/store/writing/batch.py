@@ -561,7 +561,8 @@ class Group:
             state.latest = old.latest
             state.latest_hash, state.latest_timestamp = old.latest_hash, old.latest_timestamp
         state.finalized = max(state.finalized, old.finalized)
-        state.watermark = old.watermark
+        if old.watermark is not None:
+            state.watermark = max(old.watermark, state.watermark or 0)
         self._change(state)
 
     def skip_to(self, namespace: NamespaceId, parent: NamespaceId, seq: int) -> bool:

@@ -34,7 +34,7 @@ from luxrelay.store.durability.marks import HEADS_MAX, Mark
 from luxrelay.store.durability.sync import Durable, FairLock
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.messages import IncomingMessage, PutOutcome
-from luxrelay.store.namespaces import Equivocation, Lack, Shortage
+from luxrelay.store.namespaces import Equivocation, Lack, NamespaceState, Shortage
 from luxrelay.store.rocks import Database
 from luxrelay.store.writing.batch import Group
 from luxrelay.store.writing.eviction import Evictor, Sweep
@@ -197,6 +197,14 @@ class Writer:
             group = self._begin()
             if not group.skip_to(namespace, parent, seq):
                 raise _too_many(namespace)
+            self._commit(group)
+
+    def resume(self, states: Sequence[NamespaceState]) -> None:
+        """No head, floor or watermark is below that of ``states``; not yet durable."""
+        with self.lock:
+            group = self._begin()
+            for state in states:
+                group.resume(state.namespace_id, state)
             self._commit(group)
 
     def hand_off(self, namespace: NamespaceId, parent: NamespaceId, seq: int | None) -> None:
