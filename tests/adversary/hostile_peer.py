@@ -191,7 +191,7 @@ class PeerAttack:
         elif kind in {StreamKind.GET_NAMESPACE_HEAD, StreamKind.LIST_HEADS}:
             part.namespace_id, part.parent_id = namespace, held.parent
             part.earliest_seq, part.latest_seq = 1, rng.choice((1, 60, 2**64 - 1))
-            part.contiguous_head, part.messages = part.latest_seq, 50
+            part.contiguous_seq, part.messages = part.latest_seq, 50
         return part
 
     def _blob(self, rng: random.Random) -> bytes:

@@ -279,7 +279,7 @@ def test_an_open_node_catches_up_with_every_namespace(
 
     for author in authors:
         eventually(lambda author=author: late.reached(author.namespace_id) == 2, seconds=30)
-    assert late.client.head(authors[1].namespace_id).parent == topic_namespace(HALL)
+    assert late.client.head(authors[1].namespace_id).parent_id == topic_namespace(HALL)
 
 
 def test_an_open_node_follows_what_applications_ask_for(

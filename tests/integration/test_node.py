@@ -65,7 +65,7 @@ def test_publish_query_head_and_restart(
     assert json.loads(capsys.readouterr().out)["messages"] == found[: len(found) - len(late)]
     assert main(["head", *arguments, "--json"]) == 0
     (head,) = json.loads(capsys.readouterr().out)
-    assert (head["contiguousHead"], head["latestSeq"], head["messages"]) == (3, 3, 3)
+    assert (head["contiguousSeq"], head["latestSeq"], head["messages"]) == (3, 3, 3)
     assert main(["head", *arguments]) == 0
     assert "nothing here" not in capsys.readouterr().err
 

@@ -5,8 +5,10 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, fields, replace
 from itertools import takewhile
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -14,13 +16,28 @@ import pytest
 
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, topic_namespace
 from luxrelay.cli.main import main
-from luxrelay.client import LaneSigner, Query, RelayClient
+from luxrelay.client import (
+    NO_RETRY,
+    Gap,
+    Head,
+    LaneSigner,
+    Message,
+    Query,
+    Receipt,
+    RelayClient,
+    Subscribe,
+    subscribe,
+)
+from luxrelay.client.calls import described
 from luxrelay.errors import SyncRemoteError
 from luxrelay.node.folder import DataFolder, Runtime
+from luxrelay.node.gateway.tokens import TokenFile
+from luxrelay.node.keyfile import create_key_file
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.sync import RelaySyncClient
-from luxrelay.sync.following import FollowedGap, FollowedLive, SubscribeWanted
+from luxrelay.sync.following import Followed, FollowedGap, FollowedLive, SubscribeWanted
 from luxrelay.sync.rpc import relay_gateway_pb2 as gateway_pb
+from luxrelay.sync.rpc import relay_node_pb2 as node_pb
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
 from luxrelay.sync.rpc.relay_gateway_pb2_grpc import RelayGatewayStub
 from luxrelay.sync.rpc.relay_sync_pb2_grpc import RelaySyncStub
@@ -55,6 +72,7 @@ class Relay:
     at: Runtime
     lanes: dict[str, NamespaceId]
     stamp_ms: int
+    token: str
 
     def get(self, path: str) -> tuple[int, Any]:
         """Return status and JSON of the gateway."""
@@ -120,7 +138,8 @@ def relay(module_node: Any) -> Relay:
         "listen": "127.0.0.1:0", "grpc_listen": "127.0.0.1:0", "admin_listen": "",
         "requests_per_s": 100_000, "page_messages_max": 400, "gap_wait_ms": 1,
     }  # fmt: skip
-    return Relay(module_node, module_node.start(), lanes, now_ms - 2 * MINUTE_MS)
+    token, _ = TokenFile(module_node.folder / "data", 10).new("app", ["publish", "read"], now_ms)
+    return Relay(module_node, module_node.start(), lanes, now_ms - 2 * MINUTE_MS, token)
 
 
 def within(gaps: Gaps) -> list[int]:
@@ -185,6 +204,86 @@ def test_a_subscriber_is_told_what_is_gone(relay: Relay, kind: str) -> None:
         stored = takewhile(lambda event: not isinstance(event, FollowedLive), events)
         assert pairs(each for each in stored if isinstance(each, FollowedGap)) == KINDS[kind][0]
         events.close()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_both_streams_tell_the_same_gaps_as_pages(relay: Relay, kind: str) -> None:
+    """WebSocket and gRPC, with one reason; they also name what lies below the earliest message."""
+    lane = relay.lanes[kind]
+
+    def to_the_end(events: Any) -> tuple[list[int], list[Gap]]:
+        seqs: list[int] = []
+        gaps: list[Gap] = []
+        with closing(events):
+            while 10 not in (*seqs, *within(pairs(gaps))):
+                match event := next(events):
+                    case Gap():
+                        gaps.append(event)
+                    case Message():
+                        seqs.append(event.header.seq)
+                    case Followed():
+                        seqs.append(event.message.seq)
+        return seqs, gaps
+
+    with RelayClient(relay.at.gateway) as client, RelaySyncClient(relay.at.grpc) as rpc:
+        seqs, gaps = to_the_end(subscribe(client, Subscribe(namespaces=[lane]), retry=NO_RETRY))
+        assert to_the_end(rpc.subscribe(SubscribeWanted(namespaces=[lane]))) == (seqs, gaps)
+        assert seqs == [each.seq for each in rpc.sync_page(lane).messages]
+    assert within(pairs(gaps)) == sorted(
+        {*range(1, min(seqs, default=11)), *within(KINDS[kind][0])}
+    )
+
+
+def json_names(value: Any, frame: Any, *frame_only: str) -> set[str]:
+    """Return protobuf's JSON names of a value's fields, which are those of its frame."""
+    found = {f.name: f.json_name for f in frame.DESCRIPTOR.fields if f.name not in frame_only}
+    assert set(found) == {each.name for each in fields(value)}
+    return set(found.values())
+
+
+def test_a_head_is_one_value_at_every_door(
+    relay: Relay, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """In both clients, over HTTP and in both commands; only the window moves with time (P65)."""
+    lane = relay.lanes["skipped in part"]
+    shown = [relay.get(f"/v1/namespaces/{lane.hex()}")[1]]
+    assert main(["head", "--relay", relay.at.sync, "--namespace", PARENT.hex(), "--json"]) == 0
+    shown += json.loads(capsys.readouterr().out)
+    assert (
+        main(["store", "stats", str(relay.node.folder / "data"), "--largest", "99", "--json"]) == 0
+    )
+    shown += json.loads(capsys.readouterr().out)["largest"]
+    names = json_names(Head, pb.NamespaceHeadResponse, "next_cursor")
+    assert all(set(each) == names for each in shown)
+    with RelayClient(relay.at.gateway) as client, RelaySyncClient(relay.at.sync) as rpc:
+        heads = [client.head(lane), rpc.get_head(lane), *map(Head.of, shown)]
+    assert 0 < heads[0].window_start_ms <= heads[1].window_start_ms
+    heads = [replace(each, window_start_ms=0) for each in heads if each.namespace_id == lane]
+    assert heads == [heads[0]] * 5
+    assert (heads[0].floor_seq, heads[0].latest_seq) == (5, 10)
+
+
+def test_a_receipt_and_a_gap_are_one_value_at_every_door(
+    relay: Relay, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The command adds which message a receipt is for, and what kind of line a gap is (P65)."""
+    create_key_file(key := tmp_path / "key.pem", SigningKey.generate(), None)
+    words = ["publish", "--relay", relay.at.sync, "--topic", "/chat/1/room", "--key", str(key)]
+    assert main([*words, "--json", "hello"]) == 0
+    (said,) = json.loads(capsys.readouterr().out)
+    names = json_names(Receipt, node_pb.PublishReceipt) | {"codeName"}
+    assert set(said) == names | {"namespaceId", "seq"}
+    receipt = Receipt.of(said)
+    with RelayClient(relay.at.gateway, token=relay.token) as client:
+        assert client.receipt(receipt.digest) == receipt
+        assert set(client.call(described(f"/v1/receipts/{receipt.digest.hex()}"))) == names
+    with RelaySyncClient(relay.at.sync) as rpc:
+        assert rpc.get_receipts([receipt.digest]) == [receipt]
+    words = ["subscribe", "--gateway", relay.at.gateway, "--after", "4", "--count", "1", "--json"]
+    assert main([*words, "--namespace", relay.lanes["skipped"].hex()]) == 0
+    gap = json.loads(capsys.readouterr().out.splitlines()[0])
+    assert set(gap) == json_names(Gap, node_pb.FollowedGap, "expired", "coming") | {"gap"}
+    assert pairs([gap]) == KINDS["skipped"][0]
 
 
 @pytest.mark.parametrize(("first", "last", "gaps"), [(1, 3, []), (3, 8, [(5, 6)]), (8, 10, [])])

@@ -444,11 +444,6 @@ def _as_json(header: MsgHeader, receipt: PublishReceipt) -> dict[str, object]:
     return {
         "namespaceId": "0x" + header.namespace_id.hex(),
         "seq": header.seq,
+        **receipt.to_json(),
         "digest": "0x" + header.digest.hex(),
-        "verdict": VerdictKind(receipt.verdict).name.lower(),
-        "code": receipt.code,
-        "reason": receipt.reason,
-        "stored": receipt.stored,
-        "peersSent": receipt.peers_sent,
-        "retryAfterMs": receipt.retry_after_ms,
     }

@@ -20,7 +20,7 @@ from luxrelay.cli.arguments import (
 )
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import HeaderError, SyncRemoteError
-from luxrelay.sync import PeerHead, RelaySyncClient, SyncStatus, WireMessage
+from luxrelay.sync import RelaySyncClient, SyncStatus, WireMessage
 
 _U64 = 2**64 - 1
 _GAPS_NAMED = 10
@@ -161,7 +161,7 @@ def _head(arguments: argparse.Namespace) -> int:
     with open_relay(arguments) as relay:
         heads = [head for head in relay.list_heads(namespace) if head.latest_seq]
     if arguments.json:
-        print_json([_head_json(head) for head in heads])
+        print_json([head.to_json() for head in heads])
         return 0
     rows = [
         (
@@ -225,21 +225,6 @@ def _as_json(header: MsgHeader, message: WireMessage) -> dict[str, Any]:
         if message.sidecar:
             shown["sidecar"] = "0x" + message.sidecar.hex()
     return shown
-
-
-def _head_json(head: PeerHead) -> dict[str, Any]:
-    return {
-        "namespaceId": "0x" + head.namespace_id.hex(),
-        "parentId": "0x" + head.parent_id.hex(),
-        "earliestSeq": head.earliest_seq,
-        "contiguousHead": head.contiguous_seq,
-        "latestSeq": head.latest_seq,
-        "finalizedSeq": head.finalized_seq,
-        "latestTimestamp": head.latest_timestamp,
-        "floorSeq": head.floor_seq,
-        "messages": head.messages,
-        "sizeBytes": head.size_bytes,
-    }
 
 
 def _moment(ms: int) -> str:

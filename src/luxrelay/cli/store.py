@@ -175,7 +175,7 @@ def _stats(arguments: argparse.Namespace) -> int:
     shown = heads[: arguments.largest]
     summary = _summary(stats, root, now_ms)
     if arguments.json:
-        rows = [_head_json(head, watermarks[head.namespace_id]) for head in shown]
+        rows = [head.answer(watermarks[head.namespace_id]).to_json() for head in shown]
         print_json({**summary, "largest": rows})
         return 0
     print(table(("what", "value"), [(name, value) for name, value in summary.items()]))
@@ -209,20 +209,6 @@ def _head_row(head: NamespaceHead, watermark: int | None) -> tuple[object, ...]:
         head.latest_seq,
         "–" if watermark is None else f"{watermark:,}",
     )
-
-
-def _head_json(head: NamespaceHead, watermark: int | None) -> dict[str, Any]:
-    return {
-        "namespaceId": "0x" + head.namespace_id.hex(),
-        "parentId": "0x" + head.parent.hex(),
-        "messages": head.messages,
-        "sizeBytes": head.size_bytes,
-        "floor": head.floor,
-        "earliestSeq": head.earliest_seq,
-        "contiguousHead": head.contiguous_seq,
-        "latestSeq": head.latest_seq,
-        "watermark": watermark,
-    }
 
 
 def _verify(arguments: argparse.Namespace) -> int:

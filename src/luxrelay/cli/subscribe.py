@@ -196,8 +196,8 @@ def _show(event: Event, *, as_json: bool) -> None:
 def _beside(event: Event) -> dict[str, Any]:
     """Return what stands among the messages as JSON; nothing for what goes to standard error."""
     match event:
-        case Gap(name, first, last, reason):
-            return {"gap": "0x" + name.hex(), "first": first, "last": last, "reason": reason}
+        case Gap(name):
+            return {"gap": "0x" + name.hex(), **event.to_json()}
         case Refused(name, seq, content, code, reason):
             shown = {"refused": "0x" + name.hex(), "seq": seq, "contentId": "0x" + content.hex()}
             return {**shown, "code": code, "reason": reason}

@@ -1,5 +1,6 @@
 """A small client of a node's HTTP and WebSocket API, blocking and asynchronous."""
 
+from luxrelay.bus.answers import Gap, Head, Receipt
 from luxrelay.client.calls import Query
 from luxrelay.client.http import AsyncRelayClient, RelayClient
 from luxrelay.client.lane import LaneSigner
@@ -18,13 +19,10 @@ from luxrelay.client.values import (
     Dropped,
     Event,
     FollowedNamespace,
-    Gap,
-    Head,
     Live,
     Message,
     Outgoing,
     Page,
-    Receipt,
     Reconnected,
     Refused,
     Waiting,

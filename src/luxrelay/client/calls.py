@@ -16,14 +16,13 @@ from urllib.parse import urlencode
 
 from luxrelay.bus import MessageId, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.answers import Head, Receipt, SeqRange
 from luxrelay.client.values import (
     Checks,
     CountedQuota,
     FollowedNamespace,
-    Head,
     Outgoing,
     Page,
-    Receipt,
     decode_records,
 )
 from luxrelay.errors import (
@@ -209,7 +208,7 @@ def query(wanted: Query, checks: Checks) -> Call[Page]:
             has_more=about["hasMore"] is True,
             next_cursor=str(about["nextCursor"]),
             earliest_seq=int(about["earliestSeq"]),
-            gaps=[(int(gap["first"]), int(gap["last"])) for gap in about["gaps"]],
+            gaps=[SeqRange(int(gap["first"]), int(gap["last"])) for gap in about["gaps"]],
         )
 
     namespace = _hex(wanted.namespace_id, c.NAMESPACE_BYTES)
@@ -241,11 +240,11 @@ def heads(parent: NamespaceId | None, cursor: str) -> Call[tuple[list[Head], str
     return Call(target=f"/v1/namespaces?{urlencode(fields)}", read=read)
 
 
-def gaps(namespace_id: NamespaceId) -> Call[list[tuple[int, int]]]:
+def gaps(namespace_id: NamespaceId) -> Call[list[SeqRange]]:
     """Return the call for what is missing below the latest sequence."""
 
-    def read(answer: Answer) -> list[tuple[int, int]]:
-        return [(int(g["first"]), int(g["last"])) for g in json.loads(answer.body)["gaps"]]
+    def read(answer: Answer) -> list[SeqRange]:
+        return [SeqRange(int(g["first"]), int(g["last"])) for g in json.loads(answer.body)["gaps"]]
 
     return Call(target=f"/v1/namespaces/{_hex(namespace_id, c.NAMESPACE_BYTES)}/gaps", read=read)
 

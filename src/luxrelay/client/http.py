@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus.answers import Head, Receipt, SeqRange
 from luxrelay.client import calls
 from luxrelay.client.calls import Call, Query
 from luxrelay.client.exchange import Endpoint, Exchanges
@@ -25,11 +26,9 @@ from luxrelay.client.values import (
     Checks,
     CountedQuota,
     FollowedNamespace,
-    Head,
     Message,
     Outgoing,
     Page,
-    Receipt,
     checked_sidecar,
     sidecar_commitment,
 )
@@ -182,7 +181,7 @@ class RelayClient:
             if not cursor:
                 return
 
-    def gaps(self, namespace_id: NamespaceId) -> list[tuple[int, int]]:
+    def gaps(self, namespace_id: NamespaceId) -> list[SeqRange]:
         """Return the first and last sequences of what is missing below the latest one."""
         return self.call(calls.gaps(namespace_id))
 
@@ -361,7 +360,7 @@ class AsyncRelayClient:
             if not cursor:
                 return
 
-    async def gaps(self, namespace_id: NamespaceId) -> list[tuple[int, int]]:
+    async def gaps(self, namespace_id: NamespaceId) -> list[SeqRange]:
         """Return the first and last sequences of what is missing below the latest one."""
         return await self.call(calls.gaps(namespace_id))
 

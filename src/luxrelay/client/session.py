@@ -26,6 +26,7 @@ from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.answers import Gap, Receipt
 from luxrelay.bus.seq_ranges import ToldGaps
 from luxrelay.client.calls import Answer, refused
 from luxrelay.client.values import (
@@ -33,11 +34,9 @@ from luxrelay.client.values import (
     Checks,
     Dropped,
     Event,
-    Gap,
     Live,
     Message,
     Outgoing,
-    Receipt,
     Refused,
     Waiting,
     decode_records,

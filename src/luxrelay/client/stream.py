@@ -23,12 +23,13 @@ from typing import Final, Self
 
 import anyio
 
+from luxrelay.bus.answers import Receipt
 from luxrelay.client.calls import Query
 from luxrelay.client.exchange import Exchanges
 from luxrelay.client.http import AsyncRelayClient, RelayClient
 from luxrelay.client.session import Began, Incoming, Place, Receipts, StreamSession, Subscribe
 from luxrelay.client.transport import AsyncLine, Line
-from luxrelay.client.values import Dropped, Event, Live, Message, Outgoing, Receipt, Reconnected
+from luxrelay.client.values import Dropped, Event, Live, Message, Outgoing, Reconnected
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 from luxrelay.pause import doubled, jittered
 

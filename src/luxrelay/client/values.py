@@ -21,6 +21,7 @@ from luxrelay.bus import (
     verify_header,
 )
 from luxrelay.bus import constants as c
+from luxrelay.bus.answers import Gap, SeqRange
 from luxrelay.bus.bound import verify_header_bound
 from luxrelay.errors import ClientArgumentError, ClientRemoteError, HeaderError
 from luxrelay.wire import from_hex
@@ -70,57 +71,6 @@ class Outgoing:
         head = _ITEM.pack(parent, len(self.header), len(self.blob) | follows)
         tail = len(self.sidecar).to_bytes(4, "big") + self.sidecar if follows else b""
         return head + self.header + self.blob + tail
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Receipt:
-    """What became of a published message."""
-
-    verdict: str
-    """``accept``, ``ignore`` or ``reject``."""
-    code: int
-    """Why (`luxrelay.bus.Code`); 0 for an accepted message."""
-    reason: str
-    """For people: what was wrong."""
-    stored: bool
-    """The message is durable on the node."""
-    peers_sent: int
-    """Peers it was sent to at once."""
-    expected_seq: int
-    """Sequence to sign next, when another message holds the slot (H17); else 0."""
-    digest: bytes
-    """SHA3-256 of the header; empty when it is malformed."""
-    seen_back: int = 0
-    """Peers that have announced it to the node since."""
-    retry_after_ms: int = 0
-    """Milliseconds after which the same message may be taken; 0 when time alone changes nothing."""
-    fate: str = ""
-    """``stored``, ``superseded``, ``expired``, ``thinned`` or ``evicted``; empty for a message that
-    the node never stored or does not remember, and from an older node (P56)."""
-    superseded_by: bytes = b""
-    """Content id of the message that has won its slot, 32 bytes; sign anew at ``expected_seq``."""
-
-    @property
-    def retry_after(self) -> float | None:
-        """Seconds after which the same message may be taken; None when waiting changes nothing."""
-        return self.retry_after_ms / 1000 if self.retry_after_ms else None
-
-    @classmethod
-    def of(cls, value: Mapping[str, Any]) -> Receipt:
-        """Return the receipt of a JSON object; raises what a wrong form raises."""
-        return cls(
-            verdict=str(value["verdict"]),
-            code=int(value["code"]),
-            reason=str(value["reason"]),
-            stored=value["stored"] is True,
-            peers_sent=int(value["peersSent"]),
-            expected_seq=int(value["expectedSeq"]),
-            digest=from_hex(str(value["digest"] or "")),
-            seen_back=int(value["seenBack"]),
-            retry_after_ms=int(value.get("retryAfterMs", 0)),  # an older node does not say
-            fate=str(value.get("fate") or ""),
-            superseded_by=from_hex(str(value.get("supersededBy") or "")),
-        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,20 +129,6 @@ class Message:
     """It was told before without its blob or sidecar, which has come (`Subscribe.blobs`)."""
     sidecar_held: bool = False
     """The node has its TFHE sidecar; ``blob`` of the sidecar's commitment returns it."""
-
-
-@dataclass(frozen=True, slots=True)
-class Gap:
-    """Sequences that a subscription goes on without."""
-
-    namespace_id: NamespaceId
-    first: int
-    last: int
-    """Inclusive."""
-    reason: str
-    """``expired``: the node holds them no longer; ``unanswered``: the same, but the archive behind
-    it, which may have them, did not answer; ``coming``: a catch-up of the node may bring them, and
-    they are told out of order then; ``missing``: it has not got them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,36 +202,6 @@ Event = Message | Gap | Live | Dropped | Beyond | Refused | Waiting | Reconnecte
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Head:
-    """How far a namespace reaches; zeros for one that the node does not know."""
-
-    namespace_id: NamespaceId
-    parent: NamespaceId
-    earliest_seq: int
-    contiguous_seq: int
-    latest_seq: int
-    finalized_seq: int
-    latest_timestamp: int
-    messages: int
-    size_bytes: int
-
-    @classmethod
-    def of(cls, value: Mapping[str, Any]) -> Head:
-        """Return the head of a JSON object; raises what a wrong form raises."""
-        return cls(
-            namespace_id=NamespaceId(from_hex(value["namespaceId"])),
-            parent=NamespaceId(from_hex(value["parentId"])),
-            earliest_seq=int(value["earliestSeq"]),
-            contiguous_seq=int(value["contiguousSeq"]),
-            latest_seq=int(value["latestSeq"]),
-            finalized_seq=int(value["finalizedSeq"]),
-            latest_timestamp=int(value["latestTimestamp"]),
-            messages=int(value["messages"]),
-            size_bytes=int(value["sizeBytes"]),
-        )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class FollowedNamespace:
     """A namespace that a node follows."""
 
@@ -332,7 +238,7 @@ class Page:
     """Opaque; empty at the end."""
     earliest_seq: int = 0
     """Lowest sequence that the node serves."""
-    gaps: Sequence[tuple[int, int]] = ()
+    gaps: Sequence[SeqRange] = ()
     """Missing first and last sequences in the covered range."""
 
 

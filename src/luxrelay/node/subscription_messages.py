@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus.answers import Gap
 from luxrelay.errors import BusArgumentError, SyncArgumentError
 from luxrelay.node.gateway.subscription import (
     Blobs,
@@ -30,7 +31,6 @@ from luxrelay.node.gateway.subscription import (
     Tell,
     TellBeyond,
     TellDropped,
-    TellGap,
     TellLive,
     TellRefused,
     TellWaiting,
@@ -44,7 +44,6 @@ from luxrelay.sync.following import (
     Followed,
     FollowedBeyond,
     FollowedDropped,
-    FollowedGap,
     FollowedLive,
     FollowedRefused,
     FollowedWaiting,
@@ -325,10 +324,8 @@ def _event(tell: Tell) -> FollowEvent:
                 message.sidecar_len,
             )
             return Followed(wire, parent, late, message.regressed, completes)
-        case TellGap(namespace_id, first, last, reason):
-            coming = reason == "coming"
-            expired = not coming and reason != "missing"
-            return FollowedGap(namespace_id, first, last, expired, coming)
+        case Gap():
+            return tell
         case TellLive(positions, not_carried):
             return FollowedLive(dict(positions), not_carried)
         case TellDropped(lanes, late_ones, blobs):

@@ -48,6 +48,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.answers import Head
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store.config import RelayStoreConfig
 
@@ -184,6 +185,24 @@ class NamespaceHead:
     """Their logical bytes, index rows included."""
     floor: int = 0
     """Nothing at or below this sequence is expected any more."""
+
+    def answer(self, watermark: int | None, window_start_ms: int = 0) -> Head:
+        """Return it as doors give it, with what the namespace's row does not know (P65)."""
+        return Head(
+            namespace_id=self.namespace_id,
+            parent_id=self.parent,
+            earliest_seq=self.earliest_seq,
+            contiguous_seq=self.contiguous_seq,
+            latest_seq=self.latest_seq,
+            finalized_seq=self.finalized_seq,
+            latest_header_hash=self.latest_header_hash if self.latest_seq else b"",
+            latest_timestamp=self.latest_timestamp,
+            messages=self.messages,
+            size_bytes=self.size_bytes,
+            window_start_ms=window_start_ms,
+            watermark=watermark,
+            floor_seq=self.floor,
+        )
 
 
 @dataclass(slots=True, kw_only=True)

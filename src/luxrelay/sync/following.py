@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.answers import Gap
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.messages import WireMessage
 
@@ -92,18 +93,8 @@ class Followed:
     """It was told before without its blob."""
 
 
-@dataclass(frozen=True, slots=True)
-class FollowedGap:
-    """Sequences that will not come in order."""
-
-    namespace_id: NamespaceId
-    first: int
-    last: int
-    """Inclusive."""
-    expired: bool
-    """The node holds them no longer; otherwise it has not got them."""
-    coming: bool = False
-    """A catch-up of the node may bring them, out of order; what it does not is told again."""
+FollowedGap = Gap
+"""A gap, under the name of its frame (P65)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,66 +9,14 @@ Source: decisions P22, P25, P26, J6.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
 
+from luxrelay.bus import answers
 from luxrelay.bus.header import NamespaceId
 
-
-class SeqRange(NamedTuple):
-    """Sequences from ``first`` to ``last``, both included."""
-
-    first: int
-    """Lowest sequence, 1 or more."""
-    last: int
-    """Highest sequence, ``first`` or more."""
-
-    @property
-    def size(self) -> int:
-        """How many sequences the range holds."""
-        return self.last - self.first + 1
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PeerHead:
-    """What a store holds of one namespace (P22); zeros and empty bytes for an unknown one."""
-
-    namespace_id: NamespaceId
-    """The namespace, 20 bytes."""
-    parent_id: NamespaceId
-    """Its parent when it is a lane, else the namespace itself (J6)."""
-    earliest_seq: int = 0
-    """Lowest sequence held; 0 when nothing is."""
-    contiguous_seq: int = 0
-    """Highest sequence without a hole below it (P25)."""
-    latest_seq: int = 0
-    """Highest sequence held."""
-    finalized_seq: int = 0
-    """Highest finalized sequence; 0 without a finality oracle."""
-    latest_header_hash: bytes = b""
-    """headerHash of the latest message, 32 bytes; empty when nothing is held."""
-    latest_timestamp: int = 0
-    """Timestamp of the latest message, Unix milliseconds."""
-    messages: int = 0
-    """Messages held."""
-    size_bytes: int = 0
-    """Bytes they take, headers and blobs."""
-    window_start_ms: int = 0
-    """Messages older than this have expired at the holder; 0 when it does not say."""
-    watermark: int | None = None
-    """Up to where the archive has read; None when none reads the namespace (J8)."""
-    floor_seq: int = 0
-    """Nothing at or below is expected any more; 0 when the holder does not say."""
-
-    @property
-    def plausible(self) -> bool:
-        """True when the bounds of what is held do not contradict each other."""
-        return self.earliest_seq <= self.latest_seq
-
-    @property
-    def reach(self) -> SeqRange | None:
-        """What may be asked for: from the earliest to the latest; None when nothing is held."""
-        return SeqRange(self.earliest_seq, self.latest_seq) if self.earliest_seq else None
+SeqRange = answers.SeqRange
+PeerHead = answers.Head
+"""A head, where it is another relay's word (P65)."""
 
 
 class Disagreement(NamedTuple):

@@ -11,6 +11,7 @@ from struct import Struct
 from typing import Final
 
 from luxrelay.bus import constants as c
+from luxrelay.bus.answers import Receipt
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.heads import SeqRange
 
@@ -171,35 +172,8 @@ class PublishItem:
     """The TFHE sidecar that the header refers to; empty when it refers to none."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublishReceipt:
-    """What became of one published message."""
-
-    verdict: int
-    """0 accept, 1 ignore, 2 reject (`luxrelay.bus.VerdictKind`)."""
-    code: int = 0
-    """Why (`luxrelay.bus.Code`); 0 for an accepted message."""
-    reason: str = ""
-    """For people: what was wrong."""
-    stored: bool = False
-    """The message is durable on the node."""
-    peers_sent: int = 0
-    """Peers it was sent to at once."""
-    message_id: bytes = b""
-    """SHA3-256(namespaceId ‖ seq), 32 bytes; empty when the header is malformed."""
-    expected_seq: int = 0
-    """Sequence to sign next, when another message holds the slot (H17); else 0."""
-    digest: bytes = b""
-    """SHA3-256 of the header as published, 32 bytes: what `get_receipts` asks by."""
-    seen_back: int = 0
-    """Peers that have announced the message to the node since."""
-    retry_after_ms: int = 0
-    """Milliseconds after which the same message may be taken; 0 when time alone changes nothing."""
-    fate: str = ""
-    """``stored``, ``superseded``, ``expired``, ``thinned`` or ``evicted``; empty for a message that
-    the node never stored or does not remember, and from an older node (P56)."""
-    superseded_by: bytes = b""
-    """Content id of the message that has won its slot, 32 bytes; sign anew at ``expected_seq``."""
+PublishReceipt = Receipt
+"""A receipt, under the name of its frame (P65)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

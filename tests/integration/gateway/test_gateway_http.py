@@ -9,7 +9,14 @@ from typing import Any
 
 import pytest
 
-from luxrelay.bus import MsgHeader, SigningKey, message_id, sha3_commitment, topic_namespace
+from luxrelay.bus import (
+    MsgHeader,
+    SigningKey,
+    VerdictKind,
+    message_id,
+    sha3_commitment,
+    topic_namespace,
+)
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner, Query
 from luxrelay.errors import ClientRefusedError
@@ -75,7 +82,7 @@ def test_publishing_again_is_safe_and_a_taken_slot_is_a_conflict(stand: Any) -> 
         (again,) = client.publish([kept])
         (conflict,) = client.publish([lost])
 
-        assert (again.verdict, again.stored) == ("ignore", True)
+        assert (again.verdict, again.stored) == (VerdictKind.IGNORE, True)
         assert (conflict.stored, conflict.expected_seq) == (False, 2)
         assert signer.lost(conflict)
         assert client.publish([signer.sign(b"other", now_ms())])[0].stored

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay.bus import Code, MsgHeader, SigningKey
+from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind
 from luxrelay.client import LaneSigner, Message, Outgoing, Query, Subscribe, subscribe
 from luxrelay.sync import (
     PublishItem,
@@ -43,7 +43,7 @@ def test_http_refuses_it_and_says_how_far(stand: Stand, pair: tuple[Outgoing, Ou
 
     assert taken.stored
     assert not refused.stored
-    assert (refused.verdict, refused.code) == ("ignore", Code.TIMESTAMP_INVALID)
+    assert (refused.verdict, refused.code) == (VerdictKind.IGNORE, Code.TIMESTAMP_INVALID)
     assert "20.000 s before that of sequence 1" in refused.reason
 
 

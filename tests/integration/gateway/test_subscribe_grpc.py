@@ -144,7 +144,7 @@ def test_a_gap_is_waited_for_then_told_and_filled_late(stand: Stand) -> None:
             late = next(hasty)
             assert seqs(until(patient, 3)) == [1, 2, 3]
 
-    assert told[1] == FollowedGap(signer.namespace_id, 2, 2, expired=False)
+    assert told[1] == FollowedGap(signer.namespace_id, 2, 2, "missing")
     assert isinstance(late, Followed)
     assert (late.message.seq, late.late) == (2, True)
 
@@ -228,7 +228,7 @@ def test_what_has_expired_is_told_as_a_gap(stand: Stand) -> None:
     with served(stand) as client, closing(client.subscribe(ALL)) as events:
         found = until(events, 3)
 
-    assert FollowedGap(signer.namespace_id, 3, 9, expired=True) in found
+    assert FollowedGap(signer.namespace_id, 3, 9, "expired") in found
 
 
 def test_notes_beyond_the_bound_lose_nothing(stand: Stand) -> None:

@@ -18,6 +18,7 @@ from luxrelay.bus import (
     QuotaLedger,
     SignatureScheme,
     SigningKey,
+    VerdictKind,
     lane,
     sha3_commitment,
     verify_header,
@@ -169,7 +170,7 @@ def test_a_payer_pays_from_its_own_quotas_only() -> None:
 def receipt(message_digest: bytes, *, stored: bool) -> Receipt:
     """Return a node's answer."""
     return Receipt(
-        verdict="accept" if stored else "ignore",
+        verdict=VerdictKind.ACCEPT if stored else VerdictKind.IGNORE,
         code=0 if stored else 1208,
         reason="",
         stored=stored,

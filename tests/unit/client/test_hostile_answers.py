@@ -14,11 +14,12 @@ from wsproto.connection import Connection, ConnectionType
 from wsproto.events import BytesMessage, CloseConnection, TextMessage
 
 from luxrelay.bus import MessageId, NamespaceId, SigningKey
+from luxrelay.bus.answers import Head, Receipt
 from luxrelay.client import LaneSigner, calls
 from luxrelay.client.calls import Answer, Call, Query
 from luxrelay.client.exchange import Endpoint, Exchanges
 from luxrelay.client.session import StreamSession
-from luxrelay.client.values import Checks, Head, Receipt, decode_records
+from luxrelay.client.values import Checks, decode_records
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,

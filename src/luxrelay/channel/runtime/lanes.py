@@ -21,7 +21,7 @@ from typing import Final
 
 import anyio
 
-from luxrelay.bus import sha3_commitment
+from luxrelay.bus import VerdictKind, sha3_commitment
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.channel.runtime.messaging import ChannelReceipt
 from luxrelay.client import AsyncRelayClient, LaneSigner, Outgoing, Receipt
@@ -177,10 +177,11 @@ class SendingLane:
             certain = False
             sending.attempts += 1
             if not receipt.expected_seq:
-                final = receipt.verdict == "reject"
+                verdict = VerdictKind(receipt.verdict)
+                final = verdict is VerdictKind.REJECT
                 sending.error = MessagingError(
                     f"the node did not take the payload: {receipt.reason}",
-                    where=f"verdict {receipt.verdict}, code {receipt.code}",
+                    where=f"verdict {verdict.name.lower()}, code {receipt.code}",
                     code="channel.refused" if final else "channel.messaging",
                 )
             elif sending.attempts == ATTEMPTS_MAX:

@@ -30,12 +30,12 @@ from typing import Any, Final, Protocol
 
 import trio
 
-from luxrelay.bus import Code, MsgHeader, NamespaceId, VerdictKind, message_id
+from luxrelay.bus import MsgHeader, NamespaceId, message_id
 from luxrelay.bus import constants as c
 from luxrelay.bus.finality import FinalityState
 from luxrelay.errors import GatewayError, HeaderError
-from luxrelay.store import NamespaceHead, StoredMessage
-from luxrelay.sync import PublishItem, PublishReceipt, QuotaUse
+from luxrelay.store import StoredMessage
+from luxrelay.sync import PublishItem, QuotaUse
 from luxrelay.text import parse_json
 from luxrelay.wire import from_hex
 
@@ -105,42 +105,6 @@ def message_bytes(
         len(blob or b""),
     )
     return b"".join((head, message.header_bytes, blob or b""))
-
-
-def head_json(head: NamespaceHead) -> dict[str, Any]:
-    """Return a head as JSON."""
-    return {
-        "namespaceId": hex_text(head.namespace_id),
-        "parentId": hex_text(head.parent),
-        "earliestSeq": head.earliest_seq,
-        "contiguousSeq": head.contiguous_seq,
-        "latestSeq": head.latest_seq,
-        "finalizedSeq": head.finalized_seq,
-        "latestHeaderHash": hex_text(head.latest_header_hash),
-        "latestTimestamp": head.latest_timestamp,
-        "messages": head.messages,
-        "sizeBytes": head.size_bytes,
-        "floorSeq": head.floor,
-    }
-
-
-def receipt_json(receipt: PublishReceipt) -> dict[str, Any]:
-    """Return a receipt as JSON."""
-    return {
-        "verdict": VerdictKind(receipt.verdict).name.lower(),
-        "code": int(receipt.code),
-        "codeName": Code(receipt.code).name.lower(),
-        "reason": receipt.reason,
-        "stored": receipt.stored,
-        "peersSent": receipt.peers_sent,
-        "messageId": hex_text(receipt.message_id) if receipt.message_id else None,
-        "expectedSeq": receipt.expected_seq,
-        "digest": hex_text(receipt.digest) if receipt.digest else None,
-        "seenBack": receipt.seen_back,
-        "retryAfterMs": receipt.retry_after_ms,
-        "fate": receipt.fate or None,
-        "supersededBy": hex_text(receipt.superseded_by) if receipt.superseded_by else None,
-    }
 
 
 def quota_json(use: QuotaUse) -> dict[str, Any]:

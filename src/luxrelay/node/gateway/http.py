@@ -36,14 +36,12 @@ from luxrelay.node.gateway.calls import (
     Request,
     Response,
     as_json,
-    head_json,
     hex_text,
     items_of_bytes,
     items_of_json,
     message_json,
     parsed_json,
     quota_json,
-    receipt_json,
     records,
 )
 from luxrelay.node.gateway.config import GatewayConfig
@@ -53,6 +51,7 @@ from luxrelay.node.gateway.store_and_archive import Found, StoreAndArchive
 from luxrelay.node.gateway.subscription import InOrder
 from luxrelay.node.start_gate import StartGate
 from luxrelay.store import (
+    NamespaceHead,
     NamespaceQuery,
     QueryPage,
     RelayStore,
@@ -153,7 +152,7 @@ class Gateway:
             receipts = await parts.work.run(work)
         finally:
             parts.rates.settle(request.caller, price_of_refused(receipts) - taken)
-        shown = [receipt_json(receipt) for receipt in receipts]
+        shown = [receipt.to_json() for receipt in receipts]
         refused = next((each for each in receipts if not each.stored), None)
         if refused is None:
             return as_json({"receipts": shown})
@@ -177,7 +176,7 @@ class Gateway:
                 "GET /v1/messages/{messageId} shows what holds the slot",
                 code="gateway.absent",
             )
-        return as_json(receipt_json(receipt))
+        return as_json(receipt.to_json())
 
     async def quota(self, request: Request) -> Response:
         """Return what was counted of a prepaid quota (S7)."""
@@ -284,12 +283,13 @@ class Gateway:
         limit = _limit(values["limit"], self._parts.config.heads_max)
         seal = CursorSeal.of_heads(self._parts.store.cursor_key, parent or b"")
         cursor = _position(seal, values["cursor"])
-        heads, following = await self._parts.work.run(
-            partial(self._parts.store.heads, parent, cursor, limit)
-        )
-        return as_json(
-            {"heads": [head_json(each) for each in heads], "nextCursor": seal.seal(following).hex()}
-        )
+
+        def work() -> Response:
+            heads, following = self._parts.store.heads(parent, cursor, limit)
+            shown = [self._head_json(each) for each in heads]
+            return as_json({"heads": shown, "nextCursor": seal.seal(following).hex()})
+
+        return await self._parts.work.run(work)
 
     async def head(self, request: Request) -> Response:
         """Return how far a namespace reaches; zeros for an unknown one."""
@@ -300,8 +300,15 @@ class Gateway:
                 error.retry_after_ms = early.retry_after_ms
                 raise error
         namespace_id = NamespaceId(request.values["namespace"])
-        head = await self._parts.work.run(partial(self._parts.store.head, namespace_id))
-        return as_json(head_json(head))
+        parts = self._parts
+        return as_json(
+            await parts.work.run(lambda: self._head_json(parts.store.head(namespace_id)))
+        )
+
+    def _head_json(self, head: NamespaceHead) -> dict[str, Any]:
+        parts = self._parts
+        window_start_ms = max(0, parts.clock_ms() - parts.sync.window_ms)
+        return head.answer(parts.store.watermark(head.namespace_id), window_start_ms).to_json()
 
     async def gaps(self, request: Request) -> Response:
         """Return what is not held up to the latest sequence, whatever the cause (P53)."""

@@ -121,6 +121,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "latestTimestamp": _U64,
             "messages": _COUNT,
             "sizeBytes": _COUNT,
+            "windowStartMs": _U64,
+            "watermark": {"anyOf": [{"type": "null"}, _U64]},
             "floorSeq": _U64,
         }
     ),

@@ -54,6 +54,7 @@ from luxrelay.bus import (
     sender_address,
 )
 from luxrelay.bus import constants as c
+from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import inside, without
 from luxrelay.errors import BusArgumentError, KeyFormatError
 from luxrelay.store import StoredMessage
@@ -130,19 +131,6 @@ class Told:
 
 
 @dataclass(frozen=True, slots=True)
-class TellGap:
-    """Sequences that will not come in order."""
-
-    namespace_id: NamespaceId
-    first: int
-    last: int
-    reason: str
-    """``expired``: this relay holds them no longer, nor does its archive; ``unanswered``: the same,
-    but the archive did not answer; ``coming``: a catch-up may bring them, out of order, and what it
-    does not is told as missing later; ``missing``: it has not got them."""
-
-
-@dataclass(frozen=True, slots=True)
 class TellLive:
     """Everything that was stored before is told."""
 
@@ -191,7 +179,7 @@ class TellWaiting:
     last: int
 
 
-Tell = Told | TellGap | TellLive | TellDropped | TellBeyond | TellRefused | TellWaiting
+Tell = Told | Gap | TellLive | TellDropped | TellBeyond | TellRefused | TellWaiting
 
 InOrder = Callable[[MsgHeader, NamespaceId, int, int | None], Verdict]
 """Says whether a header is the next one of a lane, given parent, position and the time there."""
@@ -732,13 +720,13 @@ class Subscription:
             if expected and now < until:
                 still += [(first, last, until)] if left else []
                 continue
-            self._out += [TellGap(lane.namespace_id, *each, "missing") for each in left]
+            self._out += [Gap(lane.namespace_id, *each, "missing") for each in left]
         lane.coming = still
         if not still:
             lane.settles_at = None
 
     def _gap(self, lane: LaneCursor, last: int, reason: str) -> None:
-        self._out.append(TellGap(lane.namespace_id, lane.position + 1, last, reason))
+        self._out.append(Gap(lane.namespace_id, lane.position + 1, last, reason))
         if reason in {"missing", "coming"}:
             lane.gaps.append((lane.position + 1, last))
             if lane.namespace_id in self._dirty:  # something came after the page was read

@@ -21,6 +21,7 @@ import trio
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.answers import Gap
 from luxrelay.errors import BusArgumentError, GatewayError, LuxRelayError
 from luxrelay.net.guarded import Faults
 from luxrelay.node.gateway.bounds import Bodies, Work
@@ -36,7 +37,6 @@ from luxrelay.node.gateway.calls import (
     message_bytes,
     message_json,
     parsed_json,
-    receipt_json,
 )
 from luxrelay.node.gateway.config import GatewayConfig
 from luxrelay.node.gateway.guests import Guest, Guests, group_of
@@ -59,7 +59,6 @@ from luxrelay.node.gateway.subscription import (
     Subscription,
     Tell,
     TellBeyond,
-    TellGap,
     TellLive,
     TellRefused,
     TellWaiting,
@@ -358,7 +357,7 @@ class _Session:
         finally:
             rates.settle(caller, price_of_refused(receipts) - taken)
         self._counters.published += len(receipts)
-        shown = [receipt_json(receipt) for receipt in receipts]
+        shown = [receipt.to_json() for receipt in receipts]
         await self._send_json({"type": "receipts", "id": identity, "receipts": shown})
 
     async def _subscribe(self, value: dict[str, Any]) -> None:
@@ -527,17 +526,9 @@ class _Session:
                 return message_bytes(tell.message, tell.parent, **marks)
             shown = message_json(tell.message, tell.parent, **marks)
             return _text({"type": "message", **shown})
-        if isinstance(tell, TellGap):
+        if isinstance(tell, Gap):
             self._counters.gaps += 1
-            return _text(
-                {
-                    "type": "gap",
-                    "namespaceId": hex_text(tell.namespace_id),
-                    "first": tell.first,
-                    "last": tell.last,
-                    "reason": tell.reason,
-                }
-            )
+            return _text({"type": "gap", **tell.to_json()})
         if isinstance(tell, TellLive):
             positions = {hex_text(each): seq for each, seq in tell.positions.items()}
             live: dict[str, Any] = {"type": "live", "positions": positions}

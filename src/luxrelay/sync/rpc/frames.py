@@ -310,7 +310,7 @@ def to_head(frame: pb.NamespaceHeadResponse, asked: bytes) -> PeerHead:
         namespace_id=NamespaceId(namespace),
         parent_id=NamespaceId(parent),
         earliest_seq=frame.earliest_seq,
-        contiguous_seq=frame.contiguous_head,
+        contiguous_seq=frame.contiguous_seq,
         latest_seq=frame.latest_seq,
         finalized_seq=frame.finalized_seq,
         latest_header_hash=frame.latest_header_hash,

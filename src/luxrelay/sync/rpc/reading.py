@@ -322,7 +322,7 @@ class SyncServicer(RelaySyncServicer):
     def _head(self, head: StoreHead, now_ms: int) -> pb.NamespaceHeadResponse:
         return pb.NamespaceHeadResponse(
             earliest_seq=head.earliest_seq,
-            contiguous_head=head.contiguous_seq,
+            contiguous_seq=head.contiguous_seq,
             latest_seq=head.latest_seq,
             finalized_seq=head.finalized_seq,
             latest_header_hash=head.latest_header_hash if head.latest_seq else b"",

@@ -570,6 +570,7 @@ class FollowedGap(_message.Message):
     LAST_FIELD_NUMBER: _builtins.int
     EXPIRED_FIELD_NUMBER: _builtins.int
     COMING_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     first: _builtins.int
@@ -579,6 +580,8 @@ class FollowedGap(_message.Message):
     """held no longer; otherwise it is missing here"""
     coming: _builtins.bool
     """a catch-up may bring it; what it does not is told again"""
+    reason: _builtins.str
+    """expired, unanswered, coming, missing; an older node sets the flags only"""
     def __init__(
         self,
         *,
@@ -587,10 +590,11 @@ class FollowedGap(_message.Message):
         last: _builtins.int = ...,
         expired: _builtins.bool = ...,
         coming: _builtins.bool = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["coming", b"coming", "expired", b"expired", "first", b"first", "last", b"last", "namespace_id", b"namespace_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coming", b"coming", "expired", b"expired", "first", b"first", "last", b"last", "namespace_id", b"namespace_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -372,7 +372,7 @@ class NamespaceHeadResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EARLIEST_SEQ_FIELD_NUMBER: _builtins.int
-    CONTIGUOUS_HEAD_FIELD_NUMBER: _builtins.int
+    CONTIGUOUS_SEQ_FIELD_NUMBER: _builtins.int
     LATEST_SEQ_FIELD_NUMBER: _builtins.int
     FINALIZED_SEQ_FIELD_NUMBER: _builtins.int
     LATEST_HEADER_HASH_FIELD_NUMBER: _builtins.int
@@ -387,7 +387,7 @@ class NamespaceHeadResponse(_message.Message):
     FLOOR_SEQ_FIELD_NUMBER: _builtins.int
     earliest_seq: _builtins.int
     """0 when nothing is held"""
-    contiguous_head: _builtins.int
+    contiguous_seq: _builtins.int
     """highest sequence without a hole below it"""
     latest_seq: _builtins.int
     finalized_seq: _builtins.int
@@ -413,7 +413,7 @@ class NamespaceHeadResponse(_message.Message):
         self,
         *,
         earliest_seq: _builtins.int = ...,
-        contiguous_head: _builtins.int = ...,
+        contiguous_seq: _builtins.int = ...,
         latest_seq: _builtins.int = ...,
         finalized_seq: _builtins.int = ...,
         latest_header_hash: _builtins.bytes = ...,
@@ -429,7 +429,7 @@ class NamespaceHeadResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "watermark", b"watermark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "contiguous_head", b"contiguous_head", "earliest_seq", b"earliest_seq", "finalized_seq", b"finalized_seq", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "contiguous_seq", b"contiguous_seq", "earliest_seq", b"earliest_seq", "finalized_seq", b"finalized_seq", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__watermark: _TypeAlias = _typing.Literal["watermark"]  # noqa: Y015
     _WhichOneofArgType__watermark: _TypeAlias = _typing.Literal["_watermark", b"_watermark"]  # noqa: Y015

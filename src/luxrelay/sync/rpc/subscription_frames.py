@@ -129,9 +129,14 @@ def _from_event(event: FollowEvent) -> pb.SubscribeEvent:
                 completes=completes,
             )
             return pb.SubscribeEvent(message=told)
-        case FollowedGap(namespace_id, first, last, expired, coming):
+        case FollowedGap(namespace_id, first, last, reason):
             gap = pb.FollowedGap(
-                namespace_id=namespace_id, first=first, last=last, expired=expired, coming=coming
+                namespace_id=namespace_id,
+                first=first,
+                last=last,
+                expired=event.expired,
+                coming=event.coming,
+                reason=reason,
             )
             return pb.SubscribeEvent(gap=gap)
         case FollowedLive(positions, not_carried):
@@ -164,7 +169,8 @@ def _to_event(frame: pb.SubscribeEvent) -> FollowEvent | None:
             return Followed(message, parent, told.late, told.regressed, told.completes)
         case "gap":
             gap = frame.gap
-            return FollowedGap(_id(gap.namespace_id), gap.first, gap.last, gap.expired, gap.coming)
+            flagged = "expired" if gap.expired else "coming" if gap.coming else "missing"
+            return FollowedGap(_id(gap.namespace_id), gap.first, gap.last, gap.reason or flagged)
         case "live":
             live = frame.live
             positions = {_id(p.namespace_id): p.seq for p in live.positions}

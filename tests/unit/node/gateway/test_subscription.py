@@ -17,6 +17,7 @@ from luxrelay.bus import (
     SigningKey,
     Verdict,
 )
+from luxrelay.bus.answers import Gap
 from luxrelay.bus.verdict import ignore
 from luxrelay.errors import BusArgumentError
 from luxrelay.node.gateway import subscription as subscription_module
@@ -34,7 +35,6 @@ from luxrelay.node.gateway.subscription import (
     Tell,
     TellBeyond,
     TellDropped,
-    TellGap,
     TellLive,
     TellRefused,
     TellWaiting,
@@ -160,7 +160,7 @@ def test_a_gap_waits_as_long_as_the_message_behind_it_is_young() -> None:
     assert wake_at == pytest.approx(11.0)
     assert seqs(early) == []
     assert old == [
-        TellGap(LANE, 2, 2, "missing"),
+        Gap(LANE, 2, 2, "missing"),
         *[each for each in old if isinstance(each, Told)],
     ]
     assert seqs(old) == [3]
@@ -174,7 +174,7 @@ def test_an_old_gap_is_told_at_once() -> None:
 
     told = shelf.serve(place, 10.0, 60_000)
 
-    assert told[0] == TellGap(LANE, 1, 4, "missing")
+    assert told[0] == Gap(LANE, 1, 4, "missing")
     assert seqs(told) == [5]
 
 
@@ -189,7 +189,7 @@ def test_a_filled_gap_ends_the_wait() -> None:
     told = shelf.serve(place, 0.1, 5100)
 
     assert seqs(told) == [1, 2, 3]
-    assert not any(isinstance(each, TellGap) for each in told)
+    assert not any(isinstance(each, Gap) for each in told)
     assert place.wake_at() is None
 
 
@@ -232,9 +232,9 @@ def test_below_the_floor_nothing_is_waited_for() -> None:
     place.look_everywhere()
     emptied = shelf.serve(place, 0.0, 0)
 
-    assert told[0] == TellGap(LANE, 1, 7, "expired")
+    assert told[0] == Gap(LANE, 1, 7, "expired")
     assert seqs(told) == []  # sequence 8 is still waited for
-    assert emptied == [TellGap(LANE, 8, 12, "expired")]
+    assert emptied == [Gap(LANE, 8, 12, "expired")]
 
 
 def test_lanes_beyond_the_bound_are_told() -> None:
@@ -328,7 +328,7 @@ def test_a_gap_is_coming_while_a_catch_up_may_fill_it() -> None:
     place.follow(LANE, LANE, 0)
     shelf.put(LINE[4])
     told = shelf.serve(place, 101.0, 60_000)
-    assert told[0] == TellGap(LANE, 1, 4, "coming")
+    assert told[0] == Gap(LANE, 1, 4, "coming")
     assert seqs(told) == [5]
     note(place, shelf.put(LINE[1]))
     due[0] = False
@@ -336,8 +336,8 @@ def test_a_gap_is_coming_while_a_catch_up_may_fill_it() -> None:
     assert seqs(shelf.serve(place, 102.0, 60_000)) == [-2]
     place.wake(103.0)
     assert shelf.serve(place, 103.0, 60_000) == [
-        TellGap(LANE, 1, 1, "missing"),
-        TellGap(LANE, 3, 4, "missing"),
+        Gap(LANE, 1, 1, "missing"),
+        Gap(LANE, 3, 4, "missing"),
     ]
     assert place.wake_at() is None
     note(place, shelf.put(LINE[3]))
@@ -355,7 +355,7 @@ def test_what_comes_while_a_gap_is_told_is_told() -> None:
     note(place, shelf.put(LINE[2]))
     place.page(read, page, 100.0, 60_000)
     told = place.drain()
-    assert told[0] == TellGap(LANE, 1, 4, "missing")
+    assert told[0] == Gap(LANE, 1, 4, "missing")
     assert seqs(told + shelf.serve(place, 100.0, 60_000)) == [5, -3]
 
 
@@ -382,7 +382,7 @@ def test_a_gap_that_a_catch_up_fills_is_never_missing() -> None:
     place = Subscription(lanes_max=10, gap_wait_ms=0, expects=lambda _: True)
     place.follow(LANE, LANE, 0)
     shelf.put(LINE[2])
-    assert shelf.serve(place, 100.0, 60_000)[0] == TellGap(LANE, 1, 2, "coming")
+    assert shelf.serve(place, 100.0, 60_000)[0] == Gap(LANE, 1, 2, "coming")
     for header in LINE[:2]:
         note(place, shelf.put(header))
     assert seqs(shelf.serve(place, 100.5, 60_000)) == [-1, -2]
@@ -406,7 +406,7 @@ def test_what_is_missing_in_the_end_is_what_did_not_come(here: set[int], brought
     shelf.serve(place, 100.0, 60_000)
     due[0] = False
     place.wake(100.0 + CATCH_UP_LOOK_S)
-    told = [each for each in shelf.serve(place, 102.0, 60_000) if isinstance(each, TellGap)]
+    told = [each for each in shelf.serve(place, 102.0, 60_000) if isinstance(each, Gap)]
     assert {each.reason for each in told} <= {"missing"}
     missing = [seq for each in told for seq in range(each.first, each.last + 1)]
     assert missing == sorted(set(range(1, max(here | brought))) - here - brought)
@@ -420,10 +420,10 @@ def test_a_gap_is_not_coming_for_ever() -> None:
     shelf.put(LINE[4])
     now, told = 100.0, []
     while len(told) < 2 and now < 100.0 + 2 * CATCH_UP_WAIT_S:
-        told += [t for t in shelf.serve(place, now, 60_000) if isinstance(t, TellGap)]
+        told += [t for t in shelf.serve(place, now, 60_000) if isinstance(t, Gap)]
         now += CATCH_UP_LOOK_S
         place.wake(now)
-    assert told == [TellGap(LANE, 1, 4, "coming"), TellGap(LANE, 1, 4, "missing")]
+    assert told == [Gap(LANE, 1, 4, "coming"), Gap(LANE, 1, 4, "missing")]
     assert CATCH_UP_WAIT_S <= now - 100.0 <= CATCH_UP_WAIT_S + 2
 
 
@@ -555,7 +555,7 @@ def shown(tells: list[Tell]) -> list[tuple[str, int, int]]:
                 found.append(("refused", seq, code))
             case TellWaiting(_, first, last):
                 found.append(("waiting", first, last))
-            case TellGap(_, first, last, reason):
+            case Gap(_, first, last, reason):
                 found.append((reason, first, last))
     return found
 

@@ -87,7 +87,7 @@ def test_golden_status_and_heads() -> None:
     assert status.SerializeToString(deterministic=True) == golden
 
     head = pb.NamespaceHeadResponse(
-        earliest_seq=1, contiguous_head=2, latest_seq=3, finalized_seq=4, latest_header_hash=b"h",
+        earliest_seq=1, contiguous_seq=2, latest_seq=3, finalized_seq=4, latest_header_hash=b"h",
         latest_timestamp=6, window_start_ms=7, namespace_id=b"n", parent_id=b"p", messages=10,
         size_bytes=11, next_cursor=b"c",
     )  # fmt: skip

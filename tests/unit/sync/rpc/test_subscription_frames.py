@@ -53,8 +53,9 @@ def test_events_there_and_back() -> None:
     events: list[FollowEvent] = [
         Followed(WireMessage(HEADER, b"blob", 1, 2, 3), OTHER, late=True),
         Followed(WireMessage(HEADER, b"blob", 1, 2, 3), OTHER, regressed=True),
-        FollowedGap(ONE, 3, 5, expired=True),
-        FollowedGap(ONE, 6, 7, expired=False, coming=True),
+        FollowedGap(ONE, 3, 5, "expired"),
+        FollowedGap(ONE, 3, 5, "unanswered"),
+        FollowedGap(ONE, 6, 7, "coming"),
         FollowedLive({ONE: 9}),
         FollowedDropped(1, 2),
         FollowedBeyond(NamespaceId(b"\x07" * 20), 2, 3),
@@ -88,3 +89,12 @@ def test_any_bytes(data: bytes) -> None:
         to_events(reply)
     with suppress(SyncArgumentError):
         to_wanted(request)
+
+
+@pytest.mark.parametrize("reason", ["expired", "coming", "missing"])
+def test_a_gap_without_a_reason_is_read_by_its_flags(reason: str) -> None:
+    """An older node sets them alone, and an older client reads them alone (P65)."""
+    gap = FollowedGap(ONE, 3, 5, reason)
+    (frame,) = from_events([gap])
+    frame.events[0].gap.ClearField("reason")
+    assert to_events(frame) == [gap]
