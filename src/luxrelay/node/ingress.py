@@ -514,18 +514,23 @@ class Doors:
         if self._demanded is not None:
             self._demand(fresh, self._demanded)
         peers = iter(self._announce(fresh))
-        receipts, now_ms = [], self._clock_ms()
-        for entry, verdict in zip(found, verdicts, strict=True):
-            self.counts.add("publish", verdict)
-            sent = next(peers) if verdict.accepted else 0
-            trace = None if isinstance(entry, Verdict) else MessageTrace.of(entry.header, now_ms)
-            receipts.append(self.book.note(self._receipt(entry, verdict, sent), trace))
-        return receipts
+        return [
+            self._answer(entry, verdict, next(peers) if verdict.accepted else 0)
+            for entry, verdict in zip(found, verdicts, strict=True)
+        ]
+
+    def _answer(self, entry: Candidate | Verdict, verdict: Verdict, sent: int) -> PublishReceipt:
+        """Return a receipt, counted and remembered."""
+        self.counts.add("publish", verdict)
+        trace = (
+            MessageTrace.of(entry.header, self._clock_ms())
+            if isinstance(entry, Candidate)
+            else None
+        )
+        return self.book.note(self._receipt(entry, verdict, sent), trace)
 
     def _put_off(self, entry: Candidate | Verdict, early: Verdict) -> PublishReceipt:
-        verdict = entry if isinstance(entry, Verdict) else early
-        self.counts.add("publish", verdict)
-        return self._receipt(entry, verdict, 0)
+        return self._answer(entry, entry if isinstance(entry, Verdict) else early, 0)
 
     def receipts(self, digests: Sequence[bytes]) -> list[PublishReceipt]:
         """Return what has become of published messages, as the store has it now (P56).
@@ -755,6 +760,9 @@ class Doors:
         expected = self._store.head(header.namespace_id).latest_seq + 1 if lost else 0
         # Publishing again after a long time meets another rule first, and is still safe.
         stored = verdict.accepted or verdict.code is Code.DUPLICATE or self._holds(header)
+        if stored and not verdict.accepted:  # its row may only wait for the deletion cycle
+            now_ms = self._clock_ms()
+            stored = self._store.fate(MessageTrace.of(header, now_ms), now_ms)[0] is Fate.STORED
         return PublishReceipt(
             verdict=verdict.kind,
             code=verdict.code,

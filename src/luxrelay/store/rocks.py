@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -413,9 +413,10 @@ class Database:
     def close(self) -> None:
         """The files are free for the next to open them."""
         try:
-            for table in self._tables.values():
-                table.detach()
-            self._root.close()
+            with ExitStack() as closing:  # one that cannot flush must not keep the folder locked
+                closing.callback(self._root.close)
+                for table in self._tables.values():
+                    closing.callback(table.detach)
         except Exception as error:
             raise _ours(error, self._path) from error
         finally:
