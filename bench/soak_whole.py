@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import random
 import shutil
 import signal
@@ -24,7 +23,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -32,6 +31,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.request import urlopen
 
+import psutil
 from deltalake import DeltaTable
 from relays import TOPIC, Relay
 
@@ -92,27 +92,23 @@ def configure(relay: Relay, host: str, own: Runtime | None, peers: Sequence[Runt
     )
 
 
-def family(pid: int) -> list[int]:
+def family(pid: int) -> list[psutil.Process]:
     """Return a process and its descendants."""
-    children = defaultdict(list)
-    for entry in filter(str.isdigit, (each.name for each in Path("/proc").iterdir())):
-        with suppress(OSError):
-            parent = Path(f"/proc/{entry}/stat").read_text().rpartition(")")[2].split()[1]
-            children[int(parent)].append(int(entry))
-    found = [pid]
-    for each in found:
-        found.extend(children[each])
-    return found
+    first = psutil.Process(pid)
+    return [first, *first.children(recursive=True)]
 
 
 def usage(pid: int) -> dict[str, float]:
-    """Return resident memory and open descriptors of a process with its descendants."""
-    pages = descriptors = 0
-    for each in family(pid):
-        with suppress(OSError):
-            pages += int(Path(f"/proc/{each}/statm").read_text().split()[1])
-            descriptors += len(list(Path(f"/proc/{each}/fd").iterdir()))
-    return {"memory_mib": pages * os.sysconf("SC_PAGESIZE") / MIB, "descriptors": descriptors}
+    """Return resident memory and open descriptors of a process with its children, such as a JVM.
+
+    Spark's Python workers are left out: they come and go with each run.
+    """
+    first, memory, descriptors = psutil.Process(pid), 0, 0
+    for each in (first, *first.children()):
+        with suppress(psutil.Error):
+            memory += each.memory_info().rss
+            descriptors += each.num_fds()
+    return {"memory_mib": memory / MIB, "descriptors": descriptors}
 
 
 def disk_mib(folder: Path, pattern: str) -> float:
@@ -232,9 +228,9 @@ class Soak:
     def kill(self, name: str, process: subprocess.Popen[bytes] | None) -> None:
         """End a process and its descendants without warning."""
         if process is not None and process.poll() is None:
-            for pid in family(process.pid):
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+            for each in family(process.pid):
+                with suppress(psutil.Error):
+                    each.kill()
             process.wait()
             self.counts[name] += 1
 
