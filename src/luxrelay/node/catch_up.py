@@ -86,6 +86,9 @@ class StoreSink:
         self._declined = DeclinedMessages(postponed.entries_max, self._terms)
         self.declined = 0
         """Messages that came and are not kept here."""
+        self.losers: OrderedDict[bytes, None] = OrderedDict()
+        """Content ids that came and lost their slots; a peer that never takes the winner would
+        offer them for ever (P57)."""
         self.early = 0
         """Messages that came before their time."""
         self.gaps = store.expected
@@ -123,6 +126,11 @@ class StoreSink:
                 with self._noting:
                     self.declined += 1
                     self._declined.note(peer, message.namespace_id, parent, message.seq)
+            elif verdict.code is Code.CONTENTION:
+                with self._noting:
+                    self.losers[MsgHeader.decode(message.header).content_id] = None
+                    if len(self.losers) > self._postponed.entries_max:
+                        self.losers.popitem(last=False)
             elif verdict.code is Code.TIMESTAMP_INVALID:
                 due_ms = MsgHeader.decode(message.header).timestamp - LIVE_TOLERANCE_MS
                 with self._noting:
@@ -335,6 +343,7 @@ class CatchUpLoop:
                     plan=self._plan,
                     window=self._window_of(client.address),
                     postponed=postponed,
+                    losers=self._sink.losers,
                 )
             except LuxRelayError as error:
                 with self._lock:

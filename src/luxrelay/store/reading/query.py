@@ -184,6 +184,8 @@ def read_page(
         if began < earliest or scan.passed:
             # Reading from the beginning shows whether the rows there are still served.
             earliest = scan.first_served or (scan.passed + 1 if scan.more else 0)
+            if began >= state.earliest:  # rows of a wrong clock expire before older ones
+                earliest = _first_served(slices, state, began, bounds.rows, now_ms) or earliest
     return QueryPage(
         messages=scan.messages,
         has_more=scan.more,
@@ -192,6 +194,16 @@ def read_page(
         last_seq=scan.messages[-1].seq if scan.messages else 0,
         gaps=[] if state is None else _page_gaps(scan, state, query, earliest),
     )
+
+
+def _first_served(slices: Slices, state: NamespaceState, last: int, rows: int, now_ms: int) -> int:
+    """Return the lowest sequence up to ``last`` that is served; 0 for none in so many rows."""
+    name = state.namespace_id
+    start, stop = layout.slot_key(name, state.earliest), layout.after(layout.slot_key(name, last))
+    for key, value in islice(slices.scan(layout.HEADERS, start, stop), rows):
+        if layout.expires_at_of(value) > now_ms:
+            return layout.split_slot(key)[1]
+    return 0
 
 
 def _page_gaps(

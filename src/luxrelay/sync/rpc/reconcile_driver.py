@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, fields, replace
 from itertools import chain, islice
@@ -133,6 +133,7 @@ def reconcile_with(
     window: LinkWindow | None = None,
     clock: Callable[[], float] = time.monotonic,
     postponed: Spans | None = None,
+    losers: Container[bytes] = (),
     scope: CallScope | None = None,
 ) -> ReconcileReport:
     """Compare with one relay and fetch what we lack.
@@ -147,6 +148,7 @@ def reconcile_with(
         window: What is known of the link to the relay; it is kept up to date.
         clock: Monotonic seconds.
         postponed: Sequences that the relay is not asked for (G36).
+        losers: Content ids that have lost their slots here; they are not fetched (P57).
         scope: Lets another thread cancel the calls.
 
     Raises:
@@ -159,7 +161,7 @@ def reconcile_with(
     run.measure(window or LinkWindow(), clock)
     run.postponed = postponed or {}
     run.by_intervals()
-    run.by_contents(now_ms)
+    run.by_contents(now_ms, losers)
     return run.report
 
 
@@ -299,7 +301,7 @@ class _Run:
         spans, _ = held_spans(1 if head.latest_seq else 0, head.latest_seq, gaps, limit)
         return spans
 
-    def by_contents(self, now_ms: int) -> None:
+    def by_contents(self, now_ms: int, losers: Container[bytes]) -> None:
         """Compare content ids, and fetch those we lack."""
         plan = self._plan
         from_ms = max(0, now_ms - plan.ttl_ms + plan.skew_ms)
@@ -312,7 +314,8 @@ class _Run:
         initiator = Initiator(held, plan.ranges)
         self._exchange(initiator, "ranges", from_ms, to_ms, without)
         # What was invalid a moment ago is not asked for again, nor held against the relay twice.
-        self._fetch_contents([each for each in initiator.need if each not in self._rejected])
+        need = [each for each in initiator.need if each not in self._rejected]
+        self._fetch_contents([each for each in need if each not in losers])
 
     def _unwanted(self, name: NamespaceId) -> list[LaneRange]:
         """Return what the relay holds of a lane and our store would not keep (P57).
