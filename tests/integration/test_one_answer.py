@@ -5,9 +5,11 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, fields, replace
-from itertools import takewhile
+from functools import partial
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +27,7 @@ from luxrelay.client import (
     Query,
     Receipt,
     RelayClient,
+    Search,
     Subscribe,
     subscribe,
 )
@@ -152,11 +155,11 @@ def pairs(gaps: Iterable[Any]) -> Gaps:
     return [(g["first"], g["last"]) if isinstance(g, dict) else (g.first, g.last) for g in gaps]
 
 
-def pages(client: RelayClient, lane: NamespaceId, limit: int) -> Iterator[Any]:
+def pages(client: RelayClient, lane: NamespaceId, limit: int, **more: Any) -> Iterator[Any]:
     """Yield a lane's pages over HTTP."""
     cursor = ""
     while True:
-        page = client.page(Query(namespace_id=lane, limit=limit, cursor=cursor))
+        page = client.page(Query(namespace_id=lane, limit=limit, cursor=cursor, **more))
         yield page
         if not (cursor := page.next_cursor):
             return
@@ -193,6 +196,95 @@ def test_every_door_names_the_same_gaps(
     assert (pairs(said["gaps"]), said["complete"]) == (gaps, complete)
     assert main(words) == 0
     assert ("is not complete" not in capsys.readouterr().err) == complete
+
+
+def read_all(rpc: RelaySyncClient, lane: NamespaceId, **asked: Any) -> tuple[list[int], Gaps, bool]:
+    """Return the sequences and the gaps of all pages, and whether their reader has everything."""
+    found = list(rpc.iter_pages(lane, **asked))
+    gaps = sorted(gap for page in found for gap in pairs(page.status.gaps))
+    seqs = [each.seq for page in found for each in page.messages]
+    return seqs, gaps, found[-1].status.complete and not gaps
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_descending_pages_have_the_same_messages_and_gaps(
+    relay: Relay, kind: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """At gRPC, HTTP and the command, in one page and in several (P64)."""
+    lane, (gaps, complete) = relay.lanes[kind], KINDS[kind]
+    with (
+        RelayClient(relay.at.gateway, token=relay.token) as client,
+        RelaySyncClient(relay.at.sync) as rpc,
+    ):
+        seqs = read_all(rpc, lane)[0][::-1]
+        for asked in ({}, {"page_messages": 2}, {"max_bytes": 1_000}):
+            assert read_all(rpc, lane, descending=True, **asked) == (seqs, gaps, complete)
+        found = list(pages(client, lane, 4, descending=True))
+    assert [each.header.seq for page in found for each in page.messages] == seqs
+    assert sorted(gap for page in found for gap in page.gaps) == gaps
+    assert (found[-1].complete and not gaps) == complete
+    words = ["query", "--relay", relay.at.sync, "--namespace", lane.hex()]
+    assert main([*words, "--descending", "--json"]) == 0
+    said = json.loads(capsys.readouterr().out)
+    assert [each["header"]["seq"] for each in said["messages"]] == seqs
+    assert (pairs(said["gaps"]), said["complete"]) == (gaps, complete)
+
+
+@pytest.mark.parametrize(
+    ("echo", "said"), [(False, "does not know descending"), (True, "2 follows 1")]
+)
+def test_a_page_that_ascends_is_not_taken_for_a_descending_one(
+    relay: Relay, said: str, *, echo: bool
+) -> None:
+    """Behind a proxy that drops the field, as an older relay does, or that also lies about it."""
+
+    def ascending(asked: pb.SyncRequest, _: object) -> Iterator[pb.StoredMessage]:
+        asked.descending = False
+        with grpc.insecure_channel(relay.at.sync) as channel:
+            frames = list(RelaySyncStub(channel).SyncNamespace(asked, timeout=60))
+        frames[-1].status.descending = echo
+        yield from frames
+
+    call = grpc.unary_stream_rpc_method_handler(
+        ascending, pb.SyncRequest.FromString, pb.StoredMessage.SerializeToString
+    )
+    handler = grpc.method_handlers_generic_handler(
+        "lux.relay.v1.RelaySync", {"SyncNamespace": call}
+    )
+    with ThreadPoolExecutor(1) as pool:
+        proxy = grpc.server(pool, [handler])
+        port = proxy.add_insecure_port("127.0.0.1:0")
+        proxy.start()
+        try:
+            with (
+                RelaySyncClient(f"127.0.0.1:{port}") as rpc,
+                pytest.raises(SyncRemoteError, match=said),
+            ):
+                rpc.sync_page(relay.lanes["whole"], descending=True)
+        finally:
+            proxy.stop(0).wait()
+
+
+def test_pages_by_time_go_both_ways_through_equal_timestamps(relay: Relay) -> None:
+    """Each message of the span once, at HTTP and gRPC; a search by sender says that it cannot."""
+    since, until = relay.stamp_ms + 4, relay.stamp_ms + 6
+    with RelaySyncClient(relay.at.sync) as rpc:
+        held = [m for lane in relay.lanes.values() for m in rpc.sync_page(lane, 3, 6).messages]
+    truth = [each.header for each in sorted(held, key=lambda m: (m.seq, m.namespace_id))]
+    with (
+        RelayClient(relay.at.gateway, token=relay.token) as client,
+        RelaySyncClient(relay.at.grpc) as rpc,
+    ):
+        for descending, wanted in ((False, truth), (True, truth[::-1])):
+            asked = Search(from_ms=since, to_ms=until, limit=5, descending=descending)
+            assert [each.header.encode() for each in islice(client.messages(asked), 99)] == wanted
+            search = partial(rpc.search, from_time=since, to_time=until, descending=descending)
+            first = search(limit=5)
+            rest = search(cursor=first.next_cursor)
+            assert [each.header for each in (*first.messages, *rest.messages)] == wanted
+        with pytest.raises(SyncRemoteError, match=r"INVALID_ARGUMENT.*not by sender"):
+            rpc.search(bytes(20), descending=True)
+    assert relay.get(f"/v1/messages?sender={bytes(20).hex()}&descending=true")[0] == 400
 
 
 @pytest.mark.parametrize("kind", ["skipped", "expired", "expired last"])
@@ -296,6 +388,8 @@ def test_a_span_of_time_has_the_gaps_that_may_lie_in_it(
     _, page = relay.get(path)
     with RelaySyncClient(relay.at.sync) as rpc:
         status = rpc.sync_page(lane, from_time=since, to_time=until).status
+        back = read_all(rpc, lane, from_time=since, to_time=until, page_messages=1, descending=True)
+    assert back == ([each["header"]["seq"] for each in page["messages"]][::-1], gaps, not gaps)
     assert pairs(page["gaps"]) == pairs(status.gaps) == gaps
     assert page["complete"] == status.complete == (not gaps)
     _, rest = relay.get(f"{path}&after_seq=4")
@@ -310,6 +404,7 @@ def test_more_gaps_than_an_answer_holds_end_the_page(relay: Relay) -> None:
     with RelaySyncClient(relay.at.sync) as rpc:
         timed = rpc.iter_pages(relay.lanes["sparse"], from_time=relay.stamp_ms, page_messages=2_000)
         assert [gap for page in timed for gap in pairs(page.status.gaps)] == told
+        assert read_all(rpc, relay.lanes["sparse"], page_messages=2_000, descending=True)[1] == told
 
 
 def test_a_head_is_shown_when_its_messages_are_gone(
@@ -337,6 +432,7 @@ def test_a_cursor_over_http_holds_for_its_query_alone(relay: Relay) -> None:
         *(lane, other, f"{lane}after_seq=1&", f"{lane}to_seq=9&"),
         *(f"{lane}from_ms={relay.stamp_ms}&", f"/v1/messages?from_ms={relay.stamp_ms}&"),
         *("/v1/messages?", *(f"/v1/messages?sender={each}&" for each in senders)),
+        *(f"{lane}descending=true&", "/v1/messages?descending=true&"),
         *("/v1/namespaces?", f"/v1/namespaces?parent={PARENT.hex()}&"),
     ]
     cursors = [bytes.fromhex(relay.get(f"{each}limit=2")[1]["nextCursor"]) for each in queries]

@@ -36,6 +36,7 @@ from luxrelay.bus import (
     topic_namespace,
 )
 from luxrelay.bus.policy import EncryptionMode
+from luxrelay.cli.main import main
 from luxrelay.client import (
     NO_RETRY,
     LaneSigner,
@@ -441,3 +442,27 @@ def test_an_earlier_node_takes_what_a_quota_of_today_pays(
     assert messages(place) == 2
     refused = run(*publishing, "--quota", "quota", "three")
     assert "the quota is used up" in refused.stderr  # by the node: another process counts anew
+
+
+def test_an_earlier_node_is_told_to_know_no_descending_order(
+    old_source: Path, new_node: Callable[[str], Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Its oldest message is not taken for its latest (P64); its heads are read as today's (P65)."""
+    node = configured(new_node, "old", old_source)
+    node.sections["gateway"] = {
+        "listen": "127.0.0.1:0",
+        "grpc_listen": "127.0.0.1:0",
+        "admin_listen": "",
+    }
+    place = node.start()
+    publish(place, 3)
+    words = ["query", "--relay", place.sync, "--namespace", PARENT.hex(), "--lanes", "--limit", "1"]
+    assert main([*words, "--descending"]) == 1
+    assert "does not know descending order" in capsys.readouterr().err
+    with RelaySyncClient(place.grpc) as rpc, RelayClient(place.gateway) as client:
+        with pytest.raises(SyncRemoteError, match="does not know descending order"):
+            rpc.search(descending=True)
+        with pytest.raises(ClientRefusedError, match="descending"):
+            client.page(Query(namespace_id=PARENT, descending=True))
+        for heads in (rpc.list_heads(PARENT), client.heads(PARENT)):
+            assert max(head.contiguous_seq for head in heads) == 3

@@ -23,9 +23,10 @@ Source: LP-6440 (queries by namespace, time and sender); LP-6440; decisions P20,
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import date, timedelta
 from itertools import accumulate, pairwise
+from operator import gt, lt
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -163,6 +164,7 @@ class _Scope:
     last_day: date
     seqs: tuple[int, int] | None = None
     """In order of sequence, within these bounds, as a namespace is read."""
+    descending: bool = False
 
 
 @dataclass(slots=True)
@@ -205,8 +207,9 @@ class ArchiveReader:
         limit: int = 100,
         cursor: bytes = b"",
         max_bytes: int = 0,
+        descending: bool = False,
     ) -> ArchivePage:
-        """Return messages of a namespace, both bounds included, ascending by sequence.
+        """Return messages of a namespace, both bounds included, in order of sequence.
 
         Args:
             namespace_id: 20 bytes.
@@ -215,6 +218,7 @@ class ArchiveReader:
             limit: Messages of the page.
             cursor: ``next_cursor`` of the page before.
             max_bytes: Payload bytes of the page, but one message at least; 0 for no bound.
+            descending: The highest sequence first (P64).
 
         Raises:
             ArchiveArgumentError: a value is out of range.
@@ -224,7 +228,8 @@ class ArchiveReader:
         _check(0 <= from_seq <= MAX_I64 and to_seq >= 0, "sequences are 0 to 2^63-1", "from_seq")
         condition = _of(namespace_id)
         seqs = (from_seq, min(to_seq, MAX_I64))
-        return self._page(self._all_days(condition, seqs=seqs), limit, cursor, max_bytes)
+        scope = replace(self._all_days(condition, seqs=seqs), descending=descending)
+        return self._page(scope, limit, cursor, max_bytes)
 
     def by_time(
         self,
@@ -235,6 +240,7 @@ class ArchiveReader:
         limit: int = 100,
         cursor: bytes = b"",
         max_bytes: int = 0,
+        descending: bool = False,
     ) -> ArchivePage:
         """Return messages whose header timestamp lies in a range, both bounds included.
 
@@ -246,7 +252,7 @@ class ArchiveReader:
         if namespace_id is not None:
             _check(len(namespace_id) == 20, "a namespace has 20 bytes", "namespace_id")
             scope = _narrowed(scope, "namespace", namespace_id)
-        return self._page(scope, limit, cursor, max_bytes)
+        return self._page(replace(scope, descending=descending), limit, cursor, max_bytes)
 
     def by_sender(
         self,
@@ -464,14 +470,15 @@ class ArchiveReader:
         """Return the first ``wanted`` places after a cursor."""
         found = _Found()
         order = _time_order if scope.seqs is None else _seq_order
-        for part in self._parts(scope, wanted, after):
+        parts, follows = (self._parts_back, lt) if scope.descending else (self._parts, gt)
+        for part in parts(scope, wanted, after):
             found.files += self._table.files_of(part)
             rows = self._table.rows((*_PLACE_COLUMNS, "blob_len"), part)
             lists = (rows.column(name).to_pylist() for name in rows.column_names)
             places = [(AnswerPlace(*each), size) for *each, size in zip(*lists, strict=True)]
             if after is not None:
-                places = [each for each in places if order(each[0]) > order(after)]
-            places.sort(key=lambda each: order(each[0]))
+                places = [each for each in places if follows(order(each[0]), order(after))]
+            places.sort(key=lambda each: order(each[0]), reverse=scope.descending)
             found.places += places[: wanted - len(found.places)]
             if len(found.places) >= wanted:
                 break
@@ -496,6 +503,23 @@ class ArchiveReader:
             end = min(last, first + size - 1)
             yield scope.condition & (seq >= pa.scalar(first)) & (seq <= pa.scalar(end))
             first, size = end + 1, size * WINDOW_GROWTH
+
+    def _parts_back(
+        self, scope: _Scope, wanted: int, after: AnswerPlace | None
+    ) -> Iterator[Expression]:
+        """Yield conditions as `_parts` does, from the upper end."""
+        if scope.seqs is None:
+            end = scope.last_day if after is None else _day(min(after.timestamp, MAX_TIMESTAMP_MS))
+            for day in reversed(self._table.days):
+                if scope.first_day <= day <= min(scope.last_day, end):
+                    yield _is("date", day) & scope.condition
+            return
+        last = min(scope.seqs[1], after.seq if after else MAX_I64, self._table.last_seq)
+        seq, size = pc.field("seq"), wanted * WINDOW
+        while scope.seqs[0] <= last:
+            first = max(scope.seqs[0], last - size + 1)
+            yield scope.condition & (seq >= pa.scalar(first)) & (seq <= pa.scalar(last))
+            last, size = first - 1, size * WINDOW_GROWTH
 
     def _rows(self, places: Sequence[AnswerPlace]) -> Iterator[ArchivedMessage]:
         if not places:

@@ -24,6 +24,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus.header import ContentId, MessageId
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store.messages import StoredMessage
+from luxrelay.store.reading.descending import DescendingGaps
 from luxrelay.store.reading.indexes import IndexPage, SenderQuery, TimeQuery
 from luxrelay.store.reading.query import CURSOR_BYTES, NamespaceQuery
 
@@ -114,25 +115,47 @@ class ArchiveStore:
             assert len(query.cursor) == CURSOR_BYTES
             seq, content = int.from_bytes(query.cursor[:8], "big"), query.cursor[8:]
             after = AnswerPlace(0, query.namespace_id, seq, content).encode()
+        to_seq, limit = query.to_seq or MAX_I64, min(query.limit or PAGE_MAX, PAGE_MAX)
+        if query.descending:  # it begins at the head, and a message has one gap above it
+            to_seq = min(to_seq, self.head(query.namespace_id).latest_seq)
+            limit = min(limit, query.gaps_max or limit)
         with self._lock:
             page = self._reader.by_namespace(
                 query.namespace_id,
                 from_seq=query.from_seq + 1,
-                to_seq=query.to_seq or MAX_I64,
-                limit=min(query.limit or PAGE_MAX, PAGE_MAX),
+                to_seq=to_seq,
+                limit=limit,
+                descending=query.descending,
                 cursor=after,
                 max_bytes=min(query.max_bytes or PAGE_BYTES_MAX, PAGE_BYTES_MAX),
             )
         kept = [each for each in page.messages if query.admits(each.place.timestamp)]
-        more = bool(page.next_cursor)
+        more, places = bool(page.next_cursor), [each.place for each in page.messages]
         last = page.messages[-1].place if more else None
         return ArchiveStorePage(
             messages=[_stored(each) for each in kept],
             has_more=more,
             next_cursor=b"" if last is None else last.seq.to_bytes(8, "big") + last.content_id,
             earliest_seq=self.head(query.namespace_id).earliest_seq,
-            gaps=self._gaps(query, [each.place for each in page.messages]),
+            gaps=self._gaps_back(query, page) if query.descending else self._gaps(query, places),
         )
+
+    def _gaps_back(self, query: NamespaceQuery, page: ArchivePage) -> list[tuple[int, int]]:
+        """Return the gaps of a descending page, as a store does (P64)."""
+        head = self.head(query.namespace_id)
+        gaps = DescendingGaps(query, head.latest_seq, head.latest_timestamp)
+        if query.cursor and query.from_time and (seq := gaps.reached) < head.latest_seq:
+            with self._lock:
+                there = self._reader.by_namespace(
+                    head.namespace_id, from_seq=seq, to_seq=seq, limit=1
+                )
+            if there.messages:
+                gaps.reached_ms = there.messages[0].place.timestamp
+        for each in page.messages:
+            gaps.reach(each.place.seq, each.place.timestamp)
+        if not page.next_cursor:
+            gaps.reach(max(query.from_seq, head.floor), 0)
+        return gaps.found
 
     def _gaps(self, query: NamespaceQuery, places: Sequence[AnswerPlace]) -> list[tuple[int, int]]:
         """Return the gaps before the rows of a page that may lie in its span of time (P53)."""
@@ -148,7 +171,7 @@ class ArchiveStore:
         """Return one page of all namespaces in the order of a store's index of time."""
         del now_ms
         stamp = int.from_bytes(query.cursor[:8], "big")
-        if stamp > MAX_TIMESTAMP_MS or not _in_tables(query):
+        if (stamp > MAX_TIMESTAMP_MS and not query.descending) or not _in_tables(query):
             return IndexPage(messages=[], has_more=False, next_cursor=b"")
         with self._search_lock:
             page = self._searcher.by_time(
@@ -156,6 +179,7 @@ class ArchiveStore:
                 query.to_time or MAX_TIMESTAMP_MS,
                 limit=min(query.limit or SEARCH_MAX, SEARCH_MAX),
                 cursor=query.cursor,
+                descending=query.descending,
                 max_bytes=min(query.max_bytes or SEARCH_BYTES_MAX, SEARCH_BYTES_MAX),
             )
         return _index_page(page, page.next_cursor)

@@ -31,13 +31,16 @@ def register(commands: SubParsers) -> None:
     query = add_command(
         commands,
         "query",
-        "list messages of one namespace, ascending by sequence",
+        "list messages of one namespace, in order of sequence",
         "luxrelay query --namespace 9a37ec99238e5e156f7cdaca9ab0ed137bdc5fae --limit 20",
         _query,
     )
     add_relay(query)
     add_namespace(query)
     _add_bounds(query)
+    query.add_argument(
+        "--descending", action="store_true", help="the latest of each namespace first"
+    )
     query.add_argument(
         "--sidecars",
         action="store_true",
@@ -105,6 +108,7 @@ def _query(arguments: argparse.Namespace) -> int:
                 arguments.limit,
                 from_time=arguments.from_ms,
                 to_time=arguments.to_ms,
+                descending=arguments.descending,
             )
             statuses[each] = page.status
             shown += [(_decode(message, relay.address), message) for message in page.messages]
@@ -136,7 +140,8 @@ def _query(arguments: argparse.Namespace) -> int:
         )
         print(f"luxrelay: {words}", file=sys.stderr)
     if more:
-        print("more messages follow: raise --limit or --from-seq")
+        bound = "lower --to-seq" if arguments.descending else "--from-seq"
+        print(f"more messages follow: raise --limit or {bound}")
     for name, status in statuses.items():
         if words := _missing(status):
             print(f"luxrelay: {name.hex()[:12]} is not complete: {words}", file=sys.stderr)

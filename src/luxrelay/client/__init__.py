@@ -1,7 +1,7 @@
 """A small client of a node's HTTP and WebSocket API, blocking and asynchronous."""
 
 from luxrelay.bus.answers import Gap, Head, Receipt
-from luxrelay.client.calls import Query
+from luxrelay.client.calls import Query, Search
 from luxrelay.client.http import AsyncRelayClient, RelayClient
 from luxrelay.client.lane import LaneSigner
 from luxrelay.client.session import LATEST, Place, Subscribe
@@ -53,6 +53,7 @@ __all__ = [
     "Refused",
     "RelayClient",
     "Retry",
+    "Search",
     "Subscribe",
     "Waiting",
     "subscribe",

@@ -185,23 +185,44 @@ class Query:
     """Matches to pass over before a first page, 10,000 at most; cursors are stable (P19)."""
     cursor: str = ""
     """``next_cursor`` of the page before."""
+    descending: bool = False
+    """The same messages, the highest sequence first; an older node refuses it (P64)."""
 
 
-def query(wanted: Query, checks: Checks) -> Call[Page]:
-    """Return the call for one page of a namespace."""
-    fields = {
-        "after_seq": wanted.after_seq,
-        "to_seq": wanted.to_seq,
-        "from_ms": wanted.from_ms,
-        "to_ms": wanted.to_ms,
-        "limit": wanted.limit,
-        "cursor": wanted.cursor,
-    }
-    if wanted.offset:  # an older node knows no offset, and says so
-        fields["offset"] = wanted.offset
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Search:
+    """Which messages of all namespaces, in order of their timestamps."""
+
+    from_ms: int = 0
+    """Timestamps from here on, Unix milliseconds."""
+    to_ms: int = 0
+    """Timestamps up to here, inclusive; 0 for no bound."""
+    limit: int = 1000
+    """Messages in the page; the node may give fewer."""
+    cursor: str = ""
+    """``next_cursor`` of the page before."""
+    descending: bool = False
+    """The newest first; an older node refuses it (P64)."""
+
+
+def query(wanted: Query | Search, checks: Checks) -> Call[Page]:
+    """Return the call for one page of a namespace, or of all by time."""
+    path = "/v1/messages"
+    fields: dict[str, int | str] = {}
+    if isinstance(wanted, Query):
+        path = f"/v1/namespaces/{_hex(wanted.namespace_id, c.NAMESPACE_BYTES)}/messages"
+        fields = {"after_seq": wanted.after_seq, "to_seq": wanted.to_seq}
+        if wanted.offset:  # an older node knows no offset, and says so
+            fields["offset"] = wanted.offset
+    fields |= {"from_ms": wanted.from_ms, "to_ms": wanted.to_ms}
+    fields |= {"limit": wanted.limit, "cursor": wanted.cursor}
+    if wanted.descending:  # the same
+        fields["descending"] = "true"
 
     def read(answer: Answer) -> Page:
         about = json.loads(answer.headers["luxrelay-page"])
+        if isinstance(wanted, Search):  # these are of one namespace
+            about |= {"earliestSeq": 0, "gaps": []}
         return Page(
             messages=list(decode_records(answer.body, checks)),
             complete=about["complete"] is True,
@@ -211,9 +232,8 @@ def query(wanted: Query, checks: Checks) -> Call[Page]:
             gaps=[SeqRange(int(gap["first"]), int(gap["last"])) for gap in about["gaps"]],
         )
 
-    namespace = _hex(wanted.namespace_id, c.NAMESPACE_BYTES)
     return Call(
-        target=f"/v1/namespaces/{namespace}/messages?{urlencode(fields)}",
+        target=f"{path}?{urlencode(fields)}",
         read=read,
         headers={"Accept": MESSAGES_TYPE},
     )

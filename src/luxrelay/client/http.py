@@ -19,7 +19,7 @@ from typing import Any, Final, Self, TypeVar
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.answers import Head, Receipt, SeqRange
 from luxrelay.client import calls
-from luxrelay.client.calls import Call, Query
+from luxrelay.client.calls import Call, Query, Search
 from luxrelay.client.exchange import Endpoint, Exchanges
 from luxrelay.client.transport import AsyncLine, Line
 from luxrelay.client.values import (
@@ -155,11 +155,11 @@ class RelayClient:
         """Return what the node has counted of a prepaid quota, by its hash."""
         return self.call(calls.quota(account))
 
-    def page(self, query: Query) -> Page:
-        """Return one page of a namespace."""
+    def page(self, query: Query | Search) -> Page:
+        """Return one page of a namespace, or of all by time."""
         return self.call(calls.query(query, self.checks))
 
-    def messages(self, query: Query) -> Iterator[Message]:
+    def messages(self, query: Query | Search) -> Iterator[Message]:
         """Yield every message of a query, page by page."""
         while True:
             page = self.page(query)
@@ -332,11 +332,11 @@ class AsyncRelayClient:
         """Return what the node has counted of a prepaid quota, by its hash."""
         return await self.call(calls.quota(account))
 
-    async def page(self, query: Query) -> Page:
-        """Return one page of a namespace."""
+    async def page(self, query: Query | Search) -> Page:
+        """Return one page of a namespace, or of all by time."""
         return await self.call(calls.query(query, self.checks))
 
-    async def messages(self, query: Query) -> AsyncGenerator[Message, None]:
+    async def messages(self, query: Query | Search) -> AsyncGenerator[Message, None]:
         """Yield every message of a query, page by page."""
         while True:
             page = await self.page(query)

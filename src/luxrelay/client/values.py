@@ -229,7 +229,7 @@ class Page:
     """One page of messages, and what is known of the rest."""
 
     messages: Sequence[Message]
-    """Ascending by sequence; candidates of a slot together."""
+    """In the order asked for; candidates of a slot together."""
     complete: bool
     """Nothing in the asked range is missing from this page."""
     has_more: bool

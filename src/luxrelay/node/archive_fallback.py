@@ -52,7 +52,7 @@ QUIET_S: Final = 10.0
 SLOTS_MAX: Final = 16
 """Slots asked for at once."""
 
-Call = Literal["page", "search", "slots", "blob"]
+Call = Literal["page", "descending", "search", "slots", "blob"]
 Outcome = Literal["answered", "failed", "quiet"]
 _Answer = TypeVar("_Answer")
 
@@ -62,7 +62,7 @@ class OlderPage:
     """Messages of the archive, all below what the store holds."""
 
     messages: list[StoredMessage]
-    """One or more, ascending by sequence."""
+    """One or more, in the order asked for."""
     has_more: bool
     """The archive has more of what was asked for."""
     next_cursor: bytes
@@ -164,6 +164,50 @@ class OlderMessages:
             gaps=[(gap.first, gap.last) for gap in page.status.gaps],
         )
 
+    def descending(self, query: NamespaceQuery, to_seq: int, *, known: bool) -> OlderPage | None:
+        """Return a descending page from ``to_seq`` down; None when the archive has nothing more.
+
+        It is a kind of question of its own, so that an older archive stays asked for the others.
+        ``known`` says that the namespace has reached ``to_seq``, so that what lacks is a gap.
+
+        Raises:
+            SyncUnreachableError: it does not answer, or knows no such order.
+
+        """
+        return self._ask("descending", lambda: self._descending(query, to_seq, known=known))
+
+    def _descending(self, query: NamespaceQuery, to_seq: int, *, known: bool) -> OlderPage | None:
+        began = int.from_bytes(query.cursor[:8], "big")
+        cursor = query.cursor if query.from_seq < began <= to_seq else b""
+        page = self._client.sync_page(
+            query.namespace_id,
+            query.from_seq,
+            to_seq,
+            min(query.limit, query.gaps_max or query.limit),  # a message has one gap above it
+            from_time=query.from_time,
+            to_time=query.to_time,
+            cursor=cursor,
+            descending=True,
+            max_bytes=query.max_bytes,
+        )
+        messages, status = self._verified(page.messages), page.status
+        if not messages:
+            return None
+        if cursor and seq_place(messages[-1]) >= cursor:
+            raise self._bad("a page before its cursor")
+        gaps, top = [(gap.first, gap.last) for gap in status.gaps], began - 1 if cursor else to_seq
+        if known and messages[0].seq < top:  # the archive names no gap above its own head
+            head = self._client.get_head(query.namespace_id)
+            if head.latest_seq < top and query.meets(head.latest_timestamp, c.MAX_U64):
+                gaps.append((head.latest_seq + 1, top))
+        return OlderPage(
+            messages=messages,
+            has_more=status.has_more,
+            next_cursor=seq_place(messages[-1]),
+            earliest_seq=status.earliest_seq,
+            gaps=gaps,
+        )
+
     def search(self, query: TimeQuery | SenderQuery) -> IndexPage:
         """Return a page of a search by time or by sender, of the whole archive.
 
@@ -171,7 +215,9 @@ class OlderMessages:
             SyncUnreachableError: it does not answer.
 
         """
-        return self._ask("search", lambda: self._search(query))
+        return self._ask(
+            "descending" if query.descending else "search", lambda: self._search(query)
+        )
 
     def _search(self, query: TimeQuery | SenderQuery) -> IndexPage:
         sender = query.sender if isinstance(query, SenderQuery) else b""
@@ -181,18 +227,19 @@ class OlderMessages:
             to_time=query.to_time,
             limit=query.limit,
             cursor=query.cursor,
+            descending=query.descending,
         )
         messages, last = self._verified(page.messages), query.cursor
         for message in messages:
             header, place = message.header, place_of(query, message)
-            if place <= last:
+            if last and not _follows(query, place, last):
                 raise self._bad("messages of a search out of their order")
             if not query.from_time <= header.timestamp <= (query.to_time or c.MAX_U64):
                 raise self._bad("a message of another time than was asked for")
             if sender and sender_address(header.sender_pub_key) != sender:
                 raise self._bad("a message of another sender")
             last = place
-        if page.next_cursor and page.next_cursor < last:
+        if page.next_cursor and last and _follows(query, last, page.next_cursor):
             raise self._bad("a search that goes on before its end")
         return IndexPage(
             messages=messages, has_more=bool(page.next_cursor), next_cursor=page.next_cursor
@@ -323,7 +370,8 @@ def span_below(query: NamespaceQuery, earliest_seq: int) -> tuple[int, int] | No
         None when it has everything that was asked for.
 
     """
-    begun = max(int.from_bytes(query.cursor[:8], "big"), query.from_seq + 1)
+    passed = 0 if query.descending else int.from_bytes(query.cursor[:8], "big")
+    begun = max(passed, query.from_seq + 1)
     to_seq = query.to_seq or c.MAX_U64
     if earliest_seq:
         to_seq = min(to_seq, earliest_seq - 1)
@@ -343,6 +391,10 @@ def place_of(query: TimeQuery | SenderQuery, message: StoredMessage) -> bytes:
     return message.header.timestamp.to_bytes(8, "big") + place
 
 
+def _follows(query: TimeQuery | SenderQuery, place: bytes, other: bytes) -> bool:
+    return place < other if query.descending else place > other
+
+
 def merged(query: TimeQuery | SenderQuery, stored: IndexPage, archived: IndexPage) -> IndexPage:
     """Return the page that one store of both would give.
 
@@ -355,11 +407,11 @@ def merged(query: TimeQuery | SenderQuery, stored: IndexPage, archived: IndexPag
     rows = {place_of(query, each): each for each in archived.messages}
     rows |= {place_of(query, each): each for each in stored.messages}
     ends = [page.next_cursor for page in (stored, archived) if page.has_more]
-    end = min(ends, default=b"")
+    end = (max if query.descending else min)(ends, default=b"")
     messages: list[StoredMessage] = []
     size, last = 0, query.cursor
-    for place in sorted(rows):
-        if end and place > end:
+    for place in sorted(rows, reverse=query.descending):
+        if end and _follows(query, place, end):
             break
         message = rows[place]
         size += len(message.header_bytes) + len(message.blob or b"")

@@ -121,6 +121,20 @@ class RocksTable:
         except Exception as error:
             raise _ours(error, self._path) from error
 
+    def scan_back(self, start: bytes, stop: bytes, kind: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows that `scan` would yield, the last one first."""
+        table, skip, lowest, bound = self.rows, len(kind), kind + start, _bound(stop, kind)
+        try:
+            rows = table.iter(_below(bound))
+            rows.seek_to_last()
+            # rocksdict's own lower bound does not end the iteration.
+            while rows.valid() and (key := rows.key()) >= lowest:
+                yield key[skip:], rows.value()
+                rows.prev()
+            rows.status()
+        except Exception as error:
+            raise _ours(error, self._path) from error
+
     def last_key(self, start: bytes, stop: bytes, kind: bytes) -> bytes | None:
         """Return the highest key from ``start`` to below ``stop``, None without one."""
         table = self.rows

@@ -280,6 +280,13 @@ class Slices:
 
         return _merged(self._sources(kind, start, stop), opened, bound)
 
+    def scan_back(self, kind: bytes, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows that `scan` would yield, the last one first."""
+        tables = [each.table for _, each in self._sources(kind, start, stop)]
+        yield from heapq.merge(
+            *(each.scan_back(start, stop, kind) for each in tables), reverse=True
+        )
+
     def keys(self, kind: bytes, start: bytes, stop: bytes) -> Iterator[bytes]:
         """Yield the keys that `scan` would yield."""
 

@@ -10,7 +10,7 @@ the position. The size of a page is no part of it.
 last eight bytes; 24 tell two contents of a slot apart. So cursors have the length and the order
 that earlier clients check. The position of a head, 20 bytes, has the tag behind it.
 
-Source: decisions P19, P54.
+Source: decisions P19, P54, P64.
 """
 
 from __future__ import annotations
@@ -54,6 +54,12 @@ class CursorSeal:
     def of_heads(cls, key: bytes, parent_id: bytes) -> CursorSeal:
         """Return the seal of a list of namespaces; ``parent_id`` is empty for all."""
         return cls(key, _query(b"h", parent_id), b"")
+
+    def ordered(self, *, descending: bool) -> CursorSeal:
+        """Return the seal of the same query in one order; the other's cursors are not its own."""
+        if not descending:
+            return self
+        return CursorSeal(self.key, b"-" + self.query, bytes(len(self.rest)))
 
     def seal(self, position: bytes) -> bytes:
         """Return the cursor of a position; empty for none."""

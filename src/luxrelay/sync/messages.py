@@ -91,11 +91,13 @@ class SyncStatus:
     """Sequences in the covered range that the relay does not hold, ascending."""
     next_cursor: bytes = b""
     """Opaque; empty when `has_more` is False."""
+    descending: bool = False
+    """The page was served from the upper end of its range (P64)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncPage:
-    """One answer to SyncNamespace: messages ascending by sequence, and how it ended."""
+    """One answer to SyncNamespace: messages in order of sequence, and how it ended."""
 
     messages: list[WireMessage]
     """Messages of the asked namespace and range; a slot may bring several candidates (J11)."""

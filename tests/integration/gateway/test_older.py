@@ -7,7 +7,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice, takewhile
 from pathlib import Path
 from types import ModuleType
@@ -25,7 +25,7 @@ from luxrelay.bus import (
     sender_address,
     sha3_commitment,
 )
-from luxrelay.client import LaneSigner, Live, Outgoing, Query, Subscribe, subscribe
+from luxrelay.client import LaneSigner, Live, Outgoing, Query, Search, Subscribe, subscribe
 from luxrelay.errors import ClientRefusedError
 from luxrelay.store import NamespaceQuery
 from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig, WireMessage
@@ -322,3 +322,35 @@ def test_what_the_store_has_forgotten_comes_from_the_archive(
     assert blob == b"old 1"
     assert [m.header.seq for m in alone.messages] == [6, 7, 8, 9]
     assert not alone.complete
+
+
+@pytest.mark.parametrize("limit", [2, 100])
+def test_descending_pages_go_on_into_the_archive(old: Old, limit: int) -> None:
+    """By sequence and by time, each message once; without it the last page is not complete."""
+    query, every = Query(namespace_id=old.lane, limit=limit, descending=True), [*range(9, 0, -1)]
+    with old.stand.client() as client, RelaySyncClient(old.stand.grpc) as rpc:
+        for asked in (query, Search(limit=limit, descending=True)):
+            assert [each.header.seq for each in client.messages(asked)] == every
+        pages = list(rpc.iter_pages(old.lane, page_messages=limit, descending=True))
+        assert [each.seq for page in pages for each in page.messages] == every
+        assert pages[-1].status.complete
+        assert not any(page.status.gaps for page in pages)
+        cursor = client.page(query).next_cursor
+        old.server.stop(0)
+        last = client.page(replace(query, cursor=cursor))
+    assert (last.has_more, last.complete, last.earliest_seq) == (False, False, 6)
+
+
+def test_what_lies_between_archive_and_store_is_a_gap(
+    old: Old, stand_with: Callable[..., Stand]
+) -> None:
+    """A store that never had the lane knows of none."""
+    stand = stand_with(archive=old.stand.config.archive, **FOLLOW)
+    with RelaySyncClient(stand.grpc) as rpc:
+        page = rpc.sync_page(old.lane, descending=True)
+        assert (len(page.messages), page.status.complete) == (7, True)
+        stand.store.skip_to(old.lane, PARENT, 8)
+        stand.publish(old.archived[8:])
+        for descending in (False, True):
+            page = rpc.sync_page(old.lane, descending=descending)
+            assert (len(page.messages), page.status.gaps) == (8, ((8, 8),))

@@ -185,7 +185,7 @@ class Gateway:
         return as_json(quota_json(use))
 
     async def query(self, request: Request) -> Response:
-        """Return one page of a namespace, ascending by sequence."""
+        """Return one page of a namespace, in order of sequence."""
         values, parts, store = request.values, self._parts, self._parts.store
         seqs, times = (values["after_seq"], values["to_seq"]), (values["from_ms"], values["to_ms"])
         if 0 < values["to_seq"] < values["after_seq"]:
@@ -193,6 +193,7 @@ class Gateway:
                 "to_seq lies below after_seq", where="query to_seq", hint="send 0 for the latest"
             )
         seal = CursorSeal.of_page(store.cursor_key, values["namespace"], seqs, times)
+        seal = seal.ordered(descending=values["descending"])
         query = NamespaceQuery(
             namespace_id=NamespaceId(values["namespace"]),
             from_seq=values["after_seq"],
@@ -201,6 +202,7 @@ class Gateway:
             to_time=values["to_ms"],
             limit=_limit(values["limit"], parts.config.page_messages_max),
             max_bytes=parts.config.page_bytes_max,
+            descending=values["descending"],
             offset=values["offset"],
             cursor=_position(seal, values["cursor"]),
             gaps_max=_HEADER_GAPS - 1 if request.accepts(MESSAGES_TYPE) else 0,
@@ -209,7 +211,8 @@ class Gateway:
         def shown(page: QueryPage) -> Response:
             head = store.head(query.namespace_id)
             store.mark_regressed(page.messages)
-            archived = parts.older is not None and query.cursor  # its pages came before this one
+            # The archive's pages came before this one.
+            archived = parts.older is not None and query.cursor and not query.descending
             expired = not archived and begins_too_early(
                 query.from_seq,
                 query.from_time,
@@ -235,7 +238,9 @@ class Gateway:
         store, config, sender = self._parts.store, self._parts.config, values["sender"]
         times = values["from_ms"], values["to_ms"]
         seal = CursorSeal.of_search(store.cursor_key, sender or b"", times)
+        seal = seal.ordered(descending=values["descending"])
         bounds = {
+            "descending": values["descending"],
             "cursor": _position(seal, values["cursor"]),
             "from_time": values["from_ms"],
             "to_time": values["to_ms"],

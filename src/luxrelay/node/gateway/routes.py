@@ -50,6 +50,12 @@ _CURSOR: Final = Param(
     default=b"",
     sentence="nextCursor of the page before, of the same query at the same node (P54).",
 )
+_DESCENDING: Final = Param(
+    name="descending",
+    kind=FLAG,
+    default=False,
+    sentence="The same messages from the upper end of the range; not by sender (P64).",
+)
 _OFFSET: Final = Param(
     name="offset",
     kind=whole(0, OFFSET_MAX),
@@ -204,7 +210,7 @@ def _messages(gateway: Gateway) -> list[Route]:
             path="/v1/messages",
             scope=Scope.READ,
             summary="Messages of all namespaces, by time or sender",
-            params=(sender, _FROM_MS, _TO_MS, _LIMIT, _CURSOR),
+            params=(sender, _FROM_MS, _TO_MS, _DESCENDING, _LIMIT, _CURSOR),
             answers=_page_answers("One page."),
             handler=gateway.search,
         ),
@@ -233,6 +239,7 @@ def _namespaces(gateway: Gateway) -> list[Route]:
         _OFFSET,
         _FROM_MS,
         _TO_MS,
+        _DESCENDING,
         _LIMIT,
         _CURSOR,
     )

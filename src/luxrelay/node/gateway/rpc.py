@@ -218,10 +218,21 @@ class GatewayApi:
         answer = self._wait(partial(self._calls[call], request))
         return json.loads(answer.body) if answer.body else None
 
-    def search(self, sender: bytes, from_ms: int, to_ms: int, limit: int, cursor: bytes) -> Found:
+    def search(
+        self,
+        sender: bytes,
+        from_ms: int,
+        to_ms: int,
+        limit: int,
+        cursor: bytes,
+        *,
+        descending: bool,
+    ) -> Found:
         """Return a page of a sender's messages, or of all by time when ``sender`` is empty."""
         seal = CursorSeal.of_search(self._parts.store.cursor_key, sender, (from_ms, to_ms))
+        seal = seal.ordered(descending=descending)
         bounds: dict[str, Any] = {
+            "descending": descending,
             "from_time": from_ms,
             "to_time": to_ms,
             "limit": min(limit or 100, self._parts.config.page_messages_max),

@@ -19,7 +19,7 @@ Source: LP-6440; decisions P20, P23, P38, J2.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
@@ -32,6 +32,7 @@ from luxrelay.node.archive_fallback import (
     OlderMessages,
     Outcome,
     merged,
+    seq_place,
     span_below,
 )
 from luxrelay.node.gateway.bounds import Work
@@ -162,6 +163,8 @@ class StoreAndArchive:
         older = self._older
         if older is None or span_below(query, page.earliest_seq) is None:
             return page
+        if query.descending:
+            return page if page.has_more else await self._below(older, query, page)
         try:
             found = await self._aside.run(partial(older.before, query, page.earliest_seq))
         except SyncUnreachableError:
@@ -176,6 +179,39 @@ class StoreAndArchive:
             earliest_seq=found.earliest_seq,
             last_seq=found.messages[-1].seq,
             gaps=found.gaps,
+        )
+
+    async def _below(
+        self, older: OlderMessages, query: NamespaceQuery, page: QueryPage
+    ) -> QueryPage:
+        """Return the store's last descending page with a way on, or after it the archive's."""
+        earliest = page.earliest_seq
+        if not earliest:  # nothing is left: the archive is asked up to where it reached
+            head = await self._work.run(partial(self._store.head, query.namespace_id))
+            earliest = head.latest_seq + 1 if head.latest_seq else 0
+        if (span := span_below(query, earliest)) is None:
+            return page
+        asked = replace(query, limit=1) if page.messages else query
+        try:
+            found = await self._aside.run(
+                partial(older.descending, asked, span[1], known=earliest > 0)
+            )
+        except SyncUnreachableError:
+            return page
+        if found is None:
+            return page
+        if page.messages:
+            above = [gap for gap in page.gaps if gap[0] > page.last_seq]
+            return replace(
+                page, has_more=True, next_cursor=seq_place(page.messages[-1]), gaps=above
+            )
+        return QueryPage(
+            messages=found.messages,
+            has_more=found.has_more,
+            next_cursor=found.next_cursor if found.has_more else b"",
+            earliest_seq=found.earliest_seq,
+            last_seq=found.messages[-1].seq,
+            gaps=found.gaps + [gap for gap in page.gaps if gap[0] > span[1]],
         )
 
     async def search(

@@ -201,6 +201,8 @@ class TimeQuery:
     """Header and blob bytes in the page; 0 or more than the cap means the cap."""
     cursor: bytes = b""
     """``next_cursor`` of the page before; empty for the first."""
+    descending: bool = False
+    """True for the same messages in the opposite order (P64)."""
 
     def __post_init__(self) -> None:
         """Refuse what no query can mean."""
@@ -229,9 +231,13 @@ class SenderQuery:
     """Header and blob bytes in the page; 0 or more than the cap means the cap."""
     cursor: bytes = b""
     """``next_cursor`` of the page before; empty for the first."""
+    descending: bool = False
+    """Refused: the order of namespaces has no newest end (P64)."""
 
     def __post_init__(self) -> None:
         """Refuse what no query can mean."""
+        if self.descending:
+            raise _bad("descending", "is for pages of a namespace and by time, not by sender")
         if len(self.sender) != c.ADDRESS_BYTES:
             raise _bad("sender", f"must be {c.ADDRESS_BYTES} bytes")
         _check_span(self.from_time, self.to_time)
@@ -264,7 +270,12 @@ def read_by_time(
     stop = layout.u64(query.to_time + 1) if bounded else b""
 
     def rows() -> Iterator[tuple[bytes, bytes | None]]:
-        for key in slices.keys(layout.TIMES, start, stop):
+        if query.descending:
+            back = slices.scan_back(layout.TIMES, layout.u64(query.from_time), query.cursor or stop)
+            keys: Iterator[bytes] = (key for key, _ in back)
+        else:
+            keys = slices.keys(layout.TIMES, start, stop)
+        for key in keys:
             yield key, slices.get(layout.HEADERS, key[8:])
 
     return _read(slices, config, query, rows(), now_ms)

@@ -66,6 +66,8 @@ class NamespaceQuery:
     """True for the archive: what is past its time and still here is served too (J8)."""
     gaps_max: int = 0
     """Gaps after which the page ends; 0 or more than the cap means the cap."""
+    descending: bool = False
+    """True for the same messages in the opposite order (P64)."""
 
     def __post_init__(self) -> None:
         """Refuse what no query can mean."""
@@ -91,7 +93,7 @@ class NamespaceQuery:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueryPage:
-    """Messages in ascending order of sequence, and what is known about the rest."""
+    """Messages in the order asked for, and what is known about the rest."""
 
     messages: list[StoredMessage]
     """The page; candidates of one slot in the order of their content ids."""
@@ -153,6 +155,21 @@ class PageScan:
     """Timestamp of that row, in a query by time; 0 without one."""
 
 
+def bounds_of(config: RelayStoreConfig, query: NamespaceQuery) -> PageBounds:
+    """Return what a page of ``query`` may hold.
+
+    Raises:
+        StoreArgumentError: the offset is above offset_max.
+
+    """
+    if query.offset > config.offset_max:
+        raise _bad("offset", f"is above {config.offset_max}; use the cursor")
+    skip = 0 if query.cursor else query.offset
+    bounds = PageBounds.of(config, query.limit, query.max_bytes, skip)
+    bounds.gaps = min(query.gaps_max or bounds.gaps, bounds.gaps)
+    return bounds
+
+
 def read_page(
     slices: Slices,
     state: NamespaceState | None,
@@ -167,11 +184,7 @@ def read_page(
         StoreError: ``store.io`` or ``store.corrupt``.
 
     """
-    if query.offset > config.offset_max:
-        raise _bad("offset", f"is above {config.offset_max}; use the cursor")
-    skip = 0 if query.cursor else query.offset
-    bounds = PageBounds.of(config, query.limit, query.max_bytes, skip)
-    bounds.gaps = min(query.gaps_max or bounds.gaps, bounds.gaps)
+    bounds = bounds_of(config, query)
     began = layout.read_u64(query.cursor) if query.cursor else query.from_seq
     scan, earliest = PageScan(reached=began), 0
     if state is not None and began < c.MAX_U64 and state.messages:

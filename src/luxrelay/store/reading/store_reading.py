@@ -23,6 +23,7 @@ from luxrelay.store.ledger import HitRate, Ledger, read_heads
 from luxrelay.store.merkle import root_of
 from luxrelay.store.messages import Fate, MessageTrace, StoredMessage, require_ms
 from luxrelay.store.namespaces import ROOMY_PERCENT, NamespaceHead
+from luxrelay.store.reading.descending import read_descending
 from luxrelay.store.reading.indexes import (
     BucketQuery,
     IndexPage,
@@ -60,7 +61,7 @@ class StoreReading:
     _rate_lock: threading.Lock
 
     def query(self, query: NamespaceQuery, now_ms: int) -> QueryPage:
-        """Return one page of a namespace, ascending by sequence.
+        """Return one page of a namespace, in order of sequence.
 
         Raises:
             StoreArgumentError: the query is out of range.
@@ -72,10 +73,11 @@ class StoreReading:
         require_ms("now_ms", now_ms)
         with self._gate.passage():
             state = self._ledger.states.get(query.namespace_id)
-            return read_page(self._ledger.slices, state, self.config, query, now_ms)
+            read = read_descending if query.descending else read_page
+            return read(self._ledger.slices, state, self.config, query, now_ms)
 
     def query_time(self, query: TimeQuery, now_ms: int) -> IndexPage:
-        """Return one page of all namespaces, ascending by timestamp.
+        """Return one page of all namespaces, in order of timestamp.
 
         Source: LP-6421 §4.2; P7, P18, P19.
         """

@@ -16,6 +16,7 @@ import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from itertools import pairwise
 from typing import Final
 
 import grpc
@@ -78,6 +79,7 @@ class SearchCalls(RelayConnection):
         to_time: int = 0,
         limit: int = 0,
         cursor: bytes = b"",
+        descending: bool = False,
     ) -> FoundPage:
         """Return a page of a sender's messages by namespace and sequence, or of all by time.
 
@@ -87,6 +89,7 @@ class SearchCalls(RelayConnection):
             to_time: Inclusive upper bound, Unix milliseconds; 0 for none.
             limit: At most this many messages; 0 for what the other side likes to give.
             cursor: ``next_cursor`` of the page before, all else unchanged.
+            descending: The newest first; by time only (P64).
 
         Raises:
             SyncArgumentError: a value is out of range.
@@ -106,19 +109,21 @@ class SearchCalls(RelayConnection):
         require("limit", limit, 0, PAGE_MESSAGES_MAX)
         request = gateway_pb.SearchRequest(
             sender=sender, from_timestamp=from_time, to_timestamp=to_time, limit=limit,
-            cursor=cursor,
+            cursor=cursor, descending=descending,
         )  # fmt: skip
         answer = self._unary(
             lambda channel: RelayGatewayStub(channel).SearchMessages(
                 request, timeout=self.config.page_s
             )
         )
+        if descending and not answer.descending:
+            raise _ascends_only(self.address)
         if len(answer.messages) > (limit or PAGE_MESSAGES_MAX):
             raise self._bad(f"{len(answer.messages)} messages instead of {limit}")
         following = answer.next_cursor
         if answer.has_more != bool(following) or len(following) not in {0, length}:
             raise self._bad("a cursor that is none")
-        if following and following <= cursor:
+        if following and cursor and (following >= cursor if descending else following <= cursor):
             raise self._bad("the cursor does not move on")
         try:
             messages = [to_message(each) for each in answer.messages]
@@ -152,13 +157,14 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
         from_time: int = 0,
         to_time: int = 0,
         cursor: bytes = b"",
+        descending: bool = False,
         max_bytes: int = 0,
         held: bool = False,
         deadline_s: float | None = None,
         flow: PageFlow | None = None,
         scope: CallScope | None = None,
     ) -> SyncPage:
-        """Return one page of a namespace: messages ascending by sequence and how it ended.
+        """Return one page of a namespace: messages in order of sequence and how it ended.
 
         Args:
             namespace_id: 20 bytes.
@@ -168,6 +174,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             from_time: Inclusive lower bound of header timestamps, Unix milliseconds.
             to_time: Inclusive upper bound, Unix milliseconds; 0 for none.
             cursor: ``status.next_cursor`` of the page before, all else unchanged.
+            descending: The same range from its upper end; an older relay raises (P64).
             max_bytes: Bytes of headers and blobs; 0 for 16 MiB, which is the most.
             held: Also what is past its time and waits for the archive (J8).
             deadline_s: Seconds; the configuration's when not given.
@@ -190,11 +197,21 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
         request = self._request(max_messages, from_time, to_time, max_bytes, held=held)
         request.namespace_id = namespace_id
         request.from_seq, request.to_seq, request.cursor = from_seq, to_seq, cursor
+        request.descending, check.ascending = descending, not descending
         self._run(request, check, deadline_s, flow, scope)
         try:
-            return check.page()
+            return self._descended(check.page()) if descending else check.page()
         except ValueError as error:
             raise self._bad(str(error)) from None
+
+    def _descended(self, page: SyncPage) -> SyncPage:
+        """Return a page that was asked for as descending, when it is."""
+        if not page.status.descending:
+            raise _ascends_only(self.address)
+        for one, other in pairwise(page.messages):
+            if other.seq > one.seq:
+                raise self._bad(f"sequence {other.seq} follows {one.seq} in a descending page")
+        return page
 
     def sync_lanes(
         self,
@@ -311,6 +328,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
         to_seq: int = 0,
         *,
         page_messages: int = 0,
+        descending: bool = False,
         from_time: int = 0,
         to_time: int = 0,
         max_bytes: int = 0,
@@ -322,7 +340,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
 
         Source: P24: one page is not enough after a longer absence.
         """
-        cursor, last, pace = b"", from_seq, self._pace()
+        cursor, last, pace = b"", c.MAX_U64 if descending else from_seq, self._pace()
         while True:
             page = self.sync_page(
                 namespace_id,
@@ -332,6 +350,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
                 from_time=from_time,
                 to_time=to_time,
                 cursor=cursor,
+                descending=descending,
                 max_bytes=max_bytes,
                 held=held,
                 deadline_s=deadline_s,
@@ -342,7 +361,8 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             pace.waits()
             if not page.status.has_more:
                 return
-            if page.status.next_cursor == cursor or page.status.last_seq < last:
+            back = page.status.last_seq > last if descending else page.status.last_seq < last
+            if page.status.next_cursor == cursor or back:
                 raise self._bad("the cursor does not move on")
             cursor, last = page.status.next_cursor, page.status.last_seq
 
@@ -563,7 +583,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
         except ValueError as error:
             raise self._bad(str(error)) from None
         except SyncUnreachableError:
-            if flow is None or not check.begun:
+            if flow is None or not check.begun or request.descending:
                 raise
             check.cut()
 
@@ -589,6 +609,17 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             return to_head(answer, asked)
         except ValueError as error:
             raise self._bad(str(error)) from None
+
+
+def _ascends_only(address: str) -> SyncRemoteError:
+    """Return the error for a relay that has passed over ``descending``; it is no lie of its."""
+    error = SyncRemoteError(
+        "the relay does not know descending order, and sent its oldest messages",
+        where=address,
+        hint="upgrade it, or read in ascending order from a sequence below its head",
+    )
+    error.unimplemented = True
+    return error
 
 
 def _units(page: SyncPage) -> int:

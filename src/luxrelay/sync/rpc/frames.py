@@ -71,6 +71,8 @@ class PageCheck:
     ) -> None:
         self._waiting = [_Lane(lane) for lane in reversed(lanes)]
         self._several = several
+        self.ascending = True
+        """False leaves the order of the messages to the caller (P64)."""
         self._rows_left = rows_max
         self._bytes_left = self._bytes_max = bytes_max
         self._rows_max = rows_max
@@ -170,7 +172,7 @@ class PageCheck:
                 last, keep = lane.last_seq, lane.messages.append
             if not after < seq <= until:
                 raise ValueError(f"sequence {seq} is outside the asked range")
-            if seq < last:
+            if seq < last and self.ascending:
                 raise ValueError(f"sequence {seq} follows {last}")
             rows, size_bytes, last = rows + 1, size_bytes + size, seq
             keep(
@@ -271,6 +273,7 @@ def to_status(frame: pb.SyncStatus) -> SyncStatus:
         earliest_seq=frame.earliest_seq,
         gaps=tuple(SeqRange(gap.first, gap.last) for gap in frame.gaps),
         next_cursor=frame.next_cursor,
+        descending=frame.descending,
     )
 
 
@@ -284,6 +287,7 @@ def from_status(status: SyncStatus, namespace_id: bytes = b"") -> pb.StoredMessa
             earliest_seq=status.earliest_seq,
             gaps=[pb.SeqRange(first=gap.first, last=gap.last) for gap in status.gaps],
             next_cursor=status.next_cursor,
+            descending=status.descending,
             namespace_id=namespace_id,
         )
     )

@@ -108,9 +108,10 @@ class GatewayServicer(_Desk, RelayGatewayServicer):
                 request.to_timestamp,
                 request.limit,
                 request.cursor,
+                descending=request.descending,
             )
             answer = _found(page, self._calls)
-            answer.partial = page.partial
+            answer.partial, answer.descending = page.partial, request.descending
             return answer
 
         return self._answer("SearchMessages", context, work)
@@ -183,6 +184,7 @@ class SearchServicer(RelayGatewayServicer):
         """Return a page by sender or by time (P38)."""
         with self._calls.call("SearchMessages", context) as call, call.turn() as turn:
             answer = _found(self._page(request), self._calls)
+            answer.descending = request.descending
             turn.read(answer.ByteSize())
             return answer
         raise AssertionError  # the call above returns or aborts
@@ -193,6 +195,7 @@ class SearchServicer(RelayGatewayServicer):
             "to_time": request.to_timestamp,
             "limit": request.limit,
             "cursor": request.cursor,
+            "descending": request.descending,
         }
         now_ms = self._clock_ms()
         if not request.sender:

@@ -71,7 +71,14 @@ class GatewayDesk(Protocol):
         ...
 
     def search(
-        self, sender: bytes, from_ms: int, to_ms: int, limit: int, cursor: bytes
+        self,
+        sender: bytes,
+        from_ms: int,
+        to_ms: int,
+        limit: int,
+        cursor: bytes,
+        *,
+        descending: bool,
     ) -> GatewayPage:
         """Return a page of a sender's messages, or of all by time when ``sender`` is empty."""
         ...

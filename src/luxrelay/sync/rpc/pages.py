@@ -19,14 +19,14 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import accumulate
 from typing import Final, Protocol
 
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
-from luxrelay.bus.seq_ranges import begins_too_early, gaps_begin
+from luxrelay.bus.seq_ranges import begins_too_early, gaps_begin, merged
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store import NamespaceQuery
 from luxrelay.sync.cursors import CursorSeal
@@ -169,6 +169,8 @@ class ServedPageRequest:
     """Bytes of a blob above which it is left out; 0 for none."""
     held: bool
     """Also what is past its time and waits for the archive (J8)."""
+    descending: bool
+    """From the upper end of each range (P64)."""
     cursor_key: bytes = field(repr=False)
     """The store's (P54)."""
 
@@ -196,6 +198,7 @@ class ServedPageRequest:
             frame_size=min(request.max_frame_bytes or config.frame_bytes, config.frame_bytes),
             blob_size=request.max_blob_bytes,
             held=request.held,
+            descending=request.descending,
             cursor_key=cursor_key,
         )
 
@@ -277,7 +280,7 @@ class PageReader:
             if self.messages and self._full():
                 break
             scan = _LaneScan(lane, self._request, self._config, self._store.head(lane.namespace_id))
-            yield from self._rows(scan)
+            yield from self._rows_back(scan) if self._request.descending else self._rows(scan)
             if self.messages and scan.more and not scan.messages:
                 break  # its first message does not fit; it was not looked at
             status = scan.status(self._now_ms)
@@ -312,6 +315,23 @@ class PageReader:
                 or self._full()
                 or (self._request.timed and scan.messages and not scan.gaps_left)
             ):
+                break
+
+    def _rows_back(self, scan: _LaneScan) -> Iterator[bytes]:
+        """Yield what `_rows` yields, of a descending page; its gaps are the store's word."""
+        cursor = scan.lane.cursor
+        while scan.more:
+            asked = self._slice(scan.lane, cursor, 0)
+            page, sizes = self._read(replace(asked, descending=True, gaps_max=scan.gaps_left))
+            rows = page.messages[: self._fitting(sizes)]
+            scan.descend(page, rows)
+            cut, cursor = len(rows) < len(page.messages), page.next_cursor
+            scan.more = page.has_more or cut
+            frames = deque(self._filled(rows, sizes))
+            del page, rows
+            while frames:
+                yield frames.popleft()
+            if cut or self._full() or (scan.messages and not scan.gaps_left):
                 break
 
     def _read(self, asked: NamespaceQuery) -> tuple[StorePage, list[int]]:
@@ -435,6 +455,14 @@ class _LaneScan:
         self.messages += admitted
         return admitted
 
+    def descend(self, page: StorePage, rows: Sequence[StoreRow]) -> None:
+        """Count the rows that are sent of a descending slice; the last slice shows the earliest."""
+        self.begin(page.earliest_seq)
+        gaps = merged([*page.gaps, *self._gaps])[-self._config.gaps_max - 1 :]
+        self._gaps = [SeqRange(*gap) for gap in gaps]
+        self._last = rows[-1] if rows else self._last
+        self.messages += len(rows)
+
     def note(self, gaps: Sequence[tuple[int, int]]) -> None:
         """Take the store's word for the gaps of a slice by time."""
         self._gaps += [
@@ -449,12 +477,13 @@ class _LaneScan:
     def status(self, now_ms: int) -> SyncStatus:
         """Return how the namespace ended on this page."""
         latest, last, more = self._head.latest_seq, self._last, self.more
-        if not (more or self._request.timed):
+        descending = self._request.descending
+        if not (more or self._request.timed or descending):
             top = min(self.lane.to_seq or latest, latest)
             if self._expected <= top:
                 self._gaps.append(SeqRange(self._expected, top))
         if more and last:  # what lies behind it is the next page's
-            self._gaps = [gap for gap in self._gaps if gap.first < last.seq]
+            self._gaps = [gap for gap in self._gaps if (gap.first < last.seq) != descending]
         too_old = begins_too_early(
             self.lane.from_seq,
             self._request.from_time,
@@ -469,12 +498,14 @@ class _LaneScan:
             earliest_seq=self._earliest,
             gaps=tuple(self._gaps),
             next_cursor=self._cursor(last) if more and last else b"",
+            descending=descending,
         )
 
     def _cursor(self, row: StoreRow) -> bytes:
         lane, request = self.lane, self._request
         seqs, times = (lane.from_seq, lane.to_seq), (request.from_time, request.to_time)
         seal = CursorSeal.of_page(request.cursor_key, lane.namespace_id, seqs, times)
+        seal = seal.ordered(descending=request.descending)
         return seal.seal(row.seq.to_bytes(8, "big") + row.header.content_id)
 
 
@@ -510,26 +541,26 @@ def _fill(row: StoreRow, frame: pb.StoredMessage, blob_max: int) -> None:
 
 
 def _lanes(request: pb.SyncRequest, config: SyncServerConfig, key: bytes) -> tuple[LaneRange, ...]:
-    times = request.from_timestamp, request.to_timestamp
     if not request.lanes:
-        return (_lane(request, key, times),)
+        return (_lane(request, key, request),)
     if request.namespace_id:
         raise _bad("namespace_id", "lanes are given as well", "leave one of them out")
     if len(request.lanes) > config.lanes_max:
         raise _bad("lanes", f"there are {len(request.lanes)}", f"send {config.lanes_max} at most")
-    lanes = tuple(_lane(each, key, times) for each in request.lanes)
+    lanes = tuple(_lane(each, key, request) for each in request.lanes)
     if len({lane.namespace_id for lane in lanes}) != len(lanes):
         raise _bad("lanes", "a namespace is named twice", "name each once")
     return lanes
 
 
-def _lane(asked: pb.SyncRequest | pb.LaneRange, key: bytes, times: tuple[int, int]) -> LaneRange:
+def _lane(asked: pb.SyncRequest | pb.LaneRange, key: bytes, request: pb.SyncRequest) -> LaneRange:
+    times = request.from_timestamp, request.to_timestamp
     if len(asked.namespace_id) != c.NAMESPACE_BYTES:
         raise _bad("namespace_id", f"it has {len(asked.namespace_id)} bytes", "send 20 bytes")
     if asked.to_seq and asked.to_seq < asked.from_seq:
         raise _bad("to_seq", "it lies below from_seq", "send 0 for the latest")
     seal = CursorSeal.of_page(key, asked.namespace_id, (asked.from_seq, asked.to_seq), times)
-    position = seal.open(asked.cursor)
+    position = seal.ordered(descending=request.descending).open(asked.cursor)
     seq = int.from_bytes(asked.cursor[:8], "big")
     inside = asked.from_seq < seq <= (asked.to_seq or c.MAX_U64)
     if asked.cursor and (len(asked.cursor) != CURSOR_BYTES or not inside):

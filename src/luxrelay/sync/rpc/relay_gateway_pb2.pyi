@@ -416,6 +416,7 @@ class SearchRequest(_message.Message):
     TO_TIMESTAMP_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
+    DESCENDING_FIELD_NUMBER: _builtins.int
     sender: _builtins.bytes
     """20 bytes: of this sender, by namespace; empty: of all, by time"""
     from_timestamp: _builtins.int
@@ -426,6 +427,8 @@ class SearchRequest(_message.Message):
     """0 = the node's default"""
     cursor: _builtins.bytes
     """next_cursor of the page before"""
+    descending: _builtins.bool
+    """by time only: the newest first"""
     def __init__(
         self,
         *,
@@ -434,10 +437,11 @@ class SearchRequest(_message.Message):
         to_timestamp: _builtins.int = ...,
         limit: _builtins.int = ...,
         cursor: _builtins.bytes = ...,
+        descending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "from_timestamp", b"from_timestamp", "limit", b"limit", "sender", b"sender", "to_timestamp", b"to_timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "descending", b"descending", "from_timestamp", b"from_timestamp", "limit", b"limit", "sender", b"sender", "to_timestamp", b"to_timestamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -451,10 +455,13 @@ class SearchResponse(_message.Message):
     HAS_MORE_FIELD_NUMBER: _builtins.int
     NEXT_CURSOR_FIELD_NUMBER: _builtins.int
     PARTIAL_FIELD_NUMBER: _builtins.int
+    DESCENDING_FIELD_NUMBER: _builtins.int
     has_more: _builtins.bool
     next_cursor: _builtins.bytes
     partial: _builtins.bool
     """the archive behind the node, which has older ones, is silent"""
+    descending: _builtins.bool
+    """it was served so; an older node leaves this out and ascends"""
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[_relay_sync_pb2.StoredMessage]: ...
     def __init__(
@@ -464,10 +471,11 @@ class SearchResponse(_message.Message):
         has_more: _builtins.bool = ...,
         next_cursor: _builtins.bytes = ...,
         partial: _builtins.bool = ...,
+        descending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "messages", b"messages", "next_cursor", b"next_cursor", "partial", b"partial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descending", b"descending", "has_more", b"has_more", "messages", b"messages", "next_cursor", b"next_cursor", "partial", b"partial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -61,6 +61,7 @@ class SyncRequest(_message.Message):
     HELD_FIELD_NUMBER: _builtins.int
     MAX_FRAME_BYTES_FIELD_NUMBER: _builtins.int
     MAX_BLOB_BYTES_FIELD_NUMBER: _builtins.int
+    DESCENDING_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     from_seq: _builtins.int
@@ -85,6 +86,8 @@ class SyncRequest(_message.Message):
     """a frame of several messages has no more; 0 = as the relay likes"""
     max_blob_bytes: _builtins.int
     """larger blobs are left out, GetBlob has them; 0 = none is too large"""
+    descending: _builtins.bool
+    """the same range from its upper end; see SyncStatus.descending"""
     @_builtins.property
     def lanes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LaneRange]:
         """instead of namespace_id, from_seq, to_seq and cursor"""
@@ -105,10 +108,11 @@ class SyncRequest(_message.Message):
         held: _builtins.bool = ...,
         max_frame_bytes: _builtins.int = ...,
         max_blob_bytes: _builtins.int = ...,
+        descending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "from_seq", b"from_seq", "from_timestamp", b"from_timestamp", "held", b"held", "lanes", b"lanes", "max_blob_bytes", b"max_blob_bytes", "max_bytes", b"max_bytes", "max_frame_bytes", b"max_frame_bytes", "max_frame_messages", b"max_frame_messages", "max_messages", b"max_messages", "namespace_id", b"namespace_id", "to_seq", b"to_seq", "to_timestamp", b"to_timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "descending", b"descending", "from_seq", b"from_seq", "from_timestamp", b"from_timestamp", "held", b"held", "lanes", b"lanes", "max_blob_bytes", b"max_blob_bytes", "max_bytes", b"max_bytes", "max_frame_bytes", b"max_frame_bytes", "max_frame_messages", b"max_frame_messages", "max_messages", b"max_messages", "namespace_id", b"namespace_id", "to_seq", b"to_seq", "to_timestamp", b"to_timestamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -221,6 +225,7 @@ class SyncStatus(_message.Message):
     GAPS_FIELD_NUMBER: _builtins.int
     NEXT_CURSOR_FIELD_NUMBER: _builtins.int
     NAMESPACE_ID_FIELD_NUMBER: _builtins.int
+    DESCENDING_FIELD_NUMBER: _builtins.int
     complete: _builtins.bool
     """nothing in the asked range is missing from this answer"""
     last_seq: _builtins.int
@@ -233,6 +238,8 @@ class SyncStatus(_message.Message):
     """opaque; empty when has_more is false"""
     namespace_id: _builtins.bytes
     """in a call with lanes: which one ends here"""
+    descending: _builtins.bool
+    """it was served so; an older relay leaves this out and ascends"""
     @_builtins.property
     def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeqRange]:
         """sequences in the covered range that the relay does not hold"""
@@ -247,10 +254,11 @@ class SyncStatus(_message.Message):
         gaps: _abc.Iterable[Global___SeqRange] | None = ...,
         next_cursor: _builtins.bytes = ...,
         namespace_id: _builtins.bytes = ...,
+        descending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "earliest_seq", b"earliest_seq", "gaps", b"gaps", "has_more", b"has_more", "last_seq", b"last_seq", "namespace_id", b"namespace_id", "next_cursor", b"next_cursor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "descending", b"descending", "earliest_seq", b"earliest_seq", "gaps", b"gaps", "has_more", b"has_more", "last_seq", b"last_seq", "namespace_id", b"namespace_id", "next_cursor", b"next_cursor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
