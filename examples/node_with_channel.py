@@ -16,6 +16,7 @@ from luxrelay.channel import (
     MessageSendError,
     MessageSent,
     ReliableChannel,
+    SenderClash,
     create_reliable_channel,
 )
 from luxrelay.node import load_config
@@ -31,6 +32,8 @@ async def listen(channel: ReliableChannel) -> None:
             case MessageSent() | MessageSendError():
                 segments = len(channel.requests_of(event.request_id))
                 print(f"{event.name} {event.request_id} segments={segments}", flush=True)
+            case SenderClash():
+                print(f"{event.name} {event.reason}", flush=True)
 
 
 async def main(config: str, name: str, topic: str, sender: str) -> None:

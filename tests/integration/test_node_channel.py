@@ -25,8 +25,10 @@ import pytest
 from luxrelay.bus import SigningKey
 from luxrelay.channel import (
     MessageReceived,
+    MessageSendError,
     MessageSent,
     SdsConfig,
+    SenderClash,
     SharedKeyEncryption,
     create_reliable_channel,
 )
@@ -318,3 +320,52 @@ def test_an_open_node_has_channels_on_any_topic(
                 await bob.close()
 
     anyio.run(act, backend="trio")
+
+
+async def first_event(channel: Any, kind: type) -> Any:
+    """Return the next event of a kind."""
+    with anyio.fail_after(120):
+        return await anext(event async for event in channel.events() if isinstance(event, kind))
+
+
+def test_a_node_and_a_client_with_one_sender_id_are_both_told(
+    relay: Any, new_node: Callable[[str], NodeProcess], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """By an event, and the node in its log as well (P61)."""
+    secret = token(relay, capsys)
+
+    async def act(program: Embedded) -> None:
+        await within(120, lambda: program.count("in room") == 1)
+        async with AsyncRelayClient(relay.runtime.gateway, token=secret) as client:
+            layer = RemoteMessaging(client, SigningKey.generate())
+            async with create_reliable_channel(layer, "room", TOPIC, "host") as twin:
+                program.write("hello")
+                await first_event(twin, SenderClash)
+                await within(120, lambda: program.count(SenderClash.name) == 1)
+        assert "two instances have one sender id" in program.log.read_text()
+
+    with embedded(own(new_node, relay, close_timeout_ms=500)) as program:
+        anyio.run(act, program)
+
+
+@pytest.mark.trial
+def test_a_sender_whose_clock_the_relay_refuses_is_told_why(
+    relay: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The relay's reason reaches the event that ends the request (P59)."""
+    secret = token(relay, capsys)
+
+    def slow_ms() -> int:
+        return time.time_ns() // 1_000_000 - 1_800_000
+
+    async def act() -> None:
+        sds = SdsConfig(acknowledgement_timeout_ms=20, max_retransmissions=1)
+        async with AsyncRelayClient(relay.runtime.gateway, token=secret) as client:
+            layer = RemoteMessaging(client, SigningKey.generate(), clock_ms=slow_ms)
+            async with create_reliable_channel(
+                layer, "room", TOPIC, "b", sds_config=sds, clock_ms=slow_ms
+            ) as channel:
+                await channel.send(b"late")
+                assert "timestamp" in (await first_event(channel, MessageSendError)).error
+
+    anyio.run(act)

@@ -16,6 +16,7 @@ from luxrelay.channel.events import (
     MessageSent,
     ReliableSendId,
     RequestId,
+    SenderClash,
 )
 from luxrelay.channel.pacing import ProofProvider, Quota, QuotaProvider
 from luxrelay.channel.params import (
@@ -85,6 +86,7 @@ __all__ = [
     "SegmentRequest",
     "SegmentRevision",
     "SegmentationConfig",
+    "SenderClash",
     "SharedKeyEncryption",
     "SqlitePersistence",
     "StateTable",

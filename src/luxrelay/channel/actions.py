@@ -38,6 +38,8 @@ class Broadcast:
     """Why."""
     attempt: int = 0
     """0 for the first transmission, then the number of the retransmission."""
+    acknowledges: int = 0
+    """Of a sync message: messages of others that it is the first to acknowledge."""
 
 
 @dataclass(slots=True)
@@ -68,6 +70,18 @@ class Exhausted:
 
     message_id: str
     """Which message."""
+    error: str
+    """What is known of the cause, for people."""
+
+
+@dataclass(slots=True)
+class Clash:
+    """Another instance runs with our sender id."""
+
+    message_id: str
+    """The message that proves it."""
+    sender_id: str
+    """The id."""
 
 
 @dataclass(slots=True)
@@ -88,4 +102,4 @@ class Fetch:
     """Which message; its hint is set."""
 
 
-Action = Broadcast | DeliverMessage | Acknowledged | Exhausted | Lost | Fetch
+Action = Broadcast | DeliverMessage | Acknowledged | Exhausted | Clash | Lost | Fetch

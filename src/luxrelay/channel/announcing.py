@@ -21,6 +21,7 @@ from luxrelay.channel.events import (
     MessageReceived,
     MessageSendError,
     MessageSent,
+    SenderClash,
     decode_event,
     encode_event,
 )
@@ -72,6 +73,14 @@ class Announcer:
     def lost(self, sender_id: str, reference: str, reason: str) -> None:
         """Tell that something will not be received."""
         self._happen(MessageLost(0, sender_id, reference, reason))
+
+    def clash(self, sender_id: str, reference: str) -> None:
+        """Tell that another instance has our sender id."""
+        reason = (
+            "another instance runs with this sender id, and neither receives what the other sends; "
+            "give each an id of its own"
+        )
+        self._happen(SenderClash(0, sender_id, reference, reason))
 
     def changed(self, change: RequestChange) -> None:
         """Tell what the profile calls a change of a request."""

@@ -15,6 +15,7 @@ that keeps the last position beside what it did with the event sees each exactly
 | send-error (current) | the layer below did not take a segment | |
 | delivery-error (current) | as send-error (seed), after every segment was taken | that nobody received it |
 | lost | a message somebody sent will not be received, and what depends on it was delivered without it | that it can never arrive late |
+| sender-clash | somebody who runs now writes with our sender id | which of the two is the rightful one |
 
 Exactly one of the last events of its profile ends each request: `sent` or `send-error` (seed),
 `delivered`, `delivery-error` or `send-error` (current).
@@ -24,7 +25,7 @@ Source: reliable-channel-api (MessageEvents); decision C2.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import astuple, dataclass, fields
 from typing import ClassVar, Final, NewType
 
 ReliableSendId = NewType("ReliableSendId", str)
@@ -119,6 +120,21 @@ class MessageLost(ChannelEvent):
     """Why."""
 
 
+@dataclass(frozen=True, slots=True)
+class SenderClash(ChannelEvent):
+    """Another instance runs with our sender id; both are told (P61). An addition of ours."""
+
+    name = "reliable:channel:sender-clash"
+    sender_id: str
+    """The id."""
+    reference: str
+    """The id of the message that proves it."""
+    reason: str
+    """What follows and what to do, for people."""
+
+
+_CLASH_MARK: Final = b"\x01"
+"""Behind the row of a loss, makes it a `SenderClash`; an earlier version reads a loss."""
 _KINDS: Final[tuple[type[ChannelEvent], ...]] = (
     MessageReceived,
     MessageDispatched,
@@ -130,12 +146,14 @@ _KINDS: Final[tuple[type[ChannelEvent], ...]] = (
 )
 """Their places are on disk and do not change."""
 
-EVENT_NAMES: Final = tuple(kind.name for kind in _KINDS)
+EVENT_NAMES: Final = (*(kind.name for kind in _KINDS), SenderClash.name)
 """What callbacks may be registered for."""
 
 
 def encode_event(event: ChannelEvent) -> bytes:
     """Return the row of an event: its kind, then its fields, each behind its length."""
+    if isinstance(event, SenderClash):
+        return encode_event(MessageLost(*astuple(event))) + _CLASH_MARK
     parts = [bytes((_KINDS.index(type(event)),))]
     for each in fields(event)[1:]:
         value = getattr(event, each.name)
@@ -162,4 +180,6 @@ def decode_event(position: int, row: bytes) -> ChannelEvent:
             values.append(data == b"\x01")
         else:
             values.append(data.decode())
+    if row[at:] == _CLASH_MARK:
+        kind = SenderClash
     return kind(position, *values)

@@ -11,7 +11,7 @@ leave after it, but not by sync messages, and it is not sent to those who ask; t
 hear of what may have to wait for an epoch.
 
 Bounds: ``log_max`` entries, ``repairable_bytes_max`` bytes of messages; the oldest go first, but
-never the bytes of a message that still waits for its acknowledgement.
+the bytes of a message that still waits for its acknowledgement go only with its entry.
 
 Source: SDS (local history); decisions C6, C7.
 """

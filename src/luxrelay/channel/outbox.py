@@ -99,6 +99,11 @@ class Outbox:
         """The epoch of the last message that counted, and how many left in it."""
         return self._pacer.used
 
+    @property
+    def acknowledging(self) -> dict[int, int]:
+        """By ticket that is not settled, how many messages its sync message acknowledges."""
+        return {at: one.acknowledges for at, one in self._tickets.items() if one.acknowledges}
+
     def put(self, broadcast: Broadcast, now: float, now_ms: int) -> None:
         """Take something that is to leave."""
         if not self._config.enabled:

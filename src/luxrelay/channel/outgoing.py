@@ -47,6 +47,8 @@ class Unacknowledged:
     """Participants whose filters show it."""
     extended: bool = False
     """It has waited a second timeout already."""
+    error: str = ""
+    """Why the layer below did not take the last transmission; empty when it did."""
 
 
 class OutgoingMessages:
@@ -89,9 +91,10 @@ class OutgoingMessages:
         self._size += size
         self._journal.put(StateTable.OUTGOING, message_id.encode(), b"\x00\x01")
 
-    def dispatched(self, message_id: str, now: float) -> None:
+    def dispatched(self, message_id: str, now: float, error: str = "") -> None:
         """Begin to wait for an acknowledgement: the last transmission has gone out, or failed."""
         if message_id in self._messages:
+            self._messages[message_id].error = error
             self._due.put(message_id, now + self._config.acknowledgement_timeout_ms / 1000)
 
     def acknowledge(self, ids: Iterable[str]) -> list[str]:
@@ -109,7 +112,7 @@ class OutgoingMessages:
                     acknowledged.append(message.message_id)
         return self.acknowledge(acknowledged)
 
-    def due(self, now: float) -> tuple[list[tuple[str, int]], list[str]]:
+    def due(self, now: float) -> tuple[list[tuple[str, int]], list[Unacknowledged]]:
         """Return what to send again, with the number of the retransmission, and what never."""
         again, exhausted = [], []
         for message_id in self._due.due(now):
@@ -118,7 +121,7 @@ class OutgoingMessages:
                 message.extended = True
                 self.dispatched(message_id, now)
             elif message.transmissions > self._config.max_retransmissions:
-                exhausted.append(message_id)
+                exhausted.append(message)
                 self.forget(message_id)
             else:
                 message.extended = False

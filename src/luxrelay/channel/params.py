@@ -162,7 +162,15 @@ class SdsConfig:
     retrievals_max: int = 16
     """Fetches from a store under way at once."""
     clock_ahead_max_ms: int = 600_000
-    """How far ahead of our own a received clock may move ours."""
+    """How far ahead of our own a received clock may move ours, unless most others are further."""
+    clock_behind_max_ms: int = 100 * 365 * 86_400_000
+    """How slow our wall clock may be for the clocks of most others to be followed; a century, for
+    a machine that starts in 1970. 0 never follows them beyond `clock_ahead_max_ms`."""
+    clock_witnesses_max: int = 32
+    """Participants whose clocks count for that, those heard last."""
+    close_timeout_ms: int = 2_000
+    """Longest time that `close` waits for the layer below to take the acknowledgements that are
+    due; 0 sends none."""
     outgoing_max: int = 10_000
     """Messages without an acknowledgement; `send` waits beyond."""
     outgoing_bytes_max: int = 64 * 1024 * 1024
@@ -176,7 +184,7 @@ class SdsConfig:
     repairable_bytes_max: int = 64 * 1024 * 1024
     """Bytes of delivered messages kept to answer repair requests, newest first."""
     recent_max: int = 4_096
-    """Ids of ephemeral and sync messages remembered against repetition."""
+    """Ids remembered of ephemeral messages, of stale ones and of our sync messages, each."""
     repair: RepairConfig = RepairConfig()
     """Repair among participants."""
 
@@ -184,7 +192,13 @@ class SdsConfig:
         """Refuse what cannot work."""
         _check(
             self,
-            {"max_retransmissions": 0, "bloom_capacity": 0, "bloom_error_rate": 1e-9},
+            {
+                "max_retransmissions": 0,
+                "bloom_capacity": 0,
+                "bloom_error_rate": 1e-9,
+                "clock_behind_max_ms": 0,
+                "close_timeout_ms": 0,
+            },
         )
         if self.causal_history_max < self.causal_history_size:
             raise ChannelArgumentError(

@@ -26,19 +26,13 @@ sync messages (`SyncPlan`).
 *Deviations from the specification*: a causal history holds the tips of the log and what is to be
 acknowledged beside the newest messages (`LocalLog` says why); `causal_history_max` equal to
 `causal_history_size` gives the bare protocol. Waiting messages are released when what they wait for
-comes, not at the next sweep. A clock from others moves ours by ``clock_ahead_max_ms`` at most. A
+comes, not at the next sweep. A clock from others moves ours within reason (`LamportClock`). A
 filter of another length counts as absent. See also `repair`.
 
 *What else to change when you change this*: ``session.py`` (one branch an action), the model in
 ``tests/property/test_channel.py``, ``docs/explanation/channel.md``.
 
-The Lamport clock of a participant, tied to the wall clock, and the salt of its message ids.
-
-Both only rise, also over restarts and when the wall clock goes back.
-
-What scalable data sync counts.
-
-Source: SDS; SDS (Lamport clock); docs/explanation/channel.md; decisions C5, C6, C7.
+Source: SDS; SDS (Lamport clock); docs/explanation/channel.md; decisions C5, C6, C7, P59, P60, P61.
 """
 
 from __future__ import annotations
@@ -50,6 +44,7 @@ from luxrelay.channel.actions import (
     Acknowledged,
     Action,
     Broadcast,
+    Clash,
     DeliverMessage,
     Exhausted,
     Fetch,
@@ -57,8 +52,10 @@ from luxrelay.channel.actions import (
     Purpose,
 )
 from luxrelay.channel.bloom import RollingBloom
+from luxrelay.channel.clock import LamportClock
 from luxrelay.channel.history import LocalLog, LogEntry
 from luxrelay.channel.incoming import Incoming, WaitingMessage, in_order
+from luxrelay.channel.instances import InstanceCheck
 from luxrelay.channel.outgoing import OutgoingMessages
 from luxrelay.channel.params import SdsConfig
 from luxrelay.channel.repair import Repair
@@ -67,11 +64,10 @@ from luxrelay.channel.syncing import SyncPlan
 from luxrelay.channel.wire import HistoryEntry, MessageKind, SdsMessage, content_id
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from random import Random
 
 from dataclasses import dataclass
-
-from luxrelay.channel.wire import LAMPORT_MAX
 
 
 @dataclass(slots=True)
@@ -104,56 +100,6 @@ class SdsStats:
     """Messages given up as lost."""
     filters_ignored: int = 0
     """Bloom filters of another length."""
-
-
-_KEY: Final = b"clock"
-
-
-class LamportClock:
-    """Milliseconds, or more when more happened.
-
-    Args:
-        ahead_max_ms: How far ahead of the wall clock others may move it.
-        journal: Where changes are written down.
-        now_ms: Unix milliseconds; the clock begins here.
-
-    """
-
-    def __init__(self, ahead_max_ms: int, journal: Journal, now_ms: int) -> None:
-        self._ahead_max_ms = ahead_max_ms
-        self._journal = journal
-        self._salt = 0
-        self.value = now_ms
-        """The clock."""
-
-    def tick(self, now_ms: int) -> int:
-        """Return the clock of a new message of ours."""
-        self.value = min(max(now_ms, self.value + 1), LAMPORT_MAX)
-        self._save()
-        return self.value
-
-    def adopt(self, clock: int, now_ms: int) -> int:
-        """Move to a clock that was received, within reason; return what of it is believed."""
-        clock = min(clock, now_ms + self._ahead_max_ms)
-        if self.value < clock:
-            self.value = clock
-            self._save()
-        return clock
-
-    def salt(self, now_ms: int) -> int:
-        """Return a salt that no message of ours had: Unix nanoseconds, or a little more."""
-        self._salt = max(now_ms * 1_000_000, self._salt + 1)
-        return self._salt
-
-    def restore(self, row: Row) -> None:
-        """Go on from what was kept; other rows are not looked at."""
-        if row.table is StateTable.META and row.key == _KEY and row.value is not None:
-            self.value = max(self.value, int.from_bytes(row.value[:8], "big"))
-            self._salt = int.from_bytes(row.value[8:], "big")
-
-    def _save(self) -> None:
-        value = self.value.to_bytes(8, "big") + self._salt.to_bytes(16, "big")
-        self._journal.put(StateTable.META, _KEY, value)
 
 
 _FETCH_AFTER_S: Final = 0.25
@@ -194,7 +140,9 @@ class Sds:
         self._config = config
         self._journal = journal
         self._rng = rng
-        self._clock = LamportClock(config.clock_ahead_max_ms, journal, now_ms)
+        self._clock = LamportClock(config, journal, now_ms)
+        self._instances = InstanceCheck(config)
+        self._stale: dict[str, None] = {}
         self._bloom = (
             RollingBloom(config.bloom_capacity, config.bloom_error_rate)
             if config.bloom_capacity
@@ -263,9 +211,9 @@ class Sds:
         if entry is not None:
             self._plan.named(entry.names)
 
-    def dispatch_failed(self, name: str, now: float) -> None:
+    def dispatch_failed(self, name: str, now: float, error: str = "") -> None:
         """Note that a transmission was not taken: it counts, and is repeated at the timeout."""
-        self._outgoing.dispatched(name, now)
+        self._outgoing.dispatched(name, now, error)
 
     def abandon(self, name: str) -> None:
         """Give up a message of ours; no action follows, and those who ask for it may have it."""
@@ -294,9 +242,7 @@ class Sds:
 
         """
         if message.sender_id == self._own:
-            self.stats.own += 1
-            if self._incoming.wanted(message.message_id):
-                self._release(self._incoming.met(message.message_id), now, now_ms)
+            self._receive_own(message, now, now_ms)
             return
         if message.channel_id != self._channel:
             self.stats.foreign += 1
@@ -311,6 +257,7 @@ class Sds:
         self._repair.arrived(message.message_id)
         if kind is MessageKind.CONTENT and self._seen(message, now, now_ms):
             return
+        self._clock.hear(message.sender_id, message.lamport_timestamp or 0, now, now_ms)
         self._repair.heard(message.repair_request, self._log.can_answer, now, now_ms)
         self._review(message)
         if kind is MessageKind.CONTENT:
@@ -330,7 +277,8 @@ class Sds:
         again, exhausted = self._outgoing.due(now)
         for name, attempt in again:
             self._again(name, attempt)
-        self._actions.extend(Exhausted(name) for name in exhausted)
+        for one in exhausted:
+            self._give_up(one.message_id, one.error, now, now_ms)
         for entry, free in self._incoming.lose(now):
             self.stats.lost += 1
             self._repair.given_up(entry.message_id)
@@ -346,6 +294,15 @@ class Sds:
         ask = self._repair.request_at()
         if self._plan.due(now) or (ask is not None and ask <= now):
             self._sync(now, now_ms)
+
+    def flush(self, now: float, now_ms: int) -> None:
+        """Acknowledge at once what others wait for, as far as causal histories have room."""
+        owed = self.owed
+        while owed:
+            self._sync(now, now_ms)
+            if self.owed == owed:
+                return
+            owed = self.owed
 
     def wake_at(self) -> float:
         """Return when `wake` has something to do."""
@@ -376,6 +333,11 @@ class Sds:
         return len(self._outgoing)
 
     @property
+    def owed(self) -> int:
+        """Delivered messages of others that nobody has acknowledged yet."""
+        return self._owed_among(self._plan.to_acknowledge)
+
+    @property
     def waiting(self) -> int:
         """Received messages that wait for missing ones."""
         return len(self._incoming)
@@ -391,9 +353,9 @@ class Sds:
         return self._log
 
     @property
-    def retransmissions_max(self) -> int:
-        """How often a message is sent again."""
-        return self._config.max_retransmissions
+    def config(self) -> SdsConfig:
+        """Times and bounds."""
+        return self._config
 
     def awaits(self, name: str) -> bool:
         """Return whether a message of ours still needs an acknowledgement."""
@@ -444,8 +406,26 @@ class Sds:
                 attempt = self._outgoing.restore(row, len(body), marks)
                 purpose = Purpose.FIRST if name in self._log.pending else Purpose.AGAIN
                 self._actions.append(Broadcast(name, body, purpose, attempt))
+        for name, row in by_name.items():
+            if name not in self._outgoing:
+                self._again(name, self._outgoing.restore(row, 0, []))
 
     # Receiving
+
+    def _receive_own(self, message: SdsMessage, now: float, now_ms: int) -> None:
+        """Take a message with our sender id: ours, of an earlier run, or of another instance."""
+        name = message.message_id
+        self.stats.own += 1
+        if self._incoming.wanted(name):
+            self._release(self._incoming.met(name), now, now_ms)
+        foreign = message.channel_id != self._channel
+        if foreign or message.kind is MessageKind.EPHEMERAL or name in self._log:
+            return
+        answer, report = self._instances.heard(name, now)
+        if answer:
+            self._plan.answer(now)
+        if report:
+            self._actions.append(Clash(name, self._own))
 
     def _receive_ephemeral(self, message: SdsMessage) -> None:
         if self._incoming.seen_lately(message.message_id):
@@ -468,6 +448,10 @@ class Sds:
         assert message.lamport_timestamp is not None
         if (message.lamport_timestamp, name) <= self._log.floor:
             self.stats.stale += 1
+            self._stale[name] = None  # what names it does not wait for it
+            if len(self._stale) > self._config.recent_max:
+                del self._stale[next(iter(self._stale))]
+            self._plan.answer(now)  # its sender learns our clock
             self._release(self._incoming.met(name), now, now_ms)
             return True
         return False
@@ -514,7 +498,7 @@ class Sds:
         message = waiting.message
         assert message.lamport_timestamp is not None
         assert message.content
-        clock = self._clock.adopt(message.lamport_timestamp, now_ms)
+        clock = self._clock.adopt(message.lamport_timestamp, now, now_ms)
         self._log.deliver(message, clock, waiting.hint, waiting.data)
         self._incoming.not_lost(message.message_id)
         self._plan.acknowledge(message.message_id, now)
@@ -529,6 +513,7 @@ class Sds:
             for entry in message.causal_history
             if entry.message_id not in log
             and entry.message_id not in lost
+            and entry.message_id not in self._stale
             and entry.sender_id != own
             and entry.message_id != itself
         ]
@@ -569,24 +554,57 @@ class Sds:
     def _sync(self, now: float, now_ms: int) -> None:
         """Send what we have and what we miss, without content."""
         names = self._log.ordered(self._plan.names(content=False))
+        owed = self._owed_among(entry.message_id for entry in names)
         self._plan.sent((entry.message_id for entry in names), now)
-        name = f"sync-{self._rng.getrandbits(64):016x}"
+        clock = self._clock.tick(now_ms)
+        name = self._instances.sync_id(self._rng.getrandbits(64) ^ clock)
         data = SdsMessage(
             sender_id=self._own,
             message_id=name,
             channel_id=self._channel,
-            lamport_timestamp=self._clock.tick(now_ms),
+            lamport_timestamp=clock,
             bloom_filter=self._filter(),
             repair_request=self._repair.due_requests(now),
         ).encode([entry.wire() for entry in names])
         self.stats.syncs += 1
-        self._actions.append(Broadcast(name, data, Purpose.SYNC))
+        self._actions.append(Broadcast(name, data, Purpose.SYNC, acknowledges=owed))
+
+    def _owed_among(self, names: Iterable[str]) -> int:
+        entries = (self._log.get(name) for name in names if name in self._plan.to_acknowledge)
+        return sum(entry is not None and entry.sender_id != self._own for entry in entries)
 
     # What serves them
 
+    def _give_up(self, name: str, refusal: str, now: float, now_ms: int) -> None:
+        """End a message that nobody has acknowledged, with what is known of the cause."""
+        config, entry = self._config, self._log.get(name)
+        error = f"no acknowledgement after {config.max_retransmissions} retransmissions"
+        behind_ms = 0 if entry is None else self._clock.last_heard - entry.lamport
+        waited_ms = 2 * (config.max_retransmissions + 1) * config.acknowledgement_timeout_ms
+        if refusal:
+            error += f"; the last transmission was not taken: {refusal}"
+        elif entry is None:
+            error = self._overtaken()
+        elif behind_ms > waited_ms:
+            self._clock.catch_up(now, now_ms)
+            error += (
+                f"; probably stale: its clock is {behind_ms / 1000:,.0f} s behind the channel's; "
+                "check this machine's clock and send it again"
+            )
+        self._actions.append(Exhausted(name, error))
+
+    def _overtaken(self) -> str:
+        return (
+            f"no acknowledgement, and stale: the {self._config.log_max:,} messages that a log "
+            "holds are all newer; send it again"
+        )
+
     def _again(self, name: str, attempt: int) -> None:
         body = self._log.body(name)
-        assert body is not None, "the bytes of an unacknowledged message are kept"
+        if body is None:
+            self._outgoing.forget(name)
+            self._actions.append(Exhausted(name, self._overtaken()))
+            return
         self.stats.retransmissions += 1
         self._actions.append(Broadcast(name, body, Purpose.AGAIN, attempt))
 

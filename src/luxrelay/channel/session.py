@@ -41,6 +41,7 @@ from luxrelay.channel.actions import (
     Acknowledged,
     Action,
     Broadcast,
+    Clash,
     DeliverMessage,
     Exhausted,
     Fetch,
@@ -167,6 +168,7 @@ class ChannelSession:
         self._reassembly = Reassembly(segmentation, self._journal)
         self._announcer = Announcer(config, self._journal)
         self._last_seen_ms = 0
+        self._unflushed: int | None = None
         self._echoes: dict[int, None] = {}
         self._actions: list[SessionAction] = []
         self.stats = SessionStats()
@@ -267,6 +269,8 @@ class ChannelSession:
     def dispatched(self, ticket: int, hint: bytes, now: float, now_ms: int) -> None:
         """Note that the layer below has taken a payload, and under which name a store has it."""
         broadcast = self._outbox.settle(ticket)
+        if broadcast is not None and self._unflushed is not None:
+            self._unflushed -= broadcast.acknowledges
         if broadcast is None or broadcast.purpose not in {Purpose.FIRST, Purpose.AGAIN}:
             return
         self._sds.dispatched(broadcast.message_id, hint[:64], now)
@@ -296,7 +300,7 @@ class ChannelSession:
             self._fail(broadcast.message_id, error)
             self._pump(now, now_ms)
         else:
-            self._sds.dispatch_failed(broadcast.message_id, now)
+            self._sds.dispatch_failed(broadcast.message_id, now, error)
 
     def taken(self, position: int) -> None:
         """Forget events up to a position: the application has dealt with them."""
@@ -310,6 +314,12 @@ class ChannelSession:
         if self._kept.write_at is not None and self._kept.write_at <= now:
             self._kept.write(self._waits(), now)
         self._outbox.flush(now, now_ms)
+        self._pump(now, now_ms)
+
+    def flush(self, now: float, now_ms: int) -> None:
+        """Dispatch the acknowledgements that are due; after it only dispatches are answered."""
+        self._unflushed = self.acknowledgements_unsent
+        self._sds.flush(now, now_ms)
         self._pump(now, now_ms)
 
     def wake_at(self) -> float:
@@ -332,6 +342,13 @@ class ChannelSession:
     def paused(self) -> bool:
         """Nothing is received, because the application takes no events."""
         return self._announcer.full
+
+    @property
+    def acknowledgements_unsent(self) -> int:
+        """Delivered segments whose acknowledgement the layer below has yet to take."""
+        if self._unflushed is not None:
+            return self._unflushed
+        return self._sds.owed + sum(self._outbox.acknowledging.values())
 
     @property
     def sds(self) -> Sds:
@@ -428,9 +445,9 @@ class ChannelSession:
                 for change in self._requests.acknowledged(action.message_id):
                     self._announcer.changed(change)
             case Exhausted():
-                times = self._sds.retransmissions_max
-                error = f"no acknowledgement after {times} retransmissions"
-                self._fail(action.message_id, error)
+                self._fail(action.message_id, action.error)
+            case Clash():
+                self._announcer.clash(action.sender_id, action.message_id)
             case Lost():
                 self._announcer.lost(action.sender_id, action.message_id, "it did not come in time")
             case Fetch():

@@ -14,7 +14,8 @@ Source: SDS (sync messages).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from luxrelay.channel.history import LocalLog
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class SyncPlan:
-    """The two timers of sync messages of one participant in one channel.
+    """The timers of sync messages of one participant in one channel.
 
     Args:
         config: Times and bounds.
@@ -42,6 +43,7 @@ class SyncPlan:
         self._rng = rng
         self._to_acknowledge: dict[str, None] = {}
         self._acknowledge_at: float | None = None
+        self._answer_at = math.inf
         self._idle_s = config.sync_interval_ms / 1000
         self._idle_at = now + self._pause()
 
@@ -52,6 +54,15 @@ class SyncPlan:
             del self._to_acknowledge[next(iter(self._to_acknowledge))]
         if self._acknowledge_at is None:
             self._acknowledge_at = now + self._soon()
+
+    @property
+    def to_acknowledge(self) -> Collection[str]:
+        """Ids that wait to be named."""
+        return self._to_acknowledge
+
+    def answer(self, now: float) -> None:
+        """Have a sync message go out soon, even if it acknowledges nothing."""
+        self._answer_at = min(self._answer_at, now + self._config.acknowledge_after_ms / 1000)
 
     def begin(self, now: float) -> None:
         """Say soon what we have, after a restart."""
@@ -87,21 +98,22 @@ class SyncPlan:
         if idle:
             self._idle_s = min(2 * self._idle_s, self._config.sync_interval_max_ms / 1000)
             self._idle_at = now + self._pause()
+        if self._answer_at <= now:
+            return True
         return (acknowledge and bool(self._to_acknowledge)) or (idle and len(self._log) > 0)
 
     def sent(self, names: Iterable[str], now: float) -> None:
         """Note that a sync message names these; what did not fit follows shortly."""
-        self.named(names)
+        self._answer_at = math.inf
+        forgotten = [name for name in self._to_acknowledge if name not in self._log]
+        self.named([*names, *forgotten])
         if self._to_acknowledge:
             self._acknowledge_at = now + self._soon() / 4
 
     def wake_at(self) -> float:
         """Return when `due` may be true."""
-        return (
-            self._idle_at
-            if self._acknowledge_at is None
-            else min(self._idle_at, self._acknowledge_at)
-        )
+        at = min(self._idle_at, self._answer_at)
+        return at if self._acknowledge_at is None else min(at, self._acknowledge_at)
 
     def names(self, *, content: bool) -> list[str]:
         """Return what a message of ours is to name, at most ``causal_history_max``.

@@ -33,6 +33,7 @@ from luxrelay.channel import (
     ReliableSendId,
     SdsConfig,
     SegmentationConfig,
+    SenderClash,
     SharedKeyEncryption,
     SqlitePersistence,
     create_reliable_channel,
@@ -143,6 +144,7 @@ def _add_configuration(command: argparse.ArgumentParser) -> None:
         ),
         ("max-retransmissions", 0, 10_000, "how often that is done before it counts as failed"),
         ("causal-history-size", 1, 64, "newest messages of the log that each message names"),
+        ("close-timeout-ms", 0, _DAY_MS, "time for the last acknowledgements to leave at the end"),
         ("epoch-size-ms", 1, 366 * _DAY_MS, "length of an epoch of the rate limit; turns it on"),
         ("messages-per-epoch", 1, 2**31, "messages that leave in an epoch; turns the limit on"),
     ):
@@ -167,7 +169,12 @@ def _add_configuration(command: argparse.ArgumentParser) -> None:
 
 
 def _sds_config(arguments: argparse.Namespace, base: SdsConfig) -> SdsConfig:
-    names = ("acknowledgement_timeout_ms", "max_retransmissions", "causal_history_size")
+    names = (
+        "acknowledgement_timeout_ms",
+        "max_retransmissions",
+        "causal_history_size",
+        "close_timeout_ms",
+    )
     given = {name: getattr(arguments, name) for name in names}
     state = None if arguments.state is None else SqlitePersistence(arguments.state)
     told = {name: value for name, value in given.items() if value is not None}
@@ -238,6 +245,8 @@ async def _open(
             count = len(channel.open_requests)
             _note(f"{count} unacknowledged messages of before are sent again")
         yield channel
+    if unsent := channel.acknowledgements_unsent:
+        _note(f"{unsent} acknowledgements were not sent; their senders may report a failure")
 
 
 @asynccontextmanager
@@ -278,7 +287,12 @@ class _Outcomes:
             self._end(request_id, self._early.pop(request_id))
 
     def hear(self, event: ChannelEvent) -> None:
-        """Note an event, if it ends a request."""
+        """Note an event, if it ends a request or puts all of them in doubt."""
+        if isinstance(event, SenderClash):
+            _note(
+                f"another command runs as {printable(event.sender_id)} in this channel, and "
+                "neither receives what the other sends; give each a --key of its own"
+            )
         if isinstance(event, MessageSent | MessageSendError):
             error = event.error if isinstance(event, MessageSendError) else ""
             self._end(event.request_id, error)

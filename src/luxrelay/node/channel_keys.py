@@ -47,6 +47,14 @@ CHANNEL_KEYS: Final = (
     ),
     Key(
         "channel",
+        "close_timeout_ms",
+        2_000,
+        "milliseconds",
+        whole(0, _DAY_MS),
+        "Longest time that closing a channel waits for its last acknowledgements to leave (P60).",
+    ),
+    Key(
+        "channel",
         "rate_limit_enabled",
         False,
         "",
@@ -140,7 +148,12 @@ def channel_section_of(values: Mapping[str, Any], base: Path) -> ChannelSection:
         SegmentationConfig,
     )
 
-    sds = ("acknowledgement_timeout_ms", "max_retransmissions", "causal_history_size")
+    sds = (
+        "acknowledgement_timeout_ms",
+        "max_retransmissions",
+        "causal_history_size",
+        "close_timeout_ms",
+    )
     pace = ("epoch_size_ms", "messages_per_epoch")
     key_file = values["encryption_key_file"]
     return ChannelSection(

@@ -318,3 +318,17 @@ def test_a_network_with_bound_signatures_is_named(
     eventually(lambda: "hello" in bob.heard())
 
     assert alice.end() == 0
+
+
+def test_two_chats_with_one_key_are_told_and_one_that_ends_acknowledges(
+    people: People, eventually: Callable[..., Any]
+) -> None:
+    """Bob ends with the first line that he hears, and is the only one to acknowledge (P60, P61)."""
+    bob = people.chat("bob", "--count", "1", "--close-timeout-ms", "60000")
+    alice, twin = people.chat("alice", "--json"), people.chat("alice", "--no-state")
+    eventually(lambda: all(each.told("in room") for each in (bob, alice, twin)))
+    alice.say("hello")
+    assert bob.end() == 0
+    eventually(lambda: alice.events("reliable:message:sent"))
+    eventually(lambda: alice.events("reliable:channel:sender-clash"))
+    eventually(lambda: all(each.told("a --key of its own") for each in (alice, twin)))

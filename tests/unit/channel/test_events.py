@@ -15,6 +15,7 @@ from luxrelay.channel.events import (
     MessageSendError,
     MessageSent,
     ReliableSendId,
+    SenderClash,
     decode_event,
     encode_event,
 )
@@ -29,6 +30,7 @@ EVENTS = [
     MessageSendError(6, REQUEST, "why"),
     MessageDeliveryError(7, REQUEST, ""),
     MessageLost(8, "", "ff", "late"),
+    SenderClash(9, "a", "sync-1", "twice"),
 ]
 
 
@@ -48,5 +50,13 @@ def test_names_are_the_specifications() -> None:
         "reliable:message:delivery-error",
         "reliable:message:dispatched",
         "reliable:message:lost",
+        "reliable:channel:sender-clash",
     }
     assert len(EVENT_NAMES) == len({type(event) for event in EVENTS})
+
+
+def test_a_clash_is_a_loss_to_an_earlier_version() -> None:
+    """That knows no further kind of row, and does not look behind the last field."""
+    assert encode_event(SenderClash(1, "a", "b", "c"))[:-1] == encode_event(
+        MessageLost(1, "a", "b", "c")
+    )

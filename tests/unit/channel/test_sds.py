@@ -804,3 +804,52 @@ def test_default_configuration_is_the_specifications() -> None:
     assert (config.acknowledgement_timeout_ms, config.max_retransmissions) == (5_000, 5)
     assert (config.causal_history_size, config.bloom_capacity) == (2, 10_000)
     assert RollingBloom(config.bloom_capacity, config.bloom_error_rate).size_bytes == 18_752
+
+
+def test_one_fast_clock_moves_nobody_beyond_the_bound(new_net: Make) -> None:
+    """Nor do those whom it has moved move each other further (P59)."""
+    net = new_net("ab")
+    for number in range(10):
+        net.broadcast(crafted(net, f"m{number}", clock=net.now_ms + 86_400_000))
+        for name in "ab":
+            net.run(1)
+            net[name].say(b"x")
+
+    assert all(net[name].machine.clock <= net.now_ms + 600_100 for name in "ab")
+
+
+@pytest.mark.parametrize(
+    ("bounds", "followed"),
+    [
+        ({}, False),
+        ({"clock_witnesses_max": 2}, True),
+        ({"clock_witnesses_max": 2, "clock_behind_max_ms": 3_600_000}, False),
+    ],
+)
+def test_most_of_those_heard_last_are_followed(
+    new_net: Make, quick: Make, bounds: dict[str, int], followed: bool
+) -> None:
+    """Two of four are no majority, and none counts beyond `clock_behind_max_ms` (P59)."""
+    net = new_net("a", quick(**bounds))
+    for name, days in zip("wxyz", (0, 0, 1, 1), strict=True):
+        net["a"].take(crafted(net, name, clock=net.now_ms + days * 86_400_000, sender_id=name))
+
+    assert net["a"].machine.clock - net.now_ms == (86_400_000 if followed else 600_000)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_message_that_leaves_the_log_unacknowledged_is_given_up(
+    new_net: Make, quick: Make, restart: bool
+) -> None:
+    """And what has left the log is not waited for to be acknowledged by us either (P59)."""
+    net = new_net("a", quick(log_max=3))
+    name = net["a"].say(b"overtaken")
+    for number in (5, 6, 7, 4):
+        net["a"].take(crafted(net, f"m{number}", clock=net.now_ms + number))
+    if restart:
+        net["a"].restart()
+    net.run(6)
+
+    assert net["a"].exhausted == [name]
+    assert net["a"].machine.unacknowledged == 0
+    assert net["a"].machine.stats.syncs <= 2

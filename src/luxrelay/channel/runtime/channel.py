@@ -4,25 +4,27 @@ One task owns the session. It takes all inputs that wait, up to a batch, feeds t
 changes durable in one commit, and only then lets the actions take effect: payloads to the task that
 dispatches them in order, fetches to tasks of their own, events to the application.
 
-Source: reliable-channel-api; decisions C1 to C9.
+Source: reliable-channel-api; decisions C1 to C9, P60.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import anyio
+import anyio.lowlevel
 import anyio.to_thread
 from anyio.abc import TaskGroup, TaskStatus
 
 from luxrelay.channel.actions import Fetch
 from luxrelay.channel.announcing import Announce
-from luxrelay.channel.events import ReliableSendId
+from luxrelay.channel.events import ReliableSendId, SenderClash
 from luxrelay.channel.outbox import Dispatch
 from luxrelay.channel.params import (
     ChannelConfig,
@@ -34,6 +36,7 @@ from luxrelay.channel.session import ChannelSession
 from luxrelay.channel.state import RowStore
 from luxrelay.errors import ChannelError, LuxRelayError, MessagingError
 
+_LOG: Final = logging.getLogger("luxrelay.channel")
 Result = TypeVar("Result")
 Input = Callable[[float, int], None]
 """Something to do with the session: told the monotonic seconds and the Unix milliseconds."""
@@ -81,6 +84,8 @@ class ReliableChannel:
         self._scope = anyio.CancelScope()
         self._ended = anyio.Event()
         self._taken_to = 0
+        self._working = False
+        self._closing = False
         self.began = False
         """A task has the channel, and lets go of its state at the end."""
         self._error: LuxRelayError | None = None
@@ -141,16 +146,31 @@ class ReliableChannel:
     async def close(self) -> None:
         """Unsubscribe, let go of the state, and end every wait. Idempotent; safe to cancel.
 
+        First the acknowledgements that others wait for are handed to the layer below, for
+        `SdsConfig.close_timeout_ms` at most; `acknowledgements_unsent` says how many were not.
         What is unacknowledged stays in the state, and is sent again when the channel is opened
         again. After a cancelled close the channel is closed all the same, a little later.
         """
-        self._scope.cancel()
+        if not self.closed:
+            self._closing = True
+            timeout_s = self._session.sds.config.close_timeout_ms / 1000
+            if self._working and timeout_s and self.acknowledgements_unsent:
+                self._scope.deadline = anyio.current_time() + timeout_s
+                self.message_events.close()
+                self._wake()
+            else:
+                self._scope.cancel()
         await self._ended.wait()
+
+    @property
+    def acknowledgements_unsent(self) -> int:
+        """Received segments whose acknowledgement has not left; final once `close` has returned."""
+        return self._session.acknowledgements_unsent
 
     @property
     def closed(self) -> bool:
         """Nothing can be sent any more."""
-        return self._scope.cancel_called or self._ended.is_set() or self._error is not None
+        return self._closing or self._ended.is_set() or self._error is not None
 
     @property
     def session(self) -> ChannelSession:
@@ -189,13 +209,35 @@ class ReliableChannel:
 
     async def _work(self, tasks: TaskGroup) -> None:
         """Step whenever there is something to do."""
+        self._working = True
         try:
-            while True:
+            while not self._closing:
                 await self._step(tasks)
                 if not self._inputs and not self._startable():
                     await self._wait()
+            await anyio.lowlevel.checkpoint()  # ends here when there is nothing to flush
+            await self._flush()
         except ChannelError as error:
             self._break(error)
+
+    async def _flush(self) -> None:
+        """Dispatch acknowledgements and nothing else, then end; `close` has set the deadline."""
+        session = self._session
+        session.flush(anyio.current_time(), self._clock_ms())
+        await self._call(partial(self._rows.commit, session.changes()))
+        tickets, waiting = session.outbox.acknowledging, (*self._dispatches, *session.drain())
+        self._dispatches = deque(
+            each for each in waiting if isinstance(each, Dispatch) and each.ticket in tickets
+        )
+        self._dispatch_signal.set()
+        self._dispatch_signal = anyio.Event()
+        while session.outbox.acknowledging:
+            if self._inputs:
+                self._inputs.popleft()(anyio.current_time(), self._clock_ms())
+            else:
+                self._signal = anyio.Event()
+                await self._signal.wait()
+        self._scope.cancel()
 
     async def _step(self, tasks: TaskGroup) -> None:
         """Feed what waits, commit, then let it take effect."""
@@ -219,12 +261,18 @@ class ReliableChannel:
             if isinstance(action, Dispatch):
                 self._dispatches.append(action)
             elif isinstance(action, Announce):
-                self.message_events.put(action.event)
+                self._announce(action)
             else:
                 tasks.start_soon(self._fetch, action)
         if self._dispatches:
             self._dispatch_signal.set()
             self._dispatch_signal = anyio.Event()
+
+    def _announce(self, action: Announce) -> None:
+        if isinstance(event := action.event, SenderClash):
+            fields = {"topic": self._topic, "sender": event.sender_id}
+            _LOG.warning("two instances have one sender id", extra={"fields": fields})
+        self.message_events.put(event)
 
     def _startable(self) -> bool:
         """Return whether a waiting call of `send` may go on."""
@@ -270,7 +318,8 @@ class ReliableChannel:
             self._break(error)
 
     def _received(self, envelope: Envelope, now: float, now_ms: int) -> None:
-        self._session.receive(envelope.payload, envelope.hint, envelope.proof, now, now_ms)
+        if not self._closing:
+            self._session.receive(envelope.payload, envelope.hint, envelope.proof, now, now_ms)
 
     async def _dispatch(self) -> None:
         """Hand payloads to the layer below, one after another; `dispatches_max` tasks do."""
@@ -307,7 +356,7 @@ class ReliableChannel:
             payload = await self._messaging.fetch(self._topic, hint)
 
         def act(now: float, now_ms: int) -> None:
-            if payload is not None:
+            if payload is not None and not self._closing:
                 self._session.receive(payload, hint, b"", now, now_ms, fetched=True)
             self._session.fetched(entry.message_id, now)
 
@@ -372,6 +421,9 @@ class ReliableChannel:
 
     def _end(self) -> None:
         """End every wait."""
+        if unsent := self.acknowledgements_unsent:
+            fields = {"topic": self._topic, "unsent": unsent}
+            _LOG.info("channel closed with acknowledgements unsent", extra={"fields": fields})
         self.message_events.close(self._error)
         error = self._error or ChannelError("the channel is closed", where=self._topic)
         for call in (*self._told, *self._sends):

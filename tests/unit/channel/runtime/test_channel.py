@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from luxrelay.channel import (
     RowStore,
     SdsConfig,
     SegmentationConfig,
+    SenderClash,
     SharedKeyEncryption,
     SqlitePersistence,
     StateTable,
@@ -67,11 +69,13 @@ def clock_ms() -> int:
     return EPOCH_MS + int(anyio.current_time() * 1000)
 
 
-def opened(wire: Wire, name: str, *, sds: SdsConfig = QUICK, **settings: Any) -> Any:
+def opened(
+    wire: Wire, name: str, *, sds: SdsConfig = QUICK, slow_ms: int = 0, **settings: Any
+) -> Any:
     """Open a channel for a participant."""
     return create_reliable_channel(
-        wire.messaging(), "chan", TOPIC, name, sds_config=sds, clock_ms=clock_ms,
-        rng=random.Random(name), **settings,
+        wire.messaging(), "chan", TOPIC, name, sds_config=sds,
+        clock_ms=lambda: clock_ms() - slow_ms, rng=random.Random(name), **settings,
     )  # fmt: skip
 
 
@@ -903,5 +907,134 @@ def test_a_loss_is_told_however_often_the_program_restarts(what: str) -> None:
                         await until(b, MessageLost)
                 told.append(not session.cancelled_caught)
         assert told == [False] * 6 + [True]
+
+    run("virtual", main)
+
+
+SHORT_LOG = SdsConfig(bloom_capacity=0, log_max=20)
+
+
+async def fill_the_log(*senders: Any) -> None:
+    """Send twice as much as `SHORT_LOG` holds."""
+    for number in range(40):
+        await senders[number % len(senders)].send(b"%d" % number)
+        await anyio.sleep(1)
+
+
+async def ending(channel: Any) -> Any:
+    """Send a message and return the event that ends it."""
+    await channel.send(b"mine")
+    return (await until(channel, MessageSent, MessageSendError))[0]
+
+
+@pytest.mark.trial
+@pytest.mark.parametrize("others", ["a", "ac"])
+@pytest.mark.parametrize("slow_ms", [300_000, 900_000, 86_400_000, EPOCH_MS])
+def test_a_participant_with_a_slow_clock_is_heard(slow_ms: int, others: str) -> None:
+    """Also when its clock says 1970, and logs reach back only seconds (P59)."""
+
+    async def main() -> None:
+        async with Wire() as wire, AsyncExitStack() as stack:
+            enter = stack.enter_async_context
+            right = [await enter(opened(wire, name, sds=SHORT_LOG)) for name in others]
+            slow = await enter(opened(wire, "b", sds=SHORT_LOG, slow_ms=slow_ms))
+            await fill_the_log(*right)
+            assert isinstance(await ending(slow), MessageSent)
+            assert not any(each.session.sds.stats.stale for each in right)
+
+    run("virtual", main)
+
+
+@pytest.mark.trial
+def test_a_stale_sender_is_told_and_heard_the_next_time() -> None:
+    """It has heard nobody before it writes, and the channel is quiet (P59)."""
+    quiet = replace(SHORT_LOG, sync_interval_ms=300_000)
+
+    async def main() -> None:
+        async with Wire() as wire, opened(wire, "a", sds=quiet) as a:
+            await fill_the_log(a)
+            await anyio.sleep(60)
+            async with opened(wire, "b", sds=quiet, slow_ms=3_600_000) as b:
+                assert "probably stale: its clock is 3,626 s behind" in (await ending(b)).error
+                assert isinstance(await ending(b), MessageSent)
+
+    run("virtual", main)
+
+
+@both
+def test_close_sends_the_acknowledgements_that_are_due(backend: str) -> None:
+    """More of them than one sync message holds, long before their timer (P60)."""
+    late = replace(
+        QUICK, acknowledge_after_ms=600_000, causal_history_max=6, close_timeout_ms=60_000
+    )
+
+    async def main() -> None:
+        async with Wire() as wire, opened(wire, "a") as a:
+            async with opened(wire, "b", sds=late) as b:
+                for number in range(20):
+                    await a.send(b"%d" % number)
+                await until(b, MessageReceived, count=20)
+            assert b.acknowledgements_unsent == 0
+            await until(a, MessageSent, count=20)
+
+    run(backend, main)
+
+
+@pytest.mark.parametrize(
+    ("below", "timeout_ms", "took_s"), [("hangs", 700, 0.7), ("refuses", 700, 0), ("works", 0, 0)]
+)
+def test_close_is_bounded_and_counts_what_did_not_leave(
+    below: str, timeout_ms: int, took_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It waits `close_timeout_ms` at most (P60)."""
+
+    async def main() -> None:
+        async with Wire() as wire, opened(wire, "a") as a:
+            async with opened(wire, "b", sds=replace(QUICK, close_timeout_ms=timeout_ms)) as b:
+                await a.send(b"one")
+                await until(b, MessageReceived)
+                wire.down = "down" if below == "refuses" else None
+                if below == "hangs":
+                    layer = type(wire.messaging())
+                    monkeypatch.setattr(layer, "send", lambda *_, **__: anyio.sleep_forever())
+                began = anyio.current_time()
+            assert anyio.current_time() - began == pytest.approx(took_s)
+            assert b.acknowledgements_unsent == 1
+
+    run("virtual", main)
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_instances_with_one_sender_id_are_all_told(count: int) -> None:
+    """Whatever their clocks say; each once, and then they fall silent (P61)."""
+
+    async def main() -> None:
+        async with Wire(delay_s=(0.01, 0.1)) as wire, AsyncExitStack() as stack:
+            enter = stack.enter_async_context
+            twins = [await enter(opened(wire, "a", slow_ms=n * 10**7)) for n in range(count)]
+            await twins[0].send(b"one")
+            for twin in twins:
+                assert (await until(twin, SenderClash))[0].sender_id == "a"
+            with anyio.move_on_after(120) as waited:
+                await until(twins[0], SenderClash)
+            assert waited.cancelled_caught
+            assert wire.stats.sent < 30
+
+    run("virtual", main)
+
+
+def test_earlier_runs_are_no_other_instance() -> None:
+    """With and without state, a clock that goes back, and a store that replays all (P61)."""
+    kept = replace(QUICK, persistence=MemoryPersistence())
+
+    async def main() -> None:
+        async with Wire(stored=True, duplication=0.5) as wire, opened(wire, "b"):
+            for number, sds in enumerate((kept, QUICK, kept, kept)):
+                async with opened(wire, "a", sds=sds, slow_ms=number * 10**6) as a:
+                    await a.send(b"%d" % number)
+                    with anyio.move_on_after(100) as waited:
+                        await until(a, SenderClash)
+                    assert waited.cancelled_caught
+            assert a.session.sds.stats.own
 
     run("virtual", main)

@@ -1,0 +1,108 @@
+"""The Lamport clock of a participant, and the salt of its message ids. Pure.
+
+Both only rise, also over restarts and when the wall clock goes back.
+
+*Decides* how much of a received clock is believed. One participant moves ours by
+``clock_ahead_max_ms`` beyond the wall clock at most. When more than half of the others are further
+ahead, it is our wall clock that is slow, and their time takes its place. One other participant
+alone is no majority, until following it is the only way to be heard: it has sent half a log, or a
+message of ours was too old for it.
+
+*Bounds*: ``clock_witnesses_max`` participants, ``clock_behind_max_ms``.
+
+Source: SDS (Lamport clock); decisions C6, P59.
+"""
+
+from __future__ import annotations
+
+from statistics import median_low
+from typing import Final
+
+from luxrelay.channel.params import SdsConfig
+from luxrelay.channel.state import Journal, Row, StateTable
+from luxrelay.channel.wire import LAMPORT_MAX
+
+_KEY: Final = b"clock"
+
+
+class LamportClock:
+    """Milliseconds, or more when more happened.
+
+    In all methods ``now`` is monotonic seconds and ``now_ms`` Unix milliseconds.
+
+    Args:
+        config: The ``clock_…`` fields and ``log_max``.
+        journal: Where changes are written down.
+        now_ms: The clock begins here.
+
+    """
+
+    def __init__(self, config: SdsConfig, journal: Journal, now_ms: int) -> None:
+        self._config = config
+        self._journal = journal
+        self._salt = 0
+        self._origins: dict[str, int] = {}
+        """By participant, last heard last: its clock less our monotonic milliseconds."""
+        self._until_one_counts = config.log_max // 2
+        self._believed = 0
+        self.last_heard = 0
+        """The clock of the last message of another participant, as it was sent."""
+        self.value = now_ms
+        """The clock."""
+
+    def tick(self, now_ms: int) -> int:
+        """Return the clock of a new message of ours."""
+        self.value = min(max(now_ms, self.value + 1, self._believed), LAMPORT_MAX)
+        self._save()
+        return self.value
+
+    def hear(self, sender_id: str, clock: int, now: float, now_ms: int) -> None:
+        """Note the clock of another participant's message, whether or not it is delivered."""
+        self.last_heard = clock
+        if clock > now_ms + self._config.clock_behind_max_ms:
+            return
+        origins, origin = self._origins, clock - int(now * 1000)
+        origins[sender_id] = max(origin, origins.pop(sender_id, origin))
+        if len(origins) > self._config.clock_witnesses_max:
+            del origins[next(iter(origins))]
+        self._until_one_counts -= 1
+        self._believed = max(self._believed, self._within_reason(clock, now, now_ms))
+
+    def adopt(self, clock: int, now: float, now_ms: int) -> int:
+        """Move to the clock of a delivered message; return what of it is believed."""
+        clock = self._within_reason(clock, now, now_ms)
+        if self.value < clock:
+            self.value = clock
+            self._save()
+        return clock
+
+    def catch_up(self, now: float, now_ms: int) -> None:
+        """Follow the others even if they are only one: a message of ours was too old for them."""
+        self._until_one_counts = 0
+        self.adopt(self.last_heard, now, now_ms)
+
+    def salt(self, now_ms: int) -> int:
+        """Return a salt that no message of ours had: Unix nanoseconds, or a little more."""
+        self._salt = max(now_ms * 1_000_000, self._salt + 1)
+        return self._salt
+
+    def restore(self, row: Row) -> None:
+        """Go on from what was kept; other rows are not looked at."""
+        if row.table is StateTable.META and row.key == _KEY and row.value is not None:
+            self.value = max(self.value, int.from_bytes(row.value[:8], "big"))
+            self._salt = int.from_bytes(row.value[8:], "big")
+
+    def _within_reason(self, clock: int, now: float, now_ms: int) -> int:
+        ahead_ms = self._config.clock_ahead_max_ms
+        limit = max(now_ms + ahead_ms, self.value)
+        if clock > limit and len(self._origins) >= (2 if self._until_one_counts > 0 else 1):
+            theirs = median_low(self._origins.values()) + int(now * 1000)
+            # Others may be ahead only because one fast clock has moved them. With a margin on top
+            # of that, all would move each other further with every message.
+            margin_ms = ahead_ms if theirs > now_ms + 2 * ahead_ms else 0
+            limit = max(limit, theirs + margin_ms)
+        return min(clock, limit)
+
+    def _save(self) -> None:
+        value = self.value.to_bytes(8, "big") + self._salt.to_bytes(16, "big")
+        self._journal.put(StateTable.META, _KEY, value)
