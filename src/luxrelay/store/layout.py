@@ -268,6 +268,8 @@ def encode_row(row: MessageRow) -> bytes:
     return b"".join((fixed, row.source, row.header, row.inline_blob, tail))
 
 
+ROW_HEAD: Final = _ROW
+"""What a header row begins with, for the loop that reads a page."""
 pack_head: Final = _ROW.pack
 """Return what stands in a ``headers`` row before source, header and blob: received_at, expires_at,
 finality, place, and the lengths of blob, source and header."""

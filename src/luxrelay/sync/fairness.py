@@ -178,6 +178,8 @@ class FairQueue:
         self._in = Budget.full(config.in_bytes_per_s, config.burst_s, now)
         self._peers: dict[str, _Peer] = {}
         self._calls: dict[int, _Call] = {}
+        self._holding: dict[int, _Call] = {}
+        """Calls with bytes in memory: few, however many wait."""
         self._virtual = 0.0
         self._reading = 0
         self._held = 0
@@ -217,7 +219,7 @@ class FairQueue:
     def ask(self, call: int, now: float) -> None:
         """Let the call wait for its next turn; what it held has been taken by its reader."""
         entry = self._calls[call]
-        self._release(entry)
+        self._release(call, entry)
         peer = self._peers[entry.peer]
         entry.waiting, entry.asked_at = True, now
         # Who was away a moment, to send what it had read, keeps its share; who was long, does not.
@@ -236,6 +238,8 @@ class FairQueue:
         entry.held, entry.sending_until = size, now + self._config.sending_s
         entry.stalled_at = now + self._config.stall_s if size else float("inf")
         self._held += size
+        if size:
+            self._holding[call] = entry
         peer.outgoing.take(size, now)
         self._out.take(size, now)
         self._pump(now)
@@ -245,7 +249,7 @@ class FairQueue:
         entry = self._calls.pop(call, None)
         if entry is None:
             return
-        self._release(entry)
+        self._release(call, entry)
         peer = self._peers[entry.peer]
         if entry.reading:
             self._reading -= 1
@@ -268,7 +272,7 @@ class FairQueue:
         """Do what was put off until now."""
         for call, entry in self._calls.items():
             if entry.stalled_at <= now:
-                self._release(entry)
+                self._release(call, entry)
                 self._actions.append(Stalled(call))
         self._pump(now)
 
@@ -281,7 +285,7 @@ class FairQueue:
 
     def wake_at(self) -> float | None:
         """Return when `wake` has something to do, monotonic seconds; None for never."""
-        soonest = min([each.stalled_at for each in self._calls.values()], default=float("inf"))
+        soonest = min([each.stalled_at for each in self._holding.values()], default=float("inf"))
         if self._wake_at is not None:
             soonest = min(soonest, self._wake_at)
         return None if soonest == float("inf") else soonest
@@ -307,12 +311,13 @@ class FairQueue:
         """Grant turns while there are some and somebody may have one."""
         self._wake_at = None
         while self._reading < self._config.turns_max and self._held < self._config.held_bytes_max:
+            sending = [each for each in self._holding.values() if each.sending_until > now]
+            if sum([each.held for each in sending]) >= self._config.sending_bytes_max:
+                if any(each.waiting for each in self._calls.values()):
+                    self._wake_at = min(each.sending_until for each in sending)
+                return
             chosen = self._next(now)
             if chosen is None:
-                return
-            sending = [c for c in self._calls.values() if c.held and c.sending_until > now]
-            if sum([each.held for each in sending]) >= self._config.sending_bytes_max:
-                self._wake_at = min(each.sending_until for each in sending)
                 return
             entry = self._calls[chosen]
             self._virtual = max(self._virtual, entry.start)
@@ -344,7 +349,8 @@ class FairQueue:
             self._wake_at = now + pause
         return best
 
-    def _release(self, entry: _Call) -> None:
+    def _release(self, call: int, entry: _Call) -> None:
+        self._holding.pop(call, None)
         self._held -= entry.held
         entry.held, entry.stalled_at = 0, float("inf")
 

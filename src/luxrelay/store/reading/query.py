@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -256,8 +256,10 @@ def _scan(
     timed = bool(query.from_time or query.to_time)
     lowest = 0 if query.held else now_ms + 1
     parts_of, seq_of = layout.row_parts, _SEQ.unpack_from
-    reached, reached_ms, first_served, last_key = scan.reached, scan.reached_ms, 0, b""
-    for key, value in islice(rows, bounds.rows):
+    rows = rows if timed or bounds.skip else _scan_plain(rows, scan, bounds, lowest)
+    reached, reached_ms = scan.reached, scan.reached_ms
+    first_served, last_key = scan.first_served, scan.last_key
+    for key, value in islice(rows, bounds.rows - len(scan.messages)):
         parts = parts_of(value)
         (seq,) = seq_of(key)
         if parts[1] >= lowest:
@@ -287,6 +289,40 @@ def _scan(
         scan.slot_goes_on = any(layout.expires_at_of(value) >= lowest for _, value in rest)
     scan.reached, scan.reached_ms = reached, reached_ms
     scan.first_served, scan.last_key = first_served, last_key
+
+
+def _scan_plain(
+    rows: Iterator[tuple[bytes, bytes]], scan: PageScan, bounds: PageBounds, lowest_ms: int
+) -> Iterator[tuple[bytes, bytes]]:
+    """Take the first rows while each is the next sequence with its blob in it; return the rest.
+
+    Nearly all rows are such, and without a call for each they take half the time. Whatever else
+    a row is, damaged included, is left to `_scan`.
+    """
+    head_of, start, seq_of = layout.ROW_HEAD.unpack_from, layout.ROW_HEAD.size, _SEQ.unpack_from
+    keep, room, seq, last_key = scan.messages.append, bounds.bytes, scan.reached + 1, b""
+    inline, least = int(_INLINE), c.MIN_HEADER_BYTES
+    for key, value in islice(rows, min(bounds.messages, bounds.rows)):
+        if len(value) > start:
+            received, expires, finality, place, blob_len, source_len, header_len = head_of(value)
+            begin = start + source_len
+            end = begin + header_len
+            if (
+                place == inline
+                and expires >= lowest_ms
+                and len(value) == end + blob_len
+                and least <= header_len <= room - blob_len
+                and seq_of(key)[0] == seq
+            ):
+                header, source = value[begin:end], value[start:begin]
+                keep(StoredMessage(header, value[end:], received, expires, source, finality))
+                room, seq, last_key = room - header_len - blob_len, seq + 1, key
+                continue
+        rows = chain([(key, value)], rows)
+        break
+    scan.first_served = scan.reached + 1 if last_key else 0
+    scan.reached, scan.last_key, scan.size_bytes = seq - 1, last_key, bounds.bytes - room
+    return rows
 
 
 def read_gaps(

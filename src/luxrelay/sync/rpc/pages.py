@@ -51,6 +51,7 @@ _SIDECAR_LEN: Final = b"\x50"
 """Field 6, varint."""
 _BATCH: Final = b"\x4a"
 """Field 9, a message."""
+_SEQ: Final = slice(c.OFFSET_SEQ, c.OFFSET_SEQ + 8)
 _CACHED: Final = 4_096
 """Prefixes remembered; lengths and the upper bits of times repeat from message to message."""
 
@@ -440,7 +441,11 @@ class _LaneScan:
     def admit(self, rows: Sequence[StoreRow]) -> int:
         """Count rows; return how many until the status would have to name too many gaps."""
         expected, timed, admitted = self._expected, self._request.timed, len(rows)
-        for index, row in enumerate(rows):
+        # As many sequences as they span leave no gap, which is seen without a call for each row.
+        seqs = {row.header_bytes[_SEQ] for row in rows}
+        if rows and rows[0].seq == expected == rows[-1].seq + 1 - len(seqs):
+            expected += len(seqs)
+        for index, row in enumerate(rows if expected == self._expected else ()):
             seq = row.seq
             if seq > expected and not timed:
                 if len(self._gaps) == self._config.gaps_max:

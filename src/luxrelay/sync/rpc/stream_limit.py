@@ -97,6 +97,7 @@ class StreamGate:
         self._next = 0
         self._closed = False
         self._watcher: threading.Thread | None = None
+        self._idle = False
         self._crowded = 0
 
     def enter(
@@ -123,7 +124,9 @@ class StreamGate:
             if self._watcher is None:
                 self._watcher = threading.Thread(target=self._watch, name=self._name, daemon=True)
                 self._watcher.start()
-            self._changed.notify()
+            # All lives are equally long, so a watcher that waits for an end wakes in time.
+            if self._idle:
+                self._changed.notify()
             ticket = self._next
         if given is not None:
             given.cancel()
@@ -142,7 +145,6 @@ class StreamGate:
         with self._changed:
             self._active.pop(ticket, None)
             self._leaving.discard(ticket)
-            self._changed.notify()
 
     @property
     def active(self) -> int:
@@ -215,6 +217,7 @@ class StreamGate:
         )
 
     def _watch(self) -> None:
+        seen = 0
         while True:
             with self._changed:
                 if self._closed:
@@ -225,7 +228,9 @@ class StreamGate:
                     each.end = _FOR_EVER
                 if not overdue:
                     soonest = min((each.end for each in self._active.values()), default=_FOR_EVER)
-                    self._changed.wait(None if soonest == _FOR_EVER else soonest - now)
+                    self._idle = soonest == _FOR_EVER and seen == self._next
+                    seen = self._next
+                    self._changed.wait(None if self._idle else min(soonest - now, self._life_s))
             for each in overdue:
                 each.cancel()
 
