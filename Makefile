@@ -110,6 +110,10 @@ soak: setup  ## memory over 1,000,000 messages and 10,000 connects, in the route
 	LUXRELAY_SOAK_NET_MESSAGES=$(SOAK_MESSAGES) LUXRELAY_SOAK_NET_CONNECTS=$(SOAK_CONNECTS) LUXRELAY_NET_DEADLINE_S=14400 \
 	  $(BIN)/pytest tests/integration/net/test_net_soak.py -s -o faulthandler_timeout=0
 
+.PHONY: model
+model: $(STAMPS)/packages  ## 2,000 histories of 100 steps through the real doors, each answer held against a model; ARGS="--histories 50 --seed 7"
+	PYTHONPATH=tests/doors $(BIN)/python tests/model/model_histories.py --jobs $(JOBS) $(ARGS)
+
 .PHONY: soak-whole
 soak-whole: setup  ## two hours of three relays, an archive and 20 clients with churn, kills and expiry: nothing grows, nothing is lost; ARGS="--minutes 20 --rate 300"
 	$(BIN)/python bench/soak_whole.py $(ARGS)

@@ -552,8 +552,8 @@ class RelayStore(StoreReading):
         require_ms("now_ms", now_ms)
         self._recovery.try_again()
         with self._gate.passage():
-            self._touch()
             stats = self._collector.cycle(now_ms, now)
+            self._make_durable()  # it moves contiguous heads, which no power cut may take back
             # Messages of a short life are dropped while still in memory, so no write buffer ever
             # fills, and one unflushed head keeps the log of all of them (P69).
             if self._database.file_bytes()[0] > self.config.wal_bound(self._ledger.size_bytes):

@@ -173,8 +173,13 @@ class CatchUp:
         self._begin_round()
         self._advance(now)
 
-    def heads_received(self, request: int, heads: Iterable[PeerHead], now: float) -> None:
-        """Take a peer's listing: lanes in which it is ahead are opened or extended."""
+    def heads_received(
+        self, request: int, heads: Iterable[PeerHead], now: float, held: Spans | None = None
+    ) -> None:
+        """Take a peer's listing: lanes in which it is ahead are opened or extended.
+
+        ``held`` has the sequences that it holds of some lanes, where it was asked for them.
+        """
         asked = self._requests.pop(request, None)
         if asked is None or self._finished:
             return
@@ -190,6 +195,8 @@ class CatchUp:
                 continue
             peer.heads[head.namespace_id] = head
             self._extend(head)
+            if held and head.namespace_id in held and (lane := self._lanes.get(head.namespace_id)):
+                lane.lacks_too(peer, held[head.namespace_id])
         self._revive()
         self._advance(now)
 

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.heads import PeerHead, SeqRange, missing_up_to, overlap
+from luxrelay.sync.held import lacking, union
 from luxrelay.sync.messages import SyncStatus
 from luxrelay.sync.peers import PeerRecord
 from luxrelay.sync.report import Outcome
@@ -256,6 +257,19 @@ class LaneRecord:
         """Do not ask the peer for these sequences in this run; nothing is skipped over them."""
         if spans and self.holes.mark(spans, peer.bit):
             self.held_back[peer.bit] = spans[-1].last
+
+    def lacks_too(self, peer: PeerRecord, held: Sequence[SeqRange]) -> None:
+        """Ask a peer for no hole between our messages when it holds nothing of any (P57).
+
+        Near holes are asked for as one range, so what lies between would come at every catch-up.
+        """
+        head = peer.heads[self.namespace_id]
+        inner = [h.span for h in self.holes if h.last < self.proven and not h.tried & peer.bit]
+        # What its head claims is asked for all the same: that is how withholding shows.
+        claim = SeqRange(head.floor_seq + 1, head.contiguous_seq)
+        if lacking(inner, union([*held, claim]) if claim.size > 0 else held) == inner:
+            self.holes.mark(inner, peer.bit)
+            self.disowned.setdefault(peer.bit, inner[:_DISOWNED_MAX])
 
     def reached(self, contiguous_seq: int) -> None:
         """Take the store's word for how far it has come."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import queue
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
@@ -81,6 +81,7 @@ class Cancelled(Protocol):
 class _Listed:
     request: int
     heads: list[PeerHead]
+    held: Spans
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +189,8 @@ class _Run:
         self._plain = {each.address for each in clients if each.config.frame_messages == 1}
         """Relays that answer for one namespace a call."""
         self._answers: queue.SimpleQueue[_Answer] = queue.SimpleQueue()
+        self._holed: set[NamespaceId] = set()
+        """Our lanes with several holes."""
         self._scope = CallScope()
         self._reasons: dict[str, str] = {}
         """What the last call that failed came to, by peer."""
@@ -204,6 +207,7 @@ class _Run:
     ) -> CatchUpReport:
         """Drive the machine until it has finished."""
         heads, gaps = self._own()
+        self._holed = {name for name, holes in gaps.items() if len(holes) > 1}
         self._machine.start(heads, gaps, self._clock())
         told_at = self._clock()
         while not self._act():
@@ -277,9 +281,9 @@ class _Run:
         match answer:
             case _Came(request, size_bytes):
                 self._machine.came(request, size_bytes, self._clock())
-            case _Listed(request, heads):
+            case _Listed(request, heads, held):
                 self._due.pop(request, None)
-                self._machine.heads_received(request, heads, self._clock())
+                self._machine.heads_received(request, heads, self._clock(), held)
             case _Fetched():
                 self._take(answer)
             case _Failed(request):
@@ -343,9 +347,29 @@ class _Run:
                     listed.append(head)
                     if not len(listed) % _HEADS_A_STEP and ask.request in self._due:
                         self._moved(ask)
-            return _Listed(ask.request, listed)
+            return _Listed(ask.request, listed, self._held(ask, listed))
 
         self._answers.put(_guarded(ask.request, work))
+
+    def _held(self, ask: AskHeads, heads: Sequence[PeerHead]) -> Spans:
+        """Return what a peer holds of lanes with holes on both sides; no call without such."""
+        both = {
+            head.namespace_id
+            for head in heads
+            if head.namespace_id in self._holed
+            and (head.contiguous_seq < head.latest_seq or 0 < head.earliest_seq < head.floor_seq)
+        }
+        found: dict[NamespaceId, Sequence[SeqRange]] = {}
+        if not both:
+            return found
+        listing = self._clients[ask.peer].list_held(ask.parent, scope=self._scope)
+        room = self._config.heads_max
+        with suppress(LuxRelayError), closing(listing):  # without it, pages say the same
+            for lane in islice(listing, len(heads)):
+                if lane.namespace_id in both and not lane.cut and len(lane.spans) <= room:
+                    found[lane.namespace_id] = lane.spans
+                    room -= len(lane.spans)
+        return found
 
     def _fetch(self, asks: Sequence[AskPage]) -> None:
         """Ask for pages in one call; of a relay that knows no such call one after the other."""

@@ -1,0 +1,198 @@
+"""What is true of a relay and of a subscriber, in dictionaries; no code of the store is used.
+
+`Truth` sees each message that comes to a relay with its verdict, refuses a verdict that the rules
+do not allow, and keeps the rows that follow. Which messages a full relay evicts is the relay's
+choice; the model demands that it has a quota and counts them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from model_relays import TTL_MS
+
+from luxrelay.bus import Code, MsgHeader, Verdict
+from luxrelay.bus.seq_ranges import ToldGaps
+from luxrelay.sync.following import Followed, FollowedBeyond, FollowedDropped, FollowedLive
+
+TOLERANCE_MS = 30_000
+Slot = tuple[bytes, int]
+
+
+class Row(NamedTuple):
+    """A message at one relay."""
+
+    header: MsgHeader
+    blob: bytes
+    expires_at: int
+
+
+def slot_of(header: MsgHeader) -> Slot:
+    """Return lane and sequence."""
+    return header.namespace_id, header.seq
+
+
+def members(spans: Iterable[Any]) -> list[int]:
+    """Return the sequences of inclusive ranges, in their order."""
+    return [seq for first, last in spans for seq in range(first, last + 1)]
+
+
+@dataclass
+class Truth:
+    """One relay."""
+
+    tight: bool = False
+    """It has a quota of a few messages."""
+    rows: dict[Slot, Row] = field(default_factory=dict)
+    latest: Counter[bytes] = field(default_factory=Counter)
+    floor: Counter[bytes] = field(default_factory=Counter)
+    fresh: list[MsgHeader] = field(default_factory=list)
+    """Stored during this step."""
+    receipts: dict[bytes, Row] = field(default_factory=dict)
+    """Acknowledged since its start, by digest."""
+    gone: int = 0
+    """Rows expired or evicted since its start."""
+    started_ms: int = 0
+    caught_up: bool = False
+    jumped: bool = False
+    """Its clock was set since its start."""
+    believed_ms: int | None = 0
+    """Error of its clock at its start; None once a deletion cycle has seen another."""
+
+    def served(self, lane: bytes, now_ms: int) -> dict[int, Row]:
+        """Return the rows of a lane that are not past their time, ascending."""
+        found = {seq: row for (name, seq), row in self.rows.items() if name == lane}
+        return {seq: found[seq] for seq in sorted(found) if found[seq].expires_at > now_ms}
+
+    def serves(self, header: MsgHeader, now_ms: int) -> bool:
+        """Return whether readers get this very message."""
+        row = self.rows.get(slot_of(header))
+        return row is not None and row.header == header and row.expires_at > now_ms
+
+    def contiguous(self, lane: bytes) -> int:
+        """Return the highest sequence with no hole above the floor (P25)."""
+        seq = self.floor[lane]
+        while (lane, seq + 1) in self.rows:
+            seq += 1
+        return seq
+
+    def judged(self, door: str, row: Row, verdict: Verdict, now_ms: int, *, evicted: bool) -> None:
+        """Take a message that came; ``evicted`` when rows made room during its batch."""
+        header, (lane, seq) = row.header, slot_of(row.header)
+        old = self.rows.get((lane, seq))
+        same = old is not None and old.header == header
+        lives = old is not None and old.expires_at > now_ms
+        lower = lives and old.header.content_id < header.content_id
+        beaten = old is not None and not same and (door == "publish" or lower)
+        ahead_ms = header.timestamp - now_ms
+        untimely = (ahead_ms if door == "sync" else abs(ahead_ms)) > TOLERANCE_MS
+        expired = row.expires_at <= now_ms
+        allowed = {
+            Code.OK: not (expired or untimely) and (evicted or not (same or beaten)),
+            Code.DUPLICATE: same,
+            Code.CONTENTION: beaten,
+            Code.EXPIRED: expired or (same and not lives),
+            Code.STORE_FULL: self.tight,
+            Code.TIMESTAMP_INVALID: untimely,
+        }
+        assert allowed.get(verdict.code), f"{door} of {seq}: {verdict.code.name} {verdict.reason}"
+        if verdict.accepted:
+            self.rows[lane, seq] = row
+            self.latest[lane] = max(seq, self.latest[lane])
+            self.fresh.append(header)
+
+    def forget(self, slots: Iterable[Slot]) -> None:
+        """Rows are gone, and nothing at or below them is expected (P25)."""
+        for lane, seq in list(slots):
+            del self.rows[lane, seq]
+            self.floor[lane] = max(seq, self.floor[lane])
+            self.gone += 1
+
+    def expire(self, now_ms: int) -> None:
+        """Every row past its time is gone (P14)."""
+        self.forget(slot for slot, row in self.rows.items() if row.expires_at <= now_ms)
+
+    def fate(self, acknowledged: Row, now_ms: int) -> tuple[str, bytes]:
+        """Return what a receipt says now, and the winner of its slot (P56)."""
+        row = self.rows.get(slot_of(acknowledged.header))
+        if row is not None and row.header != acknowledged.header:
+            return "superseded", row.header.content_id
+        if (row or acknowledged).expires_at <= now_ms:
+            return "expired", b""
+        return ("evicted" if row is None else "stored"), b""
+
+
+def row_of(header: MsgHeader, blob: bytes, received_ms: int) -> Row:
+    """Return the row of a message that comes (P14)."""
+    return Row(header, blob, min(received_ms, header.timestamp) + TTL_MS)
+
+
+@dataclass
+class Subscriber:
+    """An application that keeps its positions and told gaps from relay to relay."""
+
+    positions: Counter[bytes] = field(default_factory=Counter)
+    gaps: ToldGaps = field(default_factory=ToldGaps)
+    told: set[bytes] = field(default_factory=set)
+    """Content ids."""
+    watched: set[Slot] = field(default_factory=set)
+    """Slots told, or told as missing, on this stream: whatever comes into them is due as late."""
+    relay: Any = None
+    events: Any = None
+
+    def leave(self) -> None:
+        """End its stream."""
+        if self.events is not None:
+            self.events.close()
+        self.relay = self.events = None
+        self.watched.clear()
+
+    def listen(self, truth: Truth, seen: Counter[str]) -> None:
+        """Read until the relay is silent: nothing is untrue, repeated, or left out in silence."""
+        now_ms, dropped = self.relay.now_ms, 0
+        due = [
+            header
+            for header in truth.fresh
+            if header.seq > self.positions[header.namespace_id] or slot_of(header) in self.watched
+        ]
+        for _beat in range(2):
+            for event in iter(self.events.__next__, None):
+                if isinstance(event, Followed):
+                    self._message(event, truth, now_ms)
+                    seen["late messages"] += event.late
+                elif isinstance(event, FollowedDropped):
+                    dropped += event.late
+                elif isinstance(event, FollowedBeyond):
+                    assert truth.latest[event.namespace_id] < event.position, "not beyond the head"
+                elif not isinstance(event, FollowedLive):
+                    self._gap(event, truth, now_ms)
+                    seen["told gaps"] += 1
+        seen["told drops"] += dropped
+        missed = [h.seq for h in due if truth.serves(h, now_ms) and h.content_id not in self.told]
+        assert len(missed) <= dropped, f"a subscriber is not told of {missed}"
+
+    def _message(self, event: Followed, truth: Truth, now_ms: int) -> None:
+        header = MsgHeader.decode(event.message.header)
+        lane, seq = slot_of(header)
+        assert truth.serves(header, now_ms), f"{seq} is told and not held"
+        assert event.message.blob == truth.rows[lane, seq].blob, f"{seq} has another blob"
+        assert header.content_id not in self.told, f"{seq} is told twice"
+        if not event.late:
+            assert seq == self.positions[lane] + 1, f"{seq} follows {self.positions[lane]}"
+            self.positions[lane] = seq
+            self.watched.add((lane, seq))
+        self.told.add(header.content_id)
+
+    def _gap(self, gap: Any, truth: Truth, now_ms: int) -> None:
+        lane, seqs = gap.namespace_id, range(gap.first, gap.last + 1)
+        assert gap.first <= self.positions[lane] + 1, f"{gap} leaves something out"
+        if gap.last > self.positions[lane]:
+            assert truth.served(lane, now_ms).keys().isdisjoint(seqs), f"{gap} is held"
+            self.positions[lane] = gap.last
+        if gap.reason == "expired":
+            assert gap.last <= truth.floor[lane], f"{gap} is expected still"
+        else:
+            self.watched.update((lane, seq) for seq in seqs)
