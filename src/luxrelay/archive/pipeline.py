@@ -126,6 +126,8 @@ def _tell(options: SourceOptions, offsets: Mapping[str, int] | None) -> HandoffR
                     if options.namespaces
                     else list(client.list_heads(options.parent))
                 )
+                if not options.namespaces:
+                    heads += _empty_parents(heads, options.parent)
                 marks = watermarks(heads, offsets)
                 for first in range(0, len(marks), BATCH):
                     client.set_watermarks(marks[first : first + BATCH])
@@ -133,6 +135,16 @@ def _tell(options: SourceOptions, offsets: Mapping[str, int] | None) -> HandoffR
         except (SyncUnreachableError, SyncRemoteError) as error:
             refused[relay] = error.what
     return HandoffReport(told=told, refused=refused)
+
+
+def _empty_parents(heads: Sequence[PeerHead], named: bytes | None) -> list[PeerHead]:
+    """Return heads for parents that have lanes alone, and so no head at the relay.
+
+    A parent's watermark is what keeps the lane of a new sender until the next run has seen it.
+    """
+    parents = {head.parent_id for head in heads} | ({NamespaceId(named)} if named else set())
+    parents -= {head.namespace_id for head in heads}
+    return [PeerHead(namespace_id=name, parent_id=name) for name in sorted(parents)]
 
 
 def watermarks(heads: Sequence[PeerHead], offsets: Mapping[str, int] | None) -> list[Watermark]:
