@@ -1,9 +1,9 @@
-"""One head, one gap and one receipt for every door, and their JSON. Pure.
+"""One head and one gap for every door, and their JSON; the receipt is in `verdict`. Pure.
 
 A field has the same name in Python and in the `.proto` files, and that name in camel case in JSON.
 Bytes are 0x and hex digits there. What an older node does not say has the field's default.
 
-Source: LP-6421 §2.2; decisions P22, P25, P53, P56, P65.
+Source: LP-6421 §2.2; decisions P22, P25, P53, P65.
 """
 
 from __future__ import annotations
@@ -14,10 +14,7 @@ from typing import Any, NamedTuple
 
 from luxrelay.bus.constants import ZERO_HASH
 from luxrelay.bus.header import NamespaceId
-from luxrelay.bus.verdict import Code, VerdictKind
 from luxrelay.wire import from_hex
-
-_CODE_NAMES = {int(code): code.name.lower() for code in Code}
 
 
 class SeqRange(NamedTuple):
@@ -104,7 +101,7 @@ class Head:
             contiguous_seq=int(value["contiguousSeq"]),
             latest_seq=latest,
             finalized_seq=int(value["finalizedSeq"]),
-            latest_header_hash=_bytes(value.get("latestHeaderHash")) if latest else b"",
+            latest_header_hash=from_hex(value.get("latestHeaderHash", "")) if latest else b"",
             latest_timestamp=int(value["latestTimestamp"]),
             messages=int(value["messages"]),
             size_bytes=int(value["sizeBytes"]),
@@ -147,81 +144,5 @@ class Gap:
         }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Receipt:
-    """What became of one published message."""
-
-    verdict: int
-    """0 accept, 1 ignore, 2 reject (`luxrelay.bus.VerdictKind`)."""
-    code: int = 0
-    """Why (`luxrelay.bus.Code`); 0 for an accepted message."""
-    reason: str = ""
-    """For people: what was wrong."""
-    stored: bool = False
-    """The message is durable on the node."""
-    peers_sent: int = 0
-    """Peers it was sent to at once."""
-    message_id: bytes = b""
-    """SHA3-256(namespaceId ‖ seq), 32 bytes; empty when the header is malformed."""
-    expected_seq: int = 0
-    """Sequence to sign next, when another message holds the slot (H17); else 0."""
-    digest: bytes = b""
-    """SHA3-256 of the header as published, 32 bytes: what `get_receipts` asks by."""
-    seen_back: int = 0
-    """Peers that have announced the message to the node since."""
-    retry_after_ms: int = 0
-    """Milliseconds after which the same message may be taken; 0 when time alone changes nothing."""
-    fate: str = ""
-    """``stored``, ``superseded``, ``expired``, ``thinned`` or ``evicted``; empty for a message that
-    the node never stored or does not remember, and from an older node (P56)."""
-    superseded_by: bytes = b""
-    """Content id of the message that has won its slot, 32 bytes; sign anew at ``expected_seq``."""
-
-    @property
-    def retry_after(self) -> float | None:
-        """Seconds after which the same message may be taken; None when waiting changes nothing."""
-        return self.retry_after_ms / 1000 if self.retry_after_ms else None
-
-    def to_json(self) -> dict[str, Any]:
-        """Return it as JSON, with the names of verdict and code; a newer node's code has none."""
-        return {
-            "verdict": VerdictKind(self.verdict).name.lower(),
-            "code": int(self.code),
-            "codeName": _CODE_NAMES.get(self.code, ""),
-            "reason": self.reason,
-            "stored": self.stored,
-            "peersSent": self.peers_sent,
-            "messageId": _hex(self.message_id),
-            "expectedSeq": self.expected_seq,
-            "digest": _hex(self.digest),
-            "seenBack": self.seen_back,
-            "retryAfterMs": self.retry_after_ms,
-            "fate": self.fate or None,
-            "supersededBy": _hex(self.superseded_by),
-        }
-
-    @classmethod
-    def of(cls, value: Mapping[str, Any]) -> Receipt:
-        """Return the receipt of a JSON object; raises what a wrong form raises."""
-        return cls(
-            verdict=VerdictKind[str(value["verdict"]).upper()],
-            code=int(value["code"]),
-            reason=str(value["reason"]),
-            stored=value["stored"] is True,
-            peers_sent=int(value["peersSent"]),
-            message_id=_bytes(value.get("messageId")),
-            expected_seq=int(value["expectedSeq"]),
-            digest=_bytes(value["digest"]),
-            seen_back=int(value["seenBack"]),
-            retry_after_ms=int(value.get("retryAfterMs", 0)),
-            fate=str(value.get("fate") or ""),
-            superseded_by=_bytes(value.get("supersededBy")),
-        )
-
-
-def _hex(value: bytes) -> str | None:
-    return "0x" + value.hex() if value else None
-
-
-def _bytes(value: object) -> bytes:
-    return from_hex(str(value or ""))
+def _hex(value: bytes) -> str:
+    return "0x" + value.hex()

@@ -1,13 +1,17 @@
 """Verdicts: accept, ignore or reject, with a code and a reason.
 
 A verdict is a value, never an exception: an IGNORE is nobody's fault and a REJECT is the sender's.
+A `Receipt` is the verdict as a publisher gets it, the same at every door.
 
-Source: decisions G19 and the verdict table; S11, J10.
+Source: decisions G19 and the verdict table; S11, J10, P56, P65.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final
+from typing import Any, Final, Self
+
+from luxrelay.wire import from_hex
 
 
 class VerdictKind(IntEnum):
@@ -117,3 +121,86 @@ def ignore(code: Code, reason: str, retry_after_ms: int = 0) -> Verdict:
 def reject(code: Code, reason: str) -> Verdict:
     """Return a REJECT verdict."""
     return Verdict(VerdictKind.REJECT, code, reason)
+
+
+_CODE_NAMES: Final = {int(code): code.name.lower() for code in Code}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Receipt:
+    """What became of one published message."""
+
+    verdict: int
+    """0 accept, 1 ignore, 2 reject (`luxrelay.bus.VerdictKind`)."""
+    code: int = 0
+    """Why (`luxrelay.bus.Code`); 0 for an accepted message."""
+    reason: str = ""
+    """For people: what was wrong."""
+    stored: bool = False
+    """The message is durable on the node."""
+    peers_sent: int = 0
+    """Peers it was sent to at once."""
+    message_id: bytes = b""
+    """SHA3-256(namespaceId ‖ seq), 32 bytes; empty when the header is malformed."""
+    expected_seq: int = 0
+    """Sequence to sign next, when another message holds the slot (H17); else 0."""
+    digest: bytes = b""
+    """SHA3-256 of the header as published, 32 bytes: what `get_receipts` asks by."""
+    seen_back: int = 0
+    """Peers that have announced the message to the node since."""
+    retry_after_ms: int = 0
+    """Milliseconds after which the same message may be taken; 0 when time alone changes nothing."""
+    fate: str = ""
+    """``stored``, ``superseded``, ``expired``, ``thinned`` or ``evicted``; empty for a message that
+    the node never stored or does not remember, and from an older node (P56)."""
+    superseded_by: bytes = b""
+    """Content id of the message that has won its slot, 32 bytes; sign anew at ``expected_seq``."""
+
+    @property
+    def retry_after(self) -> float | None:
+        """Seconds after which the same message may be taken; None when waiting changes nothing."""
+        return self.retry_after_ms / 1000 if self.retry_after_ms else None
+
+    def to_json(self) -> dict[str, Any]:
+        """Return it as JSON, with the names of verdict and code; a newer node's code has none."""
+        return {
+            "verdict": VerdictKind(self.verdict).name.lower(),
+            "code": int(self.code),
+            "codeName": _CODE_NAMES.get(self.code, ""),
+            "reason": self.reason,
+            "stored": self.stored,
+            "peersSent": self.peers_sent,
+            "messageId": _hex(self.message_id),
+            "expectedSeq": self.expected_seq,
+            "digest": _hex(self.digest),
+            "seenBack": self.seen_back,
+            "retryAfterMs": self.retry_after_ms,
+            "fate": self.fate or None,
+            "supersededBy": _hex(self.superseded_by),
+        }
+
+    @classmethod
+    def of(cls, value: Mapping[str, Any]) -> Self:
+        """Return the receipt of a JSON object; raises what a wrong form raises."""
+        return cls(
+            verdict=VerdictKind[str(value["verdict"]).upper()],
+            code=int(value["code"]),
+            reason=str(value["reason"]),
+            stored=value["stored"] is True,
+            peers_sent=int(value["peersSent"]),
+            message_id=_bytes(value.get("messageId")),
+            expected_seq=int(value["expectedSeq"]),
+            digest=_bytes(value["digest"]),
+            seen_back=int(value["seenBack"]),
+            retry_after_ms=int(value.get("retryAfterMs", 0)),
+            fate=str(value.get("fate") or ""),
+            superseded_by=_bytes(value.get("supersededBy")),
+        )
+
+
+def _hex(value: bytes) -> str | None:
+    return "0x" + value.hex() if value else None
+
+
+def _bytes(value: object) -> bytes:
+    return from_hex(str(value or ""))

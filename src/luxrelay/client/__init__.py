@@ -1,6 +1,7 @@
 """A small client of a node's HTTP and WebSocket API, blocking and asynchronous."""
 
-from luxrelay.bus.answers import Gap, Head, Receipt
+from luxrelay.bus.answers import Gap, Head
+from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import Query, Search
 from luxrelay.client.http import AsyncRelayClient, RelayClient
 from luxrelay.client.lane import LaneSigner

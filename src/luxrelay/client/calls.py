@@ -16,7 +16,8 @@ from urllib.parse import urlencode
 
 from luxrelay.bus import MessageId, NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus.answers import Head, Receipt, SeqRange
+from luxrelay.bus.answers import Head, SeqRange
+from luxrelay.bus.verdict import Receipt
 from luxrelay.client.values import (
     Checks,
     CountedQuota,

@@ -17,7 +17,8 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from luxrelay.bus import MsgHeader, NamespaceId
-from luxrelay.bus.answers import Head, Receipt, SeqRange
+from luxrelay.bus.answers import Head, SeqRange
+from luxrelay.bus.verdict import Receipt
 from luxrelay.client import calls
 from luxrelay.client.calls import Call, Query, Search
 from luxrelay.client.exchange import Endpoint, Exchanges

@@ -14,11 +14,11 @@ from luxrelay.bus import (
     lane,
     sha3_commitment,
 )
-from luxrelay.bus.answers import Receipt
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.prepaid import PrepaidPayer
+from luxrelay.bus.verdict import Receipt
 from luxrelay.client.values import Outgoing
 
 

@@ -26,8 +26,9 @@ from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus.answers import Gap, Receipt
+from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import ToldGaps
+from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import Answer, refused
 from luxrelay.client.values import (
     Beyond,

@@ -23,7 +23,7 @@ from typing import Final, Self
 
 import anyio
 
-from luxrelay.bus.answers import Receipt
+from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import Query
 from luxrelay.client.exchange import Exchanges
 from luxrelay.client.http import AsyncRelayClient, RelayClient

@@ -11,8 +11,8 @@ from struct import Struct
 from typing import Final
 
 from luxrelay.bus import constants as c
-from luxrelay.bus.answers import Receipt
 from luxrelay.bus.header import NamespaceId
+from luxrelay.bus.verdict import Receipt
 from luxrelay.sync.heads import SeqRange
 
 HEADER_PEEK_BYTES: Final = c.MIN_HEADER_BYTES

@@ -14,7 +14,8 @@ from wsproto.connection import Connection, ConnectionType
 from wsproto.events import BytesMessage, CloseConnection, TextMessage
 
 from luxrelay.bus import MessageId, NamespaceId, SigningKey
-from luxrelay.bus.answers import Head, Receipt
+from luxrelay.bus.answers import Head
+from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner, calls
 from luxrelay.client.calls import Answer, Call, Query
 from luxrelay.client.exchange import Endpoint, Exchanges
