@@ -1,22 +1,33 @@
 """Every door says the same of what is held and what is gone, and takes its own cursors alone."""
 
 import json
+import runpy
+import socket
 import time
 import urllib.error
 import urllib.request
+from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, fields, replace
 from functools import partial
+from http.client import HTTPConnection
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any
 
 import grpc
+import pyarrow as pa
 import pytest
 
+from luxrelay.archive.folder import open_folder
+from luxrelay.archive.schema import ERASED, MAX_I64, PASSED, RETIRED
+from luxrelay.archive.serving import ArchiveStore
+from luxrelay.archive.store_query import StoreQueryServer, StoreQueryService
+from luxrelay.archive.tables import replace_rows
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, topic_namespace
+from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
 from luxrelay.client import (
     NO_RETRY,
@@ -37,11 +48,12 @@ from luxrelay.node.folder import DataFolder, Runtime
 from luxrelay.node.gateway.tokens import TokenFile
 from luxrelay.node.keyfile import create_key_file
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
-from luxrelay.sync import RelaySyncClient
+from luxrelay.sync import PublishItem, RelaySyncClient, SyncServerConfig, WireMessage
 from luxrelay.sync.following import Followed, FollowedGap, FollowedLive, SubscribeWanted
 from luxrelay.sync.rpc import relay_gateway_pb2 as gateway_pb
 from luxrelay.sync.rpc import relay_node_pb2 as node_pb
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
+from luxrelay.sync.rpc.gateway_server import SearchRpcServer
 from luxrelay.sync.rpc.relay_gateway_pb2_grpc import RelayGatewayStub
 from luxrelay.sync.rpc.relay_sync_pb2_grpc import RelaySyncStub
 
@@ -65,6 +77,20 @@ KINDS: dict[str, tuple[Gaps, bool]] = {
     "thinned": ([(1, 2), (4, 5), (7, 8)], False),
 }
 """Lanes of ten messages: their gaps, and whether a reader of the whole has all."""
+LEFT_OUT = {"ephemeral": (5, 6), "ephemeral all": (1, 10), "erased": (1, 10)}
+"""Lanes that a relay has whole, and what an archive leaves out of them."""
+KINDS |= dict.fromkeys(LEFT_OUT, KINDS["whole"])
+ARCHIVED = KINDS | {
+    "ephemeral": ([(5, 6)], False),
+    "ephemeral all": ([], False),
+    "erased": ([], False),
+    # An archive expects nothing below its earliest message, and knows of nothing above its latest.
+    "not begun": ([], False),
+    "thinned": ([(4, 5), (7, 8)], False),
+    "expired last": ([], True),
+    "expired all": ([], True),
+}
+"""The same of an archive that has read the relay."""
 
 
 @dataclass
@@ -119,7 +145,7 @@ def filled(folder: DataFolder, now_ms: int) -> dict[str, NamespaceId]:
             put(kind, [seq for seq in range(1, 11) if seq not in seqs])
         for kind in ("never seen", "not begun", "skipped", "skipped in part", "refused"):
             put(kind, [seq for seq in range(1, 11) if seq not in within(KINDS[kind][0])])
-        for kind in ("whole", "equivocated", "evicted", "thinned"):
+        for kind in ("whole", "equivocated", "evicted", "thinned", *LEFT_OUT):
             put(kind, range(1, 11))
         put("equivocated", range(1, 11), blob=b"b")
         put("sparse", range(1, 2_200, 2))
@@ -326,6 +352,81 @@ def test_both_streams_tell_the_same_gaps_as_pages(relay: Relay, kind: str) -> No
     )
 
 
+@pytest.fixture(scope="module")
+def archive(relay: Relay, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]:
+    """Folder and port of an archive of the relay; delta-rs writes the rows that Spark would."""
+    served: list[WireMessage] = []
+    with RelaySyncClient(relay.at.sync) as rpc:
+        for kind in KINDS:
+            first, last = LEFT_OUT.get(kind, (0, 0))
+            served += [
+                m for m in rpc.sync_page(relay.lanes[kind]).messages if not first <= m.seq <= last
+            ]
+    archive_of = runpy.run_path(str(Path(__file__).parents[1] / "unit/archive/conftest.py"))[
+        "_archive_of"
+    ]
+    path = archive_of(tmp_path_factory.mktemp("archive"), served, roots=False)
+    store = ArchiveStore(path)
+    passed = [(relay.lanes[kind], *LEFT_OUT[kind], 1) for kind in ("ephemeral", "ephemeral all")]
+    for table, rows in ((PASSED, passed), (RETIRED, [(relay.lanes["erased"], MAX_I64, 1, ERASED)])):
+        named = [dict(zip(table.names, row, strict=True)) for row in rows]
+        replace_rows(open_folder(path), table, pa.Table.from_pylist(named, schema=table.arrow()))
+    store.refresh()
+    server = SearchRpcServer(store, SyncServerConfig(port=0), clock_ms=lambda: relay.stamp_ms)
+    yield path, f"127.0.0.1:{server.start()}"
+    server.stop(0)
+
+
+@pytest.mark.parametrize("kind", ARCHIVED)
+def test_an_archive_names_the_same_gaps_and_what_it_left_out(
+    relay: Relay, archive: tuple[Path, str], kind: str
+) -> None:
+    """In both orders, and in the list of what it holds (P66)."""
+    lane = relay.lanes[kind]
+    with RelaySyncClient(archive[1]) as rpc:
+        seqs, gaps, complete = read_all(rpc, lane)
+        assert (gaps, complete) == ARCHIVED[kind]
+        assert read_all(rpc, lane, page_messages=4, descending=True) == (seqs[::-1], gaps, complete)
+        assert [within(pairs(each.spans)) for each in rpc.list_held(lane)] == [seqs] * bool(seqs)
+
+
+def test_an_archive_has_the_gaps_that_may_lie_in_a_span_of_time(
+    relay: Relay, archive: tuple[Path, str]
+) -> None:
+    """Also when its pages descend one message at a time."""
+    with RelaySyncClient(archive[1]) as rpc:
+        back = partial(read_all, rpc, relay.lanes["skipped"], page_messages=1, descending=True)
+        assert back(from_time=relay.stamp_ms + 8) == ([10, 9, 8], [], True)
+        assert back(from_time=relay.stamp_ms + 4, to_seq=7) == ([7, 4], [(5, 6)], False)
+
+
+@pytest.mark.parametrize("by_time", [False, True])
+def test_a_cursor_of_an_archive_holds_for_its_question_alone(
+    relay: Relay, archive: tuple[Path, str], capsys: pytest.CaptureFixture[str], *, by_time: bool
+) -> None:
+    """In the command and at the query port, which both go on downwards with it."""
+    lane, other = relay.lanes["whole"].hex(), relay.lanes["skipped"].hex()
+    words = ["archive", "query", "--out", str(archive[0]), "--json", "--limit", "2", "--descending"]
+    words += ["--from-ms", "1"] * by_time
+
+    def by_command(name: str, cursor: str) -> Any:
+        failed = main([*words, "--namespace", name, "--cursor", cursor])
+        said = capsys.readouterr()
+        return {"detail": said.err} if failed else json.loads(said.out)
+
+    def by_port(name: str, cursor: str) -> Any:
+        door = replace(relay, at=replace(relay.at, gateway=f"127.0.0.1:{server.port}"))
+        asked = f"namespace={name}&cursor={cursor}&limit=2&descending=true" + "&fromMs=1" * by_time
+        return door.get(f"/v1/messages?{asked}")[1]
+
+    with StoreQueryServer(StoreQueryService(archive[0]), 0) as server:
+        for ask in (by_command, by_port):
+            cursor = ask(lane, "")["nextCursor"]
+            assert [each["seq"] for each in ask(lane, cursor)["messages"]] == [8, 7]
+            assert "bad cursor" in ask(other, cursor)["detail"]
+            assert "bad cursor" in ask(lane, "ff" + cursor[2:])["detail"]
+
+
 def json_names(value: Any, frame: Any, *frame_only: str) -> set[str]:
     """Return protobuf's JSON names of a value's fields, which are those of its frame."""
     found = {f.name: f.json_name for f in frame.DESCRIPTOR.fields if f.name not in frame_only}
@@ -499,3 +600,73 @@ def test_odd_bounds_mean_over_http_what_they_mean_over_grpc(relay: Relay) -> Non
         assert client.blob(bytes(32)) == rpc.get_blob(bytes(32)) == b""
     with grpc.insecure_channel(relay.at.sync) as channel:
         assert RelaySyncStub(channel).GetBlob(pb.GetBlobRequest(commitment=bytes(32))).found
+
+
+def test_the_ends_of_u64_and_empty_questions_are_answered_or_refused(
+    relay: Relay, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Nothing wraps round, and no empty filter means everything."""
+    lane, top = relay.lanes["whole"], 2**64 - 1
+    path = f"/v1/namespaces/{lane.hex()}/messages"
+    with RelaySyncClient(relay.at.sync) as rpc:
+        for down in (False, True):
+            assert len(rpc.sync_page(lane, 0, top, to_time=top, descending=down).messages) == 10
+            for ahead in (10, 11, top):
+                assert read_all(rpc, lane, from_seq=ahead, descending=down)[:2] == ([], [])
+            search = f"/v1/messages?descending={json.dumps(down)}&limit=1"
+            assert len(relay.get(f"{search}&to_ms={top}")[1]["messages"]) == 1
+            assert relay.get(f"{search}&from_ms={top}&to_ms={relay.stamp_ms}")[1]["messages"] == []
+    wrong = [f"{name}={top + 1}" for name in ("limit", "after_seq", "to_seq", "from_ms", "to_ms")]
+    for each in (*wrong, "limit=-1", "limit=1e3", "limit=%D9%A3"):
+        assert relay.get(f"{path}?{each}")[0] == 400, each
+    for cursor in ("zz" * 40, "AB" * 40, "abc", "00" * 81):
+        assert relay.get(f"{path}?cursor={cursor}")[1]["detail"].startswith("bad cursor")
+    for each in ("messages/", "namespaces//messages", "messages?sender=", "namespaces?parent="):
+        assert relay.get(f"/v1/{each}")[0] in {400, 404}, each
+    with grpc.insecure_channel(relay.at.sync) as channel:
+        stub = RelaySyncStub(channel)
+        assert stub.GetMessages(pb.GetMessagesRequest()) == pb.GetMessagesResponse()
+        with pytest.raises(grpc.RpcError, match="INVALID_ARGUMENT"):
+            stub.GetMessages(pb.GetMessagesRequest(ids=[b""]))
+        with pytest.raises(grpc.RpcError, match="INVALID_ARGUMENT"):
+            list(stub.SyncNamespace(pb.SyncRequest()))
+    words = ["query", "--relay", relay.at.sync, "--namespace", lane.hex(), "--from-seq"]
+    assert main([*words, "50", "--to-seq", "40"]) == 1
+    assert "below from_seq" in capsys.readouterr().err
+    with pytest.raises(SystemExit, match="2"):
+        main([*words, str(top + 1)])
+
+
+@pytest.mark.parametrize("size", [0, 1, 49_152, 49_153, MAX_BLOB_BYTES])
+def test_a_blob_of_any_size_is_read_by_its_commitment(relay: Relay, size: int) -> None:
+    """Published over gRPC, as bytes and as JSON in chunks after `100 Continue`."""
+    signer, blob = LaneSigner(SigningKey.generate(), PARENT), b"b" * size
+    one, two, three = (signer.sign(blob, time.time_ns() // 1_000_000) for _ in range(3))
+    item = {
+        "header": three.header.hex(),
+        "blob": b64encode(blob).decode(),
+        "parentId": PARENT.hex(),
+    }
+    headers = {"Authorization": f"Bearer {relay.token}", "Content-Type": "application/json"}
+    with (
+        RelayClient(relay.at.gateway, token=relay.token) as client,
+        RelaySyncClient(relay.at.sync) as rpc,
+        closing(HTTPConnection(relay.at.gateway, timeout=60)) as plain,
+    ):
+        (receipt,) = rpc.publish([PublishItem(header=one.header, blob=blob, parent_id=PARENT)])
+        assert receipt.stored
+        assert client.publish([two])[0].stored
+        headers |= {"Expect": "100-continue", "Transfer-Encoding": "chunked"}
+        plain.request("POST", "/v1/messages", headers=headers)
+        assert plain.sock.recv(12, socket.MSG_PEEK) == b"HTTP/1.1 100"
+        body = json.dumps({"messages": [item]}).encode()
+        plain.send(b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body))
+        assert json.load(plain.getresponse())["receipts"][0]["stored"]
+        commitment = MsgHeader.decode(one.header).blob_commitment
+        assert client.blob(commitment) == rpc.get_blob(commitment) == blob
+    with grpc.insecure_channel(relay.at.sync) as channel:
+        parts = list(
+            RelaySyncStub(channel).GetBlobParts(pb.GetBlobPartsRequest(commitment=commitment))
+        )
+    # The empty blob has no parts, and peers take a total of 0 for a breach of the protocol.
+    assert (parts[0].found, b"".join(each.part for each in parts)) == (size > 0, blob)

@@ -35,6 +35,7 @@ import pyarrow.compute as pc
 
 from luxrelay.archive.answers import AnswerPlace, ArchivedMessage, ArchivePage, NamespaceReach
 from luxrelay.archive.folder import open_folder
+from luxrelay.archive.missing_reasons import passed_spans
 from luxrelay.archive.proofs import InclusionProof, prove
 from luxrelay.archive.schema import (
     MAX_I64,
@@ -434,6 +435,13 @@ class ArchiveReader:
     def retired(self) -> dict[bytes, int]:
         """Return up to which sequence each namespace was deleted on purpose."""
         return retired(self._folder)
+
+    def left_out(self) -> dict[bytes, int]:
+        """Return each namespace's highest sequence that was deleted, or passed over (J2)."""
+        found = self.retired()
+        for span in passed_spans(self._folder):
+            found[span.namespace] = max(span.last, found.get(span.namespace, 0))
+        return found
 
     def sql(self, statement: str) -> pa.Table:
         """Return what a SELECT over the tables yields; tables are named as in the folder.

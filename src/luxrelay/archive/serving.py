@@ -82,6 +82,7 @@ class ArchiveStore:
         self._reader = ArchiveReader(path)
         self._searcher = ArchiveReader(path)  # what looks at many files holds no page up
         self._heads: dict[bytes, ArchiveHead] = {}
+        self._left_out = self._reader.left_out()
         self._read_heads()
 
     def refresh(self) -> None:
@@ -94,6 +95,7 @@ class ArchiveStore:
         with self._lock:
             if self._reader.refresh():
                 self._read_heads()
+            self._left_out = self._reader.left_out()
         with self._search_lock:
             self._searcher.refresh()
 
@@ -231,9 +233,9 @@ class ArchiveStore:
         return next((each for each in found if each is not None), None)
 
     def head(self, namespace_id: NamespaceId) -> ArchiveHead:
-        """Return the head of a namespace; zeros for an unknown one."""
-        known = self._heads.get(namespace_id)
-        return known or ArchiveHead(namespace_id=namespace_id, parent=namespace_id)
+        """Return the head of a namespace; of one without messages only its floor (P66)."""
+        known, floor = self._heads.get(namespace_id), self._left_out.get(namespace_id, 0)
+        return known or ArchiveHead(namespace_id=namespace_id, parent=namespace_id, floor=floor)
 
     def heads(
         self, parent: NamespaceId | None, cursor: bytes, limit: int

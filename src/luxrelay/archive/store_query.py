@@ -18,7 +18,9 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
@@ -27,8 +29,9 @@ from luxrelay.archive.answers import ArchivedMessage, ArchivePage
 from luxrelay.archive.loopback import LoopbackServer
 from luxrelay.archive.query import ArchiveReader
 from luxrelay.archive.schema import MAX_I64, MAX_TIMESTAMP_MS
-from luxrelay.errors import ArchiveArgumentError, LuxRelayError
+from luxrelay.errors import ArchiveArgumentError, LuxRelayError, SyncArgumentError
 from luxrelay.pages import Answer
+from luxrelay.sync.cursors import CursorSeal
 from luxrelay.wire import from_hex
 
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -42,7 +45,9 @@ TIMEOUT_S: Final = 10
 _PATH: Final = "/v1/messages"
 _IDS: Final = {"namespace": 20, "sender": 20, "blob": 32}
 _NUMBERS: Final = {"fromSeq": 1, "toSeq": MAX_I64, "fromMs": 0, "toMs": MAX_TIMESTAMP_MS}
-_KNOWN: Final = (*_IDS, *_NUMBERS, "limit", "cursor", "proof")
+_KNOWN: Final = (*_IDS, *_NUMBERS, "limit", "cursor", "proof", "descending")
+_CURSOR_KEY: Final = b"luxrelay archive"
+"""No secret: a position holds in every copy of an archive, and gives nobody any right."""
 
 
 class StoreQueryService:
@@ -73,7 +78,8 @@ class StoreQueryService:
         Args:
             question: ``namespace`` (with ``fromSeq`` and ``toSeq``, both included), ``sender``,
                 ``blob``, or ``fromMs`` and ``toMs``, which also narrow a namespace or a sender;
-                ``limit``, ``cursor``, and ``proof`` = ``true``.
+                ``limit``, ``cursor``, ``proof`` = ``true``, and for a namespace or times
+                ``descending`` = ``true``.
 
         Raises:
             ArchiveArgumentError: it is none, or a value is out of range.
@@ -83,23 +89,28 @@ class StoreQueryService:
         unknown = sorted(set(question) - set(_KNOWN))
         if unknown:
             raise _wrong(unknown[0], f"give {', '.join(_KNOWN)}")
-        if question.get("proof", "false") not in {"true", "false"}:
-            raise _wrong("proof", "give true or false")
+        for flag in ("proof", "descending"):
+            if question.get(flag, "false") not in {"true", "false"}:
+                raise _wrong(flag, "give true or false")
         with self._lock:
-            page = self._page(question)
+            asked = [question.get(name) for name in (*_IDS, *_NUMBERS, "descending")]
+            cursor = _bytes(question, "cursor", None) or b""
+            page = sealed_page(asked, cursor, partial(self._page, question))
             proof = question.get("proof") == "true"
             messages = [message_json(self._reader, each, proof=proof) for each in page.messages]
         return {"messages": messages, "nextCursor": page.next_cursor.hex()}
 
-    def _page(self, question: Mapping[str, str]) -> ArchivePage:
+    def _page(self, question: Mapping[str, str], cursor: bytes) -> ArchivePage:
         limit = _number(question, "limit", 100)
-        cursor = _bytes(question, "cursor", None) or b""
+        descending = question.get("descending") == "true"
         ids = {name: _bytes(question, name, size) for name, size in _IDS.items()}
         named = {name: value for name, value in ids.items() if value is not None}
         numbers = {name: _number(question, name, most) for name, most in _NUMBERS.items()}
         timed = bool({"fromMs", "toMs"} & set(question))
         sequenced = bool({"fromSeq", "toSeq"} & set(question))
         times, reader = (numbers["fromMs"], numbers["toMs"]), self._reader
+        if descending and set(named) - {"namespace"}:
+            raise _wrong("descending", "it is for a namespace or for times")
         if set(named) == {"namespace"} and not timed:
             return reader.by_namespace(
                 named["namespace"],
@@ -107,6 +118,7 @@ class StoreQueryService:
                 to_seq=numbers["toSeq"],
                 limit=limit,
                 cursor=cursor,
+                descending=descending,
             )
         if not sequenced and set(named) == {"sender"}:
             from_ms, to_ms = times
@@ -117,13 +129,44 @@ class StoreQueryService:
             return reader.by_blob(named["blob"], limit=limit, cursor=cursor)
         if not sequenced and timed and not set(named) - {"namespace"}:
             return reader.by_time(
-                *times, namespace_id=named.get("namespace"), limit=limit, cursor=cursor
+                *times,
+                namespace_id=named.get("namespace"),
+                limit=limit,
+                cursor=cursor,
+                descending=descending,
             )
         raise ArchiveArgumentError(
             "one question at a time",
             where="question",
             hint="give namespace with sequences or times, sender, blob, or times alone",
         )
+
+
+def sealed_page(
+    question: Sequence[object], cursor: bytes, read: Callable[[bytes], ArchivePage]
+) -> ArchivePage:
+    """Return the page at a cursor that holds for one question alone (P66).
+
+    Args:
+        question: Its ids, bounds and order, as values of JSON.
+        cursor: ``next_cursor`` of the page before; empty for the first.
+        read: Returns the page behind a position.
+
+    Raises:
+        ArchiveArgumentError: no page of this question gave the cursor.
+
+    """
+    seal = CursorSeal(_CURSOR_KEY, json.dumps(question).encode(), b"")
+    try:
+        position = seal.open(cursor)
+    except SyncArgumentError:
+        raise ArchiveArgumentError(
+            "bad cursor: no page of this question gave it",
+            where="cursor",
+            hint="repeat the question that it came with, or leave it out",
+        ) from None
+    page = read(position)
+    return replace(page, next_cursor=seal.seal(page.next_cursor))
 
 
 def message_json(reader: ArchiveReader, message: ArchivedMessage, *, proof: bool) -> dict[str, Any]:

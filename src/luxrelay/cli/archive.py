@@ -100,6 +100,7 @@ def _register_query(actions: SubParsers) -> None:
     query.add_argument(
         "--limit", type=whole_number(1, 10_000), default=100, metavar="N", help="messages"
     )
+    query.add_argument("--descending", action="store_true", help="the newest first")
     query.add_argument("--cursor", default="", metavar="HEX", help="nextCursor of the page before")
     query.add_argument("--proof", action="store_true", help="with a proof for each message")
     query.add_argument("--json", action="store_true", help="print JSON")

@@ -6,6 +6,7 @@ import argparse
 import json
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from luxrelay.archive.answers import ArchivedMessage, ArchivePage
     from luxrelay.archive.query import ArchiveReader
 
+_QUESTION = ("namespace", "sender", "blob", "from_seq", "to_seq", "from_ms", "to_ms", "descending")
 _TEXT_SHOWN = 60
 _YEAR_10000_MS = 253_402_300_799_999
 
@@ -24,6 +26,7 @@ _YEAR_10000_MS = 253_402_300_799_999
 def run_query(arguments: argparse.Namespace) -> int:
     """Answer one question and return the exit code."""
     from luxrelay.archive.query import ArchiveReader  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.store_query import message_json, sealed_page  # noqa: PLC0415  as above
 
     reader = ArchiveReader(arguments.out)
     if arguments.sql is not None:
@@ -34,10 +37,10 @@ def run_query(arguments: argparse.Namespace) -> int:
             cells = [list(map(_shown, row.values())) for row in rows.to_pylist()]
             print(table(rows.column_names, cells))
         return 0
-    page = _page(reader, arguments)
+    asked = [getattr(arguments, name) for name in _QUESTION]
+    cursor = hex_bytes(arguments.cursor, None, "--cursor")
+    page = sealed_page(asked, cursor, partial(_page, reader, arguments))
     if arguments.json:
-        from luxrelay.archive.store_query import message_json  # noqa: PLC0415  as above
-
         messages = [message_json(reader, each, proof=arguments.proof) for each in page.messages]
         print_json({"messages": messages, "nextCursor": page.next_cursor.hex()})
         return 0
@@ -48,8 +51,8 @@ def run_query(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _page(reader: ArchiveReader, arguments: argparse.Namespace) -> ArchivePage:
-    limit, cursor = arguments.limit, hex_bytes(arguments.cursor, None, "--cursor")
+def _page(reader: ArchiveReader, arguments: argparse.Namespace, cursor: bytes) -> ArchivePage:
+    limit, descending = arguments.limit, arguments.descending
     named = {
         name: hex_bytes(getattr(arguments, name), size, f"--{name}")
         for name, size in (("namespace", 20), ("sender", 20), ("blob", 32))
@@ -58,6 +61,8 @@ def _page(reader: ArchiveReader, arguments: argparse.Namespace) -> ArchivePage:
     timed = arguments.from_ms is not None or arguments.to_ms is not None
     from_ms: int = arguments.from_ms or 0
     to_ms: int = _YEAR_10000_MS if arguments.to_ms is None else arguments.to_ms
+    if descending and set(named) - {"namespace"}:
+        raise UsageError("it is for a namespace or for times", where="--descending")
     if set(named) == {"namespace"} and not timed:
         return reader.by_namespace(
             named["namespace"],
@@ -65,6 +70,7 @@ def _page(reader: ArchiveReader, arguments: argparse.Namespace) -> ArchivePage:
             to_seq=arguments.to_seq,
             limit=limit,
             cursor=cursor,
+            descending=descending,
         )
     if set(named) == {"sender"}:
         return reader.by_sender(
@@ -74,7 +80,12 @@ def _page(reader: ArchiveReader, arguments: argparse.Namespace) -> ArchivePage:
         return reader.by_blob(named["blob"], limit=limit, cursor=cursor)
     if timed and not set(named) - {"namespace"}:
         return reader.by_time(
-            from_ms, to_ms, namespace_id=named.get("namespace"), limit=limit, cursor=cursor
+            from_ms,
+            to_ms,
+            namespace_id=named.get("namespace"),
+            limit=limit,
+            cursor=cursor,
+            descending=descending,
         )
     raise UsageError(
         "one question at a time",

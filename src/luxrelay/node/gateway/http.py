@@ -217,7 +217,7 @@ class Gateway:
                 query.from_seq,
                 query.from_time,
                 earliest_seq=page.earliest_seq,
-                latest_seq=head.latest_seq,
+                latest_seq=max(head.latest_seq, head.floor),
                 window_start_ms=parts.clock_ms() - parts.sync.window_ms,
             )
             about = {

@@ -493,7 +493,7 @@ class _LaneScan:
             self.lane.from_seq,
             self._request.from_time,
             earliest_seq=self._earliest,
-            latest_seq=latest,
+            latest_seq=max(latest, self._head.floor),
             window_start_ms=now_ms - self._config.window_ms,
         )
         return SyncStatus(
