@@ -9,16 +9,21 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.errors import ClientRefusedError, SyncUnreachableError
+from luxrelay.node.catch_up_keys import CATCH_UP_KEYS
 from luxrelay.node.folder import Runtime
 from luxrelay.node.gateway.tokens import TokenFile
 from luxrelay.node.start_gate import HELD_MAX
 from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient, SyncClientConfig
+from luxrelay.sync.rpc import relay_sync_pb2 as pb
+from luxrelay.sync.rpc.config import WITHOUT_MAX
+from luxrelay.sync.rpc.relay_sync_pb2_grpc import RelaySyncStub
 
 pytestmark = pytest.mark.trial
 PARENT = topic_namespace("/chat/1/room")
@@ -115,6 +120,78 @@ def test_who_cannot_be_held_is_told_how_long(new_node: NewNode, eventually: Any)
         assert (receipt.stored, receipt.code, receipt.retry_after) == (False, Code.CATCHING_UP, 1.0)
         assert "sync.start_wait_ms" in receipt.reason
         assert node.stop() == 0
+
+
+@pytest.mark.parametrize(("hold_ms", "held_max"), [(1, 16), (60_000, 0)])
+def test_either_bound_of_holding_lets_a_caller_go(
+    new_node: NewNode, hold_ms: int, held_max: int
+) -> None:
+    """Before the ten seconds of the default; health shows the wait and stays good."""
+    node = new_node("alone")
+    node.sections["gateway"] = GATEWAY
+    node.sections["sync"] |= {"peers": ["127.0.0.1:1"], "start_wait_ms": 600_000}
+    node.sections["sync"] |= {"start_hold_ms": hold_ms, "start_held_max": held_max}
+    at = node.start()
+    with urllib.request.urlopen(f"http://{at.http}/healthz", timeout=60) as answer:
+        assert 0 < json.load(answer)["publishing_waits_ms"] <= 600_000
+    with (
+        RelayClient(at.gateway, timeout_s=9) as client,
+        pytest.raises(ClientRefusedError, match="catches up with its peers"),
+    ):
+        client.head(PARENT)
+
+
+def test_a_receipt_says_that_its_message_was_thinned(new_node: NewNode, eventually: Any) -> None:
+    """Of exactly those that pages name as gaps, over gRPC and HTTP (P56)."""
+    node, signer = new_node("thin"), LaneSigner(SigningKey.generate(), PARENT)
+    node.topics = []
+    node.sections["[namespace]"] = {"content_topic": "/chat/1/room", "thin_ratio": 3}
+    node.sections["store"] |= {"thin_after_ms": 1, "expire_interval_ms": 100}
+    node.sections["gateway"] = GATEWAY
+    at, items = node.start(), signed(signer, [b"a"] * 6)
+    fates = ["thinned", "thinned", "stored"] * 2
+    with RelaySyncClient(at.sync) as rpc, RelayClient(at.gateway, token=token_of(node)) as client:
+        digests = [each.digest for each in rpc.publish(items)]
+        eventually(lambda: [each.fate for each in rpc.get_receipts(digests)] == fates)
+        receipts = [client.receipt(each) for each in digests]
+        assert receipts == rpc.get_receipts(digests)
+        assert [each.stored for each in receipts] == [each == "stored" for each in fates]
+        assert rpc.sync_page(signer.namespace_id).status.gaps == ((1, 2), (4, 5))
+
+
+@pytest.mark.parametrize("key", ["declined_ms", "reconcile_without_max"])
+def test_beyond_its_bounds_a_relay_fetches_again_and_counts_it(
+    new_node: NewNode, eventually: Any, key: str
+) -> None:
+    """What it declined, once that is forgotten or cannot be named in a comparison (P57)."""
+    large, small = new_node("large"), new_node("small")
+    large.sections["sync"]["known_hosts"] = ["127.0.0.1"]
+    there, compares = large.start(), key != "declined_ms"
+    for _ in range(3):
+        publish(there, signed(LaneSigner(SigningKey.generate(), PARENT), [bytes(2_000)], 6_000))
+    small.sections["store"]["namespace_quota_bytes"] = 1_000
+    small.sections["sync"] |= {
+        "peers": [there.sync],
+        "reconcile_interval_ms": 200 * compares,
+        key: 1,
+    }
+    here = small.start()
+    eventually(lambda: catch_up(here)["declined"] > 6)
+    eventually(lambda: bool(catch_up(here)["reconcile_unnamed"]) == compares)
+
+
+def test_a_relay_takes_as_many_ranges_as_any_node_may_name(new_node: NewNode) -> None:
+    """And refuses one more, with the number."""
+    assert {key.name: key.default for key in CATCH_UP_KEYS}["reconcile_without_max"] == WITHOUT_MAX
+    node = new_node("asked")
+    node.sections["sync"]["known_hosts"] = ["127.0.0.1"]
+    ranges = [pb.LaneRange(namespace_id=PARENT, to_seq=1)] * WITHOUT_MAX
+    asked = pb.ReconcileRequest(method=pb.RECONCILE_METHOD_RANGES, payload=b"\x61", without=ranges)
+    with grpc.insecure_channel(node.start().sync) as channel:
+        assert list(RelaySyncStub(channel).Reconcile(iter([asked]), timeout=60))
+        asked.without.append(ranges[0])
+        with pytest.raises(grpc.RpcError, match=r"(?s)INVALID_ARGUMENT.*16,385 ranges"):
+            list(RelaySyncStub(channel).Reconcile(iter([asked]), timeout=60))
 
 
 def test_a_relay_whose_peers_are_away_serves_after_its_time(

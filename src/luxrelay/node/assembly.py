@@ -184,7 +184,7 @@ def assemble(
         carried=carried,
         announced=lambda peer, stamp_ms: clocks.announced(peer, stamp_ms, steady_ms()),
     )
-    doors.gate = StartGate(_start_wait_ms(config, store) / 1000)
+    doors.gate = _start_gate(config, store)
     driver = spread.driver = _driver(config, net_config, host, doors, rng=rng, clocks=clocks)
     carried.told = _follower(config, driver, policies, blobs.news.tell)
     blame = GossipBlame(driver.app_score, steady_ms)
@@ -218,6 +218,11 @@ def assemble(
         carried=carried,
         network=_network(config, net_config, doors, driver),
     )
+
+
+def _start_gate(config: NodeConfig, store: RelayStore) -> StartGate:
+    limits, wait_s = config.sync_limits, _start_wait_ms(config, store) / 1000
+    return StartGate(wait_s, hold_s=limits.start_hold_ms / 1000, held_max=limits.start_held_max)
 
 
 def _start_wait_ms(config: NodeConfig, store: RelayStore) -> int:
@@ -372,6 +377,8 @@ def _catch_up(
         tls=client_tls_of(config.sync_limits),
         ttl_ms=config.ttl_ms,
         postponed_max=config.sync_limits.postponed_max,
+        declined_ms=config.sync_limits.declined_ms,
+        without_max=config.sync_limits.reconcile_without_max,
         stopping=stopping,
         wanted=blobs.wanted,
         clock_ms=wall_ms,

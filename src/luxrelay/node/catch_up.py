@@ -31,7 +31,14 @@ from luxrelay.node.totals import BLOBS
 from luxrelay.store import NamespaceHead, RelayStore, StoredMessage, TimeQuery
 from luxrelay.sync import ClientTls, PeerHead, RelaySyncClient, WireMessage
 from luxrelay.sync.fetch import Blame, FetchConfig
-from luxrelay.sync.postponed import DeclinedMessages, PostponedMessages, Spans, Terms, joined
+from luxrelay.sync.postponed import (
+    DECLINED_MS,
+    DeclinedMessages,
+    PostponedMessages,
+    Spans,
+    Terms,
+    joined,
+)
 from luxrelay.sync.report import (
     AcceptResult,
     CatchUpProgress,
@@ -41,6 +48,7 @@ from luxrelay.sync.report import (
 )
 from luxrelay.sync.rpc.blob_driver import OtherSources
 from luxrelay.sync.rpc.catchup_driver import run_catchup
+from luxrelay.sync.rpc.config import WITHOUT_MAX
 from luxrelay.sync.rpc.reconcile_driver import ReconcilePlan, ReconcileReport, reconcile_with
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 from luxrelay.sync.transfer import LinkWindow
@@ -77,13 +85,19 @@ _DECLINED: Final = frozenset(
 class StoreSink:
     """Fits the store and the sync door to what a catch-up asks of its sink."""
 
-    def __init__(self, store: RelayStore, doors: Doors, postponed: PostponedMessages) -> None:
+    def __init__(
+        self,
+        store: RelayStore,
+        doors: Doors,
+        postponed: PostponedMessages,
+        declined_ms: int = DECLINED_MS,
+    ) -> None:
         """Serve one store; what came before its time is noted in ``postponed``."""
         self._store = store
         self._doors = doors
         self._postponed = postponed
         self._noting = threading.Lock()  # catching up and comparing have threads of their own
-        self._declined = DeclinedMessages(postponed.entries_max, self._terms)
+        self._declined = DeclinedMessages(postponed.entries_max, self._terms, declined_ms)
         self.declined = 0
         """Messages that came and are not kept here."""
         self.losers: OrderedDict[bytes, None] = OrderedDict()
@@ -170,6 +184,8 @@ class CatchUpTotals:
     """Messages that came before their time, and are not asked for again until then."""
     declined: int = 0
     """Messages that came and are not kept here; they are not asked for again (P57)."""
+    reconcile_unnamed: int = 0
+    """Ranges that are not kept here, and that a comparison had no room to name."""
     reconciliations: int = 0
     """Comparisons of the whole window with a peer."""
     reconcile_rounds: int = 0
@@ -198,6 +214,8 @@ class CatchUpLoop:
         tls: ClientTls | None = None,
         ttl_ms: int = 600_000,
         postponed_max: int = POSTPONED_MAX,
+        declined_ms: int = DECLINED_MS,
+        without_max: int = WITHOUT_MAX,
         rng: random.Random | None = None,
         others: OtherSources | None = None,
         fetching: FetchConfig = FETCHING,
@@ -212,7 +230,8 @@ class CatchUpLoop:
         ``others`` are asked for blobs as well, within ``fetching``; ``kept`` is told which blobs
         came, ``blamed`` what peers did in reconciliations and with blobs. ``steady_ms`` is a clock
         that nobody sets, by which what they did is forgiven. Of messages that came before their
-        time ``postponed_max`` are not asked for again until then.
+        time ``postponed_max`` are not asked for again until then; what is not kept is not asked for
+        during ``declined_ms``, and ``without_max`` ranges of it are named in a comparison.
         """
         self.blob_latency = LatencyHistogram()
         """How long blobs took that peers sent, milliseconds."""
@@ -229,7 +248,7 @@ class CatchUpLoop:
         self._away: set[str] = set()
         self._postponed = PostponedMessages(postponed_max)
         """The sink's own; only its number is looked at here."""
-        self._sink = StoreSink(store, doors, self._postponed)
+        self._sink = StoreSink(store, doors, self._postponed, declined_ms)
         self._parents = parents
         self._peers = peers
         self._interval_ms = interval_ms
@@ -242,7 +261,7 @@ class CatchUpLoop:
         self._complete = False
         self._clients: list[RelaySyncClient] = []
         self._blobs: MissingBlobs | None = None
-        self._plan = ReconcilePlan(ttl_ms=ttl_ms)
+        self._plan = ReconcilePlan(ttl_ms=ttl_ms, without_max=without_max)
         self._rng = rng or random.Random()  # noqa: S311 - which peer is compared with is no secret
         self._standing = PeerStanding()
         self._lag: dict[NamespaceId | None, int] = {}
@@ -604,6 +623,7 @@ class CatchUpLoop:
     def _note_reconciled(self, parent: NamespaceId | None, report: ReconcileReport) -> None:
         with self._lock:
             self._totals.reconciliations += 1
+            self._totals.reconcile_unnamed += report.unnamed
             self._totals.reconcile_rounds += report.rounds
             self._totals.reconcile_bytes += report.bytes_sent + report.bytes_received
             self._totals.reconcile_stored += report.stored

@@ -27,6 +27,7 @@ from luxrelay.errors import (
 )
 from luxrelay.files import read_bounded
 from luxrelay.gossip import TopicKind, global_topic
+from luxrelay.node.catch_up_keys import CATCH_UP_KEYS
 from luxrelay.node.channel_keys import ChannelSection, channel_section_of
 from luxrelay.node.document import Document
 from luxrelay.node.gateway.config import GatewayConfig
@@ -112,6 +113,10 @@ class SyncLimits:
     reconcile_interval_ms: int
     stall_ms: int
     start_wait_ms: int
+    start_hold_ms: int
+    start_held_max: int
+    declined_ms: int
+    reconcile_without_max: int
     reconcile_stream: bool
 
 
@@ -462,13 +467,8 @@ def _sync_limits(
         *("connections_max", "address_connections_per_s", "address_connections_burst"),
         *("publishers_max", "peer_publishers_max", "publisher_silent_ms"),
         *("subscribers_max", "peer_subscribers_max"),
-        *(
-            "validator_weight",
-            "accepts_per_s",
-            "stranger_ms_per_s",
-            "stranger_burst_ms",
-            "known_ms_per_s",
-        ),
+        *("validator_weight", "accepts_per_s"),
+        *("stranger_ms_per_s", "stranger_burst_ms", "known_ms_per_s"),
     )
     return SyncLimits(
         tls_certificate=certificate,
@@ -484,6 +484,7 @@ def _sync_limits(
         reconcile_interval_ms=sync["reconcile_interval_ms"],
         stall_ms=sync["stall_ms"],
         start_wait_ms=sync["start_wait_ms"],
+        **{each.name: sync[each.name] for each in CATCH_UP_KEYS},
         reconcile_stream=sync["reconcile_stream"],
     )
 

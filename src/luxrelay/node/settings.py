@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from luxrelay.node.catch_up_keys import CATCH_UP_KEYS
 from luxrelay.node.channel_keys import CHANNEL_KEYS
 from luxrelay.node.checks import (
     Check,
@@ -530,6 +531,7 @@ KEYS: Final = (
         "How long publishing and heads for signing wait at most for the first catch-up after a "
         "start; 0 takes the risk that a sender signs sequences which peers hold already (P55).",
     ),
+    *CATCH_UP_KEYS,
     Key(
         "sync",
         "stall_ms",
@@ -901,8 +903,8 @@ KEYS: Final = (
         0,
         "",
         whole(0, 1_000_000),
-        "Of messages older than five minutes only every Nth stays, 2 or more; 0 keeps all. A "
-        "policy file has to say Ephemeral (J3).",
+        "Of messages older than store.thin_after_ms only every Nth stays, 2 or more; 0 keeps "
+        "all. A policy file has to say Ephemeral (J3).",
     ),
 )
 """Every key, in the order of the documentation."""

@@ -10,7 +10,7 @@ relay whose peers are all away has to serve.
 cannot be held is told for how long the gate may stay shut.
 *Not behind it*: pages and lists of heads, which peers catch up by. So relays that start together do
 not wait for each other.
-*Bounds*: `HELD_MAX` callers, each for `HOLD_S`.
+*Bounds*: ``sync.start_held_max`` callers, each for ``sync.start_hold_ms``.
 
 Source: decisions P55, J11.
 """
@@ -40,14 +40,24 @@ class StartGate:
     Args:
         wait_s: Seconds after which it opens by itself; 0 for one that is open.
         clock: Monotonic seconds.
+        hold_s: Longest time that a caller is held, seconds.
+        held_max: Callers that are held at once.
 
     """
 
-    def __init__(self, wait_s: float = 0.0, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        wait_s: float = 0.0,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        hold_s: float = HOLD_S,
+        held_max: int = HELD_MAX,
+    ) -> None:
+        self._hold_s = hold_s
         self._clock = clock
         self._until = clock() + wait_s
         self._released = threading.Event()
-        self._places = threading.BoundedSemaphore(HELD_MAX)
+        self._places = threading.BoundedSemaphore(held_max)
         self.passed = not wait_s
         """Whether the first catch-up has ended, or none is waited for."""
 
@@ -64,11 +74,11 @@ class StartGate:
         """The node stops: whoever is held is refused now."""
         self._released.set()
 
-    def hold(self, patience_s: float = HOLD_S) -> Verdict:
+    def hold(self, patience_s: float = math.inf) -> Verdict:
         """Return ACCEPTED once it is open, or after ``patience_s`` seconds why and when again."""
         if self.left_ms() and self._places.acquire(blocking=False):
             try:
-                self._released.wait(min(self.left_ms() / 1000, patience_s, HOLD_S))
+                self._released.wait(min(self.left_ms() / 1000, patience_s, self._hold_s))
             finally:
                 self._places.release()
         left_ms = self.left_ms()

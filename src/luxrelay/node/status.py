@@ -140,6 +140,8 @@ def _health_of(
         ages = {name: kind["ended_s"] for name, kind in rounds.view().items()}
         shown = {"ready": ready, "fault": fault, "down": down}
         shown |= network
+        # Told, not unready: peers and readers are served meanwhile (P55).
+        shown |= {"publishing_waits_ms": parts.doors.gate.left_ms()}
         shown |= {"hanging": rounds.hanging(), "round_ended_s": ages}
         # A token file that became broken leaves the tokens as they were: told, not unready.
         return ready, shown | ({"tokens": broken} if (broken := tokens()) else {})

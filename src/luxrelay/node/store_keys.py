@@ -42,6 +42,14 @@ STORE_KEYS: Final = (
     ),
     Key(
         "store",
+        "thin_after_ms",
+        300_000,
+        "milliseconds",
+        whole(1, _YEAR_MS),
+        "Age from which the messages of a namespace with a thin_ratio are thinned (J3).",
+    ),
+    Key(
+        "store",
         "blob_ttl_ms",
         0,
         "milliseconds",
@@ -102,6 +110,7 @@ class StoreLimits:
     blobs_enabled: bool
     blob_bytes_max: int
     blob_cache_bytes: int | None
+    thin_after_ms: int
     blob_ttl_ms: int | None
     hot_messages_max: int
     hot_bytes_max: int

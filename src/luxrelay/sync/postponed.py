@@ -11,7 +11,7 @@ Theory of operation
 `DeclinedMessages`: what peers served and this node does not keep, for room, age or policy.
 
   Asked for again: when the policies of its namespace are others, when there is room where there was
-    none, when the clock was set back, and after `DECLINED_MS` for whatever else may have changed.
+    none, when the clock was set back, and after `declined_ms` for whatever else may have changed.
   Bounds: `entries_max` ranges, those of the lane that was noted first are forgotten.
 
 Source: decisions G36, H14, P25, P57.
@@ -95,12 +95,17 @@ class DeclinedMessages:
     Args:
         entries_max: Ranges remembered, each counted once a peer.
         terms: Returns the present terms of a namespace under a parent.
+        declined_ms: How long a lane's are remembered at most.
 
     """
 
     def __init__(
-        self, entries_max: int, terms: Callable[[NamespaceId, NamespaceId], Terms]
+        self,
+        entries_max: int,
+        terms: Callable[[NamespaceId, NamespaceId], Terms],
+        declined_ms: int = DECLINED_MS,
     ) -> None:
+        self._declined_ms = declined_ms
         self._entries_max = entries_max
         self._terms = terms
         self._lanes: OrderedDict[tuple[str, NamespaceId], _Declined] = OrderedDict()
@@ -111,7 +116,7 @@ class DeclinedMessages:
         """Do not ask the peer for the message; its time counts from the last call of `spans`."""
         lane = self._lanes.get((peer, namespace_id))
         if lane is None:
-            terms, until_ms = self._terms(namespace_id, parent), self._now_ms + DECLINED_MS
+            terms, until_ms = self._terms(namespace_id, parent), self._now_ms + self._declined_ms
             lane = self._lanes[peer, namespace_id] = _Declined(parent, terms, until_ms, [])
         if lane.ranges and lane.ranges[-1][1] == seq - 1:
             lane.ranges[-1] = lane.ranges[-1][0], seq

@@ -62,6 +62,8 @@ class ReconcilePlan:
     """Messages asked for by content id in one call."""
     intervals_max: int = 1_000
     """Intervals of one namespace that are looked at."""
+    without_max: int = WITHOUT_MAX
+    """Ranges that the relay is asked to leave out of its set (P57)."""
     ranges: ReconcileConfig = field(default_factory=ReconcileConfig)
     """Bounds of the range method."""
     tree: TreeConfig = field(default_factory=TreeConfig)
@@ -103,6 +105,8 @@ class ReconcileReport:
     """Of those, invalid."""
     withheld: int = 0
     """Contents that the relay claimed and did not send."""
+    unnamed: int = 0
+    """Ranges that we would not keep, beyond ``without_max``; their messages come again."""
     cut: bool = False
     """A bound ended it; the next one goes on."""
 
@@ -308,7 +312,9 @@ class _Run:
         to_ms = max(1, now_ms - plan.settle_ms)
         if self._parent is None and self._same_tree(now_ms):
             return
-        without = list(islice(chain.from_iterable(map(self._unwanted, self._theirs)), WITHOUT_MAX))
+        unwanted = chain.from_iterable(map(self._unwanted, self._theirs))
+        without = list(islice(unwanted, plan.without_max))
+        self.report.unnamed = sum(1 for _ in unwanted)
         most = plan.ranges.set_max
         held = ids_of(self._store, self._parent, from_ms, to_ms, most, without=without)
         initiator = Initiator(held, plan.ranges)
