@@ -77,6 +77,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: its clock is {{ $value }} ms from the median of its peers'"
           action: "set the clock and keep it by NTP; above 30 s the relay is not ready and others refuse what it publishes"
+      - alert: RelayIdentityShared
+        expr: luxrelay_identity_clashes{kind="own_identity"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }}: another node runs with its identity"
+          action: "/healthz says where; stop one of the two, or give it a new identity.pem"
       - alert: RelayHearsNobody
         expr: luxrelay_net_quiet_seconds > 15
         for: 30s

@@ -36,6 +36,7 @@ tests:
       - {eval_time: 80m, alertname: RelayWindowShort}
       - {eval_time: 80m, alertname: RelayClockJumped}
       - {eval_time: 80m, alertname: RelayClockOff}
+      - {eval_time: 80m, alertname: RelayIdentityShared}
       - {eval_time: 80m, alertname: RelayHearsNobody}
       - {eval_time: 80m, alertname: RelayRefusesMost}
       - {eval_time: 80m, alertname: RelayRoundsStandStill}
@@ -58,6 +59,7 @@ tests:
       - {series: 'luxrelay_store_refused_total{instance="b"}', values: "0+1x90"}
       - {series: 'luxrelay_clock_moved_ms{instance="b"}', values: "90000x90"}
       - {series: 'luxrelay_clock_offset_ms{instance="b"}', values: "-300000x90"}
+      - {series: 'luxrelay_identity_clashes{instance="b", kind="own_identity"}', values: "1x90"}
       - {series: 'luxrelay_clock_peers{instance="b"}', values: "5x90"}
       - {series: 'luxrelay_net_quiet_seconds{instance="b"}', values: "0+60x90"}
       - {series: 'luxrelay_refused_share{instance="b", reason="timestamp_invalid"}', values: "0.9x90"}
@@ -70,4 +72,4 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing", instance="b"})
         eval_time: 80m
-        exp_samples: [{labels: "{}", value: 16}]
+        exp_samples: [{labels: "{}", value: 17}]

@@ -1,6 +1,7 @@
 """doctor: is everything here that a node, the demo and the archive need?
 
-With ``--gateway`` it asks a running node as well how far its clock is from its peers' (G36).
+With ``--gateway`` it asks a running node as well how far its clock is from its peers' (G36),
+and whether it shares its identity or its address (P62, P63).
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.cli.arguments import SubParsers, add_command
 from luxrelay.cli.gateway import add_gateway, chosen_token, clock_text
-from luxrelay.cli.output import print_json, table
+from luxrelay.cli.output import print_json, printable, table
 from luxrelay.client import RelayClient
 from luxrelay.errors import ArchiveError, LuxRelayError
 
@@ -60,7 +61,7 @@ def _run(arguments: argparse.Namespace) -> int:
     silent: LuxRelayError | None = None
     if arguments.gateway:
         try:
-            findings.append(_clock(arguments))
+            findings += _node(arguments)
         except LuxRelayError as error:  # what else was found is told all the same
             silent = error
             findings.append(Finding("clock", "fail", "the node does not tell", "see below"))
@@ -74,14 +75,22 @@ def _run(arguments: argparse.Namespace) -> int:
     return 1 if any(finding.state == "fail" for finding in findings) else 0
 
 
-def _clock(arguments: argparse.Namespace) -> Finding:
+def _node(arguments: argparse.Namespace) -> Iterator[Finding]:
     with RelayClient(
         arguments.gateway,
         token=chosen_token(arguments),
         timeout_s=arguments.timeout_s,
         token_in_clear=arguments.token_in_clear,
     ) as client:
-        clock = client.described("/v1/peers").get("clock")
+        shown = client.described("/v1/peers")
+    yield _clock(shown.get("clock"))
+    for clash in shown.get("clashes", ()):
+        # What a stranger can cause is no failure of this node.
+        state = "fail" if clash["kind"] in {"own_identity", "own_address"} else "note"
+        yield Finding("identity", state, printable(clash["text"]), printable(clash["remedy"]))
+
+
+def _clock(clock: dict[str, Any] | None) -> Finding:
     if clock is None:
         return Finding("clock", "note", "not told", "the node is older than this command")
     off_ms = abs(clock["offsetMs"]) if clock["known"] else 0

@@ -6,6 +6,7 @@ Source: LP-6420 §5.1; 20-25; decision G36.
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -44,6 +45,8 @@ def _peers(arguments: argparse.Namespace) -> int:
         token_in_clear=arguments.token_in_clear,
     ) as client:
         shown_peers = client.described("/v1/peers")
+    for clash in shown_peers.get("clashes", ()):  # an older node tells none
+        print(f"luxrelay: {_text(clash['text'])}: {_text(clash['remedy'])}", file=sys.stderr)
     rows: list[dict[str, Any]] = shown_peers["peers"]
     if arguments.peer is not None:
         rows = [row for row in rows if row["peerId"] == arguments.peer]

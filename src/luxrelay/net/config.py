@@ -162,6 +162,13 @@ class NetConfig:
     of it every connection is pinged. 0: never looked at."""
     clock_interval_s: float = 20.0
     """Seconds between two questions for the clock of a peer that tells it (G36)."""
+    clash_interval_s: float = 10.0
+    """Seconds between two looks for nodes that share an identity or an address (P62)."""
+    clash_hold_s: float = 120.0
+    """Seconds for which a clash is told after it was last seen, and for which an address where
+    nothing was found is not probed again."""
+    clashes_max: int = 16
+    """Clashes of one kind that are told, the newest, and addresses probed in one look."""
     write_timeout_s: float = 30.0
     """Seconds one frame of up to 64 KiB may take into the socket before the connection counts as
     dead; a live link of 20 kbit/s is not cut by it."""

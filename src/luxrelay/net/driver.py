@@ -60,8 +60,9 @@ from luxrelay.net.connector import Connector
 from luxrelay.net.exchange import PEERS, PeerExchange
 from luxrelay.net.finder import PeerFinder
 from luxrelay.net.greeting import Greeted, Greeter
-from luxrelay.net.hello import HELLO
+from luxrelay.net.hello import HELLO, Hello
 from luxrelay.net.host import RelayHost
+from luxrelay.net.identity_watch import IdentityWatch
 from luxrelay.net.links import DriverCounters, Link, NetStats, PeerLog
 from luxrelay.net.own_link import OwnLink
 from luxrelay.net.peer_clocks import PeerClocks
@@ -319,13 +320,20 @@ class GossipDriver:
         self._sleeping_until = float("-inf")
         self._nursery: trio.Nursery | None = None
         self._effects = self._table(echoed)
-        self._served: dict[str, StreamHandler] = dict.fromkeys(MESHSUB, self._serve_inbound)
-        self._served[HELLO] = self._greeter.answer
-        if config.exchange:
-            self._served[PEERS] = self._exchange.serve
-            self._served[MOVED] = self._news.serve
-        if config.dht:
-            self._served[self._finder.protocol] = self._finder.serve
+        self._served = self._handlers()
+        self._watch = IdentityWatch(host, config, self._greeter, self._connector.book, self._hellos)
+        self.clashes = self._watch.clashes
+        """Clashes of identities and addresses that were seen lately."""
+
+    def _handlers(self) -> dict[str, StreamHandler]:
+        served: dict[str, StreamHandler] = dict.fromkeys(MESHSUB, self._serve_inbound)
+        served[HELLO] = self._greeter.answer
+        if self._config.exchange:
+            served[PEERS] = self._exchange.serve
+            served[MOVED] = self._news.serve
+        if self._config.dht:
+            served[self._finder.protocol] = self._finder.serve
+        return served
 
     def _make_news(self) -> AddressNews:
         news = AddressNews(
@@ -365,6 +373,7 @@ class GossipDriver:
                 nursery.start_soon(keep, "news", self._news.run)
                 nursery.start_soon(keep, "clocks", self._keep_clocks)
                 nursery.start_soon(keep, "silence", self._keep_heard)
+                nursery.start_soon(keep, "identity", self._watch.run)
                 if self._config.dht:
                     nursery.start_soon(keep, "finder", self._finder.run)
                 saving = partial(self._host.bans.keep_written, self._config.bans_save_s)
@@ -381,7 +390,10 @@ class GossipDriver:
                 link.close()
 
     def _greeted(self) -> list[PeerId]:
-        return [peer for peer, link in self._links.items() if link.hello is not None]
+        return list(self._hellos())
+
+    def _hellos(self) -> dict[PeerId, Hello]:
+        return {peer: link.hello for peer, link in self._links.items() if link.hello is not None}
 
     # Calls of the node.
 
@@ -459,6 +471,7 @@ class GossipDriver:
             clock=self.clocks.view(self._host.wall_ms(), self._host.steady_ms()),
             clock_offsets=self.clocks.offsets(self._host.wall_ms(), self._host.steady_ms()),
             quiet_s=self.quiet_s(),
+            clashes=self.clashes.view(),
             bans=self._host.banned(),
             faults=self._host.faults.counts(),
             peers={peer: link.snapshot() for peer, link in self._links.items()},

@@ -6,9 +6,9 @@ Source: decisions G32, G36; requirements 20-03, 20-55.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
@@ -72,6 +72,8 @@ class Greeter:
         self._config = config
         self._clocks = clocks
         self.counters = GreetingCounters()
+        self.on_report: Callable[[PeerId, Sequence[str]], None] = lambda _peer, _texts: None
+        """Told where a peer sees other nodes with our identity."""
 
     def own(self) -> Hello:
         """What we say."""
@@ -86,6 +88,7 @@ class Greeter:
             inline_blob_max=config.inline_blob_max,
             time_ms=self._host.wall_ms(),
             record=self._host.own_record(),
+            announces=bool(config.announce),
         )
 
     async def greet(self, peer: PeerId) -> tuple[Greeted, Hello | None]:
@@ -114,10 +117,20 @@ class Greeter:
 
     async def ask_time(self, peer: PeerId) -> None:
         """The peer's clock is known anew, unless it does not answer in time."""
+        await self.ask_over(peer, None)
+
+    async def ask_over(
+        self, peer: PeerId, conn: INetConn | None, clash: Sequence[str] = ()
+    ) -> Hello | None:
+        """What the peer says now over a connection, or the newest; None when it does not answer.
+
+        It is told ``clash``, the addresses of other nodes with its identity.
+        """
         with suppress(
             NetError, FrameError, HelloError, trio.BrokenResourceError, trio.TooSlowError
         ):
-            await self._ask(peer)
+            return await self._ask(peer, conn, clash)
+        return None
 
     async def _hear(self, peer: PeerId, known: Sequence[INetConn]) -> Hello | None:
         """What the peer says; None when nothing came in time or each stream broke.
@@ -142,7 +155,9 @@ class Greeter:
                 break
         return None
 
-    async def _ask(self, peer: PeerId) -> Hello:
+    async def _ask(
+        self, peer: PeerId, conn: INetConn | None = None, clash: Sequence[str] = ()
+    ) -> Hello:
         """What the peer says on a stream of its own.
 
         Raises:
@@ -152,11 +167,13 @@ class Greeter:
             FrameError, HelloError: What came is no hello.
 
         """
-        stream = await self._host.open_stream(peer, HELLO)
+        stream = await self._host.open_stream(peer, HELLO, over=conn)
         try:
             with trio.fail_after(self._config.hello_timeout_s):
                 asked_ms = self._host.steady_ms()
-                await stream.send_all(encode_frame(self.own().encode()))
+                await stream.send_all(
+                    encode_frame(replace(self.own(), clash=tuple(clash)).encode())
+                )
                 theirs = Hello.decode(await read_frame(stream, HELLO_MAX))
                 if theirs.time_ms:
                     self._clocks.hello(peer, theirs.time_ms, asked_ms, self._host.steady_ms())
@@ -168,7 +185,8 @@ class Greeter:
         """The peer's own hello is answered; what it says is taken from the one it answers us."""
         try:
             with trio.fail_after(self._config.hello_timeout_s):
-                Hello.decode(await read_frame(stream, HELLO_MAX))
+                if clash := Hello.decode(await read_frame(stream, HELLO_MAX)).clash:
+                    self.on_report(stream.peer, clash)
                 await stream.send_all(encode_frame(self.own().encode()))
                 await stream.send_eof()
                 while await stream.receive_some(HELLO_MAX):

@@ -7,7 +7,7 @@ known as such at once. The message is one frame of JSON.
 It tells the time as well, and may be asked again for that (G36): a peer that knows no such key
 passes over it, one that tells none is not asked.
 
-Source: LP-6420 §1.1; decisions G32, G36; requirement 20-55.
+Source: LP-6420 §1.1; decisions G32, G36, P62, P63; requirement 20-55.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ HELLO: Final = "/lux/relay/hello/1.0.0"
 VERSION: Final = 1
 HELLO_MAX: Final = 32 * 1024
 """Bytes of one message."""
-_ROLES_MAX: Final = 8
+_TEXTS_MAX: Final = 8
 _TEXT_MAX: Final = 64
 _LIMIT_MAX: Final = 2**53 - 1
 
@@ -59,6 +59,10 @@ class Hello:
     """What proves that a validator vouches for it (G24)."""
     record: bytes = b""
     """Its signed peer record, when it can be dialled."""
+    announces: bool = False
+    """Whether an operator has named the addresses of its record (P63)."""
+    clash: tuple[str, ...] = ()
+    """Where it sees other nodes with the receiver's identity; up to 8 multiaddresses (P62)."""
 
     def encode(self) -> bytes:
         """The message without its length."""
@@ -73,6 +77,8 @@ class Hello:
                 "time_ms": self.time_ms,
                 "proof": base64.b64encode(self.proof).decode(),
                 "record": base64.b64encode(self.record).decode(),
+                "announces": self.announces,
+                "clash": [text for text in self.clash if len(text) <= _TEXT_MAX][:_TEXTS_MAX],
             }
         )
         return text.encode()
@@ -99,7 +105,7 @@ class Hello:
         return cls(
             version=_number(document, "version"),
             network=_text(document, "network", 1),
-            roles=_roles(document.get("roles", [])),
+            roles=_texts(document, "roles"),
             agent=_text(document, "agent", 0),
             frame_max=_number(limits, "frame_max"),
             inline_blob_max=_number(limits, "inline_blob_max"),
@@ -107,6 +113,8 @@ class Hello:
             time_ms=_number(document, "time_ms"),
             proof=_bytes(document, "proof", PROOF_MAX),
             record=_bytes(document, "record", RECORD_MAX),
+            announces=document.get("announces") is True,
+            clash=_texts(document, "clash"),
         )
 
     @property
@@ -138,13 +146,14 @@ def _text(document: Mapping[str, Any], name: str, minimum: int) -> str:
     return value
 
 
-def _roles(value: object) -> tuple[str, ...]:
+def _texts(document: Mapping[str, Any], name: str) -> tuple[str, ...]:
+    value = document.get(name, [])
     if (
         not isinstance(value, list)
-        or len(value) > _ROLES_MAX
-        or not all(isinstance(role, str) and len(role) <= _TEXT_MAX for role in value)
+        or len(value) > _TEXTS_MAX
+        or not all(isinstance(text, str) and len(text) <= _TEXT_MAX for text in value)
     ):
-        raise HelloError(f"roles in a hello is no list of up to {_ROLES_MAX} texts", where="roles")
+        raise HelloError(f"{name} in a hello is no list of up to {_TEXTS_MAX} texts", where=name)
     return tuple(value)
 
 

@@ -79,6 +79,7 @@ from luxrelay.net.config import NetConfig
 from luxrelay.net.dialler import Dialler
 from luxrelay.net.guarded import Faults
 from luxrelay.net.negotiation import (
+    Instance,
     LineCommunicator,
     NoiseYamuxUpgrader,
     UnspokenError,
@@ -247,8 +248,10 @@ class _BoundedHost(BasicHost):
         _agree(net_stream, ours=protocol not in _LIBRARY)
         await handler(net_stream)
 
-    async def new_stream(self, peer_id: ID, protocol_ids: Sequence[TProtocol]) -> INetStream:
-        """A stream of the first protocol the peer speaks, over the newest connection.
+    async def new_stream(
+        self, peer_id: ID, protocol_ids: Sequence[TProtocol], over: INetConn | None = None
+    ) -> INetStream:
+        """A stream of the first protocol the peer speaks, over one connection or the newest.
 
         Raises:
             StreamFailure: The peer speaks none, or is not connected.
@@ -257,6 +260,7 @@ class _BoundedHost(BasicHost):
         network = self.get_network()
         assert isinstance(network, RelaySwarm)
         live = [conn for conn in network.get_connections(peer_id) if _is_live(conn)]
+        live = [conn for conn in live if over in (None, conn)]
         if not live:
             raise StreamFailure(f"{peer_id} is not connected")
         stream = await live[-1].new_stream()  # the newest: an older one may be dead unnoticed
@@ -359,8 +363,8 @@ class RelayHost:
         self._transport = RelayTcp(self._registry)
         peerstore = PeerStore()
         peerstore.add_key_pair(own_id, keys)
-        upgrader = NoiseYamuxUpgrader(
-            NoiseTransport(keys, noise_privkey=new_noise_key_pair().private_key),
+        self.upgrader = upgrader = NoiseYamuxUpgrader(
+            self._make_noise(),
             lambda secured, peer: GuardedYamux(
                 secured,
                 peer,
@@ -382,6 +386,12 @@ class RelayHost:
         self._changed = trio.Event()
         self._begin_records()
         self._dialler = self._make_dialler()
+
+    def _make_noise(self) -> NoiseTransport:
+        pair = new_noise_key_pair()
+        self.instance_key: bytes = pair.public_key.to_bytes()
+        """The static Noise key: one for all connections, another after a restart (P62)."""
+        return NoiseTransport(self.keys, noise_privkey=pair.private_key)
 
     def _listen_to_swarm(self, meter: Meter | None) -> None:
         self._transport.make_room = self._swarm.inbound.doorway.turn_out_one
@@ -534,6 +544,18 @@ class RelayHost:
         await self._dialler.dial(targets, peer, chosen=chosen)
         return peer
 
+    async def who_answers(self, address: TcpAddress) -> Instance | None:
+        """Who proves an identity at an address within `dial_timeout_s`; no connection stays."""
+        # Whatever listens there may provoke any of the library's many exceptions.
+        with trio.move_on_after(self.config.dial_timeout_s), contextlib.suppress(Exception):
+            raw = await self._transport.dial(address.multiaddr())
+            try:
+                return await self.upgrader.identify(raw)
+            finally:
+                with shielded(_CLOSE_S):
+                    await raw.close()
+        return None
+
     def _refusal(self, address: TcpAddress, peer: PeerId, chosen: bool) -> str:
         ban = self.bans.banned(peer, self.steady_ms())
         reason = f"it is banned ({ban.reason})" if ban is not None else ""
@@ -559,14 +581,14 @@ class RelayHost:
 
     def own_record(self) -> bytes:
         """Our signed peer record; empty when nobody could dial us by it."""
-        addresses = self._own_addresses()
+        addresses = self.own_addresses()
         if addresses != self._sealed:
             self._number = max(self._number + 1, self.wall_ms())
             self._record = seal(self._seed, addresses, self._number) if addresses else b""
             self._sealed = addresses
         return self._record
 
-    def _own_addresses(self) -> list[str]:
+    def own_addresses(self) -> list[str]:
         """Where others can dial us: as configured, or as we listen.
 
         Who listens everywhere is at the addresses that its connections come from.
@@ -602,8 +624,12 @@ class RelayHost:
         """The connections with a peer over which nothing comes within so long are closed."""
         await self._swarm.probe(self._swarm.get_connections(ID(peer)), seconds)
 
-    async def open_stream(self, peer: PeerId, *protocols: str) -> RelayStream:
+    async def open_stream(
+        self, peer: PeerId, *protocols: str, over: INetConn | None = None
+    ) -> RelayStream:
         """A stream to a connected peer, of the first of ``protocols`` that it speaks.
+
+        It runs ``over`` that one of `connections`, or over the newest.
 
         Raises:
             NetError: There is no connection, or the peer speaks none of the protocols.
@@ -614,7 +640,7 @@ class RelayHost:
         try:
             with trio.fail_after(2 * self.config.handshake_timeout_s):
                 names = [TProtocol(protocol) for protocol in protocols]
-                stream = await self._host.new_stream(ID(peer), names)
+                stream = await self._host.new_stream(ID(peer), names, over)
         except (BaseLibp2pError, trio.TooSlowError, KeyError) as error:
             raise NetError(
                 f"The peer opens no stream for {' or '.join(protocols)}", where=peer_text(peer)

@@ -14,6 +14,7 @@ from luxrelay.gossip import GossipStats, PeerId
 from luxrelay.net.account import Account
 from luxrelay.net.addresses import peer_text
 from luxrelay.net.bans import Ban
+from luxrelay.net.clashes import IdentityClash
 from luxrelay.net.exchange import ExchangeCounters
 from luxrelay.net.finder import FinderCounters
 from luxrelay.net.greeting import GreetingCounters
@@ -127,6 +128,8 @@ class NetStats:
     """The same by peer that told its clock, milliseconds, positive when ours is ahead."""
     quiet_s: float | None = None
     """Seconds since the last byte of any peer; None without peers, now and in the configuration."""
+    clashes: tuple[IdentityClash, ...] = ()
+    """Identities and addresses that were lately seen to be shared."""
     known_peers: int = 0
     """Peers in the address book now."""
     bans: dict[PeerId, Ban] = field(default_factory=dict)

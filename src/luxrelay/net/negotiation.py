@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from libp2p.abc import IMultiselectCommunicator, IMuxedConn, IRawConnection, ISecureConn
 from libp2p.custom_types import TProtocol
@@ -28,6 +28,8 @@ from libp2p.security.noise.transport import Transport as NoiseTransport
 from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX
 from libp2p.transport.exceptions import MuxerUpgradeFailure, SecurityUpgradeFailure
 from libp2p.transport.upgrader import TransportUpgrader
+
+from luxrelay.gossip import PeerId
 
 LINE_MAX: Final = 1024
 """Bytes of one multistream-select line, the newline included."""
@@ -148,6 +150,31 @@ class MuxerFactory(Protocol):
         ...
 
 
+class Instance(NamedTuple):
+    """The other end of a Noise session: one running node (P62)."""
+
+    peer: PeerId
+    """The identity that it has proven."""
+    key: bytes
+    """Its static Noise key."""
+    host: str
+    """Its IP address."""
+    port: int
+    """Its TCP port."""
+
+    @classmethod
+    def of(cls, secured: ISecureConn) -> Instance:
+        """Who is at the other end; at the unspecified address when the socket does not say."""
+        key = secured.get_remote_public_key()
+        host, port = secured.get_remote_address() or ("::", 0)
+        return cls(PeerId(secured.get_remote_peer().to_bytes()), key.to_bytes(), host, port)
+
+    @property
+    def address(self) -> str:
+        """Host and port as a multiaddress."""
+        return f"/ip{6 if ':' in self.host else 4}/{self.host}/tcp/{self.port}"
+
+
 async def _at_once(_: IRawConnection) -> None:
     """Nobody is made to wait."""
 
@@ -172,6 +199,18 @@ class NoiseYamuxUpgrader(TransportUpgrader):
         self._lines_max = lines_max
         self.before_noise: Callable[[IRawConnection], Awaitable[None]] = _at_once
         """Waits until the arithmetic of an inbound handshake may be done."""
+        self.on_secured: Callable[[Instance], None] = lambda _: None
+        """Told of each handshake that came to its end."""
+
+    async def identify(self, raw_conn: IRawConnection) -> Instance:
+        """Who proves an identity on a connection that we dialled; raises as the library does."""
+        await self._agree(raw_conn, NOISE, initiator=True)
+        secured = await self._noise.get_pattern().handshake_outbound(raw_conn, None)
+        return Instance.of(self._seen(secured))
+
+    def _seen(self, secured: ISecureConn) -> ISecureConn:
+        self.on_secured(Instance.of(secured))
+        return secured
 
     async def _agree(self, duplex: Duplex, protocol: str, *, initiator: bool) -> None:
         if initiator:
@@ -194,7 +233,7 @@ class NoiseYamuxUpgrader(TransportUpgrader):
             await self._agree(raw_conn, NOISE, initiator=is_initiator)
             if not is_initiator:
                 await self.before_noise(raw_conn)
-                return await self._noise.secure_inbound(raw_conn)
+                return self._seen(await self._noise.secure_inbound(raw_conn))
             if peer_id is None:
                 raise SecurityUpgradeFailure("a dial needs the peer id it expects")
             secured = await self._noise.secure_outbound(raw_conn, peer_id)
@@ -203,7 +242,7 @@ class NoiseYamuxUpgrader(TransportUpgrader):
         if secured.get_remote_peer() != peer_id:
             await secured.close()
             raise SecurityUpgradeFailure(f"Peer ID mismatch: expected {peer_id}")
-        return secured
+        return self._seen(secured)
 
     async def upgrade_connection(self, conn: ISecureConn, peer_id: ID) -> IMuxedConn:
         """The connection carries streams.

@@ -40,7 +40,7 @@ from luxrelay.net.config import NetConfig
 from luxrelay.net.connections import ConnectionLimits
 from luxrelay.net.guarded import Faults
 from luxrelay.net.inbound import Inbound, InboundCounters
-from luxrelay.net.negotiation import NoiseYamuxUpgrader
+from luxrelay.net.negotiation import Instance, NoiseYamuxUpgrader
 from luxrelay.net.transport import RelayTcp
 from luxrelay.net.yamux import GuardedStream, GuardedYamux
 
@@ -407,3 +407,9 @@ def remote_of(conn: INetConn) -> tuple[str, int] | None:
 def host_of(conn: INetConn) -> str:
     """The IP address of the other end of an established connection."""
     return remote_host(getattr(conn.muxed_conn, "secured_conn", None))
+
+
+def instance_of(conn: INetConn) -> Instance:
+    """The running node at the other end of an established connection."""
+    assert isinstance(conn.muxed_conn, GuardedYamux)
+    return Instance.of(conn.muxed_conn.secured_conn)

@@ -243,6 +243,7 @@ def _network(
             clock=lambda: driver.clocks.view(wall_ms(), steady_ms()),
             quiet_s=driver.quiet_s,
             greeted=driver.greeted,
+            clashes=driver.clashes.view,
             verdicts=doors.counts.snapshot,
         ),
         clock_warn_ms=config.peering.clock_warn_ms,

@@ -28,6 +28,7 @@ from luxrelay.bus import Code, NamespaceId, VerdictKind
 from luxrelay.gossip import GossipStats
 from luxrelay.gossip.stats import Histogram
 from luxrelay.net import NetStats
+from luxrelay.net.clashes import ClashKind
 from luxrelay.node.gateway.service import GatewayStats
 from luxrelay.node.gateway_metrics import gateway_metrics
 from luxrelay.node.ingress import Doors
@@ -246,6 +247,14 @@ def _heard(net: NetStats, refused: Iterable[MostRefused]) -> Iterable[Metric]:
     for each in refused:
         shares.add_metric((each.reason,), each.share)
     yield shares
+    clashes = GaugeMetricFamily(
+        "luxrelay_identity_clashes",
+        "Identities and addresses that were lately seen to be shared by two nodes (P62, P63).",
+        labels=("kind",),
+    )
+    for kind in ClashKind:
+        clashes.add_metric((kind.value,), sum(clash.kind is kind for clash in net.clashes))
+    yield clashes
 
 
 def _network(net: NetStats) -> Iterable[Metric]:

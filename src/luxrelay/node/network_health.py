@@ -31,6 +31,7 @@ import trio
 
 from luxrelay.bus import Code, VerdictKind
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.net.clashes import IdentityClash
 from luxrelay.net.peer_clocks import ClockOffset
 from luxrelay.node.logs import log
 
@@ -48,6 +49,7 @@ _EVENTS: Final = {
     "clock": ("the clock differs from the peers'", "the clock agrees with the peers' again"),
     "silence": ("no byte of any peer comes", "bytes of peers come again"),
     "refusals": ("most of what peers send is refused", "what peers send is accepted again"),
+    "clash": ("an identity or an address is shared", "no identity or address is shared any more"),
 }
 """Lines of the log by what they are about: while it lasts, and when it is over."""
 _DOORS: Final = frozenset({"gossip", "sync"})
@@ -165,6 +167,8 @@ class NetworkSources:
     """Peers accepted and refused so far, and connected now."""
     verdicts: Callable[[], Mapping[tuple[str, VerdictKind, Code], int]]
     """Verdicts so far."""
+    clashes: Callable[[], tuple[IdentityClash, ...]] = tuple
+    """Identities and addresses that are shared; told, and the node stays ready (P62)."""
 
 
 class NetworkHealth:
@@ -219,6 +223,9 @@ class NetworkHealth:
         self._say("silence", "silent" if self._silent() else "", now, self._silence_words())
         words = "; ".join(each.text for each in self.refused)
         self._say("refusals", ",".join(each.reason for each in self.refused), now, words)
+        clashes = self._sources.clashes()
+        words = "; ".join(f"{each.text}: {each.remedy}" for each in clashes)
+        self._say("clash", ",".join(sorted({each.kind for each in clashes})), now, words)
 
     def view(self) -> tuple[bool, dict[str, Any]]:
         """Return whether the network keeps the node from being ready, and what it says."""
@@ -228,6 +235,7 @@ class NetworkHealth:
         why = [self._clock_words()] if state in ("off", "wrong") else []
         why += [self._silence_words()] if silent else []
         why += [each.text for each in self.refused]
+        why += [each.text for each in self._sources.clashes()]
         shown = {
             "clock": {
                 "state": state,

@@ -341,6 +341,28 @@ BOUNDS: Final = (
         "Bans remembered; beyond it the one that ends first goes.",
     ),
     _ms(
+        "clash_interval_ms",
+        "clash_interval_s",
+        10_000,
+        (50, _DAY_MS),
+        "Time between two looks for nodes that share an identity or an address (P62).",
+    ),
+    _ms(
+        "clash_hold_ms",
+        "clash_hold_s",
+        2 * _MINUTE_MS,
+        (100, _DAY_MS),
+        "Time for which a clash is told after it was last seen, and for which an address where "
+        "nothing was found is not probed again; keep it well above clash_interval_ms.",
+    ),
+    _count(
+        "clashes_max",
+        16,
+        "clashes",
+        (1, 256),
+        "Clashes of one kind that are told, the newest, and addresses probed in one look.",
+    ),
+    _ms(
         "clock_interval_ms",
         "clock_interval_s",
         20_000,

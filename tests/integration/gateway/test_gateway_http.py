@@ -235,6 +235,7 @@ def test_facts_about_the_node(standing: Any) -> None:
     )
     assert standing.fetch("/v1/limits").json["pageMessagesMax"] == standing.config.page_messages_max
     assert standing.fetch("/v1/peers").json == {
+        "clashes": [],
         "peers": [],
         "mesh": {},
         "clock": {"known": False, "offsetMs": 0, "spreadMs": 0, "peers": 0},

@@ -355,6 +355,10 @@ class Gateway:
                 "peers": peer_rows(net, self._parts.explain),
                 "mesh": dict(net.router.mesh),
                 "clock": clock_json(net.clock),
+                "clashes": [
+                    asdict(each) | {"text": each.text, "remedy": each.remedy}
+                    for each in net.clashes
+                ],
             }
         )
 

@@ -206,6 +206,17 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         {
             "peers": list_of(ref("Peer")),
             "mesh": {"type": "object"},
+            "clashes": list_of(
+                _object(
+                    {
+                        "kind": _TEXT,
+                        "peer": _TEXT,
+                        "addresses": list_of(_TEXT),
+                        "text": _TEXT,
+                        "remedy": _TEXT,
+                    }
+                )
+            ),
             "clock": _object(
                 {
                     "known": {"type": "boolean"},
