@@ -49,6 +49,7 @@ from luxrelay.archive.rules import ArchiveRules
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.statements import Statements, settle_finality
 from luxrelay.archive.tables import erased, prepare_tables, require_checkpoint
+from luxrelay.bus import NamespaceId
 from luxrelay.errors import ArchiveError
 
 if TYPE_CHECKING:
