@@ -127,9 +127,9 @@ def _tell(options: SourceOptions, offsets: Mapping[str, int] | None) -> HandoffR
                     if options.namespaces
                     else list(client.list_heads(options.parent))
                 )
-                if not options.namespaces:
-                    heads += _empty_parents(heads, options.parent)
                 marks = watermarks(heads, offsets)
+                if not options.namespaces:
+                    marks += _parent_watermarks(heads, options.parent)
                 for first in range(0, len(marks), BATCH):
                     client.set_watermarks(marks[first : first + BATCH])
                 told[relay] = len(marks)
@@ -138,14 +138,14 @@ def _tell(options: SourceOptions, offsets: Mapping[str, int] | None) -> HandoffR
     return HandoffReport(told=told, refused=refused)
 
 
-def _empty_parents(heads: Sequence[PeerHead], named: bytes | None) -> list[PeerHead]:
-    """Return heads for parents that have lanes alone, and so no head at the relay.
+def _parent_watermarks(heads: Sequence[PeerHead], named: bytes | None) -> list[Watermark]:
+    """Return a watermark of 0 for each parent that has lanes alone and none yet.
 
-    A parent's watermark is what keeps the lane of a new sender until the next run has seen it.
+    It is what keeps the lane of a new sender until the next run has seen it.
     """
     parents = {head.parent_id for head in heads} | ({NamespaceId(named)} if named else set())
-    parents -= {head.namespace_id for head in heads}
-    return [PeerHead(namespace_id=name, parent_id=name) for name in sorted(parents)]
+    parents -= {h.namespace_id for h in heads if h.latest_seq or h.watermark is not None}
+    return [Watermark(namespace_id=name, parent_id=name, seq=0) for name in sorted(parents)]
 
 
 def watermarks(heads: Sequence[PeerHead], offsets: Mapping[str, int] | None) -> list[Watermark]:

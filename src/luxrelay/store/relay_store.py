@@ -559,6 +559,7 @@ class RelayStore(StoreReading):
             if self._database.file_bytes()[0] > self.config.wal_bound(self._ledger.size_bytes):
                 with self._writer.lock:
                     self._database.flush()
+            self._database.trim_cache(self._ledger.size_bytes)
             return stats
 
     def verify(self) -> list[str]:

@@ -195,6 +195,7 @@ class Database:
 
     __slots__ = (
         "_cache",
+        "_cache_bytes",
         "_families",
         "_path",
         "_root",
@@ -220,6 +221,7 @@ class Database:
         self._write_buffer_bytes = write_buffer_bytes
         self._wal_bytes_max = wal_bytes_max
         self._cache = Cache(block_cache_bytes)
+        self._cache_bytes = block_cache_bytes
         self.failed = False
         """True once a write was refused: RocksDB refuses every other until `reopen`."""
         self._tables: dict[str, RocksTable] = {}
@@ -408,6 +410,11 @@ class Database:
         except Exception as error:
             self.failed = True
             raise _ours(error, self._path) from error
+
+    def trim_cache(self, size_bytes: int) -> None:
+        """Drop the least recently used blocks beyond a size; RocksDB keeps those of dead files."""
+        self._cache.set_capacity(min(size_bytes, self._cache_bytes))
+        self._cache.set_capacity(self._cache_bytes)
 
     def identity(self) -> bytes:
         """Return the name that RocksDB gave the database when it made it, 64 bytes at most."""
