@@ -71,6 +71,10 @@ spark: setup  ## the tests that start Spark with Delta: the archive, the demonst
 adversary-short: $(STAMPS)/packages  ## 600 hostile sequences at each door, and what once did harm; CI runs them after make test
 	$(BIN)/pytest -n $(JOBS) tests/adversary
 
+.PHONY: model-short
+model-short: $(STAMPS)/packages  ## some forty histories against the model, and those that once differed; CI runs them after make test
+	$(BIN)/pytest -n $(JOBS) --dist worksteal tests/model
+
 .PHONY: trials
 trials: setup  ## inputs that once failed, and their siblings, each at a door of a running node
 	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests -m 'trial and not long'

@@ -32,6 +32,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "demos": ("demos",),
     "adversary": ("adversary",),
     "trials": ("trials",),
+    "model": ("model",),
     "mutants": ("mutants",),
     "interop": ("interop", "MESSAGES=1000"),
     "fuzz": ("fuzz", "FUZZ_S=600"),

@@ -461,3 +461,21 @@ def test_what_a_command_cannot_do_is_refused(
     ):
         assert main(words) != 0
         assert part in capsys.readouterr().err, words
+
+
+def test_a_spent_quota_stays_spent_over_a_backup(
+    new_node: Callable[[str], NodeProcess], said: Run, issue: Callable[..., Path], tmp_path: Path
+) -> None:
+    """Also when an older backup is imported after the newer one (P68)."""
+    old, new = (charging(new_node(name), said, tmp_path) for name in ("old", "new"))
+    (quota,), at = read_quotas(issue("quota", "--messages", 2, "--bytes", 100)), old.start()
+    for name in ("older", "newer"):
+        assert (
+            publish(at, tmp_path / "alice.pem", "--quota", tmp_path / "quota", name).returncode == 0
+        )
+        said("store", "export", old.folder / "data", "--with-state", "--out", tmp_path / name)
+    for name in ("newer", "older"):
+        said("store", "import", new.folder / "data", tmp_path / name, "--with-state")
+    with RelaySyncClient(new.start().sync) as client:
+        (use,) = client.get_quotas([quota.account])
+    assert use.messages_used == use.messages_limit == 2

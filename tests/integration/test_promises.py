@@ -11,7 +11,10 @@ from typing import Any
 
 import grpc
 import pytest
+from archives import archive_of
 
+from luxrelay.archive.options import SourceOptions
+from luxrelay.archive.pipeline import announce
 from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient
@@ -21,6 +24,7 @@ from luxrelay.node.folder import Runtime
 from luxrelay.node.gateway.tokens import TokenFile
 from luxrelay.node.start_gate import HELD_MAX
 from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient, SyncClientConfig
+from luxrelay.sync.messages import Watermark, WireMessage
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
 from luxrelay.sync.rpc.config import WITHOUT_MAX
 from luxrelay.sync.rpc.relay_sync_pb2_grpc import RelaySyncStub
@@ -302,3 +306,69 @@ def test_a_node_starts_on_what_import_and_repair_make(
     assert new.peer_id != was.peer_id == same.peer_id
     with RelayClient(same.gateway, token=token) as client:
         assert client.publish([signer.sign(b"on", now_ms())])[0].stored
+
+
+def sample(at: Runtime, name: str) -> float:
+    """Return one sample that a node shows."""
+    with urllib.request.urlopen(f"http://{at.http}/metrics", timeout=60) as answer:
+        lines = answer.read().decode().splitlines()
+    return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [{"ttl_ms": 5_000, "expire_interval_ms": 200}, {"wal_bytes_max": 2**20}],
+    ids=["by what is held", "by its key"],
+)
+def test_the_write_ahead_log_does_not_keep_everything(
+    new_node: NewNode, eventually: Callable[..., Any], keys: dict[str, int]
+) -> None:
+    """Of 8 MiB less than 5 are left in it, although no write buffer has filled (P67)."""
+    node, signer = new_node("relay"), LaneSigner(SigningKey.generate(), PARENT)
+    node.sections["store"] |= keys
+    at = node.start()
+    for number in range(32):
+        publish(at, signed(signer, [bytes([number]) * 2**18]))
+
+    def flushed() -> bool:
+        publish(at, signed(signer, [b"RocksDB looks at the bound when it writes"]))
+        return 0 < sample(at, "luxrelay_store_wal_bytes") < 5 * 2**20
+
+    eventually(flushed, 60)
+
+
+def test_a_handoff_keeps_the_lane_of_a_new_sender(
+    new_node: NewNode, eventually: Callable[..., Any]
+) -> None:
+    """It begins between two runs of the archive, and outlasts a deletion cycle (J8)."""
+    node = new_node("relay")
+    node.sections["store"] |= {"ttl_ms": 5_000, "expire_interval_ms": 200}
+    node.sections["sync"]["allow_handoff"] = True
+    at, (old, new) = node.start(), (LaneSigner(SigningKey.generate(), PARENT) for _ in "on")
+    publish(at, signed(old, [b"known"]))
+    options = SourceOptions(relays=(at.sync,))
+    assert not announce(options).refused
+    publish(at, signed(new, [b"unknown"]))
+    publish(at, signed(old, [b"expires after it"]))
+    with RelaySyncClient(at.sync) as client:
+        client.set_watermarks([Watermark(namespace_id=old.namespace_id, parent_id=PARENT, seq=2)])
+        eventually(lambda: not client.get_head(old.namespace_id).messages)
+        assert [m.blob for m in client.sync_page(new.namespace_id, held=True).messages] == [
+            b"unknown"
+        ]
+    assert announce(options).told == {at.sync: 0}
+
+
+def test_a_node_starts_on_what_an_archive_restores(
+    new_node: NewNode, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """With a new identity, and its sender goes on behind the archived head (P58)."""
+    node, signer = new_node("restored"), LaneSigner(SigningKey.generate(), PARENT)
+    rows = [WireMessage(m.header, m.blob, now_ms(), now_ms()) for m in signed(signer, [b"a"] * 3)]
+    archive = archive_of(tmp_path / "archive", rows, parents={signer.namespace_id: PARENT})
+    store = node.folder / "data" / "store"
+    assert main(["archive", "restore", "--out", str(archive), "--store", str(store)]) == 0
+    assert "has a new identity" in capsys.readouterr().err
+    at = node.start()
+    publish(at, signed(signer, [b"on"]))
+    assert held(at) == 4

@@ -16,6 +16,8 @@ from luxrelay.bus.header import NamespaceId
 
 SeqRanges = Sequence[tuple[int, int]]
 """Ascending and disjoint, each with its first and last sequence."""
+READ_MAX: Final = 65_536
+"""Messages read into gaps that are known again when the stream brings them too."""
 GAPS_MAX: Final = 1024
 """Told gaps of one namespace that a subscriber remembers."""
 
@@ -80,6 +82,18 @@ class ToldGaps:
     ranges: dict[NamespaceId, list[tuple[int, int]]] = field(default_factory=dict)
     """By namespace, ascending; `GAPS_MAX` of each, the oldest are forgotten."""
     _filled: tuple[NamespaceId, int] | None = None
+    _read: dict[int, None] = field(default_factory=dict, compare=False, repr=False)
+    """Hashes of the last `READ_MAX` headers that the subscriber has read into gaps itself."""
+
+    def read(self, header: bytes) -> None:
+        """Remember a message that was read from a page; the stream may still bring it."""
+        self._read[hash(header)] = None
+        if len(self._read) > READ_MAX:
+            del self._read[next(iter(self._read))]
+
+    def was_read(self, header: bytes) -> bool:
+        """Return whether a late message of the stream is a repetition."""
+        return hash(header) in self._read
 
     def tell(self, namespace_id: NamespaceId, first: int, last: int) -> None:
         """Remember a gap, both ends inclusive."""

@@ -4,7 +4,7 @@ Nothing in the file is believed: each line proves itself by its header's signatu
 commitment, a lane by its derivation. A line that does not is named and left out; the others are
 stored. Heads and accounts of quotas have no signature, so they count with ``--with-state`` only.
 
-Source: LP-6411 §4; decisions J6, J11, P70.
+Source: LP-6411 §4; decisions J6, J11, P68.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ def state_lines(store: RelayStore, chosen: NamespaceId | None) -> Iterator[dict[
 
 
 class ImportedState:
-    """Heads and documents on their way into a store; none is ever lowered (P70)."""
+    """Heads and documents on their way into a store; none is ever lowered (P68)."""
 
     def __init__(self, store: RelayStore, *, believed: bool) -> None:
         """Write into ``store``; lines that are not ``believed`` are only counted."""

@@ -85,6 +85,7 @@ class Place:
                 self._move(namespace_id, seq)
         elif isinstance(event, Message) and event.late:
             self.gaps.fill(event.header.namespace_id, event.header.seq)
+            return not self.gaps.was_read(event.header.encode())
         elif isinstance(event, Message) and not event.completes:
             return self._message(event)
         return True

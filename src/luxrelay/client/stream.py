@@ -117,6 +117,7 @@ def _late(place: Place, wanted: Subscribe, message: Message) -> Message | None:
     header = message.header
     if not place.gaps.fill(header.namespace_id, header.seq) or not wanted.wants(message):
         return None
+    place.gaps.read(header.encode())
     return replace(message, late=True, blob=None if wanted.blobs == "none" else message.blob)
 
 

@@ -97,7 +97,7 @@ STORE_KEYS: Final = (
         "bytes",
         whole(0, 2**50),
         "Size of the write-ahead log at which it is flushed; it lies on disk beside "
-        "max_storage_bytes. 0 for a quarter of that, from 4 to 256 MiB (P69).",
+        "max_storage_bytes. 0 for a quarter of that, from 4 to 256 MiB (P67).",
     ),
 )
 """In the order of the documentation."""

@@ -163,7 +163,7 @@ class RelayStoreConfig:
     """Memory for blocks of table files."""
     wal_bytes_max: int | None = None
     """Bytes of the write-ahead log, beside max_storage_bytes; None for a quarter of that, from 4 to
-    256 MiB (P69)."""
+    256 MiB (P67)."""
 
     def __post_init__(self) -> None:
         """Refuse what the store could not work with."""
@@ -231,7 +231,7 @@ class RelayStoreConfig:
             held_bytes: Logical bytes that the store holds after a deletion cycle; None for the
                 bound at any time.
 
-        Source: P69.
+        Source: P67.
 
         """
         most = self.wal_bytes_max or min(max(self.max_storage_bytes // 4, _WAL_LEAST), _WAL_MOST)

@@ -445,7 +445,7 @@ class RelayStore(StoreReading):
             self._make_durable()
 
     def states(self) -> list[NamespaceState]:
-        """Return the state of every namespace ever known, for a backup (P70)."""
+        """Return the state of every namespace ever known, for a backup (P68)."""
         with self._gate.passage():
             return [
                 layout.decode_state(key, value)
@@ -459,7 +459,7 @@ class RelayStore(StoreReading):
         Raises:
             StoreError: ``store.io`` or ``store.closed``.
 
-        Source: P70.
+        Source: P68.
 
         """
         self._recovery.try_again()
@@ -555,7 +555,7 @@ class RelayStore(StoreReading):
             stats = self._collector.cycle(now_ms, now)
             self._make_durable()  # it moves contiguous heads, which no power cut may take back
             # Messages of a short life are dropped while still in memory, so no write buffer ever
-            # fills, and one unflushed head keeps the log of all of them (P69).
+            # fills, and one unflushed head keeps the log of all of them (P67).
             if self._database.file_bytes()[0] > self.config.wal_bound(self._ledger.size_bytes):
                 with self._writer.lock:
                     self._database.flush()

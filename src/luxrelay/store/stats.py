@@ -103,7 +103,7 @@ class StoreStats:
     max_storage_bytes: int
     """The bound on ``size_bytes``."""
     wal_bytes: int
-    """Bytes of the write-ahead log on disk; they are not part of ``size_bytes`` (P69)."""
+    """Bytes of the write-ahead log on disk; they are not part of ``size_bytes`` (P67)."""
     disk_bytes: int
     """Bytes of all files of the database, the write-ahead log included."""
     oldest_timestamp: int

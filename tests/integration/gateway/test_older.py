@@ -15,6 +15,7 @@ from typing import Any
 
 import grpc
 import pytest
+from archives import archive_of
 
 from luxrelay.archive.serving import ArchiveStore
 from luxrelay.bus import (
@@ -78,7 +79,7 @@ def old(stand_with: Callable[..., Stand], tmp_path: Path) -> Iterator[Old]:
     signer = LaneSigner(key, PARENT)
     line = [signer.sign(b"message %d" % seq, now) for seq in range(1, 10)]
     archived = [WireMessage(each.header, each.blob, now, now + 1) for each in line[:7]]
-    path = FORGE._archive_of(tmp_path / "archive", archived, parents={signer.namespace_id: PARENT})
+    path = archive_of(tmp_path / "archive", archived, parents={signer.namespace_id: PARENT})
     server = SearchRpcServer(ArchiveStore(path), SyncServerConfig(port=0), clock_ms=now_ms)
     stand = stand_with(archive=f"127.0.0.1:{server.start()}", **FOLLOW)
     stand.store.skip_to(signer.namespace_id, PARENT, 5)
@@ -228,7 +229,7 @@ def test_an_archive_that_is_stuck_holds_up_nobody_else(
     line = [signer.sign(b"message %d" % seq, now) for seq in range(1, 7)]
     lane = signer.namespace_id
     archived = [WireMessage(each.header, each.blob, now, now + 1) for each in line[:4]]
-    path = FORGE._archive_of(tmp_path / "archive", archived, parents={lane: PARENT})
+    path = archive_of(tmp_path / "archive", archived, parents={lane: PARENT})
     stuck = Stuck(ArchiveStore(path))
     server = RelaySyncServer(stuck, SyncServerConfig(port=0), clock_ms=now_ms)  # type: ignore[arg-type]
     stand = stand_with(
@@ -291,7 +292,7 @@ def test_what_the_store_has_forgotten_comes_from_the_archive(
     old = [signer.sign(b"old %d" % seq, now) for seq in range(1, 6)]
     archived = [WireMessage(each.header, each.blob, now, now + 1) for each in old]
     lane = signer.namespace_id
-    path = FORGE._archive_of(tmp_path / "archive", archived, parents={lane: PARENT})
+    path = archive_of(tmp_path / "archive", archived, parents={lane: PARENT})
     server = RelaySyncServer(ArchiveStore(path), SyncServerConfig(port=0), clock_ms=now_ms)
     stand = stand_with(archive=f"127.0.0.1:{server.start()}")
     stand.store_line(4, key=key, first=6)

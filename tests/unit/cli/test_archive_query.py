@@ -10,6 +10,7 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from archives import archive_of
 
 from luxrelay.archive.proofs import InclusionProof
 from luxrelay.bus import MsgHeader
@@ -37,7 +38,7 @@ Messages = list[WireMessage]
 def archive(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Messages]:
     """An archive of five messages."""
     messages = [FORGE._forge(NS, seq, blob=b"line %d\x1b" % seq) for seq in range(1, 6)]
-    path = FORGE._archive_of(tmp_path_factory.mktemp("asked") / "archive", messages)
+    path = archive_of(tmp_path_factory.mktemp("asked") / "archive", messages)
     return str(path), messages
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from archives import archive_of
 
 from luxrelay.archive.serving import ArchiveStore
 from luxrelay.bus import NamespaceId
@@ -65,10 +66,10 @@ def test_a_look_that_fails_is_told_and_the_next_one_sees_what_is_new(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """What was seen before is served meanwhile; the server does not end."""
-    path = FORGE._archive_of(tmp_path / "archive", [FORGE._forge(NS, 1)])
+    path = archive_of(tmp_path / "archive", [FORGE._forge(NS, 1)])
     stop = threading.Event()
     store = Moved(path, stop)
-    FORGE._archive_of(path, [FORGE._forge(NS, 2)], roots=False)
+    archive_of(path, [FORGE._forge(NS, 2)], roots=False)
 
     keep_fresh([store], stop, 0)
 
@@ -85,7 +86,7 @@ def _server(archive: Path, *words: str) -> RelaySyncServer:
 
 def test_another_machine_is_served_over_tls(tmp_path: Path) -> None:
     """Nodes that dial their sync peers over TLS are served by an archive as well (P37)."""
-    archive = FORGE._archive_of(tmp_path / "archive", [FORGE._forge(NS, 1)])
+    archive = archive_of(tmp_path / "archive", [FORGE._forge(NS, 1)])
     authority = TestAuthority("ca", at_ms=time.time_ns() // 1_000_000)
     files = {}
     shown, known = authority.sign("archive.example"), authority.sign("node")
@@ -123,7 +124,7 @@ def test_another_machine_is_served_over_tls(tmp_path: Path) -> None:
 )
 def test_refuse_half_of_tls(tmp_path: Path, words: list[str], error: type[Exception]) -> None:
     """Each option that needs another says so, before a port is opened."""
-    archive = FORGE._archive_of(tmp_path / "archive", [FORGE._forge(NS, 1)])
+    archive = archive_of(tmp_path / "archive", [FORGE._forge(NS, 1)])
 
     with pytest.raises(error):
         _server(archive, *words)

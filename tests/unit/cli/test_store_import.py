@@ -202,3 +202,48 @@ def test_a_file_that_is_not_there_is_named(tmp_path: Path, capsys: Any) -> None:
     assert main(["store", "import", str(tmp_path / "other"), str(tmp_path / "none")]) == 1
     assert "none" in capsys.readouterr().err
     assert not (tmp_path / "other").exists()
+
+
+HEAD = {
+    "state": "head",
+    "namespaceId": "0x" + "11" * 20,
+    "parentId": "0x" + "22" * 20,
+    "floorSeq": 7,
+    "latestSeq": 7,
+    "finalizedSeq": 0,
+    "latestHeaderHash": "0x" + "33" * 32,
+    "latestTimestamp": 1_700_000_000_000,
+    "watermark": 5,
+}
+
+
+def test_a_head_is_believed_when_asked_and_never_lowered(tmp_path: Path, capsys: Any) -> None:
+    """Nobody has signed it (P68)."""
+    other, export = tmp_path / "other", ["store", "export", str(tmp_path / "other"), "--with-state"]
+    assert imported(other, [HEAD | {"latestSeq": 99}]) == 0
+    assert "no heads or accounts restored (1 passed over)" in capsys.readouterr().err
+    lower = HEAD | {"floorSeq": 2, "latestSeq": 2, "watermark": None}
+    assert imported(other, [HEAD, lower], "--with-state") == 0
+    assert "2 heads and accounts restored" in capsys.readouterr().err
+    assert main(export) == 0
+    assert json.loads(capsys.readouterr().out) == HEAD
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"state": []},
+        {"latestSeq": 2**64},
+        {"floorSeq": True},
+        {"watermark": -1},
+        {"parentId": "0x11"},
+        {"latestHeaderHash": "0x"},
+        {"state": "document", "key": "0x" + b"fee/a".hex(), "value": "0x00"},
+    ],
+)
+def test_a_broken_line_of_state_is_named(tmp_path: Path, capsys: Any, wrong: Any) -> None:
+    """The next one is taken."""
+    assert imported(tmp_path / "other", [HEAD | wrong, HEAD], "--with-state") == 1
+    said = capsys.readouterr().err
+    assert "some.jsonl:1: " in said
+    assert "1 heads and accounts restored" in said

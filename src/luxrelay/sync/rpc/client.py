@@ -433,6 +433,8 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
                 match event:
                     case FollowedGap(namespace_id, first, last, expired=False):
                         told.tell(namespace_id, first, last)
+                    case Followed(message, late=True) if told.was_read(message.header):
+                        continue
                     case Followed(message, late=True):
                         told.fill(message.namespace_id, message.seq)
                 yield event
@@ -451,6 +453,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
                     for message in page.messages:
                         wants = self._wants(wanted, message)
                         if told.fill(namespace_id, message.seq) and wants:
+                            told.read(message.header)
                             blob = b"" if wanted.blobs == "none" else message.blob
                             yield Followed(replace(message, blob=blob), parent, late=True)
 
