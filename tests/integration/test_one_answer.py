@@ -1,7 +1,6 @@
 """Every door says the same of what is held and what is gone, and takes its own cursors alone."""
 
 import json
-import runpy
 import socket
 import time
 import urllib.error
@@ -20,6 +19,7 @@ from typing import Any
 import grpc
 import pyarrow as pa
 import pytest
+from archives import archive_of
 
 from luxrelay.archive.folder import open_folder
 from luxrelay.archive.schema import ERASED, MAX_I64, PASSED, RETIRED
@@ -362,9 +362,6 @@ def archive(relay: Relay, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
             served += [
                 m for m in rpc.sync_page(relay.lanes[kind]).messages if not first <= m.seq <= last
             ]
-    archive_of = runpy.run_path(str(Path(__file__).parents[1] / "unit/archive/conftest.py"))[
-        "_archive_of"
-    ]
     path = archive_of(tmp_path_factory.mktemp("archive"), served, roots=False)
     store = ArchiveStore(path)
     passed = [(relay.lanes[kind], *LEFT_OUT[kind], 1) for kind in ("ephemeral", "ephemeral all")]

@@ -213,6 +213,7 @@ def test_relays_that_wait_answer_each_other(new_node: NewNode) -> None:
     first, second = new_node("first"), new_node("second")
     first.sections["sync"] |= {"peers": ["127.0.0.1:1"], "start_wait_ms": 600_000}
     second.sections["sync"] |= {"peers": [first.start().sync], "start_wait_ms": 600_000}
+    second.sections["sync"]["start_hold_ms"] = 50_000
     publish(second.start(), signed(LaneSigner(SigningKey.generate(), PARENT), [b"a"]))
 
 

@@ -263,7 +263,7 @@ def test_a_relay_whose_network_is_a_black_hole_is_not_ready(
     eventually(lambda: health(runtime)[0] == 503)
     assert quiet() >= 3
     assert "no byte of any peer came for" in " ".join(health(runtime)[1]["warnings"])
-    assert health(single) == (200, health(single)[1])
+    assert health(single)[0] == 200
     assert health(single)[1]["quiet_s"] is None
     # The log is written at a look once a second, so the silence lasts until then.
     eventually(lambda: "no byte of any peer came for" in (node.folder / "log").read_text())

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Final, NoReturn
@@ -64,6 +64,10 @@ class ArchiveHead:
     messages: int = 0
     size_bytes: int = 0
     floor: int = 0
+
+
+_TIMED_ROWS: Final = 1_000
+"""Rows that a page by time looks at, however few it wants."""
 
 
 class ArchiveStore:
@@ -118,6 +122,9 @@ class ArchiveStore:
             seq, content = int.from_bytes(query.cursor[:8], "big"), query.cursor[8:]
             after = AnswerPlace(0, query.namespace_id, seq, content).encode()
         to_seq, limit = query.to_seq or MAX_I64, min(query.limit or PAGE_MAX, PAGE_MAX)
+        wanted = limit
+        if query.from_time or query.to_time:  # else a query of Delta for each row that is passed
+            limit = max(limit, _TIMED_ROWS)
         if query.descending:  # it begins at the head, and a message has one gap above it
             to_seq = min(to_seq, self.head(query.namespace_id).latest_seq)
             limit = min(limit, query.gaps_max or limit)
@@ -132,6 +139,9 @@ class ArchiveStore:
                 max_bytes=min(query.max_bytes or PAGE_BYTES_MAX, PAGE_BYTES_MAX),
             )
         kept = [each for each in page.messages if query.admits(each.place.timestamp)]
+        if len(kept) > wanted:
+            kept, end = kept[:wanted], page.messages.index(kept[wanted - 1]) + 1
+            page = replace(page, messages=page.messages[:end], next_cursor=kept[-1].place.encode())
         more, places = bool(page.next_cursor), [each.place for each in page.messages]
         last = page.messages[-1].place if more else None
         return ArchiveStorePage(

@@ -23,6 +23,9 @@ from luxrelay.channel.state import Journal, Row, StateTable
 from luxrelay.channel.wire import LAMPORT_MAX
 
 _KEY: Final = b"clock"
+_UNSET_MS: Final = 1_577_836_800_000
+"""2020-01-01: a wall clock before it was never set, and says nothing of what others may claim."""
+_CENTURY_MS: Final = 100 * 365 * 86_400_000
 
 
 class LamportClock:
@@ -59,7 +62,8 @@ class LamportClock:
     def hear(self, sender_id: str, clock: int, now: float, now_ms: int) -> None:
         """Note the clock of another participant's message, whether or not it is delivered."""
         self.last_heard = clock
-        if clock > now_ms + self._config.clock_behind_max_ms:
+        behind_ms = self._config.clock_behind_max_ms
+        if clock > now_ms + (_CENTURY_MS if behind_ms and now_ms < _UNSET_MS else behind_ms):
             return
         origins, origin = self._origins, clock - int(now * 1000)
         origins[sender_id] = max(origin, origins.pop(sender_id, origin))

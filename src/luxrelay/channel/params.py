@@ -163,9 +163,9 @@ class SdsConfig:
     """Fetches from a store under way at once."""
     clock_ahead_max_ms: int = 600_000
     """How far ahead of our own a received clock may move ours, unless most others are further."""
-    clock_behind_max_ms: int = 100 * 365 * 86_400_000
-    """How slow our wall clock may be for the clocks of most others to be followed; a century, for
-    a machine that starts in 1970. 0 never follows them beyond `clock_ahead_max_ms`."""
+    clock_behind_max_ms: int = 86_400_000
+    """How slow our wall clock may be for the clocks of most others to be followed; a century
+    when it was never set (before 2020). 0 never follows them beyond `clock_ahead_max_ms`."""
     clock_witnesses_max: int = 32
     """Participants whose clocks count for that, those heard last."""
     close_timeout_ms: int = 2_000

@@ -33,12 +33,12 @@ _WORDS: Final = {
     ClashKind.OWN_IDENTITY: ("another node has this node's identity, at {at}", _NEW_KEY),
     ClashKind.REPORTED_IDENTITY: (
         "peer {peer} reports another node with this node's identity, at {at}",
-        _NEW_KEY,
+        f"this is the peer's word alone; if a node of yours runs there, {_NEW_KEY}",
     ),
     ClashKind.PEER_IDENTITY: ("several nodes have the identity {peer}, at {at}", _NEW_KEY),
     ClashKind.SHARED_ADDRESS: (
         "peer {peer} and this node both say that they are at {at}",
-        "correct gossip.announce of one of the two",
+        "anybody can name an address; if the peer is yours, correct gossip.announce of one",
     ),
     ClashKind.OWN_ADDRESS: (
         "peer {peer} is configured at {at}, which is this node's own address",

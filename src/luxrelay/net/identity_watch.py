@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 from libp2p.abc import INetConn
@@ -38,6 +38,9 @@ from luxrelay.net.host import RelayHost
 from luxrelay.net.negotiation import Instance
 from luxrelay.net.records import CheckedRecord, check, nearness, told_by
 from luxrelay.net.swarm import instance_of
+
+REPORTED_MAX: Final = 2
+"""Addresses that one host has probed in `clash_hold_s`: where a copy dials from and listens."""
 
 
 class _Target(NamedTuple):
@@ -75,7 +78,8 @@ class IdentityWatch:
         self._book = book
         self._hellos = hellos
         self._configured = [_target(text) for text in (*config.peers, *config.bootstrap)]
-        self._reported: list[_Target] = []
+        self._reported: dict[object, tuple[float, list[_Target]]] = {}
+        """By the reporter's host: until when its addresses stand, and those."""
         self._probed: dict[_Target, tuple[float, Instance | None]] = {}
         self._newcomers: dict[PeerId, tuple[Instance, list[INetConn]]] = {}
         """An instance that was seen, and the connections with other ones at that time."""
@@ -121,14 +125,20 @@ class IdentityWatch:
         if any(nearness(each.host) is None for each in addresses):
             return  # a name would put a stranger's text into the log
         self._note(ClashKind.REPORTED_IDENTITY, peer, [each.text for each in addresses])
-        allowed = told_by(CheckedRecord(peer, 0, addresses), self._host.remote_host(peer))
-        self._reported += (_Target(each, self._host.peer_id) for each in allowed.addresses)
-        del self._reported[self._config.clashes_max :]
+        host, until = self._host.remote_host(peer), trio.current_time() + self._config.clash_hold_s
+        if host not in self._reported and len(self._reported) >= self._config.clashes_max:
+            return
+        # A host's first addresses stand for their time, so that it cannot have us scan others.
+        _, targets = self._reported.setdefault(host, (until, []))
+        allowed = told_by(CheckedRecord(peer, 0, addresses), host).addresses
+        named = [*targets, *(_Target(each, self._host.peer_id) for each in allowed)]
+        targets[:] = list(dict.fromkeys(named))[:REPORTED_MAX]
 
     def _due(self) -> list[_Target]:
         """What is probed in this round, those that have waited longest."""
         hellos, now = self._hellos(), trio.current_time()
-        targets, self._reported = [*self._configured, *self._reported], []
+        targets = [*self._configured, *(t for _, some in self._reported.values() for t in some)]
+        self._reported = {host: each for host, each in self._reported.items() if each[0] > now}
         for peer, hello in hellos.items():
             known = map(_target, self._book.addresses(peer))
             targets += (t for t in known if t.address.multiaddr().to_bytes() not in hello.record)

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import importlib.util
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import grpc
@@ -38,20 +35,6 @@ from luxrelay.sync.rpc.relay_gateway_pb2_grpc import RelayGatewayStub
 from .conftest import PARENT, Stand, now_ms
 
 pytestmark = pytest.mark.slow
-
-
-def _load(name: str) -> ModuleType:
-    path = Path(__file__).parents[2] / "unit" / "archive" / f"{name}.py"
-    spec = importlib.util.spec_from_file_location(f"older_{name}", path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module
-    spec.loader.exec_module(module)
-    return module
-
-
-FORGE = _load("conftest")
 
 
 FOLLOW = {"grpc_listen": "127.0.0.1:0", "subscription_page": 2}

@@ -125,7 +125,8 @@ class Tail:
         state, newest = self.state, self.newest
         assert newest is not None
         self._catch_up()
-        state.earliest = state.earliest or self._first
+        # In a lane that was empty, `jump` has taken the message behind a hole for the earliest.
+        state.earliest = min(state.earliest or self._first, self._first)
         state.messages += len(self.senders)
         state.size_bytes += self.size_bytes
         state.latest_hash, state.latest_timestamp = newest.header_hash, newest.timestamp
