@@ -262,7 +262,7 @@ class Soak:
             data = FOLDER / name / "data"
             found[name] |= {"disk_mib": disk_mib(data, "*"), "wal_mib": disk_mib(data, "*.log")}
         self.samples.append(found)
-        twice = sum(sum([*each.messages.values()]) - len(each.messages) for each in self.heard)
+        twice = sum(count - 1 for each in self.heard for count in [*each.messages.values()])
         with (FOLDER / "samples.jsonl").open("a") as file:
             counts = {"acknowledged": len(self.acknowledged), "twice": twice}
             print(json.dumps(counts | found), file=file)

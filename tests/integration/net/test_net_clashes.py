@@ -159,3 +159,16 @@ async def test_false_reports_prove_nothing_and_are_bounded(world: Any) -> None:
             assert len(node.driver.stats().clashes) == told
         await looked(world, node)
         assert kinds(node) == {"reported_identity"}
+
+
+async def test_a_stranger_cannot_have_others_scanned(world: Any) -> None:
+    """Of the addresses that it reports, the first two are probed."""
+    async with relays(world) as make:
+        one, liar = await make("a", clash_hold_s=600.0), await make("b")
+        await liar.driver.connect(one.address)
+        await world.until(one.driver._hellos)
+        for port in (1, 2, 3):
+            named = [f"/ip4/127.0.0.1/tcp/{port}"]
+            assert await liar.driver._watch._greeter.ask_over(one.host.peer_id, None, named)
+        await looked(world, one)
+        assert {target.address.port for target in one.driver._watch._probed} == {1, 2}

@@ -1,0 +1,69 @@
+"""The short form of `make model`, and the shrunk histories that once had a difference."""
+
+from collections import Counter
+
+import pytest
+from model_histories import History, history_of, run
+
+pytestmark = pytest.mark.slow
+FOUND = {
+    "a loser is fetched once": (
+        "refusing roomy roomy",
+        (
+            "publish 1 0 1, publish 1 0 8, publish 0 0 8, set_clock 2 0 2400, publish 2 0 3, "
+            "ask_head 0 0 1, publish 1 0 8"
+        ),
+    ),
+    "a power cut takes no deletion back": (
+        "roomy roomy",
+        "publish_unheard 0 0 2, publish 0 0 1, wait 0 0 3700, expire 1 0 0, crash 1 0 0",
+    ),
+    "an expired message is not called stored": (
+        "roomy roomy",
+        "publish 0 0 1, wait 0 0 3700, publish_again 0 0 1",
+    ),
+    "a receipt given during the start is followed": (
+        "roomy roomy",
+        "publish 0 0 1, stop 0 0 0, publish_again 0 0 1",
+    ),
+    "a filled gap brings nothing twice": (
+        "roomy evicting roomy roomy",
+        (
+            "publish_unheard 1 0 2, publish 2 0 8, partition 2 0 1, publish_unheard 0 0 2, "
+            "publish 1 0 1, partition 1 0 1, catch_up 2 0 0, subscribe 1 0 1, publish 0 0 3, "
+            "ask_head 2 0 1, publish 2 0 8, publish_unheard 0 0 2"
+        ),
+    ),
+    "messages before a hole in an emptied lane are served": (
+        "roomy refusing evicting",
+        (
+            "subscribe 1 0 1, publish_unheard 0 1 8, catch_up 1 0 0, publish 0 1 2, publish 2 0 1, "
+            "publish 0 1 2, publish_unheard 1 1 2, publish 0 0 8, wait 2 0 3615, publish 0 1 2, "
+            "publish 2 0 1, ask_head 1 0 0, expire 0 0 0, publish 0 0 3"
+        ),
+    ),
+}
+"""Stores, and steps with relay, lane and value."""
+
+
+@pytest.mark.parametrize("seed", [*range(31), 65, 244])
+def test_history(seed: int) -> None:
+    """Every door says what is true, after every step; mutants name the seeds that find them."""
+    assert run(history_of(seed, 100))["publish ok"]
+
+
+@pytest.mark.trial
+@pytest.mark.parametrize("name", FOUND)
+def test_what_the_model_once_found(name: str) -> None:
+    """Each is a fault that was mended."""
+    stores, text = FOUND[name]
+    steps = [(kind, *map(int, rest)) for kind, *rest in map(str.split, text.split(","))]
+    assert run(History(stores.split(), steps))["publish ok"]
+
+
+def test_histories_reach_what_the_model_is_for() -> None:
+    """A model in which nothing is lost finds nothing."""
+    seen = sum((run(history_of(seed, 100)) for seed in (0, 1, 3, 5, 244)), Counter[str]())
+    fates = {f"receipts {fate}" for fate in ("stored", "superseded", "expired", "evicted")}
+    steps = {"crashes", "restores", "archived", "expired", "evicted", "heads withheld"}
+    assert fates | steps | {"late messages", "told gaps", "told drops"} <= seen.keys()
