@@ -21,6 +21,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from statistics import geometric_mean
 
 from measure import PARTS, TIMEOUT_S
 
@@ -31,6 +32,8 @@ BY_CPU = (
     "runpy.run_path(sys.argv[1], run_name='__main__')"
 )
 """Runs a program to which the CPU time of its process is the clock."""
+SIZES = frozenset({"bytes", "MiB", "share"})
+"""Units of results that are no speeds."""
 Results = dict[str, tuple[float, str]]
 """Value and unit by name."""
 
@@ -56,7 +59,7 @@ def run(tree: Path, program: str, *, cpu: bool = False) -> Results:
 
 def is_rate(unit: str) -> bool:
     """Whether more is better."""
-    return unit.endswith("/s") or unit == "share"
+    return unit.endswith(("/s", "/CPU s")) or unit == "share"
 
 
 def better(one: tuple[float, str], other: tuple[float, str]) -> tuple[float, str]:
@@ -88,6 +91,7 @@ def main() -> int:
     below = []
     print("| result | unit | other | here | here / other |\n|---|---|---|---|---|", flush=True)
     for part in options.parts or PARTS:
+        ratios = []
         for program in PARTS[part]:
             turns = [
                 (run(options.other, program, cpu=options.cpu), run(HERE, program, cpu=options.cpu))
@@ -104,8 +108,12 @@ def main() -> int:
                     f"| {part}: {name} | {unit} | {value:,.4g} | {mine:,.4g} | {ratio:.2f} |",
                     flush=True,
                 )
+                if unit not in SIZES:
+                    ratios.append(ratio)
                 if ratio < options.floor:
                     below.append(f"{part}: {name} {ratio:.2f}")
+        mean = geometric_mean(ratios) if ratios and min(ratios) > 0 else 0.0
+        print(f"| **{part}**: geometric mean of {len(ratios)} speeds | | | | {mean:.2f} |")
     for each in below:
         print("below the floor:", each, file=sys.stderr)
     return 1 if below else 0

@@ -164,7 +164,7 @@ class SyncServerConfig:
     """Bytes taken from the store at a time; one message beyond when it is larger."""
     frame_messages_max: int = 1_024
     """Messages grouped in one frame at most, whatever the client asks."""
-    frame_bytes: int = 512 * 1024
+    frame_bytes: int = 192 * 1024
     """A frame is closed when another message would carry it past this many bytes."""
     gaps_max: int = 1_000
     """Gaps named in one status; a page ends before it would have to name more."""
