@@ -373,3 +373,19 @@ def test_a_node_starts_on_what_an_archive_restores(
     at = node.start()
     publish(at, signed(signer, [b"on"]))
     assert held(at) == 4
+
+
+def test_publishing_again_after_a_kill_stores_nothing_twice(new_node: NewNode) -> None:
+    """The sender cannot know whether its first answer was lost."""
+    node = new_node("relay")
+    node.sections["gateway"] = GATEWAY
+    at, token = node.start(), token_of(node)
+    message = LaneSigner(SigningKey.generate(), PARENT).sign(b"once", now_ms())
+    publish(at, [PublishItem(header=message.header, blob=message.blob, parent_id=PARENT)])
+    node.kill()
+    at = node.start()
+    with RelayClient(at.gateway, token=token) as client:
+        (again,) = client.publish([message])
+        assert again.stored
+        assert client.receipt(again.digest).fate == "stored"
+    assert held(at) == 1

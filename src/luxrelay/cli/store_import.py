@@ -14,6 +14,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -32,7 +33,6 @@ from luxrelay.bus.bound import verify_header_bound
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import Progress, print_json, printable
 from luxrelay.errors import InputError, LuxRelayError
-from luxrelay.node.fees import is_fee_document
 from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.store.namespaces import NamespaceState, check_names
@@ -72,10 +72,9 @@ def register_import(actions: SubParsers) -> None:
     add.add_argument(
         "--ttl-hours",
         type=whole_number(1, 876_000),
-        default=1,
         metavar="N",
-        help="how long messages stay, counted from their arrival at the first relay: the node's "
-        "ttl_ms (default %(default)s); older ones are left out",
+        help="how long messages stay, counted from their arrival at the first relay (default: as "
+        "long as the file's first message stayed there); older ones are left out",
     )
     add.add_argument(
         "--bound",
@@ -92,24 +91,39 @@ def register_import(actions: SubParsers) -> None:
     add.add_argument("--json", action="store_true", help="print JSON")
 
 
-def _import(arguments: argparse.Namespace) -> int:
-    span, now_ms = arguments.ttl_hours * _MS_PER_HOUR, time.time_ns() // 1_000_000
-    config = RelayStoreConfig(
+def _config(hours: int | None, first: bytes) -> RelayStoreConfig:
+    """Return a store without bounds of size, with the time to live that is asked for.
+
+    Without ``hours`` it is that of the ``first`` line, so that nothing expired comes back (P14).
+    """
+    span = (hours or 1) * _MS_PER_HOUR
+    if hours is None:
+        with suppress(LuxRelayError, ValueError, LookupError, TypeError, OverflowError):
+            line = parse_json(first)
+            stay = int(line["expiresAt"] - min(line["receivedAt"], line["timestamp"]))
+            span = min(stay, RelayStoreConfig().retention_window_ms) if stay > 0 else span
+    return RelayStoreConfig(
         max_storage_bytes=_BOUNDLESS,
         namespace_quota_bytes=_BOUNDLESS,
         cold_store_ttl_ms=span,
         retention_window_ms=span,
     )
+
+
+def _import(arguments: argparse.Namespace) -> int:
+    folder, now_ms = arguments.folder / STORE_FOLDER, time.time_ns() // 1_000_000
     source, refused = str(arguments.file), Refusals()
     outcomes: Counter[PutOutcome] = Counter()
     why = ""
     progress = Progress()
-    with (
-        _opened(arguments.file) as lines,
-        RelayStore.open(arguments.folder / STORE_FOLDER, config, now_ms=now_ms) as store,
-    ):
+    with _opened(arguments.file) as lines, ExitStack() as stack:
+        first = lines.readline(LINE_BYTES_MAX)
+        config = _config(arguments.ttl_hours, first)
+        store = stack.enter_context(RelayStore.open(folder, config, now_ms=now_ms))
         state = ImportedState(store, believed=arguments.with_state)
-        found = proven(lines, source, refused, now_ms, arguments.bound, state=state.take)
+        found = proven(
+            lines, source, refused, now_ms, arguments.bound, state=state.take, first=first
+        )
         for batch in _batches(found):
             told = store.put_many(batch, now_ms)
             state.keep_heads(m for m, o in zip(batch, told, strict=True) if o is PutOutcome.EXPIRED)
@@ -212,6 +226,8 @@ class ImportedState:
             if self._believed:
                 self._add(head)
         elif line["state"] == "document":
+            from luxrelay.node.fees import is_fee_document  # noqa: PLC0415  it loads gRPC
+
             key, value = _bytes(line, "key"), _bytes(line, "value")
             if not is_fee_document(key, value):
                 raise InputError("expected the account of a quota", where="key or value")
@@ -291,6 +307,7 @@ def proven(
     bound: str = "",
     *,
     state: Callable[[dict[str, Any]], None] | None = None,
+    first: bytes = b"",
 ) -> Iterator[IncomingMessage]:
     """Yield the messages of lines that prove themselves; what is wrong with others is listed.
 
@@ -301,11 +318,12 @@ def proven(
         now_ms: Unix milliseconds; nothing comes from beyond it.
         bound: Name of a network with bound signatures; empty for LP-6411's own (H3).
         state: Takes the lines of `state_lines`; without it they are refused.
+        first: The first line, when it has been read already.
 
     """
     number = 0
-    while line := lines.readline(LINE_BYTES_MAX):
-        number += 1
+    while line := first or lines.readline(LINE_BYTES_MAX):
+        number, first = number + 1, b""
         if len(line) == LINE_BYTES_MAX and not line.endswith(b"\n"):
             while line and not line.endswith(b"\n"):
                 line = lines.readline(LINE_BYTES_MAX)

@@ -247,3 +247,12 @@ def test_a_broken_line_of_state_is_named(tmp_path: Path, capsys: Any, wrong: Any
     said = capsys.readouterr().err
     assert "some.jsonl:1: " in said
     assert "1 heads and accounts restored" in said
+
+
+def test_messages_expire_when_they_would_have(data: Path, tmp_path: Path) -> None:
+    """A restore extends no life (P14)."""
+    lines = exported(data)
+    assert imported(tmp_path / "other", lines) == 0
+    assert [each["expiresAt"] for each in exported(tmp_path / "other")] == [
+        each["expiresAt"] for each in lines
+    ]

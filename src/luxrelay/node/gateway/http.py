@@ -172,7 +172,7 @@ class Gateway:
             raise GatewayError(
                 "this node does not remember the message",
                 where=hex_text(digest),
-                hint="it remembers its newest receipts, and none over a restart; "
+                hint="it remembers its newest receipts by their digest, and none over a restart; "
                 "GET /v1/messages/{messageId} shows what holds the slot",
                 code="gateway.absent",
             )
