@@ -26,6 +26,14 @@ FOUND = {
         "roomy roomy",
         "publish 0 0 1, stop 0 0 0, publish_again 0 0 1",
     ),
+    "nothing moves between a hole and one above the head": (
+        "roomy roomy roomy roomy",
+        (
+            "set_clock 0 0 -2400, set_clock 2 0 7200, publish 2 0 1, publish_unheard 0 0 8, "
+            "publish 0 0 8, publish 2 0 2, wait 1 0 1800, ask_head 3 0 0, publish 0 0 8, "
+            "publish 1 0 8"
+        ),
+    ),
     "a filled gap brings nothing twice": (
         "roomy evicting roomy roomy",
         (

@@ -189,8 +189,8 @@ class _Run:
         self._plain = {each.address for each in clients if each.config.frame_messages == 1}
         """Relays that answer for one namespace a call."""
         self._answers: queue.SimpleQueue[_Answer] = queue.SimpleQueue()
-        self._holed: set[NamespaceId] = set()
-        """Our lanes with several holes."""
+        self._holed: dict[NamespaceId, int] = {}
+        """Our lanes with holes, and the head above which a peer would be asked for several."""
         self._scope = CallScope()
         self._reasons: dict[str, str] = {}
         """What the last call that failed came to, by peer."""
@@ -207,7 +207,9 @@ class _Run:
     ) -> CatchUpReport:
         """Drive the machine until it has finished."""
         heads, gaps = self._own()
-        self._holed = {name for name, holes in gaps.items() if len(holes) > 1}
+        for head in heads:
+            if holes := gaps.get(head.namespace_id):
+                self._holed[head.namespace_id] = 0 if len(holes) > 1 else head.latest_seq
         self._machine.start(heads, gaps, self._clock())
         told_at = self._clock()
         while not self._act():
@@ -356,7 +358,7 @@ class _Run:
         both = {
             head.namespace_id
             for head in heads
-            if head.namespace_id in self._holed
+            if head.latest_seq > self._holed.get(head.namespace_id, head.latest_seq)
             and (head.contiguous_seq < head.latest_seq or 0 < head.earliest_seq < head.floor_seq)
         }
         found: dict[NamespaceId, Sequence[SeqRange]] = {}
