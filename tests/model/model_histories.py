@@ -10,6 +10,7 @@ import argparse
 import logging
 import random
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -45,6 +46,8 @@ STORES = {
 }
 ARCHIVE = "127.0.0.1:9"
 MEMORY = Path("/dev/shm")  # noqa: S108  syncs are modelled, so no disk is needed
+CPU_S, ENDLESS = 40, "no end"
+"""Seconds of CPU for a history, which takes one or two, and the finding after them."""
 STEPS = {
     # Name: weight, and the values that it may have.
     "publish": (18, (1, 1, 2, 3, 8)),
@@ -473,13 +476,28 @@ def run(history: History) -> Counter[str]:
         return trio.run(inside, patch, Path(folder))
 
 
+class Endless(BaseException):
+    """A history has used up its time; no handler of the product may take this for its own."""
+
+
+def _end(*_: object) -> None:
+    raise Endless
+
+
 def difference(history: History) -> tuple[str, str] | Counter[str]:
     """Return where a history fails and with which words, or what happened in it."""
+    before = signal.signal(signal.SIGPROF, _end)
+    signal.setitimer(signal.ITIMER_PROF, CPU_S)
     try:
         return run(history)
+    except Endless:
+        return ENDLESS, traceback.format_exc()
     except Exception as error:  # noqa: BLE001  whatever a door raises is a finding
         place = traceback.extract_tb(error.__traceback__)[-1]
         return f"{Path(place.filename).name}:{place.lineno}", f"{error!r:.600}"
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, before)
 
 
 def shrunk(history: History, place: str) -> History:
@@ -510,7 +528,7 @@ def main() -> int:
                 continue
             print(f"seed {seed}:", *found, flush=True)
             failed[found[0]] += 1
-            if failed[found[0]] == 1:
+            if failed[found[0]] == 1 and found[0] != ENDLESS:
                 short = shrunk(history_of(seed, wanted.steps), found[0])
                 print(f"  {short}\n  {difference(short)[1]}", flush=True)
     print(", ".join(f"{count:,} {name}" for name, count in sorted(seen.items())))
