@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -17,7 +18,7 @@ import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
+from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
@@ -145,6 +146,24 @@ class ArchiveSession:
         register_source(spark)
         return session
 
+    def restart(self) -> bool:
+        """Replace the JVM, and with it ``spark``; False where this session did not start one.
+
+        Each streaming query of a Python source leaves sockets and threads behind in Spark 4.2.
+
+        Raises:
+            ArchiveError: ``archive.setup``: Spark does not start again.
+
+        """
+        if self._gateway is None or self._work is None:
+            return False
+        self.spark.stop()
+        gateway, self._gateway = self._gateway, None
+        _end_gateway(gateway)
+        self.spark = self._start(self._work)
+        register_source(self.spark)
+        return True
+
     def close(self) -> None:
         """End Spark and its JVM and remove its temporary files; may be called twice."""
         if self._work is None:
@@ -202,6 +221,7 @@ class ArchiveSession:
         os.environ["PYSPARK_PYTHON"] = sys.executable
         conf = self._conf(work)
         log = self.config.log_file or work / "spark.log"
+        interrupt = signal.getsignal(signal.SIGINT)
         with log.open("ab") as sink:
             try:
                 self._gateway = launch_gateway(  # type: ignore[no-untyped-call]  # PySpark's
@@ -213,6 +233,9 @@ class ArchiveSession:
                 raise ArchiveError(
                     f"Spark does not start: {tail or error}", where=str(log)
                 ) from error
+        # PySpark takes Ctrl-C to cancel its jobs; a program with a handler of its own keeps that.
+        if _is_own(interrupt) and signal.getsignal(signal.SIGINT) is not interrupt:
+            signal.signal(signal.SIGINT, interrupt)
         return SparkSession.builder.getOrCreate()
 
     def _conf(self, work: Path) -> SparkConf:
@@ -277,6 +300,11 @@ def _prepare(spark: SparkSession, config: SessionConfig, whose: str) -> None:
     for key, value in (*session_settings(config), *config.options):
         spark.conf.set(key, value)
     register_source(spark)
+
+
+def _is_own(handler: object) -> bool:
+    """Return whether a signal's handler is neither Python's nor that of an earlier session."""
+    return isinstance(handler, FunctionType) and not handler.__module__.startswith("pyspark")
 
 
 def _another() -> ArchiveError:

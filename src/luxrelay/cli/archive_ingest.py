@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from luxrelay.cli.archive_common import (
@@ -110,6 +111,14 @@ def _add_running(ingest: argparse.ArgumentParser) -> None:
         help="go on for ever, run after run, until SIGTERM or Ctrl-C",
     )
     ingest.add_argument(
+        "--restart-after",
+        type=whole_number(1, 1_000_000),
+        default=10,
+        metavar="RUNS",
+        help="with --every, start Spark anew after so many runs, since it keeps some sockets and "
+        "threads of each (default %(default)s)",
+    )
+    ingest.add_argument(
         "--metrics-port",
         type=whole_number(0, 65_535),
         metavar="N",
@@ -162,8 +171,16 @@ def _ingest_with(
 
     with open_session(arguments) as session:
         run = _runner(arguments, session, rules, told, stop)
+        numbers = count()
+
+        def renewed() -> IngestReport:
+            number = next(numbers)
+            if number and not number % arguments.restart_after and session.restart():
+                progress.step("Spark was started anew")
+            return run()
+
         if arguments.every is not None:
-            follow(run, every_s=arguments.every, stop=stop, told=ended)
+            follow(renewed, every_s=arguments.every, stop=stop, told=ended)
             progress.close()
             return 0
         done = run()
