@@ -25,8 +25,8 @@ import pytest
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.errors import SyncUnreachableError
+from luxrelay.keyfile import read_shared_key
 from luxrelay.node.folder import read_runtime
-from luxrelay.node.keyfile import read_shared_key
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 from luxrelay.sync.rpc.client import RelaySyncClient

@@ -35,8 +35,8 @@ from luxrelay.channel import (
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.cli.main import main
 from luxrelay.client import AsyncRelayClient
+from luxrelay.keyfile import create_shared_key
 from luxrelay.node.folder import read_runtime
-from luxrelay.node.keyfile import create_shared_key
 
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess

@@ -44,9 +44,9 @@ from luxrelay.client import (
 )
 from luxrelay.client.calls import described
 from luxrelay.errors import SyncRemoteError
+from luxrelay.keyfile import create_key_file
 from luxrelay.node.folder import DataFolder, Runtime
 from luxrelay.node.gateway.tokens import TokenFile
-from luxrelay.node.keyfile import create_key_file
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.sync import PublishItem, RelaySyncClient, SyncServerConfig, WireMessage
 from luxrelay.sync.following import Followed, FollowedGap, FollowedLive, SubscribeWanted

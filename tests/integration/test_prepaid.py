@@ -24,8 +24,8 @@ from luxrelay.cli.main import main
 from luxrelay.cli.quotas import read_quotas
 from luxrelay.client import AsyncRelayClient, LaneSigner, Outgoing, PublishStream, RelayClient
 from luxrelay.errors import LuxRelayError, MessagingError, QuotaError
+from luxrelay.keyfile import read_key_file
 from luxrelay.node.gateway.tokens import TokenFile
-from luxrelay.node.keyfile import read_key_file
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 if TYPE_CHECKING:

@@ -42,7 +42,7 @@ from luxrelay.cli.main import main
 from luxrelay.cli.quotas import read_quotas
 from luxrelay.client import LaneSigner, Outgoing, PublishStream, RelayClient
 from luxrelay.errors import LuxRelayError, QuotaError
-from luxrelay.node.keyfile import read_key_file
+from luxrelay.keyfile import read_key_file
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 if TYPE_CHECKING:

@@ -48,8 +48,8 @@ from luxrelay.client import (
     subscribe,
 )
 from luxrelay.errors import ClientRefusedError, SyncRemoteError
+from luxrelay.keyfile import create_key_file
 from luxrelay.node.folder import Runtime
-from luxrelay.node.keyfile import create_key_file
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 

@@ -18,10 +18,9 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, Final, NewType
 
-from Crypto.Hash import keccak
-
 from luxrelay.bus import constants as c
-from luxrelay.bus.keys import parse_secp256k1
+from luxrelay.bus import secp256k1
+from luxrelay.bus.hashes import keccak256
 from luxrelay.bus.kzg import KzgCommitment, kzg_available, kzg_field, verify_kzg
 from luxrelay.bus.schemes import SignatureScheme
 from luxrelay.bus.structure import Fields, first_broken_rule, read_fields, structure_verdict
@@ -399,12 +398,11 @@ def sender_address(key_field: bytes) -> bytes:
         raise BusArgumentError("an empty key has no address", where="senderPubKey")
     if key_field[0] == SignatureScheme.SECP256K1:
         try:
-            point = parse_secp256k1(key_field[1:])
+            point = secp256k1.backend().coordinates(key_field[1:])
         except KeyFormatError as error:
             raise BusArgumentError(error.what, where=error.where) from error
-        uncompressed = point.format(compressed=False)[1:]
-        return keccak.new(digest_bits=256, data=uncompressed).digest()[-c.ADDRESS_BYTES :]
-    return keccak.new(digest_bits=256, data=key_field[1:]).digest()[-c.ADDRESS_BYTES :]
+        return keccak256(point)[-c.ADDRESS_BYTES :]
+    return keccak256(key_field[1:])[-c.ADDRESS_BYTES :]
 
 
 _JSON_KEYS: Final = frozenset(

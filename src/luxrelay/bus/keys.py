@@ -21,28 +21,22 @@ Source: LP-6411 §2.7, §2.8; decisions H5, H6, H7, H25, H26.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import mldsa
 from nacl import bindings
+from nacl.exceptions import CryptoError
 
+from luxrelay.bus import secp256k1
 from luxrelay.bus.schemes import SCHEMES, SIGNATURE_FLAGS, SignatureScheme
 from luxrelay.errors import BusArgumentError, KeyFormatError
 
 if TYPE_CHECKING:
     from luxrelay.bus.header import MsgHeader
-from collections.abc import Callable
-from functools import lru_cache
-from typing import NamedTuple, TypeAlias
-
-from coincurve import PrivateKey, PublicKey
-
-# coincurve's own verify takes DER only; these C functions take the 64 bytes a header carries
-from coincurve._libsecp256k1 import ffi, lib  # type: ignore[import-not-found]  # no stubs
-from coincurve.context import GLOBAL_CONTEXT
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import mldsa
-from nacl.exceptions import CryptoError
 
 Sign: TypeAlias = Callable[[bytes], bytes]
 """Message to detached signature."""
@@ -54,11 +48,8 @@ SECP256K1_KEYS_MAX: Final = 4096
 ML_DSA_KEYS_MAX: Final = 1024
 """Parsed keys kept of each ML-DSA size, about 13 KiB each."""
 
-SECP256K1_ORDER: Final = 0xFFFFFFFF_FFFFFFFF_FFFFFFFF_FFFFFFFE_BAAEDCE6_AF48A03B_BFD25E8C_D0364141
-"""n, the order of the group of secp256k1 (SEC 2, 2.4.1)."""
-_ORDER: Final = SECP256K1_ORDER.to_bytes(32, "big")
-_HALF_ORDER: Final = (SECP256K1_ORDER // 2).to_bytes(32, "big")
-_ZERO: Final = bytes(32)
+SECP256K1_ORDER: Final = secp256k1.ORDER
+"""n, the order of the group of secp256k1."""
 _ED25519_SEED: Final = 32
 _ED25519_KEY: Final = 32
 _ED25519_SIGNATURE: Final = 64
@@ -109,61 +100,24 @@ def _ed25519_verifier(public: bytes) -> Verify:
 
 
 def _secp256k1_pair(seed: bytes) -> KeyPair:
-    try:
-        secret = PrivateKey(seed)
-    except ValueError as error:  # a chance of 2^-127 for a random seed
+    if not 0 < int.from_bytes(seed) < SECP256K1_ORDER:  # a chance of 2^-127 for a random seed
         raise BusArgumentError(
             "the seed is no scalar from 1 to n - 1", where="SigningKey", hint="draw another"
-        ) from error
+        )
+    public, sign_digest = secp256k1.backend().key_pair(seed)
 
     def sign(digest: bytes) -> bytes:
         if len(digest) != 32:
             raise BusArgumentError("secp256k1 signs a digest of 32 bytes", where="SigningKey.sign")
-        # r ‖ s ‖ recovery id; libsecp256k1 always signs with the low s of the two
-        return secret.sign_recoverable(digest, hasher=None)[:64]
+        return sign_digest(digest)
 
-    return KeyPair(secret.public_key.format(compressed=True), sign)
-
-
-def parse_secp256k1(public: bytes) -> PublicKey:
-    """Return the point of a compressed key.
-
-    Raises:
-        KeyFormatError: not 33 bytes with prefix 02 or 03, or no point of the curve (11-26).
-
-    """
-    # libsecp256k1 also takes 65-byte keys with prefix 04, 06 or 07: one key, one encoding
-    if len(public) != 33 or public[0] not in (2, 3):
-        raise KeyFormatError(
-            "a secp256k1 key has 33 bytes and begins with 02 or 03", where="senderPubKey"
-        )
-    try:
-        return PublicKey(public)
-    except ValueError as error:
-        raise KeyFormatError("no point of secp256k1", where="senderPubKey") from error
+    return KeyPair(public, sign)
 
 
 @lru_cache(maxsize=SECP256K1_KEYS_MAX)
 def _secp256k1_verifier(public: bytes) -> Verify:
     """Return ECDSA over the digest: 1 <= r < n and 1 <= s <= n/2 (H25, H26)."""
-    point = parse_secp256k1(public).public_key
-    context, signature_type = GLOBAL_CONTEXT.ctx, ffi.typeof("secp256k1_ecdsa_signature *")
-    new, parse = ffi.new, lib.secp256k1_ecdsa_signature_parse_compact
-    check = lib.secp256k1_ecdsa_verify
-
-    def verify(digest: bytes, signature: bytes) -> bool:
-        # the C functions read 64 and 32 bytes, however many there are
-        if len(digest) != 32 or len(signature) != 64:
-            return False
-        parsed = new(signature_type)
-        try:
-            if not (_ZERO < signature[:32] < _ORDER and _ZERO < signature[32:] <= _HALF_ORDER):
-                return False
-            return bool(parse(context, parsed, signature) and check(context, parsed, digest, point))
-        except TypeError:  # not bytes
-            return False
-
-    return verify
+    return secp256k1.backend().verifier(public)
 
 
 _MlDsaPrivate: TypeAlias = type[mldsa.MLDSA65PrivateKey] | type[mldsa.MLDSA87PrivateKey]

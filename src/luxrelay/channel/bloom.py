@@ -20,7 +20,7 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-import mmh3
+from luxrelay.bus.hashes import murmur3
 
 _ROLL_ABOVE: Final = 1.2
 """Filled to this share of its capacity, a filter rolls over."""
@@ -90,8 +90,8 @@ class RollingBloom:
     def positions(self, message_id: str) -> list[int]:
         """Return the bits of an id, in order of the hashes."""
         bits = self.bits
-        first = abs(mmh3.hash(message_id)) % bits
-        second = abs(mmh3.hash(message_id + " b")) % bits
+        first = abs(murmur3(message_id)) % bits
+        second = abs(murmur3(message_id + " b")) % bits
         return [(first + index * second) % bits for index in range(self.hashes)]
 
     def _roll(self) -> None:

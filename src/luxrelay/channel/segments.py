@@ -15,8 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from Crypto.Hash import keccak
-
+from luxrelay.bus.hashes import keccak256
 from luxrelay.channel.params import SegmentationConfig, SegmentRevision
 from luxrelay.channel.parity import fits, make_parity
 from luxrelay.channel.wire import fields_of
@@ -133,7 +132,7 @@ def _read(data: bytes, revision: SegmentRevision) -> dict[int, int | bytes]:
 
 def payload_hash(payload: bytes) -> bytes:
     """Return the Keccak-256 of a payload (not SHA3-256: the padding differs)."""
-    return keccak.new(data=payload, digest_bytes=32).digest()
+    return keccak256(payload)
 
 
 def chunk_bytes(config: SegmentationConfig) -> int:

@@ -48,7 +48,7 @@ from luxrelay.client import AsyncRelayClient, Checks, Retry
 from luxrelay.client.transport import in_background
 from luxrelay.errors import ChannelError, InputError, LuxRelayError, MessagingError
 from luxrelay.files import move_whole
-from luxrelay.node.keyfile import read_shared_key
+from luxrelay.keyfile import read_shared_key
 from luxrelay.text import json_text, parse_json
 
 PART_BYTES: Final = 256 * 1024

@@ -17,8 +17,7 @@ from luxrelay.cli.passphrase import (
 )
 from luxrelay.errors import InputError, UsageError
 from luxrelay.files import read_bounded
-from luxrelay.gossip import validator_proof
-from luxrelay.node.keyfile import create_key_file, create_shared_key
+from luxrelay.keyfile import create_key_file, create_shared_key
 
 SCHEMES: Final = {
     "ed25519": SignatureScheme.ED25519,
@@ -136,6 +135,7 @@ def _vouch(arguments: argparse.Namespace) -> int:
     if arguments.tls_certificate is not None:
         print(_tls_proof(arguments).hex())
         return 0
+    from luxrelay.gossip import validator_proof  # noqa: PLC0415  of luxrelay-node
     from luxrelay.net.addresses import peer_id_from_text  # noqa: PLC0415  loads libp2p
 
     peer = peer_id_from_text(arguments.peer)

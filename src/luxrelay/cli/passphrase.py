@@ -11,8 +11,8 @@ from pathlib import Path
 from luxrelay.bus import SigningKey
 from luxrelay.cli.arguments import local_path
 from luxrelay.errors import InputError, UsageError
-from luxrelay.node.keyfile import needs_passphrase, read_key_file
-from luxrelay.node.keystore import PASSPHRASE_BYTES_MAX
+from luxrelay.keyfile import needs_passphrase, read_key_file
+from luxrelay.keystore import PASSPHRASE_BYTES_MAX
 
 
 def add_passphrase_file(parser: argparse.ArgumentParser) -> None:
@@ -29,7 +29,7 @@ def open_key(path: Path, passphrase_file: Path | None) -> SigningKey:
     """Return the key of ``path``; its passphrase comes from the file or from the terminal.
 
     Raises:
-        KeyFileError: see `luxrelay.node.keyfile.read_key_file`.
+        KeyFileError: see `luxrelay.keyfile.read_key_file`.
         InputError: the passphrase file cannot be read.
 
     """

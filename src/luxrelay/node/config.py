@@ -231,7 +231,7 @@ def _of_certificates(config: NodeConfig) -> list[ConfigError]:
 
 def _of_channels(config: NodeConfig, lines: Document) -> list[ConfigError]:
     """Return what is wrong with the shared key of channels."""
-    from luxrelay.node.keyfile import read_shared_key  # noqa: PLC0415 - only where there is one
+    from luxrelay.keyfile import read_shared_key  # noqa: PLC0415 - only where there is one
 
     path = config.channel.encryption_key_file
     try:

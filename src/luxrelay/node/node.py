@@ -47,6 +47,7 @@ from luxrelay import __version__
 from luxrelay.bus import SigningKey
 from luxrelay.errors import ConfigError, LuxRelayError, MessagingError
 from luxrelay.files import PRIVATE_UMASK
+from luxrelay.keyfile import read_shared_key
 from luxrelay.net.guarded import Faults
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.node.assembly import (
@@ -63,7 +64,6 @@ from luxrelay.node.gateway.assembly import NodeParts, gateway_of
 from luxrelay.node.gateway.service import GatewayService, GatewayStats
 from luxrelay.node.gateway.tokens import RELOAD_S, TokenFile
 from luxrelay.node.ingress import wall_ms
-from luxrelay.node.keyfile import read_shared_key
 from luxrelay.node.listeners import named
 from luxrelay.node.logs import log, set_levels, start_logging
 from luxrelay.node.modules import Module, Modules, ModulesConfig

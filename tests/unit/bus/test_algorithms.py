@@ -16,7 +16,6 @@ from luxrelay.bus.keys import (
     ML_DSA_KEYS_MAX,
     SECP256K1_KEYS_MAX,
     _secp256k1_verifier,
-    parse_secp256k1,
 )
 from luxrelay.errors import KeyFormatError
 
@@ -163,7 +162,7 @@ def test_address_of_other_schemes(scheme: SignatureScheme) -> None:
 def test_parsed_keys_are_bounded() -> None:
     """However many keys arrive, the cache of parsed ones keeps its bound."""
     _secp256k1_verifier.cache_clear()
-    base = parse_secp256k1(key_of(SignatureScheme.SECP256K1).public_field[1:])
+    base = PublicKey(key_of(SignatureScheme.SECP256K1).public_field[1:])
     point = base
     for _ in range(SECP256K1_KEYS_MAX + 50):
         point = PublicKey.combine_keys([point, base])

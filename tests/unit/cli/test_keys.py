@@ -10,13 +10,13 @@ from luxrelay.bus import SigningKey, VerifyKey, sender_address, sha3_commitment
 from luxrelay.cli.keys import SCHEMES
 from luxrelay.cli.main import main
 from luxrelay.errors import KeyFileError
-from luxrelay.node.keyfile import (
+from luxrelay.keyfile import (
     create_key_file,
     needs_passphrase,
     read_key_file,
     read_shared_key,
 )
-from luxrelay.node.keystore import COST_MIN
+from luxrelay.keystore import COST_MIN
 
 Capture = pytest.CaptureFixture[str]
 

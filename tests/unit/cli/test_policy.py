@@ -9,7 +9,7 @@ import pytest
 from luxrelay.bus import SignedPolicy, SigningKey, topic_namespace
 from luxrelay.bus.signed_policy import check_first
 from luxrelay.cli.main import main
-from luxrelay.node.keyfile import create_key_file
+from luxrelay.keyfile import create_key_file
 from luxrelay.node.policies import read_policy_file
 
 V2 = (

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -19,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 import anyio.to_thread
-import trio
 from anyio.abc import TaskGroup, TaskStatus
 
 from luxrelay.channel.budget import check_fits
@@ -329,14 +329,13 @@ _BACKGROUND: Final[set[asyncio.Task[None]]] = set()
 
 def _in_background(run: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Run something beside all tasks of this loop; the end of the loop cancels it."""
-    try:
-        trio.lowlevel.current_task()
-    except RuntimeError:
+    trio = sys.modules.get("trio")  # whoever runs on it has imported it
+    if trio is not None and trio.lowlevel.in_trio_task():
+        trio.lowlevel.spawn_system_task(run)
+    else:
         task = asyncio.get_running_loop().create_task(run())
         _BACKGROUND.add(task)
         task.add_done_callback(_BACKGROUND.discard)
-    else:
-        trio.lowlevel.spawn_system_task(run)
 
 
 def _check(  # noqa: PLR0917 - the arguments of its only caller

@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.serialization import (
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.errors import BusArgumentError, KeyFileError
 from luxrelay.files import write_whole
-from luxrelay.node.keystore import COST_DEFAULT, is_keystore, open_keystore, seal_key
+from luxrelay.keystore import COST_DEFAULT, is_keystore, open_keystore, seal_key
 from luxrelay.wire import from_hex
 
 _BEGIN: Final = b"-----BEGIN PRIVATE KEY-----"

@@ -8,14 +8,14 @@ import pytest
 
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.errors import KeyFileError
-from luxrelay.node.keyfile import (
+from luxrelay.keyfile import (
     FILE_BYTES_MAX,
     create_key_file,
     needs_passphrase,
     read_key_file,
     read_or_create,
 )
-from luxrelay.node.keystore import COST_MIN
+from luxrelay.keystore import COST_MIN
 
 
 @pytest.mark.parametrize("scheme", list(SignatureScheme))

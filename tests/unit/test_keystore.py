@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from luxrelay import keystore
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.errors import KeyFileError
-from luxrelay.node import keystore
-from luxrelay.node.keystore import (
+from luxrelay.keystore import (
     COST_DEFAULT,
     COST_MAX,
     COST_MIN,
