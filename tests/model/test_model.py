@@ -50,6 +50,14 @@ FOUND = {
             "publish 2 0 1, ask_head 1 0 0, expire 0 0 0, publish 0 0 3"
         ),
     ),
+    "a late message that is evicted before it is read ends the reading": (
+        "roomy evicting evicting roomy",
+        (
+            "publish 1 2 2, subscribe 1 2 1, publish_unheard 0 1 1, publish_unheard 3 1 1, "
+            "publish 3 1 2, publish 2 1 3, publish 2 0 8, publish 2 2 3, publish_unheard 0 1 2, "
+            "catch_up 1 2 0"
+        ),
+    ),
 }
 """Stores, and steps with relay, lane and value."""
 

@@ -397,7 +397,8 @@ class Subscription:
                 return replace(lane.late_read, limit=limit)
             low, high = lane.late or (1, 0)
             gap = next((each for each in lane.gaps if each[1] >= low and each[0] <= high), None)
-            if gap is not None:
+            # A range that was read to its end is empty, and a gap may still lie across that end.
+            if gap is not None and low <= high:
                 after, to = max(gap[0], low) - 1, min(gap[1], high)
                 lane.late_read = Read(namespace_id=namespace_id, after=after, cursor=b"", to=to)
                 return replace(lane.late_read, limit=limit)
