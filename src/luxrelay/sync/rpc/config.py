@@ -164,9 +164,9 @@ class SyncServerConfig:
     """Bytes taken from the store at a time; one message beyond when it is larger."""
     frame_messages_max: int = 1_024
     """Messages grouped in one frame at most, whatever the client asks."""
-    frame_bytes: int = 192 * 1024
-    """A frame is closed when another message would carry it past this many bytes; one fits the
-    buffer of the entrance's socket, and larger ones cost memory without being faster."""
+    frame_bytes: int = 320 * 1024
+    """A frame is closed when another message would carry it past this many bytes; smaller ones
+    cost CPU time, and larger ones cost memory without being faster."""
     gaps_max: int = 1_000
     """Gaps named in one status; a page ends before it would have to name more."""
     ids_max: int = IDS_MAX

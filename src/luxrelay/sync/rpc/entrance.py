@@ -452,6 +452,12 @@ class Entrance:
 
     def _move(self, line: _Line, at: socket.socket, events: int) -> None:
         """Move what has come, and what was left, in the directions that ``at`` is part of."""
+        forth, back = line.halves
+        half = forth if forth.source is at else back
+        if events == selectors.EVENT_READ and half.left is None:
+            self._pump(line, half)
+            if half.left is None and not half.over and not half.held:
+                return  # all was passed on, as a rule: the system watches the same as before
         for half in line.halves:
             if half.sink is at and events & selectors.EVENT_WRITE and half.left is not None:
                 self._flush(half)

@@ -79,21 +79,26 @@ class FrameBytes:
     def extend(self, rows: Sequence[StoreRow], size_bytes: int) -> None:
         """Append messages of so many bytes; where they came from stays here (P35, 21-53)."""
         parts, grouped, blob_max = self._parts, self._grouped, self._blob_max
+        received = expires = finality = sidecar_len = 0
+        tail = b""
         for row in rows:
+            # Messages that arrived in one group share their tail.
+            if (
+                row.received_at != received
+                or row.expires_at != expires
+                or row.finality != finality
+                or row.sidecar_len != sidecar_len
+            ):
+                received, expires = row.received_at, row.expires_at
+                finality, sidecar_len = row.finality, row.sidecar_len
+                tail = _tail(received, expires, finality)
+                if sidecar_len:
+                    tail += _SIDECAR_LEN + varint(sidecar_len)
             header, blob = row.header_bytes, row.blob
-            if blob and len(blob) > blob_max:
-                blob = None
-            tail = _tail(row.received_at, row.expires_at, row.finality)
-            if row.sidecar_len:
-                tail += _SIDECAR_LEN + varint(row.sidecar_len)
-            before, header_head, blob_head = _heads(len(header), len(blob or b""), len(tail))
-            if grouped:
-                parts.append(before)
-            parts += (
-                (header_head, header, blob_head, blob, tail)
-                if blob
-                else (header_head, header, tail)
-            )
+            if blob is None or len(blob) > blob_max:
+                blob = b""
+            heads = _heads(len(header), len(blob), len(tail))
+            parts += (heads[grouped], header, heads[2], blob, tail)
         self.count += len(rows)
         self.size_bytes += size_bytes
 
@@ -115,14 +120,13 @@ class FrameBytes:
 
 @lru_cache(_CACHED)
 def _heads(header_len: int, blob_len: int, tail_len: int) -> tuple[bytes, bytes, bytes]:
-    """Return what goes before the message in a group, before its header and before its blob."""
+    """Return what goes before the header, alone and in a group, and before the blob."""
     header_head = _HEADER + varint(header_len)
     blob_head = _BLOB + varint(blob_len) if blob_len else b""
     whole = len(header_head) + header_len + len(blob_head) + blob_len + tail_len
-    return _BATCH + varint(whole), header_head, blob_head
+    return header_head, _BATCH + varint(whole) + header_head, blob_head
 
 
-@lru_cache(_CACHED)  # messages that arrived in one group share it
 def _tail(received_at: int, expires_at: int, finality: int) -> bytes:
     """Return times and finality; what is zero is left out, as protobuf does."""
     tail = _RECEIVED + _time(received_at) if received_at else b""

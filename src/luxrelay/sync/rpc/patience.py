@@ -6,6 +6,7 @@ Theory of operation
   closing the channel waits for that thread. So nobody waits inside gRPC here: a call's frames are
   taken by a thread of its own (a daemon) and handed over one by one, and the caller waits for them
   with a deadline a little behind gRPC's. What was cancelled or is late is left to itself.
+  A stream with one question needs no thread where gRPC's own wait can be given that deadline.
   *Bounds*: a stream holds ``FRAMES_AHEAD`` frames that the caller has not taken; ``STUCK_MAX``
   threads may be left behind in the process, and while there are that many no call is begun.
   *Pace*: `Pace` is for what is asked in many calls, each in time: it must bring a certain number of
@@ -20,7 +21,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Self, TypeVar
+from functools import cached_property, partial
+from typing import Any, Final, NoReturn, Self, TypeVar
 
 import grpc
 
@@ -124,7 +126,10 @@ class _Pump:
         self._over = False
         self._error: BaseException | None = None
         self._ended = False
-        self._thread = threading.Thread(target=self._take, name="luxrelay-grpc-call", daemon=True)
+
+    @cached_property
+    def _thread(self) -> threading.Thread:
+        return threading.Thread(target=self._take, name="luxrelay-grpc-call", daemon=True)
 
     def start(self) -> None:
         """Begin to take frames."""
@@ -146,8 +151,7 @@ class _Pump:
                     if self._error is not None:
                         raise self._error
                     return None
-                ends = [each for each in (self._until, silent_at) if each is not None]
-                left = min(ends) - time.monotonic() if ends else None
+                left = self._left(silent_at)
                 if left is not None and left <= 0:
                     break
                 self._changed.wait(left)
@@ -155,6 +159,13 @@ class _Pump:
                 frame = self._frames.popleft()
                 self._changed.notify_all()
                 return (frame,)
+        return self._give_up(silent_at)
+
+    def _left(self, silent_at: float | None) -> float | None:
+        ends = [each for each in (self._until, silent_at) if each is not None]
+        return min(ends) - time.monotonic() if ends else None
+
+    def _give_up(self, silent_at: float | None) -> NoReturn:
         if silent_at is not None and time.monotonic() >= silent_at:
             self.cancel()
             words = f"{self._name} brought nothing for {self.silence_s:.3g} s (silence_s)"
@@ -196,6 +207,60 @@ class _Pump:
             self._forget(self)
 
 
+def _condition_of(call: Any) -> Any:
+    """Return the condition on which gRPC's Python layer waits for a frame; None when unknown."""
+    found = getattr(getattr(call, "_state", None), "condition", None)
+    return found if isinstance(found, threading.Condition) else None
+
+
+class _DirectPump(_Pump):
+    """The same without a thread: the caller waits on gRPC's condition, with our deadline.
+
+    gRPC has no public deadline for one frame, so the ``wait`` of this one condition is replaced.
+    A thread for each call cost 200 clients a quarter of their CPU time.
+    """
+
+    def start(self) -> None:
+        """Frames are taken when they are asked for."""
+
+    def _next(self) -> tuple[Any] | None:
+        silent_at = None if self.silence_s is None else time.monotonic() + self.silence_s
+        condition = _condition_of(self._call)
+        condition.wait = partial(self._wait, condition, silent_at)
+        try:
+            return (next(self._call),)
+        except StopIteration:
+            self._forget(self)
+            return None
+        except grpc.RpcError as error:
+            self._forget(self)
+            if not self._ended:
+                raise _told(error, self._name, self._timeout_s) from None
+        except TimeoutError:
+            if not self._ended:
+                self._give_up(silent_at)
+        finally:
+            del condition.wait
+        raise CallFault(grpc.StatusCode.CANCELLED, "the call was ended here")
+
+    def _wait(self, condition: Any, silent_at: float | None, timeout: float | None = None) -> None:
+        del timeout  # gRPC would look ten times a second, although each change wakes it
+        left = self._left(silent_at)
+        if self._ended or (left is not None and left <= 0):
+            raise TimeoutError
+        threading.Condition.wait(condition, left)
+
+    def cancel(self) -> bool:
+        """End the call; who waits for it is let go at once."""
+        condition = _condition_of(self._call)
+        with condition:
+            self._ended = True
+            condition.notify_all()
+        self._call.cancel()
+        self._forget(self)
+        return True
+
+
 def beating(call: _Call, silence_s: float | None) -> _Call:
     """Return a stream that is given up when nothing comes for so long, seconds; None for ever."""
     if silence_s is not None and isinstance(call, _Pump):
@@ -220,11 +285,12 @@ class PatientChannel(grpc.Channel):
 
     def unary_unary(self, *args: Any, **options: Any) -> Callable[..., Any]:  # type: ignore[override]  # what a stub gives
         """Return a call of one question and one response."""
-        inner, name = self._channel.unary_unary(*args, **options), _name(args[0])
+        # A stub names every method of its service for one call; gRPC's is made when it is called.
+        inner, name = partial(self._channel.unary_unary, *args, **options), _name(args[0])
 
         def call(request: Any, timeout: float | None = None) -> Any:
             _require_room()
-            answer = inner.future(request, timeout=timeout)
+            answer = inner().future(request, timeout=timeout)
             try:
                 return answer.result(None if timeout is None else timeout + MARGIN_S)
             except grpc.FutureTimeoutError:
@@ -242,22 +308,30 @@ class PatientChannel(grpc.Channel):
 
     def unary_stream(self, *args: Any, **options: Any) -> Callable[..., Any]:  # type: ignore[override]  # what a stub gives
         """Return a call of one question and many responses."""
-        return self._pumped(self._channel.unary_stream(*args, **options), _name(args[0]))
+        return self._pumped(
+            partial(self._channel.unary_stream, *args, **options), _name(args[0]), _DirectPump
+        )
 
     def stream_stream(self, *args: Any, **options: Any) -> Callable[..., Any]:  # type: ignore[override]  # what a stub gives
         """Return a call of many questions and many responses."""
-        return self._pumped(self._channel.stream_stream(*args, **options), _name(args[0]))
+        # The thread that sends the questions waits on the call's condition too.
+        return self._pumped(
+            partial(self._channel.stream_stream, *args, **options), _name(args[0]), _Pump
+        )
 
     def stream_unary(self, *args: Any, **options: Any) -> Callable[..., Any]:  # type: ignore[override]  # what a stub gives
         """Refuse it: no call of ours is of this form."""
         del args, options
         raise CallFault(grpc.StatusCode.UNIMPLEMENTED, "no call of this form is waited for here")
 
-    def _pumped(self, inner: Callable[..., Any], name: str) -> Callable[..., _Pump]:
+    def _pumped(
+        self, inner: Callable[..., Any], name: str, kind: type[_Pump]
+    ) -> Callable[..., _Pump]:
         def call(request: Any, timeout: float | None = None) -> _Pump:
             _require_room()
-            call = inner(request, timeout=timeout)
-            pump = _Pump(call, timeout, self._broken, self._forget, name)
+            call = inner()(request, timeout=timeout)
+            make = _Pump if _condition_of(call) is None else kind
+            pump = make(call, timeout, self._broken, self._forget, name)
             with self._lock:
                 self._open.add(pump)
             pump.start()

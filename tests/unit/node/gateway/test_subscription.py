@@ -762,3 +762,16 @@ def test_a_sender_is_an_address_or_a_key_field() -> None:
     for wrong in (b"", b"\1" * 19, b"\x09" * 33, b"\1" * 32):
         with pytest.raises(BusArgumentError):
             sender_of_any(wrong)
+
+
+def test_a_late_message_that_is_gone_is_read_once() -> None:
+    """It was evicted between its note and the page; the gap lies across the range that was read."""
+    shelf = Shelf()
+    place = subscription(LANE)
+    shelf.put(LINE[4])
+    shelf.serve(place, 100.0, 60_000)
+    note(place, LINE[1])
+    read = place.next_read(100.0)
+    assert read is not None
+    place.page(read, shelf.read(read), 100.0, 60_000)
+    assert place.next_read(100.0) is None

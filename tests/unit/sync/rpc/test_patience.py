@@ -5,9 +5,11 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import grpc
+import grpc._channel
 import pytest
 
 from luxrelay.errors import SyncUnreachableError
@@ -203,3 +205,41 @@ def test_a_stream_without_a_frame_is_given_up(lost: LostChannel) -> None:
     assert "Subscribe brought nothing for 0.05 s" in str(faults[0])
     assert lost.calls[0].cancelled
     assert not broken
+
+
+@pytest.fixture
+def deaf(monkeypatch: pytest.MonkeyPatch) -> Iterator[grpc.Channel]:
+    """A channel of gRPC itself whose events are held back until the test is over."""
+    over, handler = threading.Event(), grpc._channel._event_handler
+
+    def held_back(*call: Any) -> Any:
+        return lambda event: over.wait() and handler(*call)(event)
+
+    monkeypatch.setattr(patience, "MARGIN_S", 0.05)
+    monkeypatch.setattr(grpc._channel, "_event_handler", held_back)
+    with grpc.insecure_channel("unix:nobody") as channel:
+        yield channel
+        over.set()
+
+
+@pytest.mark.trial
+@pytest.mark.parametrize(
+    ("timeout_s", "silence_s", "words"),
+    [
+        (0.05, None, "gRPC did not end m"),
+        (None, 0.05, "brought nothing"),
+        (None, None, "ended here"),
+    ],
+)
+def test_a_real_stream_ends_without_its_events_and_without_a_thread(
+    deaf: grpc.Channel, timeout_s: float | None, silence_s: float | None, words: str
+) -> None:
+    """By its deadline, by its silence, or by another thread; a release of gRPC may change this."""
+    call = beating(PatientChannel(deaf).unary_stream("/m")(b"", timeout=timeout_s), silence_s)
+    pool = ThreadPoolExecutor(1)
+    taken = pool.submit(list, call)
+    pool.shutdown(wait=False)
+    if words == "ended here":
+        call.cancel()
+    assert words in taken.exception(20).details()
+    assert stuck_threads() == 0
