@@ -26,7 +26,7 @@ PARTS = {
     "sync": ("sync", "sync_sets"),
     "net": ("net",),
     "sim": ("sim",),
-    "node": ("node",),
+    "node": ("node", "start_together"),
     "archive": ("archive",),
     "channel": ("channel", "channel_relays"),
     "archive-spark": ("archive_spark",),

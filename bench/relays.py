@@ -14,6 +14,7 @@ from luxrelay.node.folder import Runtime, read_runtime
 
 TOPIC = "/bench/1/node"
 TTL_MS = 30 * 86_400_000
+SHORT_TTL_MS = 60_000
 START_S = 600.0
 
 
@@ -60,3 +61,20 @@ class Relay:
             self.process.send_signal(signal.SIGTERM)
             self.process.wait(60)
             self.process = None
+
+
+def configure(relay: Relay, host: str, own: Runtime | None, peers: Sequence[Runtime]) -> None:
+    """Write a relay's configuration, with the ports of its first start once they are known."""
+    gossip = own.gossip[0].partition("/p2p/")[0] if own else f"/ip4/{host}/tcp/0"
+    sync, http, gateway = (own.sync, own.http, own.gateway) if own else [f"{host}:0"] * 3
+    (relay.folder / "relay.toml").write_text(
+        f'[node]\ndata_dir = "data"\nnetwork = "soak"\n'
+        f'[gossip]\nlisten = ["{gossip}"]\npeers = {json.dumps([p.gossip[0] for p in peers])}\n'
+        f"[store]\nttl_ms = {SHORT_TTL_MS}\n"
+        f'[sync]\nlisten = "{sync}"\npeers = {json.dumps([p.sync for p in peers])}\n'
+        f'allow_handoff = true\n[http]\nlisten = "{http}"\n'
+        "[limits]\nsender_messages_per_s = 10000\nnamespace_messages_per_s = 10000\n"
+        "peer_messages_per_s = 10000\nnode_messages_per_s = 10000\n"
+        f'[gateway]\nlisten = "{gateway}"\nadmin_listen = ""\nrequests_per_s = 10000\n'
+        f'[[namespace]]\ncontent_topic = "{TOPIC}"\n'
+    )

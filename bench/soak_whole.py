@@ -24,7 +24,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -33,7 +33,7 @@ from urllib.request import urlopen
 
 import psutil
 from deltalake import DeltaTable
-from relays import TOPIC, Relay
+from relays import TOPIC, Relay, configure
 
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import (
@@ -55,7 +55,6 @@ FOLDER = Path(__file__).resolve().parents[1] / "build" / "soak-whole"
 PARENT = topic_namespace(TOPIC)
 PUBLISHERS, SUBSCRIBERS = 12, 8
 PAYLOAD_BYTES = 1_000
-TTL_MS = 60_000
 SAMPLE_S, KILL_S, AWAY_S, SETTLE_S = 10, 120, 5, 600
 MIB = 2**20
 GROWTH_MAX = {"memory_mib": (1.05, 0), "descriptors": (1.0, 10), "disk_mib": (1.2, 4)}
@@ -73,23 +72,6 @@ class Heard:
     def missed(self, slots: set[Slot]) -> set[Slot]:
         """Return the slots of which it was told nothing."""
         return {slot for slot in slots if slot not in self.messages and slot not in self.gaps}
-
-
-def configure(relay: Relay, host: str, own: Runtime | None, peers: Sequence[Runtime]) -> None:
-    """Write a relay's configuration, with the ports of its first start once they are known."""
-    gossip = own.gossip[0].partition("/p2p/")[0] if own else f"/ip4/{host}/tcp/0"
-    sync, http, gateway = (own.sync, own.http, own.gateway) if own else [f"{host}:0"] * 3
-    (relay.folder / "relay.toml").write_text(
-        f'[node]\ndata_dir = "data"\nnetwork = "soak"\n'
-        f'[gossip]\nlisten = ["{gossip}"]\npeers = {json.dumps([p.gossip[0] for p in peers])}\n'
-        f"[store]\nttl_ms = {TTL_MS}\n"
-        f'[sync]\nlisten = "{sync}"\npeers = {json.dumps([p.sync for p in peers])}\n'
-        f'allow_handoff = true\n[http]\nlisten = "{http}"\n'
-        "[limits]\nsender_messages_per_s = 10000\nnamespace_messages_per_s = 10000\n"
-        "peer_messages_per_s = 10000\nnode_messages_per_s = 10000\n"
-        f'[gateway]\nlisten = "{gateway}"\nadmin_listen = ""\nrequests_per_s = 10000\n'
-        f'[[namespace]]\ncontent_topic = "{TOPIC}"\n'
-    )
 
 
 def family(pid: int) -> list[psutil.Process]:

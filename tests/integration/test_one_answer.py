@@ -22,6 +22,7 @@ import pytest
 from archives import archive_of
 
 from luxrelay.archive.folder import open_folder
+from luxrelay.archive.offsets import end_offsets, union_reach
 from luxrelay.archive.schema import ERASED, MAX_I64, PASSED, RETIRED
 from luxrelay.archive.serving import ArchiveStore
 from luxrelay.archive.store_query import StoreQueryServer, StoreQueryService
@@ -84,11 +85,9 @@ ARCHIVED = KINDS | {
     "ephemeral": ([(5, 6)], False),
     "ephemeral all": ([], False),
     "erased": ([], False),
-    # An archive expects nothing below its earliest message, and knows of nothing above its latest.
+    # An archive expects nothing below its earliest message: not complete, without a gap.
     "not begun": ([], False),
     "thinned": ([(4, 5), (7, 8)], False),
-    "expired last": ([], True),
-    "expired all": ([], True),
 }
 """The same of an archive that has read the relay."""
 
@@ -362,7 +361,11 @@ def archive(relay: Relay, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
             served += [
                 m for m in rpc.sync_page(relay.lanes[kind]).messages if not first <= m.seq <= last
             ]
+        offsets = end_offsets(union_reach([rpc.list_heads(PARENT)], to_latest=True))
     path = archive_of(tmp_path_factory.mktemp("archive"), served, roots=False)
+    for log in ("offsets", "commits"):
+        (folder := open_folder(path).checkpoint / log).mkdir(parents=True)
+        (folder / "0").write_text(f"v1\n{{}}\n{json.dumps(offsets)}")
     store = ArchiveStore(path)
     passed = [(relay.lanes[kind], *LEFT_OUT[kind], 1) for kind in ("ephemeral", "ephemeral all")]
     for table, rows in ((PASSED, passed), (RETIRED, [(relay.lanes["erased"], MAX_I64, 1, ERASED)])):
@@ -383,6 +386,7 @@ def test_an_archive_names_the_same_gaps_and_what_it_left_out(
     with RelaySyncClient(archive[1]) as rpc:
         seqs, gaps, complete = read_all(rpc, lane)
         assert (gaps, complete) == ARCHIVED[kind]
+        assert read_all(rpc, lane, to_time=2 * relay.stamp_ms)[:2] == (seqs, gaps)
         assert read_all(rpc, lane, page_messages=4, descending=True) == (seqs[::-1], gaps, complete)
         assert [within(pairs(each.spans)) for each in rpc.list_held(lane)] == [seqs] * bool(seqs)
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, TextIO
 
 from luxrelay import files
+from luxrelay.archive.offsets import Offsets, parse_offsets
 from luxrelay.archive.schema import Table
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
@@ -227,3 +228,23 @@ def _write_marker(path: Path, marker: Marker) -> None:
 def write_whole(path: Path, text: str) -> None:
     """Write a file that is there whole, durably, or as it was before."""
     files.write_whole(path, text.encode(), mode=_TEAM_MODE)
+
+
+def committed_offsets(checkpoint: Path) -> Offsets:
+    """Return how far the committed batches of a checkpoint have read; empty before the first.
+
+    Raises:
+        ArchiveError: ``archive.failed``: the checkpoint is not of a form that Spark writes.
+
+    """
+    numbers = [int(path.name) for path in (checkpoint / "commits").glob("[0-9]*")]
+    if not numbers:
+        return {}
+    path = checkpoint / "offsets" / str(max(numbers))
+    try:
+        lines = path.read_text(encoding="utf-8").splitlines()
+        return parse_offsets(json.loads(lines[2]))
+    except (OSError, ValueError, IndexError) as error:
+        raise ArchiveError(
+            f"the checkpoint cannot be read: {error}", where=str(path), code="archive.failed"
+        ) from None

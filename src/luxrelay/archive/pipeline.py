@@ -42,7 +42,13 @@ from typing import TYPE_CHECKING, Final
 
 from luxrelay.archive.batches import BatchReport, BatchWriter
 from luxrelay.archive.derived import RefreshReport, refresh
-from luxrelay.archive.folder import ArchiveFolder, open_folder, require_local, writing
+from luxrelay.archive.folder import (
+    ArchiveFolder,
+    committed_offsets,
+    open_folder,
+    require_local,
+    writing,
+)
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.options import HeadMode, ReadMode, SourceOptions
 from luxrelay.archive.rules import ArchiveRules
@@ -66,7 +72,6 @@ from luxrelay.archive.folder import write_whole
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
-from luxrelay.archive.offsets import Offsets, parse_offsets
 from luxrelay.archive.relays import connect
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.heads import PeerHead
@@ -94,26 +99,6 @@ def announce(options: SourceOptions) -> HandoffReport:
 def hand_off(options: SourceOptions, offsets: Mapping[str, int]) -> HandoffReport:
     """Move the watermarks of every relay to ``offsets``."""
     return _tell(options, offsets)
-
-
-def committed_offsets(checkpoint: Path) -> Offsets:
-    """Return how far the committed batches of a checkpoint have read; empty before the first.
-
-    Raises:
-        ArchiveError: ``archive.failed``: the checkpoint is not of a form that Spark writes.
-
-    """
-    numbers = [int(path.name) for path in (checkpoint / "commits").glob("[0-9]*")]
-    if not numbers:
-        return {}
-    path = checkpoint / "offsets" / str(max(numbers))
-    try:
-        lines = path.read_text(encoding="utf-8").splitlines()
-        return parse_offsets(json.loads(lines[2]))
-    except (OSError, ValueError, IndexError) as error:
-        raise ArchiveError(
-            f"the checkpoint cannot be read: {error}", where=str(path), code="archive.failed"
-        ) from None
 
 
 def _tell(options: SourceOptions, offsets: Mapping[str, int] | None) -> HandoffReport:

@@ -22,6 +22,7 @@ Source: LP-6440 (queries by namespace, time and sender); LP-6440; decisions P20,
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date, timedelta
@@ -34,7 +35,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from luxrelay.archive.answers import AnswerPlace, ArchivedMessage, ArchivePage, NamespaceReach
-from luxrelay.archive.folder import open_folder
+from luxrelay.archive.folder import committed_offsets, open_folder
 from luxrelay.archive.missing_reasons import passed_spans
 from luxrelay.archive.proofs import InclusionProof, prove
 from luxrelay.archive.schema import (
@@ -437,8 +438,15 @@ class ArchiveReader:
         return retired(self._folder)
 
     def left_out(self) -> dict[bytes, int]:
-        """Return each namespace's highest sequence that was deleted, or passed over (J2)."""
+        """Return each namespace's highest sequence that was read, deleted or passed over (P66)."""
         found = self.retired()
+        try:
+            offsets = committed_offsets(open_folder(self._folder.path).checkpoint)
+        except ArchiveError as error:  # the tables are served all the same
+            logging.getLogger("luxrelay.archive").warning("gaps at a head are unknown: %s", error)
+            offsets = {}
+        for name, seq in offsets.items():
+            found[bytes.fromhex(name)] = max(seq, found.get(bytes.fromhex(name), 0))
         for span in passed_spans(self._folder):
             found[span.namespace] = max(span.last, found.get(span.namespace, 0))
         return found

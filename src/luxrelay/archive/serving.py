@@ -87,6 +87,7 @@ class ArchiveStore:
         self._searcher = ArchiveReader(path)  # what looks at many files holds no page up
         self._heads: dict[bytes, ArchiveHead] = {}
         self._left_out = self._reader.left_out()
+        self._reader.refresh()
         self._read_heads()
 
     def refresh(self) -> None:
@@ -97,9 +98,10 @@ class ArchiveStore:
 
         """
         with self._lock:
+            left_out = self._reader.left_out()  # first: what it names is in the tables by now
             if self._reader.refresh():
                 self._read_heads()
-            self._left_out = self._reader.left_out()
+            self._left_out = left_out
         with self._search_lock:
             self._searcher.refresh()
 
@@ -143,7 +145,10 @@ class ArchiveStore:
             kept, end = kept[:wanted], page.messages.index(kept[wanted - 1]) + 1
             page = replace(page, messages=page.messages[:end], next_cursor=kept[-1].place.encode())
         more, places = bool(page.next_cursor), [each.place for each in page.messages]
-        last = page.messages[-1].place if more else None
+        last, head = places[-1] if more else None, self.head(query.namespace_id)
+        if not more:  # what is missing behind the last row ends at the head
+            end = min(to_seq, head.latest_seq) + 1
+            places.append(AnswerPlace(head.latest_timestamp, b"", end, b""))
         return ArchiveStorePage(
             messages=[_stored(each) for each in kept],
             has_more=more,
@@ -245,6 +250,8 @@ class ArchiveStore:
     def head(self, namespace_id: NamespaceId) -> ArchiveHead:
         """Return the head of a namespace; of one without messages only its floor (P66)."""
         known, floor = self._heads.get(namespace_id), self._left_out.get(namespace_id, 0)
+        if known and known.latest_seq < floor < MAX_I64:  # the newest were read and are not here
+            return replace(known, latest_seq=floor, latest_header_hash=b"")
         return known or ArchiveHead(namespace_id=namespace_id, parent=namespace_id, floor=floor)
 
     def heads(
@@ -259,12 +266,16 @@ class ArchiveStore:
         ]
         chosen = names[: limit or None]
         rest = chosen[-1] if len(chosen) < len(names) else b""
-        return [heads[name] for name in chosen], rest
+        return [self.head(NamespaceId(name)) for name in chosen], rest
 
     def gaps(self, namespace_id: NamespaceId, limit: int) -> list[tuple[int, int]]:
         """Return the lowest missing ranges between the first and the last sequence."""
         with self._lock:
-            return self._reader.holes(namespace_id, limit)
+            holes = self._reader.holes(namespace_id, limit)
+            known, latest = self._heads.get(namespace_id), self.head(namespace_id).latest_seq
+        if known and known.latest_seq < latest:
+            holes.append((known.latest_seq + 1, latest))
+        return holes[:limit]
 
     def watermark(self, namespace_id: NamespaceId) -> None:
         """Return None: no archive reads an archive."""

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.pipeline import committed_offsets, watermarks
+from luxrelay.archive.folder import committed_offsets
+from luxrelay.archive.pipeline import watermarks
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import ArchiveError
 from luxrelay.sync import PeerHead
