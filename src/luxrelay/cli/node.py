@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import sys
 from pathlib import Path
@@ -62,7 +63,12 @@ def register(commands: SubParsers) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from luxrelay.node.node import run_node  # noqa: PLC0415  libp2p takes seconds to import
+    gc.disable()  # imports make next to no garbage, and each full collection walks all of them
+    try:
+        from luxrelay.node.node import run_node  # noqa: PLC0415  libp2p takes seconds to import
+    finally:
+        gc.freeze()
+        gc.enable()
 
     def read() -> NodeConfig:
         return load_config(arguments.config, os.environ)
