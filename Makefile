@@ -5,6 +5,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMPS := .make
+EDITABLE := --editable . --editable './packaging/node[archive,connect,dev]'
 OUT ?= demo-out
 ARGS ?=
 PART ?=
@@ -41,6 +42,11 @@ test: setup lint types unit integration  ## everything that must hold before a c
 
 .PHONY: setup
 setup: $(STAMPS)/packages $(STAMPS)/jars  ## make the environment (fast the second time)
+
+.PHONY: wheel
+wheel:  ## dist/: the wheels of luxrelay (client) and luxrelay-node (relay); needs only Python with pip
+	rm -f dist/luxrelay*.whl
+	$(PYTHON) -m pip wheel --quiet --disable-pip-version-check --no-deps --ignore-requires-python --wheel-dir dist . ./packaging/node
 
 ##@ Parts of the test
 .PHONY: lint
@@ -211,18 +217,18 @@ site: $(STAMPS)/packages  ## build/site: the documentation as HTML; a link that 
 ##@ Cleaning up
 .PHONY: clean
 clean:  ## remove what the targets above made
-	rm -rf $(VENV) $(STAMPS) $(OUT) build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache spark-warehouse
+	rm -rf $(VENV) $(STAMPS) $(OUT) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache spark-warehouse
 
 # What the stamps stand for: an environment with the pinned packages, and Delta's jars inside it.
-$(STAMPS)/packages: pyproject.toml constraints.txt
+$(STAMPS)/packages: pyproject.toml packaging/node/pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "LuxRelay needs Python 3.11, 3.12 or 3.13; name it: make PYTHON=python3.12 ..."; exit 1; }
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@echo "The packages are downloaded now; they take about 1.7 GB in $(VENV). The first time this takes minutes."
 	@if command -v uv >/dev/null 2>&1; then \
-	  uv pip install --quiet --python $(BIN)/python --constraint constraints.txt --editable '.[archive,connect,dev]'; \
+	  uv pip install --quiet --python $(BIN)/python --constraint constraints.txt $(EDITABLE); \
 	else \
-	  $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[archive,connect,dev]'; \
+	  $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt $(EDITABLE); \
 	fi
 	@mkdir -p $(STAMPS) && touch $@
 

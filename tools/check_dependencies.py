@@ -22,8 +22,8 @@ from typing import Final
 from zipfile import ZipFile
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-OURS: Final = "luxrelay"
-UNPINNED: Final = frozenset({OURS, "pip", "setuptools", "wheel"})
+OURS: Final = frozenset({"luxrelay", "luxrelay-node"})
+UNPINNED: Final = frozenset({*OURS, "pip", "setuptools", "wheel"})
 """What an environment brings by itself."""
 BUNDLED: Final = Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled")
 """The wheels that it brings them from."""
@@ -101,7 +101,7 @@ def is_bundled(package: Distribution, file: PackagePath) -> bool:
 def faults_of(package: Distribution, pinned: dict[str, str]) -> Iterator[str]:
     """Yield what is wrong with an installed package."""
     name = canonical(package.metadata["Name"])
-    if name == OURS:
+    if name in OURS:
         return
     if name not in UNPINNED and pinned.get(name) != package.version:
         yield f"{name} {package.version}: constraints.txt says {pinned.get(name, 'nothing')}"

@@ -24,6 +24,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
+NODE = ROOT / "packaging" / "node"
 RUN_S = 1200
 """Longest time of one command, seconds; a bound for a hang, not for a slow machine."""
 ACCOUNTS = ("stored", "unaccounted")
@@ -36,10 +37,10 @@ def main(words: Sequence[str]) -> int:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     run(
-        [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", folder, ROOT],
+        [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", folder, ROOT, NODE],
         folder, "build the wheel",
     )  # fmt: skip
-    (wheel,) = folder.glob("luxrelay-*.whl")
+    (wheel,) = folder.glob("luxrelay_node-*.whl")
     faults = demonstrate(folder / "core", wheel, "", busy=2)
     faults += demonstrate(folder / "archive", wheel, "archive", busy=0)
     for fault in faults:
@@ -51,9 +52,10 @@ def demonstrate(folder: Path, wheel: Path, extra: str, *, busy: int) -> list[str
     """Install the wheel into a fresh environment and run the help's example; return faults."""
     venv.create(folder / "env", with_pip=True)
     python = folder / "env" / "bin" / "python"
+    (base,) = wheel.parent.glob("luxrelay-*.whl")
     wanted = f"{wheel}[{extra}]" if extra else str(wheel)
     run(
-        [python, "-m", "pip", "install", "-q", "-c", ROOT / "constraints.txt", wanted],
+        [python, "-m", "pip", "install", "-q", "-c", ROOT / "constraints.txt", base, wanted],
         folder, f"install {wheel.name}{f' with {extra}' if extra else ''}",
     )  # fmt: skip
     if extra:
@@ -75,7 +77,7 @@ def demonstrate(folder: Path, wheel: Path, extra: str, *, busy: int) -> list[str
     ]
     if (report["archive"] is not None) != bool(extra):
         faults.append(f"{folder.name}: the archive is {report['archive']}")
-    if not extra and "pip install 'luxrelay[archive]'" not in told:
+    if not extra and "pip install 'luxrelay-node[archive]'" not in told:
         faults.append(f"{folder.name}: nothing says how to get the archive")
     if not report["seconds"]["catch_up"]:
         faults.append(f"{folder.name}: catching up took no time at all")

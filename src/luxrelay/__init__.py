@@ -52,7 +52,16 @@ def __getattr__(name: str) -> object:
     """Load the room of a public name when the name is first used."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    room = __import__(f"{__name__}.{_HOMES[name]}", fromlist=(name,))  # importlib takes longer
+    home = f"{__name__}.{_HOMES[name]}"
+    try:
+        room = __import__(home, fromlist=(name,))  # importlib takes longer
+    except ModuleNotFoundError as error:
+        if error.name != home:
+            raise
+        # Not an ImportError, at which help() and hasattr() would end.
+        raise AttributeError(
+            f"{name} needs luxrelay-node, which is not installed", name=name
+        ) from error
     return getattr(room, name)
 
 

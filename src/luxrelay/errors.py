@@ -436,7 +436,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "sim.plots",
         "Plots cannot be drawn here.",
-        "Install the extra: pip install 'luxrelay[plots]'.",
+        "Install the extra: pip install 'luxrelay-node[plots]'.",
     ),
     ErrorEntry(
         "cli.usage",
@@ -447,6 +447,11 @@ _ENTRIES: Final = (
         "cli.input",
         "An input file cannot be used.",
         "Check the path, and the line where one is named.",
+    ),
+    ErrorEntry(
+        "cli.not_installed",
+        "The command needs a distribution or an extra that is not installed.",
+        "Install luxrelay-node: in a clone of LuxRelay, make wheel && pip install dist/*.whl.",
     ),
     ErrorEntry(
         "cli.demo",
@@ -814,6 +819,12 @@ class InputError(RemoteError):
     """An input file with a line that cannot be used."""
 
     default_code = "cli.input"
+
+
+class NotInstalledError(ResourceError):
+    """A command needs a distribution or an extra that is not installed."""
+
+    default_code = "cli.not_installed"
 
 
 class DemoError(ResourceError):

@@ -23,7 +23,7 @@ from luxrelay.archive.java import find_java
 from luxrelay.errors import ArchiveError
 
 DELTA_VERSION: Final = "4.4.0"
-"""The release of delta-spark that pyproject.toml pins."""
+"""The release of delta-spark that the extra ``archive`` pins."""
 ARTIFACT: Final = "delta-spark_4.2_2.13"
 """Built for Spark 4.2 and Scala 2.13."""
 COORDINATE: Final = f"io.delta:{ARTIFACT}:{DELTA_VERSION}"
@@ -133,7 +133,7 @@ def _by_ivy(work: Path, _maven: str) -> str:
         from pyspark.errors import PySparkException  # noqa: PLC0415  # as above
         from pyspark.java_gateway import launch_gateway  # noqa: PLC0415  # as above
     except ImportError:
-        return "Ivy: pyspark is not installed (pip install 'luxrelay[archive]')"
+        return "Ivy: pyspark is not installed (pip install 'luxrelay-node[archive]')"
     except ArchiveError as error:
         return f"Ivy: {error}"
     log = work / "ivy.log"

@@ -219,7 +219,8 @@ def _chart_sections(run: RunReport) -> list[str]:
     except ImportError as error:
         if error.name != "matplotlib":
             raise
-        note = "The charts are drawn where matplotlib is installed: pip install 'luxrelay[plots]'."
+        note = "The charts are drawn where matplotlib is installed: "
+        note += "pip install 'luxrelay-node[plots]'."
         return [_section("Charts", f'<p class="note">{html.escape(note)}</p>')]
     return [
         _chart_section(

@@ -56,7 +56,7 @@ _REACH_S: Final = 10
 _END_S: Final = 30
 """Longest wait for the JVM to end, seconds."""
 _LOG_TAIL: Final = 600
-_INSTALL: Final = "pip install 'luxrelay[archive]'"
+_INSTALL: Final = "pip install 'luxrelay-node[archive]'"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -277,7 +277,7 @@ def _connect(config: SessionConfig) -> SparkSession:
         raise ArchiveError(
             f"Spark Connect needs more packages: {error}",
             where=sys.prefix,
-            hint="pip install 'luxrelay[archive,connect]'",
+            hint="pip install 'luxrelay-node[archive,connect]'",
         ) from None
     except PySparkException as error:
         lines = str(error).strip().splitlines() or [type(error).__name__]

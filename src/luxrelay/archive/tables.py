@@ -78,7 +78,7 @@ def open_table(folder: ArchiveFolder, table: Table, version: int | None = None) 
         from deltalake.exceptions import DeltaError, TableNotFoundError  # noqa: PLC0415
     except ImportError:
         raise ArchiveError(
-            "Python package deltalake is not installed", hint="pip install 'luxrelay[archive]'"
+            "Python package deltalake is not installed", hint="pip install 'luxrelay-node[archive]'"
         ) from None
     path = folder.table(table)
     try:

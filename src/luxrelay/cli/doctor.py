@@ -20,9 +20,10 @@ from typing import Any, Final
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.cli.arguments import SubParsers, add_command
 from luxrelay.cli.gateway import add_gateway, chosen_token, clock_text
+from luxrelay.cli.installed import NODE, has_node
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.client import RelayClient
-from luxrelay.errors import ArchiveError, LuxRelayError
+from luxrelay.errors import CATALOGUE, ArchiveError, LuxRelayError
 
 _CLOCK_MS: Final = 5_000
 """Offset of a node's clock above which a note says so, milliseconds."""
@@ -107,10 +108,14 @@ def _python() -> Iterator[Finding]:
     remedy = "" if fits else "install Python 3.11, 3.12 or 3.13"
     yield Finding("python", "ok" if fits else "fail", version, remedy)
     if sys.version_info[:2] >= (3, 14):
-        yield Finding("python 3.14", "note", "coincurve has no wheel yet", "use 3.11 to 3.13")
+        yield Finding("python 3.14", "note", "for clients only", "run a relay on 3.11 to 3.13")
 
 
 def _libraries() -> Iterator[Finding]:
+    install = CATALOGUE["cli.not_installed"].remedy
+    if not has_node():
+        yield Finding(NODE, "note", "missing; only a relay needs it", install)
+        return
     for name, extra in (
         ("rocksdict", ""),
         ("libp2p", ""),
@@ -123,13 +128,15 @@ def _libraries() -> Iterator[Finding]:
         if importlib.util.find_spec(name) is not None:
             yield Finding(name, "ok", "installed")
         elif extra:
-            yield Finding(name, "note", "missing", f"pip install 'luxrelay[{extra}]'")
+            yield Finding(name, "note", "missing", f"pip install '{NODE}[{extra}]'")
         else:
-            yield Finding(name, "fail", "missing", "pip install luxrelay")
+            yield Finding(name, "fail", "missing", install)
 
 
 def _compiler() -> Iterator[Finding]:
     """libp2p's fastecdsa compiles at installation; once it is there nothing is missing."""
+    if not has_node():
+        return
     if importlib.util.find_spec("fastecdsa") is not None:
         yield Finding("fastecdsa", "ok", "installed")
         return
@@ -138,7 +145,7 @@ def _compiler() -> Iterator[Finding]:
         "fastecdsa",
         "fail",
         "missing" if header.exists() else "missing; so is gmp.h",
-        "install a C compiler and libgmp's headers (gcc, libgmp-dev), then luxrelay again",
+        "install a C compiler and libgmp's headers (gcc, libgmp-dev), then luxrelay-node again",
     )
 
 
@@ -172,7 +179,7 @@ def _folder() -> Iterator[Finding]:
 
 
 def _java_and_jars() -> Iterator[Finding]:
-    if importlib.util.find_spec("pyspark") is None:
+    if not has_node() or importlib.util.find_spec("pyspark") is None:
         yield Finding("java", "note", "not asked", "only the archive needs it")
         return
     from luxrelay.archive.jars import find_jars, jar_folders  # noqa: PLC0415  only with the extra

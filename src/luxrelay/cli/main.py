@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Final
 
 from luxrelay import __version__
+from luxrelay.cli.installed import not_installed, requirement_of
 from luxrelay.cli.output import printable
 from luxrelay.errors import LuxRelayError
 from luxrelay.files import PRIVATE_UMASK
@@ -62,7 +63,15 @@ def build_parser(only: str = "") -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"luxrelay {__version__}")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     for name in dict.fromkeys(_COMMANDS.values() if only not in _COMMANDS else [_COMMANDS[only]]):
-        import_module(f"luxrelay.cli.{name}").register(commands)
+        try:
+            module = import_module(f"luxrelay.cli.{name}")
+        except ImportError as error:
+            if only in _COMMANDS:
+                raise
+            for command in (each for each, home in _COMMANDS.items() if home == name):
+                commands.add_parser(command, help=f"needs {requirement_of(error)}")
+        else:
+            module.register(commands)
     return parser
 
 
@@ -96,8 +105,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             stack.enter_context(_private_files(arguments.command))
             code: int = arguments.run(arguments)
         sys.stdout.flush()
-    except LuxRelayError as error:
-        print(f"luxrelay: {printable(str(error))}", file=sys.stderr)
+    except (LuxRelayError, ImportError) as error:
+        told = not_installed(error) if isinstance(error, ImportError) else error
+        print(f"luxrelay: {printable(str(told))}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         print("luxrelay: interrupted", file=sys.stderr)

@@ -359,7 +359,7 @@ KEYS: Final = (
         "url",
         match(r"|https?://[A-Za-z0-9._:\[\]-]{1,256}(/[A-Za-z0-9._/-]{0,256})?", "an http address"),
         "OTLP endpoint that gets a span for each batch of messages, such as "
-        "http://127.0.0.1:4318; empty for no traces. Needs luxrelay[traces].",
+        "http://127.0.0.1:4318; empty for no traces. Needs luxrelay-node[traces].",
     ),
     Key(
         "gossip",

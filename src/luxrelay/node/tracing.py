@@ -73,7 +73,7 @@ def open_traces(endpoint: str, node: str, version: str) -> Traces:
         raise ConfigError(
             "traces need an extra that is not installed",
             where="[node] traces",
-            hint="pip install 'luxrelay[traces]'",
+            hint="pip install 'luxrelay-node[traces]'",
         ) from error
     attributes = {
         "service.name": "luxrelay",

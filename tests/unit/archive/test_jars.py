@@ -116,6 +116,8 @@ def test_command_reports(
 
 def test_version_is_the_pinned_one() -> None:
     """Python package and jars are of one release."""
-    pins = re.findall(r'"delta-spark==([0-9.]+)"', (ROOT / "pyproject.toml").read_text())
+    pins = re.findall(
+        r'"delta-spark==([0-9.]+)"', (ROOT / "packaging/node/pyproject.toml").read_text()
+    )
 
     assert pins == [DELTA_VERSION]

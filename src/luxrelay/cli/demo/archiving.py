@@ -40,7 +40,7 @@ def missing_extra() -> str:
         return ""
     return (
         f"not made: its extra is not installed (there is no {', '.join(missing)}); "
-        "pip install 'luxrelay[archive]', then python -m luxrelay.archive.jars"
+        "pip install 'luxrelay-node[archive]', then python -m luxrelay.archive.jars"
     )
 
 

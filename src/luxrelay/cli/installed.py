@@ -1,0 +1,50 @@
+"""Which distribution or extra brings a module that a command misses.
+
+Source: decision P70.
+"""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Final
+
+from luxrelay.errors import NotInstalledError
+
+NODE: Final = "luxrelay-node"
+_EXTRAS: Final = {
+    "shtab": "luxrelay[completion]",
+    "matplotlib": f"{NODE}[plots]",
+    **dict.fromkeys(("delta", "deltalake", "pandas", "pyarrow", "pyspark"), f"{NODE}[archive]"),
+}
+"""By the name that a library is imported with."""
+
+
+def has_node() -> bool:
+    """Return whether luxrelay-node is installed, without loading it."""
+    spec = find_spec("luxrelay.node")
+    return spec is not None and spec.origin is not None  # uninstalling may leave an empty folder
+
+
+def requirement_of(error: ImportError) -> str:
+    """Return what to install after an import has failed, as pip names it.
+
+    Raises:
+        ImportError: ``error`` itself, when no distribution or extra is missing that explains it.
+
+    """
+    extra = _EXTRAS.get((error.name or "").partition(".")[0])
+    if extra is not None and isinstance(error, ModuleNotFoundError):
+        return extra
+    if has_node():
+        raise error
+    return NODE
+
+
+def not_installed(error: ImportError) -> NotInstalledError:
+    """Return the error that tells a user what to install; raises as `requirement_of` does."""
+    wanted = requirement_of(error)
+    return NotInstalledError(
+        f"this needs {wanted}, which is not installed",
+        where=f"no module {error.name}",
+        hint=None if wanted == NODE else f"pip install '{wanted}'",
+    )

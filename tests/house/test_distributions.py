@@ -1,0 +1,131 @@
+"""Two distributions share no file, and the base works without the node's (P70).
+
+The base is laid out here as its wheel would be, beside links to its requirements and nothing else.
+tools/first_hour.py does the same with real wheels, which needs a package index.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tomllib
+from importlib.metadata import distribution
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from luxrelay import __version__
+from luxrelay.cli.installed import requirement_of
+
+ROOT = Path(__file__).resolve().parents[2]
+BASE = tomllib.loads((ROOT / "pyproject.toml").read_text())
+EXCLUDED = BASE["tool"]["hatch"]["build"]["targets"]["wheel"]["exclude"]
+NEED_MORE = {
+    "archive", "completion", "demo", "dev", "head", "node", "publish", "query", "sim", "store",
+    "sync", "vectors",
+}  # fmt: skip
+"""Commands that the base alone does not have."""
+IMPORT_ALL = """
+import importlib, pkgutil, pydoc, luxrelay
+for found in pkgutil.walk_packages(luxrelay.__path__, "luxrelay."):
+    if not found.name.startswith(("luxrelay.cli.", "luxrelay.bus.structure_batch")):
+        importlib.import_module(found.name)
+pydoc.render_doc(luxrelay)
+luxrelay.RelayStore
+"""
+
+
+def required(requirements: list[str]) -> set[str]:
+    """Return the distributions that requirements bring on a system other than Linux."""
+    found = set()
+    for each in map(Requirement, requirements):
+        if each.marker is None or each.marker.evaluate({"sys_platform": "darwin", "extra": ""}):
+            found |= {each.name} | required(distribution(each.name).requires or [])
+    return found
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with what installing the base gives."""
+    folder = tmp_path_factory.mktemp("base")
+    (folder / "luxrelay").mkdir()
+    for path in (ROOT / "src" / "luxrelay").iterdir():
+        if str(path.relative_to(ROOT)) not in EXCLUDED:
+            (folder / "luxrelay" / path.name).symlink_to(path)
+    for package in map(distribution, required(BASE["project"]["dependencies"])):
+        for name in {file.parts[0] for file in package.files} - {"..", "__pycache__"}:
+            if not (folder / name).exists():
+                (folder / name).symlink_to(package.locate_file(name))
+    return folder
+
+
+def python(base: Path, *words: str) -> subprocess.CompletedProcess[str]:
+    """Run Python with the standard library and that folder."""
+    return subprocess.run(
+        [sys.executable, "-S", *words],
+        cwd=base,
+        env=os.environ | {"PYTHONPATH": "", "COLUMNS": "200"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+def test_the_node_has_exactly_what_the_base_leaves_out() -> None:
+    """And it requires the base of its own version."""
+    node = tomllib.loads((ROOT / "packaging" / "node" / "pyproject.toml").read_text())
+
+    assert node["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"] == EXCLUDED
+    assert f"luxrelay=={__version__}" in node["project"]["dependencies"]
+    assert len({"luxrelay"} | required(BASE["project"]["dependencies"])) < 12
+
+
+def test_every_module_of_the_base_imports_without_the_node(base: Path) -> None:
+    """A name of the node says where it is."""
+    told = python(base, "-c", IMPORT_ALL).stderr
+
+    assert told.endswith("RelayStore needs luxrelay-node, which is not installed\n"), told
+
+
+def test_the_help_says_which_commands_need_more(base: Path) -> None:
+    """All others load."""
+    done = python(base, "-m", "luxrelay", "--help")
+
+    lines = [line.split() for line in done.stdout.replace("\n      ", " ").splitlines()]
+    marked = {words[0] for words in lines if words[1:2] == ["needs"]}
+    assert {"node"} <= marked <= NEED_MORE, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "wanted"),
+    [
+        ("node run --config relay.toml", "luxrelay-node"),
+        ("keys vouch a.pem --peer x", "luxrelay-node"),
+        ("completion bash", "luxrelay[completion]"),
+    ],
+)
+def test_a_command_says_what_to_install(base: Path, line: str, wanted: str) -> None:
+    """In one line, whether it misses a module at its start or later."""
+    done = python(base, "-m", "luxrelay", *line.split())
+
+    (told,) = done.stderr.splitlines()
+    assert done.returncode == 1
+    assert f"needs {wanted}, which is not installed" in told
+    assert "pip install" in told
+
+
+@pytest.mark.parametrize("line", ["doctor", "keys new a.pem --scheme secp256k1"])
+def test_commands_do_without_the_libraries_of_a_node(base: Path, line: str) -> None:
+    """A client alone is no fault for the doctor, and has every signature scheme."""
+    done = python(base, "-m", "luxrelay", *line.split())
+
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_a_broken_import_is_not_blamed_on_a_missing_distribution() -> None:
+    """With the node installed, only the libraries of extras are expected to be missing."""
+    assert requirement_of(ModuleNotFoundError(name="pyarrow.parquet")) == "luxrelay-node[archive]"
+    with pytest.raises(ModuleNotFoundError):
+        requirement_of(ModuleNotFoundError(name="luxrelay.misspelt"))
