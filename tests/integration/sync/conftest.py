@@ -24,7 +24,7 @@ from luxrelay.sync import (
     AcceptResult,
     Outcome,
     PeerHead,
-    Publisher,
+    PublishDoor,
     RelaySyncClient,
     RelaySyncServer,
     SyncClientConfig,
@@ -194,7 +194,7 @@ class Harbour:
         store: SyncStore | None,
         config: SyncServerConfig | None = None,
         *,
-        publisher: Publisher | None = None,
+        publisher: PublishDoor | None = None,
         handoff: Handoff | None = None,
         now_ms: int = BASE_MS,
     ) -> str:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 # gRPC's core writes lines of its own to standard error, past every log; it reads this at its start.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
-from luxrelay.sync.rpc.backing import Publisher, SyncStore
+from luxrelay.sync.rpc.backing import PublishDoor, SyncStore
 from luxrelay.sync.rpc.catchup_driver import CatchUpSink, run_catchup
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncClientConfig, SyncServerConfig
@@ -24,7 +24,7 @@ __all__ = [
     "CallScope",
     "CatchUpSink",
     "ClientTls",
-    "Publisher",
+    "PublishDoor",
     "RelaySyncClient",
     "RelaySyncServer",
     "ServerTls",

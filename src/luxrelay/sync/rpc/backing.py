@@ -297,7 +297,7 @@ class FollowedNode(Protocol):
         """
 
 
-class Publisher(Protocol):
+class PublishDoor(Protocol):
     """Takes messages that a client publishes through this server."""
 
     def publish(self, items: Sequence[PublishItem]) -> Sequence[PublishReceipt]:

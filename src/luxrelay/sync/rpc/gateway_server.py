@@ -14,7 +14,7 @@ from typing import Protocol
 import grpc
 
 from luxrelay.sync.rpc import relay_gateway_pb2, relay_node_pb2, relay_sync_pb2
-from luxrelay.sync.rpc.backing import ArchiveFallback, FollowedNode, Hold, Publisher, SyncStore
+from luxrelay.sync.rpc.backing import ArchiveFallback, FollowedNode, Hold, PublishDoor, SyncStore
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.gateway_calls import AdminServicer, GatewayServicer, SearchServicer
 from luxrelay.sync.rpc.gateway_desk import GatewayDesk, SearchedStore
@@ -64,7 +64,7 @@ class GatewayRpcServer(RelaySyncServer):
         config: SyncServerConfig,
         *,
         clock_ms: Callable[[], int],
-        publisher: Publisher,
+        publisher: PublishDoor,
         followed: FollowedNode,
         desk: GatewayDesk,
         guard: Guard,

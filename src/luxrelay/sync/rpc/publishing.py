@@ -17,7 +17,7 @@ from luxrelay.sync.cost import Price, price_of_bytes, price_of_refused, price_of
 from luxrelay.sync.following import Followed, FollowEvent
 from luxrelay.sync.messages import Watermark
 from luxrelay.sync.rpc import relay_node_pb2 as pb
-from luxrelay.sync.rpc.backing import FollowedNode, Handoff, Publisher
+from luxrelay.sync.rpc.backing import FollowedNode, Handoff, PublishDoor
 from luxrelay.sync.rpc.calls import CallBook, ServedCall
 from luxrelay.sync.rpc.config import QUOTAS_MAX, RECEIPTS_MAX, SyncServerConfig
 from luxrelay.sync.rpc.frames import (
@@ -37,7 +37,7 @@ class NodeServicer(RelayNodeServicer):
 
     def __init__(
         self,
-        publisher: Publisher | None,
+        publisher: PublishDoor | None,
         handoff: Handoff | None,
         config: SyncServerConfig,
         calls: CallBook,
@@ -152,7 +152,7 @@ class NodeServicer(RelayNodeServicer):
         raise AssertionError  # the call above returns or aborts
 
     def _publish(
-        self, publisher: Publisher, request: pb.PublishRequest, call: ServedCall
+        self, publisher: PublishDoor, request: pb.PublishRequest, call: ServedCall
     ) -> pb.PublishReceipts:
         if len(request.items) > self._config.publish_items_max:
             raise SyncArgumentError(

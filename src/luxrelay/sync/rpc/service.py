@@ -43,7 +43,7 @@ from luxrelay.sync.rpc.backing import (
     FollowedNode,
     Handoff,
     Hold,
-    Publisher,
+    PublishDoor,
     SyncStore,
 )
 from luxrelay.sync.rpc.calls import CallBook
@@ -138,7 +138,7 @@ class RelaySyncServer:
         config: SyncServerConfig | None = None,
         *,
         clock_ms: Callable[[], int],
-        publisher: Publisher | None = None,
+        publisher: PublishDoor | None = None,
         handoff: Handoff | None = None,
         subscribed: Container[NamespaceId] = frozenset(),
         tls: ServerTls | None = None,
