@@ -625,7 +625,9 @@ class Doors:
     ) -> list[Verdict]:
         with self._traced(door, candidates) as traced:
             reserved: list[int] = []
-            verdicts = self._judge.judge(candidates, rules, live=live, reserved=reserved)
+            verdicts = self._judge.judge(
+                candidates, rules, live=live, reserved=reserved, published=door == "publish"
+            )
             if door == "publish":
                 headers = [candidate.header for candidate in candidates]
                 with self._firsts.guarded(headers, verdicts) as allowed:

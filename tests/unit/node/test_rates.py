@@ -80,7 +80,7 @@ def limited(**rates: Rate) -> LimitConfig:
 
 
 def test_a_sender_has_its_burst_and_then_its_rate(store: RelayStore, clock: Clock) -> None:
-    """30 at once by default, then 10 a second; the rest is ignored, nobody is blamed."""
+    """30 at once, then 10 a second; the rest is ignored, nobody is blamed."""
     rates = NodeRates(limited(sender=Rate(10)), clock)
     judge, key = judge_with(store, rates), SigningKey.generate()
     verdicts = judge.judge([message(key, seq) for seq in range(1, 41)], LIVE_RULES)
@@ -93,6 +93,22 @@ def test_a_sender_has_its_burst_and_then_its_rate(store: RelayStore, clock: Cloc
     later = judge.judge([message(key, seq) for seq in range(41, 61)], LIVE_RULES)
     judge.close()
     assert sum(v.accepted for v in later) == 10
+
+
+def test_a_rate_makes_no_hole_in_a_published_lane(store: RelayStore, clock: Clock) -> None:
+    """A token that comes while a batch is judged does not go to a later sequence (P77)."""
+
+    def running() -> float:
+        clock.now += 0.1
+        return clock.now
+
+    judge = judge_with(store, NodeRates(limited(sender=Rate(1)), running))
+    key, other = SigningKey.generate(), SigningKey.generate()
+    batch = [*(message(key, seq) for seq in range(1, 21)), message(other, 30)]
+    verdicts = judge.judge(batch, LIVE_RULES, published=True)
+    judge.close()
+    assert [v.accepted for v in verdicts] == [True] * 3 + [False] * 17 + [True]
+    assert all(v.retry_after_ms for v in verdicts[3:20])
 
 
 def test_nobody_spends_tokens_by_claiming_a_key(store: RelayStore, clock: Clock) -> None:

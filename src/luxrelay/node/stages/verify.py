@@ -263,6 +263,7 @@ class Judge:
         *,
         live: bool = True,
         reserved: list[int] | None = None,
+        published: bool = False,
     ) -> list[Verdict]:
         """Return the verdict on each candidate, in order.
 
@@ -275,6 +276,8 @@ class Judge:
             live: Whether it is of now; else it is history.
             reserved: Takes the places of the candidates whose fee is reserved now, for
                 `FeeDesk.settle`.
+            published: Whether one application hands them in. Behind a message that has to wait
+                for a rate, the later ones of its lane wait too, so that no hole is made (P77).
 
         """
         now_ms = self._clock_ms()
@@ -303,12 +306,36 @@ class Judge:
             verdicts[index] = verdict
         if live:
             _keep_order(candidates, contexts, verdicts)
-        for index in open_at:
-            if verdicts[index].accepted:
-                verdicts[index] = self._proven(
-                    candidates[index], contexts[index], rates, partial(taken.append, index)
-                )
+        self._charge(candidates, contexts, verdicts, rates, taken, published=published)
         return verdicts
+
+    def _charge(
+        self,
+        candidates: Sequence[Candidate],
+        contexts: Sequence[ValidationContext],
+        verdicts: list[Verdict],
+        rates: NodeRates | None,
+        taken: list[int],
+        *,
+        published: bool,
+    ) -> None:
+        """Ask what is left to ask of proven messages, and charge rates and fees in their order."""
+        waiting: dict[NamespaceId, tuple[int, Verdict]] = {}
+        for index, candidate in enumerate(candidates):
+            header, verdict = candidate.header, verdicts[index]
+            first = waiting.get(header.namespace_id)
+            if verdict.accepted and first is not None and header.seq > first[0]:
+                verdict = first[1]
+                if (over_limit := contexts[index].over_limit) is not None:
+                    over_limit(header)  # counts it for the layer that is short
+            elif verdict.accepted:
+                verdict = self._proven(
+                    candidate, contexts[index], rates, partial(taken.append, index)
+                )
+            own_lane = published and header.namespace_id != candidate.parent
+            if own_lane and verdict.retry_after_ms and not self._known.has(header.content_id):
+                waiting.setdefault(header.namespace_id, (header.seq, verdict))
+            verdicts[index] = verdict
 
     def _history_contexts(
         self, candidates: Sequence[Candidate], now_ms: int, reached: Mapping[NamespaceId, int]
