@@ -53,6 +53,7 @@ def pytest_collection_finish() -> None:
 def _no_state_of_the_user(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Commands under test keep the state of channels in a folder of the test run."""
     os.environ["XDG_DATA_HOME"] = str(tmp_path_factory.mktemp("data-home"))
+    os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config-home"))
 
 
 ROOT = Path(__file__).resolve().parents[1]

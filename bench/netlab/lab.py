@@ -250,6 +250,7 @@ class LabRelay:
             "gateway": {
                 "listen": f"127.0.0.1:{_GATEWAY + shift}",
                 "admin_listen": f"127.0.0.1:{_ADMIN + shift}",
+                "anonymous_requests_per_s": 2_000,
                 "requests_per_s": 2_000,
             },
             "limits": {

@@ -7,8 +7,17 @@ luxrelay`` loads none. The others are public in their rooms.
 TYPE_CHECKING = False  # as typing has it, which takes longer to load than all of this
 if TYPE_CHECKING:
     from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, lane
-    from luxrelay.channel import create_reliable_channel
-    from luxrelay.client import AsyncRelayClient, LaneSigner, RelayClient
+    from luxrelay.channel import AsyncChannel, Channel, create_reliable_channel
+    from luxrelay.client import (
+        AsyncPublisher,
+        AsyncRelayClient,
+        AsyncSubscriber,
+        LaneSigner,
+        Publisher,
+        RelayClient,
+        Subscriber,
+        connect,
+    )
     from luxrelay.errors import LuxRelayError
     from luxrelay.gossip import GossipRouter
     from luxrelay.store import RelayStore
@@ -17,22 +26,36 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 __all__ = [
+    "AsyncChannel",
+    "AsyncPublisher",
     "AsyncRelayClient",
+    "AsyncSubscriber",
+    "Channel",
     "GossipRouter",
     "LaneSigner",
     "LuxRelayError",
     "MsgHeader",
     "NamespaceId",
+    "Publisher",
     "RelayClient",
     "RelayStore",
     "RelaySyncClient",
     "SigningKey",
+    "Subscriber",
     "__version__",
+    "connect",
     "create_reliable_channel",
     "lane",
 ]
 
 _HOMES = {
+    "connect": "client",
+    "Publisher": "client",
+    "AsyncPublisher": "client",
+    "Subscriber": "client",
+    "AsyncSubscriber": "client",
+    "Channel": "channel",
+    "AsyncChannel": "channel",
     "AsyncRelayClient": "client",
     "GossipRouter": "gossip",
     "LaneSigner": "client",

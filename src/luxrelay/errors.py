@@ -379,6 +379,16 @@ _ENTRIES: Final = (
         "The text names the node's own code; docs/reference/errors.md explains it.",
     ),
     ErrorEntry(
+        "client.publish",
+        "Messages of a publisher or channel were refused, or are not stored yet.",
+        "Remove the cause that the text names, then publish again what was refused.",
+    ),
+    ErrorEntry(
+        "client.file",
+        "A file of contexts, positions or a publisher's state cannot be used.",
+        "Check the path and the mode, mend the file, or give another one.",
+    ),
+    ErrorEntry(
         "archive.argument",
         "An option of the archive is missing or out of range.",
         "See docs/how-to/archive.md.",
@@ -771,6 +781,20 @@ class ClientRefusedError(RemoteError):
     problem: Mapping[str, object] = MappingProxyType({})
     retry_after: float | None = None
     """Seconds after which trying again makes sense; None when the node did not say."""
+
+
+class PublishError(RemoteError):
+    """Messages that a relay has not stored; ``where`` has the counts."""
+
+    default_code = "client.publish"
+    verdict_code: int = 0
+    """`luxrelay.bus.Code` of the refusal; 0 when a wait ended or the token was refused."""
+
+
+class ClientFileError(ResourceError):
+    """A client's file that cannot be read or written."""
+
+    default_code = "client.file"
 
 
 class ArchiveArgumentError(LocalError):

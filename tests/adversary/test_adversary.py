@@ -94,6 +94,7 @@ class Stand:
             node.sections["gossip"] |= {"group_peers_max": 1000}
             node.sections["sync"] |= UNBOUNDED
             node.sections["gateway"] |= {
+                "anonymous_requests_per_s": 1_000_000,
                 "requests_per_s": 1_000_000,
                 "publish_bytes_per_s": 2**40,
             }

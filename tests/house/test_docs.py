@@ -58,6 +58,7 @@ TYPED = {
     "docs/reference/command.md": "test_reference_commands.py",
     "docs/reference/fees-and-policies.md": "test_sidecars.py",
     "docs/reference/http.md": "test_reference_commands.py",  # the examples of node token
+    "docs/tutorial/get-started.md": "first_hour/test_get_started.py",
     "docs/tutorial/chat.md": "test_docs_commands.py",
     "docs/tutorial/three-relays.md": "test_docs_commands.py",
 }

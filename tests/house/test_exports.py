@@ -13,7 +13,8 @@ PROMISED = {
     "luxrelay": {
         "AsyncRelayClient", "GossipRouter", "LaneSigner", "LuxRelayError", "MsgHeader",
         "NamespaceId", "RelayClient", "RelayStore", "RelaySyncClient", "SigningKey",
-        "create_reliable_channel", "lane",
+        "create_reliable_channel", "lane", "connect", "Publisher", "AsyncPublisher", "Subscriber",
+        "AsyncSubscriber", "Channel", "AsyncChannel",
     },
     "luxrelay.bus": {
         "MsgHeader", "TFHESidecarRef", "SignatureScheme", "SigningKey", "VerifyKey",

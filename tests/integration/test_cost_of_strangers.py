@@ -62,6 +62,7 @@ def metered(new_node: Callable[[str], NodeProcess]) -> NodeProcess:
     node.sections["gateway"] = {
         "listen": "127.0.0.1:0",
         "admin_listen": "",
+        "anonymous_requests_per_s": 10**6,
         "requests_per_s": 10**6,
     }
     return node

@@ -164,6 +164,7 @@ def relay(module_node: Any) -> Relay:
     module_node.sections["sync"]["known_hosts"] = ["127.0.0.1"]
     module_node.sections["gateway"] = {
         "listen": "127.0.0.1:0", "grpc_listen": "127.0.0.1:0", "admin_listen": "",
+        "anonymous_requests_per_s": 100_000,
         "requests_per_s": 100_000, "page_messages_max": 400, "gap_wait_ms": 1,
     }  # fmt: skip
     token, _ = TokenFile(module_node.folder / "data", 10).new("app", ["publish", "read"], now_ms)

@@ -19,6 +19,10 @@ from .test_docs_commands import ROOT, Terminal
 pytestmark = pytest.mark.slow
 PAGE = ROOT / "docs" / "reference" / "command.md"
 ELSEWHERE = {
+    "dev": ("tests/integration/first_hour/test_get_started.py", '"dev"'),
+    "pub": ("tests/integration/first_hour/test_get_started.py", '"pub"'),
+    "sub": ("tests/integration/first_hour/test_get_started.py", '"sub"'),
+    "context": ("tests/integration/first_hour/test_get_started.py", '"context"'),
     "demo": ("tests/integration/test_demo.py", '"demo"'),
     "archive": ("tests/integration/archive/test_archive_upkeep.py", '"archive"'),
     "peers": ("tests/integration/gateway/test_cli_peers.py", '"peers"'),
@@ -59,7 +63,9 @@ GATEWAY = {"LUXRELAY_GATEWAY_LISTEN": "127.0.0.1:0", "LUXRELAY_GATEWAY_ADMIN_LIS
 
 def test_each_is_run_somewhere() -> None:
     """A new command is run here, or named with the test that runs it."""
-    elsewhere = {name for name in EXAMPLES if name.startswith(tuple(ELSEWHERE))}
+    elsewhere = {
+        name for name in EXAMPLES if any(f"{name} ".startswith(f"{each} ") for each in ELSEWHERE)
+    }
     assert set(EXAMPLES) - elsewhere == HERE
     for place, word in ELSEWHERE.values():
         assert word in (ROOT / place).read_text(), place

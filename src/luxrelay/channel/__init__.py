@@ -32,6 +32,7 @@ from luxrelay.channel.params import (
     SegmentRevision,
 )
 from luxrelay.channel.requests import SegmentRequest
+from luxrelay.channel.runtime.application import AsyncChannel, Channel
 from luxrelay.channel.runtime.channel import ReliableChannel
 from luxrelay.channel.runtime.emitter import MessageEvents
 from luxrelay.channel.runtime.messaging import (
@@ -48,6 +49,8 @@ from luxrelay.channel.state import ChannelScope, Persistence, Row, RowStore, Sta
 
 __all__ = [
     "EVENT_NAMES",
+    "AsyncChannel",
+    "Channel",
     "ChannelConfig",
     "ChannelDefaults",
     "ChannelEvent",

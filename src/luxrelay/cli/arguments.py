@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus import CiphertextType, NamespaceId, TFHECiphertext, topic_namespace
-from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_U64
 from luxrelay.bus.sidecar import MAX_CIPHERTEXT_BYTES
-from luxrelay.errors import UsageError
+from luxrelay.errors import InputError, UsageError
 from luxrelay.files import read_bounded, uri_fault
 from luxrelay.wire import from_hex
 
@@ -50,13 +51,13 @@ def local_path(text: str) -> Path:
     return Path(text)
 
 
-def add_relay(parser: argparse.ArgumentParser) -> None:
-    """Add --relay, --timeout-s and the files of TLS."""
+def add_relay(parser: argparse.ArgumentParser, otherwise: str = "") -> None:
+    """Add --relay, --timeout-s and the files of TLS; ``otherwise`` replaces the default port."""
     parser.add_argument(
         "--relay",
-        default=DEFAULT_RELAY,
+        default=None if otherwise else DEFAULT_RELAY,
         metavar="HOST:PORT",
-        help="sync port of the relay to ask (default %(default)s)",
+        help=f"sync port of the relay to ask ({otherwise or 'default %(default)s'})",
     )
     add_timeout(parser)
     for name, words in (
@@ -99,7 +100,11 @@ def open_relay(arguments: argparse.Namespace, token: str = "") -> RelaySyncClien
     config = SyncClientConfig.waiting(arguments.timeout_s)
     in_clear = bool(token) and arguments.token_in_clear
     return RelaySyncClient(
-        arguments.relay, config=config, tls=tls, token=token, token_in_clear=in_clear
+        arguments.relay or DEFAULT_RELAY,
+        config=config,
+        tls=tls,
+        token=token,
+        token_in_clear=in_clear,
     )
 
 
@@ -193,3 +198,14 @@ def chosen_ciphertext(arguments: argparse.Namespace) -> TFHECiphertext | None:
         raise UsageError("the ciphertext is empty", where="--sidecar")
     kind = CiphertextType[arguments.sidecar_type.upper()]
     return TFHECiphertext(type=kind, data=data, epoch=arguments.sidecar_epoch)
+
+
+def input_lines() -> Iterator[bytes]:
+    """Yield the lines of standard input without their ends."""
+    while line := sys.stdin.buffer.readline(MAX_BLOB_BYTES + 2):
+        text = line.removesuffix(b"\n")
+        if len(text) > MAX_BLOB_BYTES:
+            raise InputError(
+                f"a line has more than {MAX_BLOB_BYTES:,} bytes", where="standard input"
+            )
+        yield text

@@ -8,15 +8,13 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from luxrelay.cli.arguments import local_path, whole_number
+from luxrelay.client.connection import DEFAULT_GATEWAY, TOKEN_VARIABLE, Contexts
 from luxrelay.client.http import TIMEOUT_S
 from luxrelay.errors import InputError
 from luxrelay.files import read_bounded
 
-DEFAULT_GATEWAY: Final = "127.0.0.1:9643"
-"""Where docs and examples let a gateway listen."""
 DEFAULT_ADMIN: Final = "127.0.0.1:9644"
 """Where docs and examples let the admin listener listen."""
-TOKEN_VARIABLE: Final = "LUXRELAY_TOKEN"  # noqa: S105  the name of a variable
 _TOKEN_BYTES_MAX: Final = 4096
 
 
@@ -24,12 +22,12 @@ def add_gateway(parser: argparse.ArgumentParser, *, default: str | None = DEFAUL
     """Add --gateway, --timeout-s, --token-file and --token-in-clear; None asks no node."""
     what = "admin listener of a node" if default == DEFAULT_ADMIN else "gateway of a node"
     otherwise = "default %(default)s" if default else "default: none is asked"
-    parser.add_argument(
-        "--gateway",
-        default=default,
-        metavar="ADDRESS",
-        help=f"{what}: host:port or a URL ({otherwise})",
-    )
+    if default == DEFAULT_GATEWAY:
+        add_context(parser)
+        parser.set_defaults(prepare=use_context)
+    else:
+        words = f"{what}: host:port or a URL ({otherwise})"
+        parser.add_argument("--gateway", default=default, metavar="ADDRESS", help=words)
     parser.add_argument(
         "--timeout-s",
         type=whole_number(1, 3_600),
@@ -38,6 +36,42 @@ def add_gateway(parser: argparse.ArgumentParser, *, default: str | None = DEFAUL
         help="seconds that the node has for the connection, and for each answer, which has more "
         "time the more of it comes (default %(default)s)",
     )
+    add_token(parser)
+
+
+def add_context(parser: argparse.ArgumentParser) -> None:
+    """Add --gateway and --context, for `use_context`."""
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument(
+        "--gateway",
+        metavar="ADDRESS",
+        help=f"gateway of a node: host:port or a URL (default: the current context with its "
+        f"token, else {DEFAULT_GATEWAY})",
+    )
+    group.add_argument("--context", metavar="NAME", help="a context instead of the current one")
+
+
+def use_context(arguments: argparse.Namespace) -> bool:
+    """Take address and token from a context unless --gateway is given; False for neither.
+
+    Raises:
+        ClientArgumentError: there is no context of the name.
+        ClientFileError: the file of contexts cannot be read.
+
+    """
+    if arguments.gateway is not None:
+        return True
+    context = Contexts.read().chosen(arguments.context)
+    if context is None:
+        arguments.gateway = DEFAULT_GATEWAY
+        return False
+    arguments.gateway, arguments.context_token = context.url, context.token
+    arguments.token_in_clear |= context.token_in_clear
+    return True
+
+
+def add_token(parser: argparse.ArgumentParser) -> None:
+    """Add --token-file and --token-in-clear."""
     parser.add_argument(
         "--token-file",
         type=local_path,
@@ -57,14 +91,14 @@ def add_token_in_clear(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def add_first_contact(parser: argparse.ArgumentParser) -> None:
+def add_first_contact(parser: argparse.ArgumentParser, default_s: int = 60) -> None:
     """Add --connect-s."""
     parser.add_argument(
         "--connect-s",
         type=whole_number(0, 86_400),
-        default=60,
+        default=default_s,
         metavar="N",
-        help="seconds in which the node has to take the subscription, 0 for as long as it takes; "
+        help="seconds in which the node has to answer at first, 0 for as long as it takes; "
         "an outage after that is waited out (default %(default)s)",
     )
 
@@ -77,7 +111,7 @@ def chosen_token(arguments: argparse.Namespace) -> str:
 
     """
     if arguments.token_file is None:
-        return os.environ.get(TOKEN_VARIABLE, "").strip()
+        return getattr(arguments, "context_token", "") or os.environ.get(TOKEN_VARIABLE, "").strip()
     try:
         data = read_bounded(arguments.token_file, _TOKEN_BYTES_MAX, private=True)
         return data.decode("ascii").strip()

@@ -22,6 +22,10 @@ from luxrelay.files import PRIVATE_UMASK
 from luxrelay.signals import early_signals
 
 _COMMANDS: Final = {
+    "dev": "dev",
+    "pub": "pubsub",
+    "sub": "pubsub",
+    "context": "context",
     "demo": "demo",
     "node": "node",
     "keys": "keys",
@@ -98,11 +102,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with ExitStack() as stack:
             early = None
-            if list(words[:2]) == ["node", "run"]:  # before its libraries, which take seconds
+            if list(words[:2]) == ["node", "run"] or list(words[:1]) == ["dev"]:
+                # before its libraries, which take seconds
                 early = stack.enter_context(early_signals())
             arguments = build_parser(words[0] if words else "").parse_args(words)
             arguments.early = early
             stack.enter_context(_private_files(arguments.command))
+            if "prepare" in arguments:
+                arguments.prepare(arguments)
             code: int = arguments.run(arguments)
         sys.stdout.flush()
     except (LuxRelayError, ImportError) as error:

@@ -7,9 +7,10 @@ import itertools
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeVar
 
 from luxrelay.bus import (
     MsgHeader,
@@ -22,12 +23,12 @@ from luxrelay.bus import (
     sha3_commitment,
 )
 from luxrelay.bus.bound import sign_header_bound
-from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.verdict import Code
 from luxrelay.cli.arguments import (
+    DEFAULT_RELAY,
     SubParsers,
     add_command,
     add_namespace,
@@ -36,15 +37,23 @@ from luxrelay.cli.arguments import (
     chosen_ciphertext,
     chosen_namespace,
     hex_bytes,
+    input_lines,
     local_path,
     open_relay,
     whole_number,
 )
-from luxrelay.cli.gateway import add_token_in_clear, chosen_token
+from luxrelay.cli.gateway import (
+    add_context,
+    add_token,
+    chosen_token,
+    use_context,
+)
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.quotas import add_quota, chosen_payer
-from luxrelay.errors import InputError, QuotaError, SyncRemoteError
+from luxrelay.client import CountedQuota, Outgoing, RelayClient, calls
+from luxrelay.client.http import TIMEOUT_S
+from luxrelay.errors import ClientRefusedError, InputError, QuotaError, SyncRemoteError, UsageError
 from luxrelay.sync import PeerHead, PublishItem, PublishReceipt, RelaySyncClient
 
 _BATCH: Final = 256
@@ -61,6 +70,7 @@ _SIGNATURE_AGE_MS: Final = 10_000
 _ATTEMPTS: Final = 3
 """Times a message is signed again when another process took its sequence."""
 
+Result = TypeVar("Result")
 Sent = tuple[MsgHeader, PublishReceipt]
 """A message that was sent, and what became of it."""
 
@@ -74,15 +84,13 @@ def register(commands: SubParsers) -> None:
         "echo hello | luxrelay publish --key alice.pem --topic /chat/1/room",
         _run,
     )
-    add_relay(parser)
-    parser.add_argument(
-        "--token-file",
-        type=local_path,
-        metavar="FILE",
-        help="file that holds a token with the scopes read and publish, when --relay is the gRPC "
-        "port of a gateway (gateway.grpc_listen)",
+    add_context(parser)
+    add_token(parser)
+    add_relay(
+        parser,
+        "instead of the gateway; with --token-file the gateway's gRPC port; "
+        f"{DEFAULT_RELAY} when no gateway, context or token is given",
     )
-    add_token_in_clear(parser)
     add_namespace(parser)
     parser.add_argument("--key", type=local_path, required=True, help="key file of the sender")
     add_passphrase_file(parser)
@@ -135,14 +143,12 @@ def _run(arguments: argparse.Namespace) -> int:
     bound = arguments.bound or ""
     publisher = LanePublisher(key, parent, policy, bound, ciphertext, fee=fee)
     # The bytes of the command line as they were typed, whether they are UTF-8 or not.
-    blobs = map(os.fsencode, arguments.text) if arguments.text else _lines()
+    blobs = map(os.fsencode, arguments.text) if arguments.text else input_lines()
     shown: dict[int, Sent] = {}
     pace = PublishPace(arguments.wait_max_s)
     read = 0
-    # The variable of the environment is for gateways: a sync port elsewhere asks for no token.
-    token = chosen_token(arguments) if arguments.token_file else ""
     try:
-        with open_relay(arguments, token) as relay:
+        with closing(_open(arguments)) as relay:
             publisher.follow(relay.get_head(publisher.namespace_id))
             if fee is not None:
                 _follow_quotas(relay, fee)
@@ -166,11 +172,69 @@ def _run(arguments: argparse.Namespace) -> int:
     return _tell_missing(shown, ended=pace.over)
 
 
-def _follow_quotas(relay: RelaySyncClient, fee: PrepaidPayer) -> None:
+class _Gateway:
+    """The calls of a sync port that publishing needs, at the port that `subscribe` speaks to."""
+
+    def __init__(self, client: RelayClient, wait_max_s: float) -> None:
+        self._client = client
+        self._wait_max_s = wait_max_s
+        self.close = client.close
+
+    def get_head(self, namespace_id: NamespaceId) -> PeerHead:
+        return self._patiently(calls.head(namespace_id))
+
+    def get_quotas(self, accounts: Sequence[bytes]) -> list[CountedQuota]:
+        return [self._patiently(calls.quota(each)) for each in accounts]
+
+    def publish(self, items: Sequence[PublishItem]) -> list[PublishReceipt]:
+        messages = [
+            Outgoing(
+                header=each.header, blob=each.blob, parent=each.parent_id, sidecar=each.sidecar
+            )
+            for each in items
+        ]
+        try:
+            return self._patiently(calls.publish(messages))
+        except ClientRefusedError as error:
+            if error.status != 413 or len(items) == 1:
+                raise
+        half = len(items) // 2
+        return self.publish(items[:half]) + self.publish(items[half:])
+
+    def _patiently(self, call: calls.Call[Result]) -> Result:
+        pace = PublishPace(self._wait_max_s)
+        while True:
+            try:
+                return self._client.call(call)
+            except ClientRefusedError as error:
+                wait_ms = round(1000 * (error.retry_after or 0))
+                if not wait_ms or not pace.wait(wait_ms, taken=0, why=error.what):
+                    raise
+
+
+def _open(arguments: argparse.Namespace) -> RelaySyncClient | _Gateway:
+    """Return the gateway where one, a context or a token is known, else the sync port (P75)."""
+    if any((arguments.relay, arguments.tls_ca, arguments.tls_certificate, arguments.tls_key)):
+        if arguments.gateway or arguments.context:
+            raise UsageError("--relay and --tls-* are for gRPC, --gateway and --context for HTTP")
+        # The variable of the environment is for gateways: a sync port elsewhere asks for no token.
+        return open_relay(arguments, chosen_token(arguments) if arguments.token_file else "")
+    if not use_context(arguments) and not chosen_token(arguments):
+        return open_relay(arguments)
+    client = RelayClient(
+        arguments.gateway,
+        token=chosen_token(arguments),
+        timeout_s=arguments.timeout_s or TIMEOUT_S,
+        token_in_clear=arguments.token_in_clear,
+    )
+    return _Gateway(client, arguments.wait_max_s)
+
+
+def _follow_quotas(relay: RelaySyncClient | _Gateway, fee: PrepaidPayer) -> None:
     """Count what the relay has counted of the quotas; one of an older version does not tell."""
     try:
         found = relay.get_quotas([each.account for each in fee.quotas])
-    except SyncRemoteError:
+    except (SyncRemoteError, ClientRefusedError):
         return
     for use in found:
         fee.follow(use.account, use.messages_used, use.bytes_used)
@@ -314,7 +378,7 @@ class LanePublisher:
         return signed
 
     def publish(
-        self, relay: RelaySyncClient, blobs: Iterable[bytes], pace: PublishPace
+        self, relay: RelaySyncClient | _Gateway, blobs: Iterable[bytes], pace: PublishPace
     ) -> Iterator[tuple[int, Sent]]:
         """Yield the place of each message with its header and receipt, in the order of settling.
 
@@ -380,7 +444,11 @@ class LanePublisher:
                 waiting[place] = (self.sign(blob, _now_ms(), header.seq), blob)
 
     def _settle(
-        self, relay: RelaySyncClient, header: MsgHeader, blob: bytes, receipt: PublishReceipt
+        self,
+        relay: RelaySyncClient | _Gateway,
+        header: MsgHeader,
+        blob: bytes,
+        receipt: PublishReceipt,
     ) -> tuple[MsgHeader, PublishReceipt]:
         for _ in range(_ATTEMPTS):
             if receipt.stored or not receipt.expected_seq:
@@ -410,17 +478,6 @@ def _grew_old(header: MsgHeader, receipt: PublishReceipt) -> bool:
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-def _lines() -> Iterator[bytes]:
-    """Yield the lines of standard input without their ends."""
-    while line := sys.stdin.buffer.readline(MAX_BLOB_BYTES + 2):
-        text = line.removesuffix(b"\n")
-        if len(text) > MAX_BLOB_BYTES:
-            raise InputError(
-                f"a line has more than {MAX_BLOB_BYTES:,} bytes", where="standard input"
-            )
-        yield text
 
 
 def _batches(blobs: Iterable[bytes], size: int) -> Iterator[list[bytes]]:

@@ -1,5 +1,8 @@
 """A small client of a node's HTTP and WebSocket API, blocking and asynchronous."""
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import Query, Search
@@ -29,12 +32,25 @@ from luxrelay.client.values import (
     Waiting,
 )
 
+if TYPE_CHECKING:
+    from luxrelay.client.connection import Connection, connect
+    from luxrelay.client.publisher import AsyncPublisher, Publisher, PublisherConfig, PublisherStats
+    from luxrelay.client.subscriber import (
+        AsyncSubscriber,
+        Subscriber,
+        SubscriberConfig,
+        TopicMessage,
+    )
+
 __all__ = [
     "LATEST",
     "NO_RETRY",
+    "AsyncPublisher",
     "AsyncRelayClient",
+    "AsyncSubscriber",
     "Beyond",
     "Checks",
+    "Connection",
     "CountedQuota",
     "Dropped",
     "Event",
@@ -48,6 +64,9 @@ __all__ = [
     "Page",
     "Place",
     "PublishStream",
+    "Publisher",
+    "PublisherConfig",
+    "PublisherStats",
     "Query",
     "Receipt",
     "Reconnected",
@@ -56,7 +75,31 @@ __all__ = [
     "Retry",
     "Search",
     "Subscribe",
+    "Subscriber",
+    "SubscriberConfig",
+    "TopicMessage",
     "Waiting",
+    "connect",
     "subscribe",
     "subscribe_async",
 ]
+
+_HOMES = {
+    "Connection": "connection",
+    "connect": "connection",
+    "AsyncPublisher": "publisher",
+    "Publisher": "publisher",
+    "PublisherConfig": "publisher",
+    "PublisherStats": "publisher",
+    "AsyncSubscriber": "subscriber",
+    "Subscriber": "subscriber",
+    "SubscriberConfig": "subscriber",
+    "TopicMessage": "subscriber",
+}
+
+
+def __getattr__(name: str) -> object:
+    """Load publishers and subscribers on first use; single calls need no key files."""
+    if name not in _HOMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)

@@ -149,10 +149,12 @@ class Subscribe:
 
     def message(self, positions: Mapping[NamespaceId, int]) -> str:
         """Return the message that asks for it, behind ``positions`` where they are known."""
+        # "Latest" is the moment of the first subscription: a lane that began since is all new.
+        resumed = self.after == LATEST and all(each in positions for each in self.namespaces)
         value: dict[str, Any] = {
             "type": "subscribe",
             "namespaces": [each.hex() for each in self.namespaces],
-            "after": self.after,
+            "after": 0 if resumed else self.after,
             "lanes": self.lanes,
             "format": "binary",
             "positions": {each.hex(): seq for each, seq in positions.items()},

@@ -70,10 +70,10 @@ Lost = Callable[[ClientUnreachableError | ClientRefusedError], None]
 """Is told why a subscription is tried again."""
 
 
-def _may_retry(error: Exception) -> bool:
+def may_retry(error: Exception) -> bool:
     """Return True when another try makes sense: away, busy or too fast, not forbidden."""
     if isinstance(error, ClientRefusedError):
-        return error.status in {429, 503}
+        return error.status in {429, 502, 503, 504}  # 502 and 504: a proxy whose relay is away
     return isinstance(error, ClientUnreachableError)
 
 
@@ -178,7 +178,7 @@ def subscribe(
                     yield from _fill(client, wanted, place, event, away=away)
         except (ClientUnreachableError, ClientRefusedError) as error:
             failures, attempts = failures + 1, attempts + 1
-            if not _may_retry(error) or failures == retry.attempts_max or contact.too_late():
+            if not may_retry(error) or failures == retry.attempts_max or contact.too_late():
                 raise
             if lost is not None:
                 lost(error)
@@ -224,7 +224,7 @@ async def subscribe_async(
                 await stream.line.aclose()
         except (ClientUnreachableError, ClientRefusedError) as error:
             failures, attempts = failures + 1, attempts + 1
-            if not _may_retry(error) or failures == retry.attempts_max or contact.too_late():
+            if not may_retry(error) or failures == retry.attempts_max or contact.too_late():
                 raise
             if lost is not None:
                 lost(error)

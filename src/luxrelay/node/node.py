@@ -228,6 +228,7 @@ def run_node(
     *,
     early: EarlySignals | None = None,
     doubts: Sequence[str] = (),
+    ready: Callable[[Runtime], None] = lambda _: None,
 ) -> int:
     """Run a relay until SIGTERM or SIGINT; return 0 after an orderly end.
 
@@ -236,6 +237,7 @@ def run_node(
         reread: Reads the configuration again, for SIGHUP.
         early: What signals came before this.
         doubts: What is said of the configuration without keeping the node from starting.
+        ready: Told once where the node listens, before ``runtime.json`` says so.
 
     Raises:
         LuxRelayError: it cannot start or go on; everything that was started has been stopped.
@@ -245,7 +247,7 @@ def run_node(
     start_logging(config.name, config.log_level, levels=config.log_levels)
     for doubt in doubts:
         log(logging.WARNING, "the environment may not say what was meant", what=doubt)
-    node = Node(config, reread=reread, early=early, started=be_prompt)
+    node = Node(config, reread=reread, early=early, started=be_prompt, ready=ready)
     try:
         trio.run(node.run)
     except BaseExceptionGroup as group:
@@ -287,6 +289,7 @@ class Node:
         reread: Callable[[], NodeConfig] | None = None,
         early: EarlySignals | None = None,
         started: Callable[[], None] = lambda: None,
+        ready: Callable[[Runtime], None] = lambda _: None,
     ) -> None:
         """Keep the configuration; nothing is opened before `run`.
 
@@ -296,9 +299,11 @@ class Node:
             reread: Reads the configuration again, for SIGHUP.
             early: What signals came before this.
             started: Called once when all modules run, before anybody is told.
+            ready: Told where the node listens, after ``started``.
 
         """
         self._started = started
+        self._tell_ready = ready
         self._config = config
         self._rng = rng or random.SystemRandom()
         self._reread = reread
@@ -513,6 +518,8 @@ class Node:
             gossip=self._gossip,
             **{name: self._places.get(name, "") for name in _LISTENERS},
         )
+        ready, self._tell_ready = self._tell_ready, lambda _: None
+        ready(runtime)
         folder.announce(runtime)
         return runtime
 

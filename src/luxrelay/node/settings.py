@@ -168,7 +168,7 @@ GUARD_KEYS: Final = (
     Key(
         "limits",
         "namespace_messages_per_s",
-        100,
+        1000,
         "messages/s",
         whole(0, 10_000_000),
         "Live messages of one namespace with its lanes, where no policy_file says it; 0 for no "
@@ -177,7 +177,7 @@ GUARD_KEYS: Final = (
     Key(
         "limits",
         "sender_messages_per_s",
-        10,
+        500,
         "messages/s",
         whole(0, 10_000_000),
         "Live messages of one sender; a good reputation doubles it, a bad one halves it (S8); "

@@ -59,6 +59,7 @@ TTL_MS = 3_600_000
 GENEROUS = GatewayConfig(
     listen="127.0.0.1:0",
     admin_listen="127.0.0.1:0",
+    anonymous_requests_per_s=1_000_000,
     requests_per_s=1_000_000,
     publish_bytes_per_s=2**40,
 )

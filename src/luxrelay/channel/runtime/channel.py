@@ -24,7 +24,7 @@ from anyio.abc import TaskGroup, TaskStatus
 
 from luxrelay.channel.actions import Fetch
 from luxrelay.channel.announcing import Announce
-from luxrelay.channel.events import ReliableSendId, SenderClash
+from luxrelay.channel.events import ChannelEvent, ReliableSendId, SenderClash
 from luxrelay.channel.outbox import Dispatch
 from luxrelay.channel.params import (
     ChannelConfig,
@@ -91,6 +91,10 @@ class ReliableChannel:
         self._error: LuxRelayError | None = None
         self.message_events = MessageEvents(self._taken)
         """The events: iterate over it, or register callbacks with its ``on``."""
+        self.watch: Callable[[ChannelEvent], None] = lambda _: None
+        """Sees each event when it happens, without taking it; it must not raise."""
+        self.requested: Callable[[ReliableSendId], None] = lambda _: None
+        """Sees each new request before any of its events; it must not raise."""
 
     # For the application
 
@@ -272,6 +276,7 @@ class ReliableChannel:
         if isinstance(event := action.event, SenderClash):
             fields = {"topic": self._topic, "sender": event.sender_id}
             _LOG.warning("two instances have one sender id", extra={"fields": fields})
+        self.watch(event)
         self.message_events.put(event)
 
     def _startable(self) -> bool:
@@ -292,6 +297,7 @@ class ReliableChannel:
                     self._session.send_ephemeral(call.message, now, now_ms)
                 else:
                     call.request_id = self._session.send(call.message, now, now_ms)
+                    self.requested(call.request_id)
             except LuxRelayError as error:
                 call.error = error
             self._told.append(call)

@@ -180,8 +180,12 @@ class GatewayConfig:
         256, "requests", whole(1, 65_536), "Requests that wait for it; others get 503."
     )  # fmt: skip
     requests_per_s: int = _key(
-        100, "requests/s", whole(1, 1_000_000), "Requests and WebSocket messages of one token, or "
-        "of one address without one; three seconds' worth may come at once."
+        1000, "requests/s", whole(1, 1_000_000), "Requests and WebSocket messages of one token; "
+        "three seconds' worth may come at once."
+    )  # fmt: skip
+    anonymous_requests_per_s: int = _key(
+        100, "requests/s", whole(1, 1_000_000), "The same of one address without a valid token; "
+        "requests_per_s holds where it is lower (P76)."
     )  # fmt: skip
     publish_bytes_per_s: int = _key(
         4 * _MIB, "bytes/s", whole(_KIB, 2**40), "Bytes published with one token; three seconds' "

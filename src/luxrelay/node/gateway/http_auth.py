@@ -75,7 +75,10 @@ class Rates:
             GatewayError: there is none left (``gateway.rate``).
 
         """
-        self._take(Rate(caller.requests_per_s or self._config.requests_per_s), caller, 0, now)
+        per_s = caller.requests_per_s or self._config.requests_per_s
+        if not caller.name:
+            per_s = min(per_s, self._config.anonymous_requests_per_s)
+        self._take(Rate(per_s), caller, 0, now)
         wait_s = self.begin(caller, Price.CALL)
         if wait_s and self._meter is not None:
             raise _too_fast(self._meter.refuse(payer_of(caller), wait_s), wait_s)

@@ -1,0 +1,314 @@
+"""`Channel` and `AsyncChannel`: a reliable channel over a relay, in the shape of a publisher.
+
+Segments leave through an `AsyncPublisher`, so they are paced, carry the policy in force and wait
+out an outage. Of the channel's events the application gets the messages; the others are counted
+for `flush`, or logged. `create_reliable_channel` has all events and options.
+
+Source: docs/how-to/use-a-channel.md; P60, P73.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Self
+
+import anyio
+
+from luxrelay.bus import SigningKey, sha3_commitment
+from luxrelay.channel.encryption import Encryption
+from luxrelay.channel.events import (
+    ChannelEvent,
+    MessageDispatched,
+    MessageLost,
+    MessageReceived,
+    MessageSendError,
+    MessageSent,
+    ReliableSendId,
+)
+from luxrelay.channel.params import SdsConfig
+from luxrelay.channel.runtime.channel import ReliableChannel
+from luxrelay.channel.runtime.messaging import ChannelReceipt, Subscription
+from luxrelay.channel.runtime.opening import create_reliable_channel
+from luxrelay.channel.runtime.remote import RemoteMessaging
+from luxrelay.client.connection import Connection
+from luxrelay.client.publisher import AsyncPublisher, PublisherConfig, sender_key
+from luxrelay.client.running import (
+    LOG,
+    RETRY,
+    WAIT_S,
+    BlockingForm,
+    TopicUser,
+    as_bytes,
+    interrupted,
+)
+from luxrelay.errors import MessagingError, PublishError
+
+
+class _SegmentPublisher(AsyncPublisher):
+    """The channel flushes and tells what is left; a retransmission is not worth a wait."""
+
+    async def _close(self, error: BaseException | None) -> None:
+        del error
+
+
+class _Below(RemoteMessaging):
+    """Sends through a publisher; a newcomer begins with what the relay holds."""
+
+    publisher: AsyncPublisher
+
+    def subscribe(  # type: ignore[override]  # the same, without the decorator's private type
+        self, content_topic: str, *, since_ms: int | None = None
+    ) -> AbstractAsyncContextManager[Subscription]:
+        return super().subscribe(content_topic, since_ms=since_ms or 0)
+
+    async def send(
+        self, content_topic: str, payload: bytes, *, ephemeral: bool = False, proof: bytes = b""
+    ) -> ChannelReceipt:
+        del ephemeral, proof
+        try:
+            await self.publisher.publish(payload)
+        except PublishError as error:
+            raise MessagingError(
+                error.what, where=content_topic, hint=error.hint, code="channel.refused"
+            ) from error
+        return ChannelReceipt(hint=sha3_commitment(payload), stored=True)
+
+
+class AsyncChannel(TopicUser):
+    """Large payloads in causal order with acknowledgements; opened with ``async with``.
+
+    The end of the block flushes, unless it is cancelled. Where others send, somebody has to
+    receive: a channel with `ChannelConfig.events_max` untaken events hears nothing more.
+
+    Args:
+        topic: Content topic; the same for all participants.
+        name: Who we are; unique in the channel, and the same each time.
+        key: As for `luxrelay.client.AsyncPublisher`.
+        relay: What `luxrelay.client.connect` returned; None for ``connect()``.
+        state: Folder in which the channel survives the process; None keeps it in memory.
+        channel_id: Tells channels of one topic apart.
+        encryption: None sends in the clear.
+        sds_config: Times and bounds of acknowledgement.
+        wait_s: Seconds that `flush` waits while no segment gets further.
+
+    Raises:
+        ClientUnreachableError: the relay cannot be reached at opening.
+        ClientRefusedError: it refuses the token.
+        ChannelError: the state is open elsewhere or cannot be read.
+
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        name: str,
+        key: SigningKey | Path | str | None = None,
+        *,
+        relay: Connection | None = None,
+        state: Path | str | None = None,
+        channel_id: str = "main",
+        encryption: Encryption | None = None,
+        sds_config: SdsConfig | None = None,
+        wait_s: float = WAIT_S,
+    ) -> None:
+        super().__init__(topic, relay)
+        signing = sender_key(key)
+        below = _Below(self._client, signing, retry=RETRY)
+        self._publisher = below.publisher = _SegmentPublisher(
+            topic, signing, relay=self._relay, config=PublisherConfig(wait_s=math.inf)
+        )
+        self._opening = create_reliable_channel(
+            below, channel_id, topic, name, encryption, sds_config=sds_config, folder=state
+        )
+        self._channel: ReliableChannel
+        self._wait_s = wait_s
+        self._open_ids: set[ReliableSendId] = set()
+        self._stored: set[ReliableSendId] = set()
+        self._failed: dict[bool, tuple[int, str]] = {}
+        """By whether they were stored: messages that failed untold, and the first reason."""
+        self._offered: MessageReceived | None = None
+        self._in_hand = False
+
+    async def send(self, payload: bytes | str) -> None:
+        """Queue a payload, durably where there is a state; waits while too much is unacknowledged.
+
+        Raises:
+            ChannelArgumentError: it has more than 256 segments of 100 KiB.
+            ChannelError: the state cannot be kept.
+
+        """
+        self._require_open()
+        await self._channel.send(as_bytes(payload))
+
+    async def flush(self, *, acknowledged: bool = False) -> None:
+        """Return once the relay has stored all that was sent, or another participant has it.
+
+        Raises:
+            PublishError: some have failed since the last flush, or none got further in ``wait_s``.
+
+        """
+        self._require_open()
+        goal = "acknowledged" if acknowledged else "stored"
+        while self._left(acknowledged=acknowledged):
+            before = self._segments_left(acknowledged=acknowledged)
+            with anyio.move_on_after(self._wait_s):
+                while self._left(acknowledged=acknowledged) and not self._channel.closed:
+                    await self._changed()
+            left = self._left(acknowledged=acknowledged)
+            if left and before == self._segments_left(acknowledged=acknowledged):
+                why = f": {self._failure}" if self._failure else f" after {self._wait_s:g} s"
+                raise PublishError(
+                    f"{left:,} messages ({before:,} segments) are not {goal}{why}",
+                    where=self.topic,
+                    hint="they are tried while it is open, and by a later run with its state",
+                )
+        failed = [self._failed.pop(each) for each in {False, acknowledged} & set(self._failed)]
+        if failed:
+            count = sum(count for count, _ in failed)
+            raise PublishError(f"{count:,} messages were not {goal}: {failed[0][1]}", hint="")
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> MessageReceived:
+        if (message := await self.receive()) is None:
+            raise StopAsyncIteration
+        return message
+
+    async def receive(self, timeout_s: float | None = None) -> MessageReceived | None:
+        """Return the next message of another participant; None after ``timeout_s`` or the close.
+
+        The message before counts as handled, as does the last when the block ends without an error.
+
+        Raises:
+            MessagingError: the relay refuses to go on.
+
+        """
+        self._handled()
+        with anyio.move_on_after(timeout_s):
+            while not self._closed:
+                self._require_open()
+                if self._offered is not None:
+                    self._in_hand = True
+                    return self._offered
+                if self._failure is not None:
+                    raise self._failure
+                await self._changed()
+        return None
+
+    def _handled(self) -> None:
+        if self._in_hand and self._offered is not None:
+            self._channel.message_events.take(self._offered)
+            self._offered, self._in_hand = None, False
+            self._notify()
+
+    def _left(self, *, acknowledged: bool) -> int:
+        return len(self._open_ids if acknowledged else self._open_ids - self._stored)
+
+    def _segments_left(self, *, acknowledged: bool) -> int:
+        return sum(
+            not (segment.acknowledged if acknowledged else segment.dispatched)
+            for each in self._open_ids
+            for segment in self._channel.requests_of(each)
+        )
+
+    def _watch(self, event: ChannelEvent) -> None:
+        """Follow the requests, also while the application takes no message."""
+        if isinstance(event, MessageDispatched) and event.request_id in self._open_ids:
+            self._stored.add(event.request_id)
+        elif (
+            isinstance(event, MessageSent | MessageSendError) and event.request_id in self._open_ids
+        ):
+            stored = event.request_id in self._stored
+            self._open_ids.discard(event.request_id)
+            self._stored.discard(event.request_id)
+            if isinstance(event, MessageSendError):
+                count, reason = self._failed.get(stored, (0, event.error))
+                self._failed[stored] = count + 1, reason
+        self._notify()
+
+    async def _open(self) -> None:
+        await self._first(self._limits)
+        await self._stack.enter_async_context(self._publisher)
+        channel = self._channel = await self._stack.enter_async_context(self._opening)
+        channel.watch, channel.requested = self._watch, self._open_ids.add
+        for each in channel.open_requests:
+            self._open_ids.add(each)
+            if all(segment.dispatched for segment in channel.requests_of(each)):
+                self._stored.add(each)
+        await self._start(self._pump)
+
+    async def _pump(self) -> None:
+        async for event in self._channel.events():
+            if isinstance(event, MessageLost):
+                LOG.warning("a message of %r is lost: %s", event.sender_id, event.reason)
+            elif isinstance(event, MessageReceived):
+                self._offered = event
+                self._notify()
+                while self._offered is not None:
+                    await self._changed()
+
+    async def _close(self, error: BaseException | None) -> None:
+        if error is None:
+            self._handled()
+        if not interrupted(error) and not isinstance(error, PublishError):
+            await self.flush()
+            await self._channel.close()  # while the publisher runs: acknowledgements leave by it
+        elif left := self._left(acknowledged=False):
+            LOG.warning("the channel was closed with %d messages not stored", left)
+
+
+class Channel(BlockingForm[AsyncChannel]):
+    """`AsyncChannel` for programs without a loop: the same arguments, calls and errors.
+
+    It is open when it is made, and `close` flushes.
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        name: str,
+        key: SigningKey | Path | str | None = None,
+        *,
+        relay: Connection | None = None,
+        state: Path | str | None = None,
+        channel_id: str = "main",
+        encryption: Encryption | None = None,
+        sds_config: SdsConfig | None = None,
+        wait_s: float = WAIT_S,
+    ) -> None:
+        super().__init__(
+            AsyncChannel(
+                topic,
+                name,
+                key,
+                relay=relay,
+                state=state,
+                channel_id=channel_id,
+                encryption=encryption,
+                sds_config=sds_config,
+                wait_s=wait_s,
+            )
+        )
+
+    def send(self, payload: bytes | str) -> None:
+        """Queue a payload; see `AsyncChannel.send`."""
+        self._call(self._inner.send, payload)
+
+    def flush(self, *, acknowledged: bool = False) -> None:
+        """Return once all is stored, or acknowledged; see `AsyncChannel.flush`."""
+        self._call(lambda: self._inner.flush(acknowledged=acknowledged))
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> MessageReceived:
+        if (message := self.receive()) is None:
+            raise StopIteration
+        return message
+
+    def receive(self, timeout_s: float | None = None) -> MessageReceived | None:
+        """Return the next message, or None; see `AsyncChannel.receive`."""
+        return self._call(self._inner.receive, timeout_s) if self._open else None

@@ -1,0 +1,91 @@
+"""context: named relays with their tokens, one of which commands and `connect` use by default."""
+
+from __future__ import annotations
+
+import argparse
+
+from luxrelay.cli.arguments import SubParsers, add_command
+from luxrelay.cli.gateway import add_token, chosen_token
+from luxrelay.cli.output import print_json, table
+from luxrelay.client.connection import Contexts, RelayContext
+from luxrelay.errors import UsageError
+
+
+def register(commands: SubParsers) -> None:
+    """Add the command."""
+    context = commands.add_parser("context", help="name relays and choose the one to speak to")
+    context.set_defaults(run=_list, json=False)
+    actions = context.add_subparsers(dest="action", metavar="ACTION")
+    shown = add_command(
+        actions, "list", "list the contexts, without their tokens", "luxrelay context list", _list
+    )
+    shown.add_argument("--json", action="store_true", help="print JSON")
+    add = add_command(
+        actions,
+        "add",
+        "add or replace a context; the first one becomes the current one",
+        "luxrelay context add staging https://relay.example.org --token-file staging.token",
+        _add,
+    )
+    use = add_command(
+        actions, "use", "make a context the current one", "luxrelay context use staging", _use
+    )
+    remove = add_command(
+        actions, "remove", "forget a context", "luxrelay context remove staging", _remove
+    )
+    for parser in (add, use, remove):
+        parser.add_argument("name", metavar="NAME", help="name of the context")
+    add.add_argument("url", metavar="ADDRESS", help="gateway of the relay: host:port or a URL")
+    add_token(add)
+    token = add_command(
+        actions, "token", "print a context's token, for curl", "luxrelay context token", _token
+    )
+    token.add_argument("name", nargs="?", metavar="NAME", help="default: the current context")
+
+
+def _list(arguments: argparse.Namespace) -> int:
+    contexts = Contexts.read()
+    headings = ("name", "current", "url", "token")
+    rows = [
+        (name, name == contexts.current, each.url, bool(each.token))
+        for name, each in sorted(contexts.named.items())
+    ]
+    if arguments.json:
+        print_json([dict(zip(headings, row, strict=True)) for row in rows])
+    elif rows:
+        print(table(headings, rows))
+    else:
+        print("no contexts: `luxrelay dev` and `luxrelay context add` make one")
+    return 0
+
+
+def _add(arguments: argparse.Namespace) -> int:
+    context = RelayContext(arguments.url, chosen_token(arguments), arguments.token_in_clear)
+    with Contexts.changed() as contexts:
+        contexts.put(arguments.name, context)
+        contexts.current = contexts.current or arguments.name
+    return _list(arguments)
+
+
+def _use(arguments: argparse.Namespace) -> int:
+    with Contexts.changed() as contexts:
+        contexts.chosen(arguments.name)
+        contexts.current = arguments.name
+    return _list(arguments)
+
+
+def _remove(arguments: argparse.Namespace) -> int:
+    with Contexts.changed() as contexts:
+        contexts.chosen(arguments.name)
+        del contexts.named[arguments.name]
+        if contexts.current == arguments.name:
+            contexts.current = ""
+    return _list(arguments)
+
+
+def _token(arguments: argparse.Namespace) -> int:
+    context = Contexts.read().chosen(arguments.name)
+    if context is None or not context.token:
+        raise UsageError("there is no token", hint="see `luxrelay context list`")
+    print(context.token)
+    return 0

@@ -1,0 +1,167 @@
+"""dev: one relay on loopback that carries every topic, with a token and a context (P75).
+
+Its folder holds an ordinary configuration, which is written once and may be edited.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.client.connection import Contexts, RelayContext, file_errors
+from luxrelay.errors import GatewayError, UsageError
+from luxrelay.files import make_folder, read_bounded, write_whole
+from luxrelay.node.config import NodeConfig, load_config
+from luxrelay.node.document import unknown_variables
+from luxrelay.node.folder import DataFolder, Runtime
+from luxrelay.node.gateway.tokens import TokenFile
+
+_PORT: Final = 9643
+_OFFSETS: Final = range(-3, 4)
+"""Of the seven listeners to the gateway's port, in the order of the file."""
+_TOKEN_BYTES_MAX: Final = 4096
+_CONFIG: Final = """\
+# Written once by `luxrelay dev`; edit it and start again. `luxrelay node init` shows every key.
+[node]
+name = "dev"
+data_dir = "data"
+log_level = "warning"
+
+[store]
+ttl_ms = 86400000
+
+[gossip]
+listen = ["/ip4/127.0.0.1/tcp/{}"]
+carry = "open"
+
+[sync]
+listen = "127.0.0.1:{}"
+allow_publish = true
+allow_handoff = true
+
+[http]
+listen = "127.0.0.1:{}"
+
+[gateway]
+listen = "127.0.0.1:{}"
+admin_listen = "127.0.0.1:{}"
+grpc_listen = "127.0.0.1:{}"
+grpc_admin_listen = "127.0.0.1:{}"
+"""
+
+
+def register(commands: SubParsers) -> None:
+    """Add the command."""
+    parser = add_command(
+        commands,
+        "dev",
+        "run a relay for development on this machine, and make it the current context",
+        "luxrelay dev",
+        _run,
+    )
+    parser.add_argument("--name", default="dev", help="name of its context (default %(default)s)")
+    parser.add_argument(
+        "--dir",
+        type=local_path,
+        metavar="FOLDER",
+        help="folder of its configuration, token and messages "
+        "(default: $XDG_DATA_HOME/luxrelay/relays/NAME)",
+    )
+    parser.add_argument(
+        "--port",
+        type=whole_number(0, 65_532),
+        metavar="N",
+        help=f"port of the gateway; the three below and above it are used too, 0 takes free ones "
+        f"(default: as last time, at first {_PORT})",
+    )
+
+
+def _text(port: int) -> bytes:
+    return _CONFIG.format(*(port and port + offset for offset in _OFFSETS)).encode()
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    from luxrelay.node.node import run_node  # noqa: PLC0415  libp2p takes seconds to import
+
+    Contexts.read().put(arguments.name, RelayContext("localhost"))  # fails before anything is made
+    home = Path(os.environ.get("XDG_DATA_HOME") or "~/.local/share").expanduser()
+    path = (arguments.dir or home / "luxrelay" / "relays" / arguments.name) / "relay.toml"
+    with file_errors(path, "the configuration"):
+        _configure(path, arguments.port)
+
+    def read() -> NodeConfig:
+        return load_config(path, os.environ)
+
+    config = read()
+    if not config.gateway.listen:
+        raise UsageError("the gateway is off", where=str(path), hint="set gateway.listen")
+    token = _token(path.with_name("token"), config)
+    return run_node(
+        config,
+        read,
+        early=arguments.early,
+        doubts=unknown_variables(os.environ),
+        ready=lambda runtime: _ready(arguments.name, path, config, token, runtime),
+    )
+
+
+def _configure(path: Path, port: int | None) -> None:
+    """Write the file; one that exists only for another port, and only if nobody has edited it."""
+    if port and port + _OFFSETS[0] < 1:
+        raise UsageError("there are no three ports below it", where="--port")
+    if path.exists():
+        known = int(load_config(path).gateway.listen.rpartition(":")[2] or 0)
+        if port in {None, known}:
+            return
+        if path.read_bytes() != _text(known):
+            raise UsageError(
+                f"the file was edited and has port {known}",
+                where=str(path),
+                hint="change the ports there, or give another --name",
+            )
+    make_folder(path.parent)
+    write_whole(path, _text(_PORT if port is None else port))
+
+
+def _token(path: Path, config: NodeConfig) -> str:
+    """Return the token of the last run while it holds, else a new one."""
+    DataFolder(config.data_dir).identity()
+    tokens = TokenFile(config.data_dir, config.gateway.tokens_max)
+    now_ms = time.time_ns() // 1_000_000
+    with file_errors(path, "the token"):
+        with suppress(FileNotFoundError, GatewayError):
+            text = read_bounded(path, _TOKEN_BYTES_MAX, private=True).decode().strip()
+            tokens.caller(text, now_ms, time.monotonic())
+            return text
+        text, _ = tokens.new("dev", ("read", "publish", "admin"), now_ms)
+        write_whole(path, f"{text}\n".encode())
+    return text
+
+
+def _ready(name: str, path: Path, config: NodeConfig, token: str, runtime: Runtime) -> None:
+    url = f"{'https' if config.gateway.tls_certificate else 'http'}://{runtime.gateway}"
+    with Contexts.changed() as contexts:
+        contexts.put(name, RelayContext(url, token))
+        before, contexts.current = contexts.current, name
+    instead = f" instead of {before}" if before not in {"", name} else ""
+    shown = {
+        "gateway": url,
+        "dashboard": f"{url}/",
+        "token": token,
+        "admin": runtime.admin,
+        "gRPC": runtime.grpc,
+        "sync": runtime.sync,
+        "gossip": " ".join(runtime.gossip),
+        "metrics": f"http://{runtime.http}/metrics",
+        "config": path,
+        "context": f"{name}, the current one{instead} ({Contexts.path()})",
+    }
+    for label, value in shown.items():
+        print(f"{label:<10} {value}")
+    print("\nready; Ctrl-C stops it. In another terminal:")
+    print("  luxrelay pub /chat/1/room hello\n  luxrelay sub /chat/1/room", flush=True)

@@ -1,0 +1,167 @@
+"""pub, sub: `Publisher` and `Subscriber` for a shell; they need no option beside a context."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import logging
+import math
+import os
+import sys
+from base64 import b64encode
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+
+from luxrelay.bus import SigningKey
+from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_U64
+from luxrelay.cli.arguments import SubParsers, add_command, input_lines, local_path, whole_number
+from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_token
+from luxrelay.cli.output import print_json, printable
+from luxrelay.cli.passphrase import add_passphrase_file, open_key
+from luxrelay.client.connection import CONNECT_S, Connection, config_folder, connect, file_errors
+from luxrelay.client.publisher import Publisher, PublisherConfig, sender_key
+from luxrelay.client.running import LOG, WAIT_S
+from luxrelay.client.subscriber import Subscriber, TopicMessage, log_event
+from luxrelay.client.values import Event, Live
+from luxrelay.errors import ClientUnreachableError, UsageError
+from luxrelay.files import make_folder, read_bounded
+
+
+def register(commands: SubParsers) -> None:
+    """Add the commands."""
+    pub = add_command(
+        commands,
+        "pub",
+        "publish messages and wait until they are stored",
+        "luxrelay pub /chat/1/room hello",
+        _pub,
+    )
+    sub = add_command(
+        commands,
+        "sub",
+        "print the messages of a topic, stored ones first",
+        "luxrelay sub /chat/1/room",
+        _sub,
+    )
+    for parser in (pub, sub):
+        parser.add_argument("topic", metavar="TOPIC", help="content topic, such as /chat/1/room")
+        add_gateway(parser)
+        add_first_contact(parser, int(CONNECT_S))
+        parser.add_argument("--json", action="store_true", help="print JSON")
+    text = pub.add_argument(
+        "text", nargs="+", metavar="TEXT", help="messages; without any, lines of standard input"
+    )
+    text.required = False  # "*" would match nothing before an option, and refuse what follows it
+    for parser, name, words in (
+        (pub, "--file", "publish the bytes of FILE as one message"),
+        (pub, "--key", "key file of the sender (default: sender.pem beside the contexts)"),
+        (pub, "--state", "record messages in FILE before they leave; the next run finishes them"),
+        (sub, "--position", "keep the position in FILE and go on from there the next time"),
+    ):
+        parser.add_argument(name, type=local_path, metavar="FILE", help=words)
+    add_passphrase_file(pub)
+    pub.add_argument(
+        "--wait-max-s",
+        type=whole_number(1, 86_400),
+        default=int(WAIT_S),
+        metavar="N",
+        help="end after N seconds in which the relay took nothing (default %(default)s)",
+    )
+    sub.add_argument("--latest", action="store_true", help="without a position: only what is new")
+    sub.add_argument(
+        "--count", type=whole_number(1, MAX_U64), metavar="N", help="end after N messages"
+    )
+
+
+class _Remarks(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        print(f"luxrelay: {printable(record.getMessage())}", file=sys.stderr)
+
+
+@contextmanager
+def _relay(arguments: argparse.Namespace) -> Iterator[Connection]:
+    """Yield the chosen relay; the client's warnings go to standard error meanwhile."""
+    remarks = _Remarks()
+    LOG.addHandler(remarks)
+    try:
+        yield connect(
+            arguments.gateway,
+            chosen_token(arguments),
+            token_in_clear=arguments.token_in_clear,
+            timeout_s=arguments.timeout_s,
+            connect_s=arguments.connect_s or math.inf,
+        )
+    except ClientUnreachableError as error:
+        error.hint = "`luxrelay dev` starts a relay, `luxrelay context` shows which one is asked"
+        raise
+    finally:
+        LOG.removeHandler(remarks)
+
+
+def _key(arguments: argparse.Namespace) -> SigningKey:
+    if arguments.key is not None:
+        return open_key(arguments.key, arguments.passphrase_file)
+    with file_errors(config_folder(), "the default key"):
+        make_folder(config_folder())
+    return sender_key(config_folder() / "sender.pem")
+
+
+def _payloads(arguments: argparse.Namespace) -> Iterable[bytes]:
+    if arguments.file is None:
+        return map(os.fsencode, arguments.text) if arguments.text else input_lines()
+    if arguments.text:
+        raise UsageError("give TEXT or --file, not both", where="--file")
+    with file_errors(arguments.file, "the message"):
+        return [read_bounded(arguments.file, MAX_BLOB_BYTES)]
+
+
+def _pub(arguments: argparse.Namespace) -> int:
+    payloads, key = _payloads(arguments), _key(arguments)
+    config = PublisherConfig(wait_s=arguments.wait_max_s)
+    with _relay(arguments) as relay:
+        publisher = Publisher(
+            arguments.topic, key, relay=relay, state=arguments.state, config=config
+        )
+        try:
+            with publisher:
+                for payload in payloads:
+                    publisher.send(payload)
+        finally:  # what is stored stays stored, so it is told although the rest failed
+            stats, lane = publisher.stats, publisher.lane.hex()
+            if arguments.json:
+                counts = asdict(stats)
+                print_json(
+                    {"namespaceId": f"0x{lane}", "lastSeq": counts.pop("last_seq"), **counts}
+                )
+            else:
+                print(f"{stats}; lane {lane[:12]} is at {stats.last_seq}")
+    return 0
+
+
+def _sub(arguments: argparse.Namespace) -> int:
+    def tell(event: Event) -> None:
+        log_event(event)
+        if isinstance(event, Live):
+            LOG.warning("waiting for new messages of %s at %s", arguments.topic, arguments.gateway)
+
+    with (
+        _relay(arguments) as relay,
+        Subscriber(
+            arguments.topic,
+            relay=relay,
+            position=arguments.position,
+            start="latest" if arguments.latest else "earliest",
+            on_event=tell,
+        ) as subscriber,
+    ):
+        for count, message in enumerate(subscriber, 1):
+            print(_as_json(message) if arguments.json else printable(message.text), flush=True)
+            if count == arguments.count:
+                break
+    return 0
+
+
+def _as_json(message: TopicMessage) -> str:
+    blob = b64encode(message.payload).decode()
+    return json.dumps({"header": message.header.to_json(), "blob": blob, "late": message.late})

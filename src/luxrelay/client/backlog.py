@@ -1,0 +1,209 @@
+"""`Backlog`: the messages of a publisher that have no final answer yet.
+
+Theory of operation
+-------------------
+*Decides* what is signed, sent again, signed anew or given up. *Does not know* sockets, files or
+clocks.
+*A message is signed when it is about to leave*, and only after all before it are settled.
+*Without an answer* it is in doubt, and the same bytes go again until there is one.
+*A sequence is signed a second time* only after the relay has said that it has not stored the first
+message and that the slot is empty. A relay spreads only what it has stored, so the network never
+sees two messages of one slot, and a refusal leaves no hole.
+*A message larger than all that were stored* ends its batch: if its size is refused, nothing is
+stored above it.
+*Bounds*: the caller bounds `Backlog.add` by ``len`` and ``size_bytes``.
+
+Source: LP-6411 §2.2, §2.3; H17, J1, J6, P73.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from luxrelay.bus import Code, MsgHeader, VerdictKind
+from luxrelay.bus.answers import Head
+from luxrelay.bus.seq_ranges import SeqRanges, inside
+from luxrelay.bus.verdict import Receipt
+from luxrelay.client.lane import LaneSigner
+from luxrelay.client.values import Outgoing
+from luxrelay.errors import HeaderError
+
+_AGED_MS: Final = 10_000
+"""Age from which a refused timestamp is blamed on the way and not on the clock."""
+_PASSING: Final = frozenset(
+    {Code.LOCAL_FAULT, Code.STORE_FULL, Code.CATCHING_UP, Code.SEQUENCE_GAP}
+)
+"""Refusals that may end by themselves although the relay names no time."""
+
+
+@dataclass(slots=True, eq=False)
+class QueuedMessage:
+    """One payload on its way."""
+
+    payload: bytes
+    number: int = 0
+    """Its place among the payloads of this run, from 1; 0 for one of an earlier run."""
+    awaited: bool = False
+    """A caller waits for its outcome."""
+    header: bytes = b""
+    seq: int = 0
+    sendings: int = 0
+    """Of this header."""
+    in_doubt: bool = False
+    """The relay may have stored it without saying so."""
+    receipt: Receipt | None = None
+    """The last answer."""
+    outcome: str = ""
+    """``stored``, ``refused`` or ``unknown``; empty before."""
+    remark: str = ""
+    """What follows from a refusal."""
+
+
+class Backlog:
+    """The unsettled messages of one lane, in order."""
+
+    def __init__(self, signer: LaneSigner) -> None:
+        self.signer = signer
+        self.signed: list[QueuedMessage] = []
+        """Those that have a sequence, ascending."""
+        self.size_bytes = 0
+        """Of all payloads."""
+        self._unsigned: deque[QueuedMessage] = deque()
+        self._ended: list[QueuedMessage] = []
+        self._largest = -1
+        self._head_ms = 0
+
+    def __len__(self) -> int:
+        return len(self.signed) + len(self._unsigned)
+
+    def add(self, message: QueuedMessage) -> None:
+        """Queue a message."""
+        self._unsigned.append(message)
+        self.size_bytes += len(message.payload)
+
+    def follow(self, head: Head) -> None:
+        """Go on behind the relay's head, or behind what was signed if that is further."""
+        self._head_ms = head.latest_timestamp
+        self.signer.follow(max(head.latest_seq, self.signer.next_seq - 1), head.latest_timestamp)
+
+    def batch(self, count_max: int, bytes_max: int, now_ms: int) -> list[QueuedMessage]:
+        """Return what to send next; its last message may go beyond ``bytes_max``."""
+        if not self.signed:
+            size = 0
+            while self._unsigned and len(self.signed) < count_max and size < bytes_max:
+                message = self._unsigned.popleft()
+                self._sign(message, now_ms)
+                self.signed.append(message)
+                size += len(message.header) + len(message.payload)
+                if len(message.payload) > self._largest:
+                    break
+        for message in self.signed[:count_max]:
+            message.sendings += 1
+        return self.signed[:count_max]
+
+    def outgoing(self, message: QueuedMessage) -> Outgoing:
+        """Return a signed message as a relay takes it."""
+        return Outgoing(header=message.header, blob=message.payload, parent=self.signer.parent)
+
+    def answered(
+        self, batch: Sequence[QueuedMessage], receipts: Sequence[Receipt]
+    ) -> list[QueuedMessage]:
+        """Take the receipts; return the refused messages that need `review`."""
+        unclear = []
+        for message, receipt in zip(batch, receipts, strict=True):
+            message.receipt = receipt
+            message.in_doubt |= receipt.code == Code.LOCAL_FAULT
+            if receipt.stored:
+                self._largest = max(self._largest, len(message.payload))
+                self._end(message, "stored")
+            elif not receipt.retry_after_ms:
+                unclear.append(message)
+        return unclear
+
+    def review(
+        self, refused: Sequence[QueuedMessage], head: Head, holes: SeqRanges, now_ms: int
+    ) -> None:
+        """Decide on refused messages by the lane as it stood after their receipts."""
+        moved = head.latest_timestamp > self._head_ms
+        self.follow(head)
+        again: list[QueuedMessage] = []
+        free = self.signer.next_seq
+        for message in refused:
+            assert message.receipt is not None
+            code, below = message.receipt.code, message.seq <= head.latest_seq
+            if below and not inside(holes, message.seq):
+                # Its slot is or was taken: by another message, or by itself and it has expired.
+                if message.in_doubt and code != Code.CONTENTION:
+                    message.remark = f"its answer was lost, and sequence {message.seq} is used"
+                    self._end(message, "unknown")
+                else:
+                    again.append(message)
+            elif code not in _PASSING:
+                if not self._outdated(message, now_ms, moved=moved):
+                    message.remark = f"sequence {message.seq} stays a hole" if below else ""
+                    self._end(message, "refused")
+                elif below:
+                    self._sign_in_place(message, now_ms)
+                free = free if below else min(free, message.seq)
+        again += [each for each in self.signed if each.seq >= free]
+        self.signed = [each for each in self.signed if each not in again]
+        self._unsigned.extendleft(reversed(again))
+        self.signer.next_seq = free
+
+    def drain(self) -> list[QueuedMessage]:
+        """Return the messages that have come to an outcome, once."""
+        ended, self._ended = self._ended, []
+        return ended
+
+    def state(self) -> dict[str, Any]:
+        """Return what a later run has to know, as JSON."""
+        signed = [[each.header.hex(), b64encode(each.payload).decode()] for each in self.signed]
+        return {"nextSeq": self.signer.next_seq, "signed": signed}
+
+    def restore(self, state: Any) -> None:
+        """Go on from `state`; raises what a wrong form raises."""
+        self.signer.next_seq = int(state["nextSeq"])
+        for digits, blob in state["signed"]:
+            header, payload = bytes.fromhex(digits), b64decode(blob, validate=True)
+            try:
+                seq = MsgHeader.decode(header).seq
+            except HeaderError as error:
+                raise ValueError(error.what) from error
+            self.signed.append(
+                QueuedMessage(payload, header=header, seq=seq, sendings=1, in_doubt=True)
+            )
+            self.size_bytes += len(payload)
+
+    def _outdated(self, message: QueuedMessage, now_ms: int, *, moved: bool) -> bool:
+        """Return whether a new header may pass where this one did not."""
+        assert message.receipt is not None
+        header = MsgHeader.decode(message.header)
+        if header.policy_hash != self.signer.policy_hash:
+            return True
+        aged = message.sendings > 1 or now_ms - header.timestamp > _AGED_MS
+        return message.receipt.code in {Code.TIMESTAMP_INVALID, Code.EXPIRED} and (aged or moved)
+
+    def _sign(self, message: QueuedMessage, now_ms: int) -> None:
+        message.seq = self.signer.next_seq
+        message.header = self.signer.sign(message.payload, now_ms).header
+        message.sendings, message.in_doubt = 0, False
+
+    def _sign_in_place(self, message: QueuedMessage, now_ms: int) -> None:
+        following, self.signer.next_seq = self.signer.next_seq, message.seq
+        self._sign(message, now_ms)
+        self.signer.next_seq = following
+
+    def _end(self, message: QueuedMessage, outcome: str) -> None:
+        message.outcome = outcome
+        self.signed.remove(message)
+        self.size_bytes -= len(message.payload)
+        self._ended.append(message)
+
+
+def too_large(reason: str) -> Receipt:
+    """Return the receipt for a message whose request was refused for its size."""
+    return Receipt(verdict=VerdictKind.IGNORE, code=Code.BLOB_TOO_LARGE, reason=reason)

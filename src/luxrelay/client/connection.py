@@ -1,0 +1,214 @@
+"""`connect`: which relay a program speaks to, and the user's file of named relays (contexts).
+
+A context's token is sent to that context's address only.
+
+Source: docs/tutorial/get-started.md; P75.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Final
+
+from luxrelay.client.exchange import Endpoint
+from luxrelay.client.http import TIMEOUT_S, AsyncRelayClient, RelayClient
+from luxrelay.errors import ClientArgumentError, ClientFileError, LuxRelayError
+from luxrelay.files import locked, make_folder, read_bounded, write_whole
+from luxrelay.text import parse_json
+
+DEFAULT_GATEWAY: Final = "127.0.0.1:9643"
+"""Where docs and examples let a gateway listen."""
+TOKEN_VARIABLE: Final = "LUXRELAY_TOKEN"  # noqa: S105  the name of a variable
+CONNECT_S: Final = 5.0
+"""Seconds for which a relay that has never answered is tried."""
+_FILE_BYTES_MAX: Final = 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Connection:
+    """A relay and how to reach it; what is opened with it has its own sockets. See `connect`."""
+
+    url: str
+    token: str = field(default="", repr=False)
+    tls: ssl.SSLContext | None = None
+    token_in_clear: bool = False
+    timeout_s: float = TIMEOUT_S
+    connect_s: float = CONNECT_S
+
+    def client(self) -> RelayClient:
+        """Return a blocking client for single calls: queries, heads, receipts."""
+        return RelayClient(
+            self.url,
+            token=self.token,
+            timeout_s=self.timeout_s,
+            tls=self.tls,
+            token_in_clear=self.token_in_clear,
+        )
+
+    def async_client(self) -> AsyncRelayClient:
+        """Return the same for asyncio or trio."""
+        return AsyncRelayClient(
+            self.url,
+            token=self.token,
+            timeout_s=self.timeout_s,
+            tls=self.tls,
+            token_in_clear=self.token_in_clear,
+        )
+
+
+def connect(
+    url: str | None = None,
+    token: str | None = None,
+    *,
+    context: str | None = None,
+    tls: ssl.SSLContext | None = None,
+    token_in_clear: bool = False,
+    timeout_s: float = TIMEOUT_S,
+    connect_s: float = CONNECT_S,
+) -> Connection:
+    """Return the relay for publishers, subscribers and channels, blocking or asynchronous.
+
+    Nothing is sent before one of them is opened, and there is nothing to close.
+
+    Args:
+        url: ``host:port`` of the gateway, or its http or https URL. None for the current context,
+            and ``127.0.0.1:9643`` without one.
+        token: Bearer token. None for the context's where one is used, else ``LUXRELAY_TOKEN``.
+        context: Name of a context to use instead of the current one.
+        tls: Context for https; the system's certificates by default.
+        token_in_clear: Whether the token may leave this machine without TLS.
+        timeout_s: Seconds that a connection has, and each answer.
+        connect_s: Seconds for which a relay that has never answered is tried again.
+
+    Raises:
+        ClientArgumentError: the address or token cannot be used, or there is no such context.
+        ClientFileError: the file of contexts cannot be read.
+
+    """
+    if url is not None and context is not None:
+        raise ClientArgumentError("an address and a context name two relays", hint="give one")
+    chosen = Contexts.read().chosen(context) if url is None else RelayContext(url)
+    chosen = chosen or RelayContext(DEFAULT_GATEWAY)
+    if token is None:
+        token = chosen.token or os.environ.get(TOKEN_VARIABLE, "").strip()
+    in_clear = token_in_clear or chosen.token_in_clear
+    Endpoint.of(chosen.url, token, token_in_clear=in_clear)
+    return Connection(
+        url=chosen.url,
+        token=token,
+        tls=tls,
+        token_in_clear=in_clear,
+        timeout_s=timeout_s,
+        connect_s=connect_s,
+    )
+
+
+def config_folder() -> Path:
+    """Return the user's folder for contexts and the default key; it may not exist."""
+    return Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser() / "luxrelay"
+
+
+@dataclass(frozen=True, slots=True)
+class RelayContext:
+    """A relay that the user has given a name."""
+
+    url: str
+    token: str = field(default="", repr=False)
+    token_in_clear: bool = False
+
+
+@dataclass(slots=True)
+class Contexts:
+    """The content of ``contexts.json``."""
+
+    current: str = ""
+    named: dict[str, RelayContext] = field(default_factory=dict)
+
+    @staticmethod
+    def path() -> Path:
+        """Return where the file is."""
+        return config_folder() / "contexts.json"
+
+    @classmethod
+    def read(cls) -> Contexts:
+        """Return the user's contexts; none without a file.
+
+        Raises:
+            ClientFileError: the file is damaged, or others may open it.
+
+        """
+        with file_errors(cls.path(), "contexts"):
+            if not os.access(cls.path(), os.F_OK):
+                return cls()
+            said = parse_json(read_bounded(cls.path(), _FILE_BYTES_MAX, private=True))
+            named = {
+                name: RelayContext(
+                    str(each["url"]), str(each["token"]), each["token_in_clear"] is True
+                )
+                for name, each in said["named"].items()
+            }
+            return cls(str(said["current"]), named)
+
+    @classmethod
+    @contextmanager
+    def changed(cls) -> Iterator[Contexts]:
+        """Yield the contexts under a lock, then write them; errors are those of `read`."""
+        path = cls.path()
+        with file_errors(path, "contexts"):
+            make_folder(path.parent)
+            with locked(path.with_suffix(".lock")):
+                contexts = cls.read()
+                yield contexts
+                write_whole(path, json.dumps(asdict(contexts), indent=1).encode() + b"\n")
+
+    def chosen(self, name: str | None) -> RelayContext | None:
+        """Return the context of a name, or the current one if there is one.
+
+        Raises:
+            ClientArgumentError: no context has the name.
+
+        """
+        if name is not None and name not in self.named:
+            raise ClientArgumentError(
+                f"there is no context {name!r}",
+                where=f"known: {', '.join(sorted(self.named)) or 'none'}",
+                hint="add it with `luxrelay context add`",
+            )
+        return self.named.get(name or self.current)
+
+    def put(self, name: str, context: RelayContext) -> None:
+        """Add or replace a context.
+
+        Raises:
+            ClientArgumentError: name, address or token cannot be used.
+
+        """
+        if not re.fullmatch(r"\w[\w.-]{0,63}", name):
+            raise ClientArgumentError(
+                f"{name[:80]!r} is no name of a context",
+                hint="use 1 to 64 letters, digits, _ . or -",
+            )
+        Endpoint.of(context.url, context.token, token_in_clear=context.token_in_clear)
+        self.named[name] = context
+
+
+@contextmanager
+def file_errors(path: Path, what: str) -> Iterator[None]:
+    """Turn what reading, parsing or writing a file of ``what`` raises into `ClientFileError`."""
+    try:
+        yield
+    except LuxRelayError:
+        raise
+    except OSError as error:
+        raise ClientFileError(
+            f"the file of {what} cannot be used: {error.strerror}", where=str(path)
+        ) from error
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise ClientFileError(f"the file of {what} is damaged", where=str(path)) from error

@@ -1,0 +1,514 @@
+"""`Publisher` and `AsyncPublisher`: payloads in, stored messages out, in order and once.
+
+One task drives a `Backlog`: it paces by the relay's limits, waits as long as the relay says, and
+goes on trying while the relay is away. Only the callers' waits have an end.
+
+Source: docs/how-to/errors-and-retries.md; P73; user-05, user-07, user-09.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import anyio
+import anyio.lowlevel
+
+from luxrelay.bus import Code, NamespaceId, SigningKey
+from luxrelay.bus.constants import HASH_BYTES
+from luxrelay.bus.policy import default_policy_hash
+from luxrelay.bus.verdict import Receipt
+from luxrelay.client.backlog import Backlog, QueuedMessage, too_large
+from luxrelay.client.calls import Answer, Call
+from luxrelay.client.connection import Connection
+from luxrelay.client.lane import LaneSigner
+from luxrelay.client.running import (
+    LOG,
+    RETRY,
+    WAIT_S,
+    BlockingForm,
+    StateFile,
+    TopicUser,
+    as_bytes,
+    interrupted,
+    not_carried,
+)
+from luxrelay.client.stream import may_retry
+from luxrelay.client.values import Outgoing
+from luxrelay.errors import (
+    ClientArgumentError,
+    ClientRefusedError,
+    ClientRemoteError,
+    ClientUnreachableError,
+    KeyFileError,
+    LuxRelayError,
+    PublishError,
+)
+from luxrelay.keyfile import create_key_file, read_key_file
+from luxrelay.wire import from_hex
+
+_STILL_QUEUED: Final = (
+    "they stay queued: call flush() to wait again, and do not publish them a second time"
+)
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublisherConfig:
+    """Bounds of a publisher."""
+
+    queue_max: int = 4096
+    """Messages without a final answer; `send` and `publish` wait for room."""
+    queue_bytes_max: int = 32 * 1024 * 1024
+    """Bytes of their payloads; one message always fits."""
+    batch_bytes_max: int = 1024 * 1024
+    """Bytes at which a request takes no further message."""
+    wait_s: float = WAIT_S
+    """Seconds that a call waits while no message is settled; ``math.inf`` for ever."""
+    clock_ms: Callable[[], int] = _wall_ms
+    """The wall clock, Unix milliseconds."""
+
+    def __post_init__(self) -> None:
+        """Refuse bounds that hold nothing."""
+        if not min(self.wait_s, self.queue_max, self.queue_bytes_max, self.batch_bytes_max) > 0:
+            raise ClientArgumentError("bounds are above zero", where="PublisherConfig")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublisherStats:
+    """What has become of a publisher's messages; the first five add up to all."""
+
+    stored: int = 0
+    refused: int = 0
+    unknown: int = 0
+    """The answer was lost, and the relay cannot tell any more."""
+    unanswered: int = 0
+    """Sent and perhaps stored."""
+    queued: int = 0
+    """Certainly not stored yet."""
+    retries: int = 0
+    """Requests after which something had to be sent again."""
+    last_seq: int = 0
+    """Highest sequence of the lane that is known as stored, earlier runs included."""
+
+    def __str__(self) -> str:
+        """Return the counts that are not zero, for people."""
+        others = ("refused", "unknown", "unanswered", "queued")
+        names = ("stored", *(name for name in others if getattr(self, name)))
+        return ", ".join(f"{getattr(self, name):,} {name}" for name in names)
+
+
+def sender_key(key: SigningKey | Path | str | None) -> SigningKey:
+    """Return a key as it is, that of a file which is made when missing, or a new one for None.
+
+    Raises:
+        KeyFileError: the file cannot be read or made, or needs a passphrase.
+
+    """
+    if not isinstance(key, Path | str):
+        return key or SigningKey.generate()
+    path = Path(key)
+    if not path.exists():
+        try:
+            create_key_file(path, SigningKey.generate())
+        except KeyFileError:
+            if not path.exists():  # else another process was faster
+                raise
+    return read_key_file(path)
+
+
+class _Pace:
+    """Our copy of the relay's token bucket."""
+
+    def __init__(self) -> None:
+        self.per_s = self.burst = math.inf
+        self._used = self._at = 0.0
+
+    async def take(self, wanted: int) -> int:
+        """Wait until a message may leave; return how many of ``wanted`` may."""
+        if math.isinf(self.per_s):
+            return wanted
+        while True:
+            now = anyio.current_time()
+            self._used = max(0.0, self._used - (now - self._at) * self.per_s)
+            self._at = now
+            if (free := self.burst - self._used) >= 1:
+                return int(min(free, wanted))
+            await anyio.sleep((1 - free) / self.per_s)
+
+    def spent(self, count: int) -> None:
+        """Count messages as of now, which is no earlier than the relay has counted them."""
+        if not math.isinf(self.per_s):
+            now = anyio.current_time()
+            self._used = max(0.0, self._used - (now - self._at) * self.per_s) + count
+            self._at = now
+
+
+class AsyncPublisher(TopicUser):
+    """Publishes in a key's lane of a topic, on asyncio or trio; opened with ``async with``.
+
+    The end of the block flushes, unless it is cancelled.
+
+    Args:
+        topic: Content topic, such as ``/chat/1/room``.
+        key: The sender: a key, or its file, which is made when missing. None for a new key, and so
+            a new lane, each time.
+        relay: What `connect` returned; None for ``connect()``.
+        state: File in which messages are recorded before they leave. A later run finishes them,
+            and takes no sequence again even from a relay that has lost its store.
+        config: Bounds.
+
+    Raises:
+        ClientUnreachableError: the relay cannot be reached at opening.
+        ClientRefusedError: it refuses the token, which needs the scopes read and publish.
+        ClientFileError: the state is damaged, in use, or of another topic or key.
+        KeyFileError: the key's file cannot be used.
+
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        key: SigningKey | Path | str | None = None,
+        *,
+        relay: Connection | None = None,
+        state: Path | str | None = None,
+        config: PublisherConfig | None = None,
+    ) -> None:
+        super().__init__(topic, relay)
+        self._config = config or PublisherConfig()
+        self._key = sender_key(key)
+        self._backlog = Backlog(LaneSigner(self._key, self._parent))
+        self.lane: NamespaceId = self._backlog.signer.namespace_id
+        """Where the messages are, 20 bytes (J6)."""
+        self._file = StateFile(state, "publisher state", self.lane)
+        self._saved: tuple[int, list[bytes]] | None = None
+        self._pace = _Pace()
+        self._counts: Counter[str] = Counter()
+        self._in_flight: Sequence[QueuedMessage] = ()
+        self._untold: QueuedMessage | None = None
+        self._numbered = self._last_seq = 0
+        self._window = self._window_max = 256
+        self._body_bytes_max = math.inf
+        self._progress_at = -math.inf
+        self._trouble = ""
+        self._doubted = self._gave_up = False
+
+    @property
+    def stats(self) -> PublisherStats:
+        """What has become of the messages so far."""
+        signed = tuple(self._backlog.signed)
+        unanswered = sum(each.in_doubt or each in self._in_flight for each in signed)
+        queued = len(self._backlog) - unanswered
+        return PublisherStats(
+            **self._counts, unanswered=unanswered, queued=queued, last_seq=self._last_seq
+        )
+
+    async def publish(self, payload: bytes | str) -> Receipt:
+        """Return the receipt of a payload once the relay has stored it.
+
+        A message that was queued stays so when the call is cancelled or its wait ends.
+
+        Args:
+            payload: 2 MiB at most; text goes as UTF-8.
+
+        Raises:
+            PublishError: it was refused, or nothing was settled for ``wait_s``.
+            ClientArgumentError: it is too large, or the publisher is not open.
+
+        """
+        message = await self._queue(payload)
+        message.awaited = True
+        try:
+            await self._until(lambda: bool(message.outcome), _STILL_QUEUED)
+        finally:
+            message.awaited = False
+        if message.outcome != "stored":
+            raise await self._refusal(message)
+        assert message.receipt is not None
+        return message.receipt
+
+    async def send(self, payload: bytes | str) -> None:
+        """Queue a payload without waiting for its receipt; waits only for room.
+
+        Raises:
+            PublishError: an earlier one was refused, or no room came; this one is not queued.
+            ClientArgumentError: it is too large, or the publisher is not open.
+
+        """
+        await self._raise_untold()
+        await self._queue(payload)
+
+    async def flush(self) -> None:
+        """Return once the queue is empty and all of it is stored.
+
+        Raises:
+            PublishError: a message of `send` was refused, or nothing was settled for ``wait_s``.
+
+        """
+        await self._until(lambda: not self._backlog, _STILL_QUEUED)
+        await self._raise_untold()
+
+    async def _queue(self, payload: bytes | str) -> QueuedMessage:
+        blob = Outgoing(header=b"", blob=as_bytes(payload)).blob
+        backlog, config = self._backlog, self._config
+
+        def room() -> bool:
+            fits = backlog.size_bytes + len(blob) <= config.queue_bytes_max
+            return self._failure is None and (
+                not backlog or (len(backlog) < config.queue_max and fits)
+            )
+
+        await anyio.lowlevel.checkpoint()
+        await self._until(room, "the queue is full and this message is not in it: give it again")
+        self._require_open()
+        self._numbered += 1
+        message = QueuedMessage(blob, self._numbered)
+        backlog.add(message)
+        self._notify()
+        return message
+
+    async def _until(self, reached: Callable[[], bool], hint: str) -> None:
+        began, wait_s = anyio.current_time(), self._config.wait_s
+        while not reached():
+            self._require_open()
+            if isinstance(cause := self._failure, LuxRelayError):
+                raise self._error(f"the publisher has ended: {cause.what}", cause.hint) from cause
+            if cause is not None:
+                raise cause
+            left_s = max(began, self._progress_at) + wait_s - anyio.current_time()
+            if left_s <= 0:
+                self._gave_up = True
+                why = self._trouble or "no answer"
+                raise self._error(f"no message was stored for {wait_s:g} s: {why}", hint)
+            with anyio.move_on_after(left_s):
+                await self._changed()
+
+    def _error(self, what: str, hint: str | None = None) -> PublishError:
+        return PublishError(what, where=f"{self.topic}: {self.stats}", hint=hint)
+
+    async def _refusal(self, message: QueuedMessage) -> PublishError:
+        assert message.receipt is not None
+        reason, code, hint = message.receipt.reason, message.receipt.code, None
+        if code == Code.INVALID_NAMESPACE:
+            absent = await not_carried(self._client, self.topic)
+            reason, hint = absent.what, absent.hint
+        which = f"message {message.number:,}" if message.number else "a message of an earlier run"
+        fate = "was refused" if message.outcome == "refused" else "may have been stored"
+        remark = f"; {message.remark}" if message.remark else ""
+        error = self._error(f"{which} {fate}: {reason} (code {code:d}){remark}", hint)
+        error.verdict_code = code
+        return error
+
+    async def _raise_untold(self) -> None:
+        message, self._untold = self._untold, None
+        if message is not None:
+            raise await self._refusal(message)
+
+    async def _open(self) -> None:
+        await self._first(self._limits)
+        network = self._client.checks.bound_network
+        self._backlog.signer = LaneSigner(self._key, self._parent, bound_network=network)
+        self._stack.enter_context(self._file.held(self._backlog.restore))
+        await self._first(lambda: self._review(()))
+        await self._start(self._work)
+        await self._until(
+            lambda: not self._backlog, "they are of an earlier run and stay in the state"
+        )
+        try:
+            await self._raise_untold()
+        except PublishError as error:  # no reason to keep this run from publishing
+            LOG.warning("%s", error)
+
+    async def _close(self, error: BaseException | None) -> None:
+        hint = "what is queued is dropped; what is unanswered may have been stored"
+        told = isinstance(error, PublishError)
+        if told and self._failure is not None:
+            return
+        if not interrupted(error) and not (told and self._gave_up):
+            await self._until(lambda: not self._backlog, hint)
+            await self._raise_untold()
+        elif self._backlog or self._untold:
+            raise self._error("the publisher was closed without a flush", hint)
+
+    async def _work(self) -> None:
+        failures = 0
+        try:
+            while not self._closed:
+                if not self._backlog:
+                    await self._changed()
+                    continue
+                before = self._progress_at
+                told_s = await self._attempt()
+                failures = failures + 1 if self._progress_at == before else 0
+                if told_s is not None:
+                    self._counts["retries"] += 1
+                    await anyio.sleep(told_s or RETRY.pause_s(max(1, failures)))
+        finally:
+            await self._record()
+
+    async def _attempt(self) -> float | None:
+        """Send one batch; return the seconds that the relay asks for, 0 for our pause, or None."""
+        try:
+            return await self._round()
+        except (ClientUnreachableError, ClientRefusedError, ClientRemoteError) as error:
+            told_s = 0.0
+            if isinstance(error, ClientRefusedError):
+                if not may_retry(error) and error.status not in {408, 500}:
+                    raise
+                told_s = error.retry_after or 0.0
+            if not self._trouble and not told_s:
+                LOG.warning("%s; %s; trying again", error.what, error.where)
+            self._trouble = error.what
+            return told_s
+
+    async def _round(self) -> float | None:
+        backlog, config = self._backlog, self._config
+        count = await self._pace.take(min(self._window, self._window_max))
+        batch = backlog.batch(count, config.batch_bytes_max, config.clock_ms())
+        await self._record()
+        receipts = await self._exchange(batch)
+        if not receipts:
+            self._window = len(batch) // 2
+            return None
+        refused = [each for each in receipts if not each.stored]
+        taken = len(batch) - len(refused)
+        self._pace.spent(taken)
+        # No more than were taken: a batch that is refused costs the relay its checks.
+        self._window = max(1, taken) if refused else min(2 * self._window, self._window_max)
+        self._trouble = refused[0].reason if refused else ""
+        unclear = backlog.answered(batch, receipts)
+        self._settle()
+        if unclear:
+            await self._review(unclear)
+        if all(each.outcome for each in batch):
+            return None
+        return refused[0].retry_after_ms / 1000
+
+    async def _exchange(self, batch: Sequence[QueuedMessage]) -> list[Receipt]:
+        """Return the receipts of a batch; none when it has to be divided."""
+        messages = [self._backlog.outgoing(each) for each in batch]
+        size = sum(len(each.encode()) for each in messages)
+        if size > self._body_bytes_max:  # the relay might hang up before its answer is read
+            words = f"{size:,} bytes, and gateway.body_bytes_max is {self._body_bytes_max:,}"
+            return [too_large(words)] if len(batch) == 1 else []
+        self._in_flight, answered = batch, False
+        try:
+            receipts = await self._client.publish(messages)
+            answered = True
+        except ClientRefusedError as error:
+            answered = error.status < 500
+            if error.status != 413 and not (error.status == 429 and "never fit" in error.what):
+                raise
+            return [too_large(error.what)] if len(batch) == 1 else []
+        finally:
+            self._in_flight = ()
+            for message in batch:
+                message.in_doubt |= not answered
+        return receipts
+
+    async def _record(self) -> None:
+        """Write ahead what is signed, if it has changed."""
+        now = self._backlog.signer.next_seq, [each.header for each in self._backlog.signed]
+        if now != self._saved:
+            await self._file.save(self._backlog.state)
+            self._saved = now
+
+    async def _review(self, refused: Sequence[QueuedMessage]) -> None:
+        """Learn limits, policy and head as they are now, and decide on what was refused."""
+        limits = await self._limits()
+        policy_hash, rate = await self._client.call(_policy(self._parent))
+        head = await self._client.head(self.lane)
+        holes = await self._client.gaps(self.lane) if head.contiguous_seq < head.latest_seq else []
+        own, shared = (
+            (limits.get(f"{who}MessagesPerS", 0), limits.get(f"{who}BurstMessages", 0))
+            for who in ("sender", "namespace")
+        )
+        self._pace.per_s, self._pace.burst = (
+            min((each for each in pair if each > 0), default=math.inf)
+            for pair in zip(own, rate or shared, strict=True)
+        )
+        self._window_max = limits.get("publishItemsMax", self._window_max)
+        self._body_bytes_max = limits.get("bodyBytesMax", math.inf)
+        self._backlog.signer.policy_hash = policy_hash
+        self._last_seq = max(self._last_seq, head.latest_seq)
+        self._backlog.review(refused, head, holes, self._config.clock_ms())
+        self._settle()
+
+    def _settle(self) -> None:
+        for message in self._backlog.drain():
+            self._counts[message.outcome] += 1
+            self._progress_at, self._gave_up = anyio.current_time(), False
+            receipt = message.receipt
+            assert receipt is not None
+            if receipt.stored:
+                self._last_seq = max(self._last_seq, message.seq)
+                if receipt.reason and not receipt.code and not self._doubted:
+                    self._doubted = True  # others will refuse it: the relay's clock is wrong
+                    LOG.warning("%s", receipt.reason)
+            elif not message.awaited:
+                self._untold = self._untold or message
+        self._notify()
+
+
+def _policy(parent: NamespaceId) -> Call[tuple[bytes, tuple[int, int] | None]]:
+    """Return the call for the hash in force, and a signed policy's rate and burst."""
+
+    def read(answer: Answer) -> tuple[bytes, tuple[int, int] | None]:
+        if answer.status == 404:  # an open relay takes it all the same; another one will say so
+            return default_policy_hash(parent), None
+        said = json.loads(answer.body)
+        rates = (each["rateLimit"] for each in said["policies"])
+        first, *_ = said["policyHashes"]
+        rate = next(((int(r["messagesPerSecond"]), int(r["burstMessages"])) for r in rates), None)
+        return from_hex(first, HASH_BYTES), rate
+
+    return Call(
+        target=f"/v1/namespaces/{parent.hex()}/policy", read=read, taken=frozenset({200, 404})
+    )
+
+
+class Publisher(BlockingForm[AsyncPublisher]):
+    """`AsyncPublisher` for programs without a loop: the same arguments, calls and errors.
+
+    It is open when it is made, any thread may call it, and `close` flushes.
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        key: SigningKey | Path | str | None = None,
+        *,
+        relay: Connection | None = None,
+        state: Path | str | None = None,
+        config: PublisherConfig | None = None,
+    ) -> None:
+        super().__init__(AsyncPublisher(topic, key, relay=relay, state=state, config=config))
+        self.lane = self._inner.lane
+        """Where the messages are, 20 bytes (J6)."""
+
+    @property
+    def stats(self) -> PublisherStats:
+        """What has become of the messages so far."""
+        return self._portal.call(lambda: self._inner.stats) if self._open else self._inner.stats
+
+    def publish(self, payload: bytes | str) -> Receipt:
+        """Return the receipt of a payload once it is stored; see `AsyncPublisher.publish`."""
+        return self._call(self._inner.publish, payload)
+
+    def send(self, payload: bytes | str) -> None:
+        """Queue a payload; see `AsyncPublisher.send`."""
+        self._call(self._inner.send, payload)
+
+    def flush(self) -> None:
+        """Return once everything is stored; see `AsyncPublisher.flush`."""
+        self._call(self._inner.flush)

@@ -1,0 +1,381 @@
+"""`Subscriber` and `AsyncSubscriber`: the messages of a topic, over restarts of either side.
+
+Theory of operation
+-------------------
+One task reads the stream into a bounded queue. What is *saved* follows the application and not that
+task: a message counts as handled when the next one is asked for, at `ack`, or when the block ends
+without an error. So a process that is killed loses nothing and repeats the message in its hands.
+*Gaps* are saved with the positions. A stream fills only those that it has told itself, so a second
+task asks for all of them now and then, until they are filled or have expired. A header whose
+payload the relay cannot give yet is such a gap.
+
+Source: docs/how-to/errors-and-retries.md; P48, P74; user-01.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Literal, Self
+
+import anyio
+import anyio.lowlevel
+
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus.answers import Gap
+from luxrelay.bus.seq_ranges import READ_MAX, ToldGaps, inside
+from luxrelay.client.calls import Query
+from luxrelay.client.connection import Connection
+from luxrelay.client.running import LOG, RETRY, BlockingForm, StateFile, TopicUser, not_carried
+from luxrelay.client.session import LATEST, Began, Place, Subscribe
+from luxrelay.client.stream import subscribe_async
+from luxrelay.client.values import Beyond, Dropped, Event, Live, Message
+from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
+from luxrelay.wire import from_hex
+
+
+@dataclass(frozen=True, slots=True)
+class TopicMessage:
+    """A message with its payload; signature and commitment have been checked."""
+
+    payload: bytes
+    header: MsgHeader
+    """With ``seq``, ``timestamp``, ``sender_address``, and the lane as ``namespace_id``."""
+    late: bool = False
+    """It comes after later ones of its lane."""
+
+    @property
+    def text(self) -> str:
+        """The payload as UTF-8; other bytes are replaced."""
+        return self.payload.decode(errors="replace")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SubscriberConfig:
+    """Bounds of a subscriber."""
+
+    queue_max: int = 32
+    """Events that are read ahead of the application; the others wait in the relay's store."""
+    save_every: int = 1
+    """Messages between two writes of the position; as many may be repeated after a crash."""
+    refill_s: float = 5.0
+    """Seconds between two questions for what is missing, while something is."""
+
+    def __post_init__(self) -> None:
+        """Refuse bounds that hold nothing."""
+        if not min(self.refill_s, self.queue_max, self.save_every) > 0:
+            raise ClientArgumentError("bounds are above zero", where="SubscriberConfig")
+
+
+def log_event(event: Event) -> None:
+    """Warn of whatever means that messages do not come; the default of ``on_event``."""
+    match event:
+        case Gap(lane, first, last, reason):
+            LOG.warning("gap in lane %s: %d to %d, %s", lane.hex()[:12], first, last, reason)
+        case Beyond(lane, held, position):
+            words = "the relay holds lane %s up to %d, the position is %d: nothing up to it comes"
+            LOG.warning(words, lane.hex()[:12], held, position)
+        case Dropped(lanes, late, blobs):
+            LOG.warning(
+                "the relay left out %d lanes, %d late messages, %d payloads", lanes, late, blobs
+            )
+
+
+class _WatchedPlace(Place):
+    """Tells when a relay has taken the subscription."""
+
+    began: Callable[[Began], None]
+
+    def take(self, event: Event | Began) -> bool:
+        if isinstance(event, Began):
+            self.began(event)
+        return super().take(event)
+
+
+class AsyncSubscriber(TopicUser):
+    """Follows all lanes of a topic, on asyncio or trio; opened with ``async with``.
+
+    One task at a time iterates over it. Outages after the opening are waited out.
+
+    Args:
+        topic: Content topic, such as ``/chat/1/room``.
+        relay: What `connect` returned; None for ``connect()``.
+        position: File in which the position is kept; a later run goes on from it.
+        start: Without a saved position: all that the relay holds, or what comes after the opening.
+        on_event: Told everything that is no message, in its order: `Gap`, `Live`, `Beyond`,
+            `Dropped`, `Reconnected`. It must not call the subscriber.
+        config: Bounds.
+
+    Raises:
+        ClientUnreachableError: the relay cannot be reached at opening.
+        ClientRefusedError: it refuses the token.
+        ClientFileError: the position is damaged, in use, or of another topic.
+
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        *,
+        relay: Connection | None = None,
+        position: Path | str | None = None,
+        start: Literal["earliest", "latest"] = "earliest",
+        on_event: Callable[[Event], None] = log_event,
+        config: SubscriberConfig | None = None,
+    ) -> None:
+        if start not in {"earliest", LATEST}:
+            raise ClientArgumentError('"earliest" or "latest" is expected', where="start")
+        super().__init__(topic, relay)
+        after = LATEST if start == LATEST else 0
+        self._wanted = Subscribe(namespaces=[self._parent], after=after, blobs="later")
+        self._config = config or SubscriberConfig()
+        self._on_event = on_event
+        self._file = StateFile(position, "positions", self._parent)
+        self._saving = anyio.Lock()
+        self._positions: dict[NamespaceId, int] = {}
+        self._gaps = ToldGaps()
+        self._late: dict[ContentId, None] = {}
+        self._queue: deque[Event] = deque()
+        self._in_hand: Message | None = None
+        self._unsaved = 0
+        self._subscribed = self._away = False
+        self._first_by = 0.0
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> TopicMessage:
+        if (message := await self.receive()) is None:
+            raise StopAsyncIteration
+        return message
+
+    async def receive(self, timeout_s: float | None = None) -> TopicMessage | None:
+        """Return the next message; None after ``timeout_s`` seconds, or when it is closed.
+
+        The message before counts as handled. Cancelling the call loses nothing.
+
+        Raises:
+            ClientRefusedError: the relay does not carry the topic, or refuses the token.
+            ClientRemoteError: it sent what no sender has signed.
+            ClientFileError: the position cannot be saved.
+
+        """
+        if self._closed:
+            return None
+        self._require_open()
+        self._handled()
+        if self._unsaved >= self._config.save_every:
+            await self._save()
+        await anyio.lowlevel.checkpoint()
+        with anyio.move_on_after(timeout_s):
+            return await self._next()
+        return None
+
+    async def ack(self) -> None:
+        """Save now that the last message is handled.
+
+        Raises:
+            ClientFileError: the position cannot be saved.
+
+        """
+        self._require_open()
+        self._handled()
+        await self._save()
+
+    async def _next(self) -> TopicMessage | None:
+        while not self._closed:
+            if not self._queue:
+                if self._failure is not None:
+                    raise self._failure
+                await self._changed()
+                continue
+            event = self._queue.popleft()
+            self._notify()
+            if not isinstance(event, Message):
+                self._note(event)
+            elif event.blob is None:
+                if not event.late and not event.completes:
+                    seq = event.header.seq
+                    self._note(Gap(event.header.namespace_id, seq, seq, "coming"))
+            elif self._is_new(event):
+                self._in_hand = event
+                return TopicMessage(event.blob, event.header, event.late or event.completes)
+        return None
+
+    def _is_new(self, message: Message) -> bool:
+        header = message.header
+        if inside(self._gaps.ranges.get(header.namespace_id, ()), header.seq):
+            return True
+        return not message.completes and not (message.late and header.content_id in self._late)
+
+    def _handled(self) -> None:
+        message, self._in_hand = self._in_hand, None
+        if message is None:
+            return
+        header = message.header
+        self._unsaved += 1
+        self._gaps.fill(header.namespace_id, header.seq)
+        if message.late or message.completes:
+            self._late[header.content_id] = None
+            if len(self._late) > READ_MAX:
+                del self._late[next(iter(self._late))]
+        else:
+            self._move(header.namespace_id, header.seq)
+
+    def _move(self, lane: NamespaceId, seq: int) -> None:
+        self._positions[lane] = max(seq, self._positions.get(lane, 0))
+
+    def _note(self, event: Event) -> None:
+        if not isinstance(event, Gap):
+            self._on_event(event)
+            return
+        lane, first, last = event.namespace_id, event.first, event.last
+        position, gaps = self._positions.get(lane, 0), self._gaps.ranges.get(lane, [])
+        # Of a gap that is told again, only what has not come meanwhile is one.
+        parts = [(max(a, first), min(b, last)) for a, b in (*gaps, (position + 1, last))]
+        for a, b in parts:
+            if a <= b:
+                self._on_event(Gap(lane, a, b, event.reason))
+        self._move(lane, last)
+        if event.reason == "expired":
+            self._gaps.ranges.pop(lane, None)
+            for a, b in gaps:
+                for rest in ((a, min(b, first - 1)), (max(a, last + 1), b)):
+                    if rest[0] <= rest[1]:
+                        self._gaps.tell(lane, *rest)
+        elif last > position:
+            self._gaps.tell(lane, *parts[-1])
+
+    async def _save(self) -> None:
+        def content() -> dict[str, Any]:
+            return {
+                "positions": {lane.hex(): seq for lane, seq in self._positions.items()},
+                "gaps": [[lane.hex(), first, last] for lane, first, last in self._gaps.spans()],
+            }
+
+        with anyio.CancelScope(shield=True):
+            async with self._saving:
+                await self._file.save(content)
+        self._unsaved = 0
+
+    def _restore(self, state: Any) -> None:
+        size = len(self._parent)
+        for lane, seq in state["positions"].items():
+            self._move(NamespaceId(from_hex(lane, size)), int(seq))
+        for lane, first, last in state["gaps"]:
+            self._gaps.tell(NamespaceId(from_hex(lane, size)), int(first), int(last))
+
+    async def _open(self) -> None:
+        self._stack.enter_context(self._file.held(self._restore))
+        await self._first(self._limits)
+        self._first_by = anyio.current_time() + self._relay.connect_s
+        await self._start(self._read, self._refill)
+        while not self._subscribed:
+            if self._failure is not None:
+                raise self._failure
+            await self._changed()
+        await self._save()
+
+    async def _close(self, error: BaseException | None) -> None:
+        self._closed = True  # a task that waits for a message gets none while this one saves
+        if error is None:
+            self._handled()
+        await self._save()
+
+    def _began(self, began: Began) -> None:
+        if not self._subscribed:
+            self._positions = {**began.positions, **self._positions}
+        self._subscribed, self._away = True, False
+        self._notify()
+
+    def _lost(self, error: ClientUnreachableError | ClientRefusedError) -> None:
+        if not self._subscribed and anyio.current_time() > self._first_by:
+            raise error
+        if not self._away:
+            LOG.warning("%s; %s; trying again", error.what, error.where)
+        self._away = True
+
+    async def _read(self) -> None:
+        place = _WatchedPlace(dict(self._positions))
+        place.began = self._began
+        events = subscribe_async(
+            self._client, self._wanted, place=place, retry=RETRY, lost=self._lost
+        )
+        async with aclosing(events):
+            async for event in events:
+                if isinstance(event, Live) and event.not_carried:
+                    raise await not_carried(self._client, self.topic)
+                await self._put(event)
+
+    async def _put(self, event: Event) -> None:
+        if isinstance(event, Message) and event.blob is None:
+            header = event.header
+            with suppress(ClientUnreachableError, ClientRefusedError):  # it becomes a gap
+                blob = await self._client.blob(header.blob_commitment) if header.blob_len else b""
+                self._client.checks.check(header, blob)
+                event = replace(event, blob=blob)
+        while len(self._queue) >= self._config.queue_max:
+            await self._changed()
+        self._queue.append(event)
+        self._notify()
+
+    async def _refill(self) -> None:
+        while True:
+            for lane, gaps in list(self._gaps.ranges.items()):
+                with suppress(ClientUnreachableError, ClientRefusedError):  # the stream tells it
+                    await self._refill_lane(lane, list(gaps))
+            await anyio.sleep(self._config.refill_s)
+
+    async def _refill_lane(self, lane: NamespaceId, gaps: list[tuple[int, int]]) -> None:
+        head = await self._client.head(lane)
+        holes = await self._client.gaps(lane)
+        for first, last in gaps:
+            if not any(a <= first and last <= b for a, b in holes):
+                query = Query(namespace_id=lane, after_seq=first - 1, to_seq=last)
+                async with aclosing(self._client.messages(query)) as found:
+                    async for message in found:
+                        await self._put(replace(message, completes=True))
+            if first <= head.floor_seq:
+                await self._put(Gap(lane, first, min(last, head.floor_seq), "expired"))
+
+
+class Subscriber(BlockingForm[AsyncSubscriber]):
+    """`AsyncSubscriber` for programs without a loop: the same arguments, calls and errors.
+
+    It is open when it is made; ``on_event`` is called in its own thread.
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        *,
+        relay: Connection | None = None,
+        position: Path | str | None = None,
+        start: Literal["earliest", "latest"] = "earliest",
+        on_event: Callable[[Event], None] = log_event,
+        config: SubscriberConfig | None = None,
+    ) -> None:
+        super().__init__(
+            AsyncSubscriber(
+                topic, relay=relay, position=position, start=start, on_event=on_event, config=config
+            )
+        )
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> TopicMessage:
+        if (message := self.receive()) is None:
+            raise StopIteration
+        return message
+
+    def receive(self, timeout_s: float | None = None) -> TopicMessage | None:
+        """Return the next message, or None; see `AsyncSubscriber.receive`."""
+        return self._call(self._inner.receive, timeout_s) if self._open else None
+
+    def ack(self) -> None:
+        """Save now that the last message is handled."""
+        self._call(self._inner.ack)

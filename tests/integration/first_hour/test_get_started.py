@@ -1,0 +1,171 @@
+"""The pages Get started and Limits, and the commands dev, pub, sub and context (P75)."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import pytest
+from forked import ForkedCommand
+
+from luxrelay import connect
+from luxrelay.cli.main import main
+from luxrelay.client import PublisherConfig, SubscriberConfig
+from luxrelay.client.connection import Contexts
+from luxrelay.errors import ClientRefusedError
+from luxrelay.node.settings import KEYS
+
+from ..test_docs_commands import ROOT, Terminal, typed  # noqa: TID252
+from .conftest import PATIENCE_S, ROOM, started
+
+pytestmark = pytest.mark.slow
+PAGE = "docs/tutorial/get-started.md"
+Run = Callable[..., str]
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Runs a command of a new user; gives its output, or its errors when it is to fail."""
+    monkeypatch.chdir(tmp_path)
+    for name in ("XDG_CONFIG_HOME", "XDG_DATA_HOME"):
+        monkeypatch.setenv(name, str(tmp_path / name))
+
+    def command(*words: str, code: int = 0) -> str:
+        ended, said = main(words), capsys.readouterr()
+        assert ended == code, said
+        return said.err if code else said.out
+
+    return command
+
+
+@pytest.fixture
+def begin(eventually: Any) -> Iterator[Callable[..., ForkedCommand]]:
+    """Starts a command that does not end, and waits for a word in its log."""
+    running: list[ForkedCommand] = []
+
+    def command(words: list[str], log: str, word: str) -> ForkedCommand:
+        running.append(process := ForkedCommand(words, Path(log), dict(os.environ)))
+        eventually(lambda: word in Path(log).read_text() or process.poll() is not None)
+        assert process.poll() is None, Path(log).read_text()
+        return process
+
+    yield command
+    for process in running:
+        if process.poll() is None:
+            process.kill()
+            process.wait()
+
+
+def test_the_page(
+    run: Run,
+    begin: Any,
+    eventually: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """Every command and program in order, with a kill of the relay in the middle."""
+    dev, hello, sub, ask, first, second, add, use, other, shown = (
+        shlex.split(line)[1:] for line in typed(PAGE)
+    )
+    monkeypatch.setenv("LUXRELAY_GATEWAY_LISTEN", Terminal(Path()).moved("127.0.0.1:9643"))
+    relay = begin([*dev, "--port", "0"], "dev.log", "ready")
+    assert run("context", "token") in Path("dev.log").read_text()
+    assert run(*hello).startswith("1 stored")
+    follower = begin(sub, "sub.log", "hello")
+    relay.kill()
+    relay.wait()
+    before = connect()
+    relay = begin(dev, "again.log", "ready")
+    assert connect() == before
+    run(*ask)
+    eventually(lambda: "is anybody here?" in Path("sub.log").read_text())
+    follower.kill()
+    assert Path("sub.log").read_text().count("hello") == 1
+    assert (run(*first), run(*second)) == ("hello\n", "is anybody here?\n")
+
+    ticks, tock, channel = re.findall(r"```python\n(.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)
+    assert len(ticks.splitlines()) <= 16
+    for program in (ticks, ticks, tock, channel):
+        exec(program, {})  # noqa: S102  our own page
+    expected = [f"{n + 1} tick {n % 100}" for n in range(200)]
+    assert capsys.readouterr().out.splitlines() == [*expected, "tock", "alice 1000000"]
+
+    Path("staging.token").touch(0o600)
+    Path("staging.token").write_text("lrt_secret")
+    run(*add)
+    run(*use)
+    assert run(*other).endswith("is at 3\n")
+    assert re.search(r"staging +yes +https://relay.example.org +yes", run(*shown))
+    relay.send_signal(signal.SIGTERM)
+    assert relay.wait(PATIENCE_S) == 0
+    config = Path("XDG_DATA_HOME/luxrelay/relays/dev/relay.toml")
+    config.write_text(config.read_text() + "# mine\n")
+    assert "was edited" in run("dev", "--port", "9700", code=1)
+
+
+def test_one_port_and_one_token(run: Run, node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All four commands use a context; a topic that is not carried is told with those that are."""
+    relay = started(
+        node, sync={"allow_publish": False}, gateway={"anonymous": "nobody", "publish_items_max": 2}
+    )
+    monkeypatch.setenv("LUXRELAY_TOKEN", relay.token)
+    run("context", "add", "mine", relay.url)
+    monkeypatch.delenv("LUXRELAY_TOKEN")
+    run("keys", "new", "key.pem")
+    run("publish", "--topic", ROOM, "--key", "key.pem", "a", "b", "c")
+    Path("data").write_bytes(b"\xff\x00")
+    assert (
+        json.loads(run("pub", ROOM, "--key", "key.pem", "--file", "data", "--json"))["lastSeq"] == 4
+    )
+    for words in (("sub", ROOM), ("subscribe", "--topic", ROOM)):
+        lines = run(*words, "--count", "4", "--json").splitlines()
+        assert [json.loads(line)["blob"] for line in lines] == ["YQ==", "Yg==", "Yw==", "/wA="]
+    told = f"does not carry /chat/1/rom (it carries 1: {ROOM})"
+    assert told in run("sub", "/chat/1/rom", code=1)
+    assert told in run("pub", "/chat/1/rom", "hello", code=1)
+    assert "token" in run("pub", ROOM, "x", "--gateway", relay.url, code=1)
+
+
+def test_a_token_stays_with_its_context(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It goes to no other address, not in the clear, and into no listing."""
+    monkeypatch.setenv("LUXRELAY_TOKEN", "secret")
+    assert "in the clear" in run("context", "add", "far", "relay.example.org:80", code=1)
+    said = run("context", "add", "far", "https://relay.example.org")
+    monkeypatch.delenv("LUXRELAY_TOKEN")
+    assert (connect().token, connect("https://other.example.org").token) == ("secret", "")
+    assert "secret" not in said + run("context", "list", "--json") + repr(connect())
+    assert "known: far" in run("context", "use", "near", code=1)
+    assert "no contexts" in run("context", "remove", "far")
+    Contexts.path().chmod(0o644)
+    assert "chmod 600" in run("context", code=1)
+
+
+def test_a_stranger_has_a_rate_of_its_own(node: Any, eventually: Any) -> None:
+    """A token is not held to it (P76)."""
+    relay = started(node, gateway={"anonymous_requests_per_s": 1})
+    with relay.client() as known, connect(relay.url, "").client() as stranger:
+        for _ in range(10):
+            known.described("/v1/limits")
+        with pytest.raises(ClientRefusedError, match=r"\b1 are allowed"):
+            eventually(lambda: not stranger.described("/v1/limits"), 20)
+
+
+def test_the_page_of_limits_has_the_defaults() -> None:
+    """Of relay and client."""
+    defaults = {f"{key.section}.{key.name}": key.default for key in KEYS}
+    for config in (PublisherConfig(), SubscriberConfig()):
+        defaults |= {
+            f"{type(config).__name__}.{name}": value for name, value in asdict(config).items()
+        }
+    rows = re.findall(
+        r"^\| `(.+?)` \| (.+?) \|", (ROOT / "docs/reference/limits.md").read_text(), re.MULTILINE
+    )
+    assert len(rows) > 20
+    assert dict(rows) == {name: f"{defaults[name]:,.0f}" for name, _ in rows}
