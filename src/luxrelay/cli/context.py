@@ -35,6 +35,7 @@ def register(commands: SubParsers) -> None:
     )
     for parser in (add, use, remove):
         parser.add_argument("name", metavar="NAME", help="name of the context")
+        parser.add_argument("--json", action="store_true", help="print the contexts as JSON")
     add.add_argument("url", metavar="ADDRESS", help="gateway of the relay: host:port or a URL")
     add_token(add)
     token = add_command(

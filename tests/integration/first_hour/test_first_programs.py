@@ -204,7 +204,7 @@ content_topic = "/chat/1/room"
 """
 MISTAKES = [
     ("[sync]\nlisten", "[sync]\nlisen", "lisen"),
-    ("[sync]", "[snyc]", "snyc"),
+    ("[sync]", "[snyc]", "snyc"),  # codespell:ignore
     ("[[namespace]]", "[namespace]", "[[namespace]]"),
     ("[[namespace]]", "[[namespaces]]", "namespaces"),
     *(("[sync]", f"[store]\nttl_ms = {value}\n[sync]", "ttl_ms") for value in ('"10m"', 1.5, -1)),
@@ -223,7 +223,7 @@ MISTAKES = [
     ('room"', 'room"\npolicy_file = "nope.policy"', "nope.policy"),
     ("127.0.0.1:21703", "0.0.0.0:21703", "give a certificate"),
     ('room"', f'room"\n[[namespace]]\ncontent_topic = "{ROOM}"', "twice"),
-    ("[gossip]", 'profile = "mesenger"\n[gossip]', "messenger"),
+    ("[gossip]", 'profile = "mesenger"\n[gossip]', "messenger"),  # codespell:ignore
     ("[gossip]", 'log_level = "verbose"\n[gossip]', "log_level"),
     (":21702", ":21701", "listen"),
     ("[sync]", 'mesh = ["dd=8"]\n[sync]', "dd"),

@@ -16,6 +16,8 @@ TEXT_ONLY = {
     "archive report": "writes a page",
     "archive serve": "answers HTTP",
     "completion": "a script",
+    "context token": "one word",
+    "dev": "runs a relay, which writes runtime.json",
     "header decode": "JSON already",
     "header encode": "one line of hex",
     "header sign": "one line of hex",
