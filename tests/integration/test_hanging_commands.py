@@ -70,7 +70,9 @@ def asking(parser: argparse.ArgumentParser) -> list[str]:
     return [
         each.option_strings[0]
         for each in parser._actions
-        if each.metavar in ADDRESS_WORDS and MASTER not in each.option_strings
+        if each.option_strings  # `context add` writes its address down and asks nobody
+        and each.metavar in ADDRESS_WORDS
+        and MASTER not in each.option_strings
     ]
 
 
@@ -90,6 +92,8 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
         ("head",): [*relay, *of_topic],
         ("sync",): [*relay, "--config", str(config)],
         ("subscribe",): [*gateway, *of_topic, *once],
+        ("pub",): [TOPIC, "hello", *gateway, *once],
+        ("sub",): [TOPIC, *gateway, *once],
         ("peers",): gateway,
         ("doctor",): gateway,
         ("namespace", "follow"): [*gateway, *of_topic],
@@ -165,7 +169,7 @@ def ports_for(path: tuple[str, ...], folder: Path) -> dict[str, Callable[[], Lis
     shown = TestAuthority("test", at_ms=time.time_ns() // 1_000_000).sign("node")
     certificate.write_bytes(shown.certificate)
     key.write_bytes(shown.key)
-    ports = GATEWAYS if "--gateway" in COMMANDS[path] else RELAYS
+    ports = GATEWAYS if "--relay" not in COMMANDS[path] else RELAYS
     return {**ports, "TLS": lambda: Encrypted(certificate, key)}
 
 

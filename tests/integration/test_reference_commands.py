@@ -34,6 +34,7 @@ ELSEWHERE = {
     "fees": ("tests/integration/test_prepaid.py", '"fees", "attach"'),
     "finality sign": ("tests/integration/test_producers.py", '"finality", "sign"'),
     "namespace follow": ("tests/integration/test_carried.py", 'command("follow"'),
+    "namespace followed": ("tests/integration/test_carried.py", '"followed"'),
     "namespace unfollow": ("tests/integration/test_carried.py", 'command("unfollow"'),
     "namespace derive": ("tests/integration/test_producers.py", '"namespace", "derive"'),
 }

@@ -93,7 +93,8 @@ def _relay(arguments: argparse.Namespace) -> Iterator[Connection]:
             connect_s=arguments.connect_s or math.inf,
         )
     except ClientUnreachableError as error:
-        error.hint = "`luxrelay dev` starts a relay, `luxrelay context` shows which one is asked"
+        more = "`luxrelay dev` starts a relay, `luxrelay context` shows which one is asked"
+        error.hint = f"{error.hint.rstrip('.')}; {more}"
         raise
     finally:
         LOG.removeHandler(remarks)
