@@ -13,8 +13,8 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from luxrelay.archive.pipeline import IngestReport
-from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
+from luxrelay.archive.pipeline import SLOW_START, IngestReport
+from luxrelay.errors import ArchiveError, LuxRelayError, SyncRemoteError, SyncUnreachableError
 
 FAILURES_MAX: Final = 10
 """Runs in a row that may fail because relays do not answer, or not usably; then it ends."""
@@ -38,7 +38,7 @@ def follow(
     Raises:
         SyncUnreachableError: no relay answered for ``FAILURES_MAX`` runs in a row.
         SyncRemoteError: that long, the only one that answered said what cannot be used.
-        ArchiveError: anything else that a run ends with.
+        ArchiveError: that long, Spark's workers did not start; anything else at once.
 
     """
     failures = 0
@@ -46,7 +46,10 @@ def follow(
         try:
             told(run())
             failures = 0
-        except (SyncUnreachableError, SyncRemoteError) as error:
+        except (SyncUnreachableError, SyncRemoteError, ArchiveError) as error:
+            # A machine that is too busy to start Spark's workers gets better, as a relay returns.
+            if isinstance(error, ArchiveError) and SLOW_START not in error.what:
+                raise
             failures += 1
             told(error)
             if failures >= FAILURES_MAX:

@@ -227,7 +227,7 @@ _LOOK_S: Final = 1
 _STARTS: Final = 10
 """Times that Spark is asked to begin a run: it gives the Python that plans it ten seconds to
 start, which a busy machine may miss."""
-_SLOW_START: Final = "Python worker failed to connect back"
+SLOW_START: Final = "Python worker failed to connect back"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -493,7 +493,7 @@ def run_when_started(run: Callable[[], None], begun: Callable[[], bool]) -> None
         try:
             return run()
         except ArchiveError as error:
-            if not left or _SLOW_START not in error.what or begun():
+            if not left or SLOW_START not in error.what or begun():
                 raise
     return None
 
