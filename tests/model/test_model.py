@@ -58,6 +58,13 @@ FOUND = {
             "catch_up 1 2 0"
         ),
     ),
+    "a loser that outlives its winner is fetched": (
+        "evicting roomy roomy roomy",
+        (
+            "publish 3 0 8, publish_unheard 3 0 3, wait 3 0 1200, ask_head 2 0 1, wait 2 0 1200, "
+            "publish_unheard 2 0 8, wait 0 0 800, reconcile 3 0 0, wait 2 0 400"
+        ),
+    ),
 }
 """Stores, and steps with relay, lane and value."""
 

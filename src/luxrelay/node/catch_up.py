@@ -82,6 +82,32 @@ _DECLINED: Final = frozenset(
 """Why a message is ignored here, and would be again under the same terms (P57)."""
 
 
+class _Losers:
+    """Content ids that came and lost their slots, while the winners are held (P57).
+
+    A peer that never takes the winner would offer them for ever.
+    """
+
+    def __init__(self, store: RelayStore, entries_max: int) -> None:
+        self._store, self._entries_max = store, entries_max
+        self._lost: OrderedDict[object, tuple[NamespaceId, int, set[bytes]]] = OrderedDict()
+
+    def note(self, header: MsgHeader) -> None:
+        """Remember a loser; the oldest is forgotten beyond the bound."""
+        slot = header.namespace_id, header.seq
+        self._lost[header.content_id] = *slot, self._winners(*slot)
+        if len(self._lost) > self._entries_max:
+            self._lost.popitem(last=False)
+
+    def __contains__(self, content_id: object) -> bool:
+        lost = self._lost.get(content_id)
+        # A winner may expire first, and then the slot is free for what the peers still serve.
+        return lost is not None and lost[2] == self._winners(*lost[:2])
+
+    def _winners(self, namespace_id: NamespaceId, seq: int) -> set[bytes]:
+        return set(self._store.slot_holders(namespace_id, seq).values())
+
+
 class StoreSink:
     """Fits the store and the sync door to what a catch-up asks of its sink."""
 
@@ -100,9 +126,7 @@ class StoreSink:
         self._declined = DeclinedMessages(postponed.entries_max, self._terms, declined_ms)
         self.declined = 0
         """Messages that came and are not kept here."""
-        self.losers: OrderedDict[bytes, None] = OrderedDict()
-        """Content ids that came and lost their slots; a peer that never takes the winner would
-        offer them for ever (P57)."""
+        self.losers = _Losers(store, postponed.entries_max)
         self.early = 0
         """Messages that came before their time."""
         self.gaps = store.expected
@@ -142,9 +166,7 @@ class StoreSink:
                     self._declined.note(peer, message.namespace_id, parent, message.seq)
             elif verdict.code is Code.CONTENTION:
                 with self._noting:
-                    self.losers[MsgHeader.decode(message.header).content_id] = None
-                    if len(self.losers) > self._postponed.entries_max:
-                        self.losers.popitem(last=False)
+                    self.losers.note(MsgHeader.decode(message.header))
             elif verdict.code is Code.TIMESTAMP_INVALID:
                 due_ms = MsgHeader.decode(message.header).timestamp - LIVE_TOLERANCE_MS
                 with self._noting:

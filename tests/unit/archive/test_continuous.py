@@ -77,3 +77,13 @@ def test_a_relay_that_answers_nonsense_does_not_end_it() -> None:
     follow(runs, every_s=0, stop=runs.stop, told=runs.told.append)
 
     assert runs.told == [nonsense, REPORT, nonsense, REPORT]
+
+
+def test_a_machine_too_busy_for_spark_does_not_end_it() -> None:
+    """Spark gives a worker ten seconds to start."""
+    busy = ArchiveError("Python worker failed to connect back", code="archive.failed")
+    runs = Runs(busy, None)
+
+    follow(runs, every_s=0, stop=runs.stop, told=runs.told.append)
+
+    assert runs.told == [busy, REPORT]
