@@ -51,16 +51,16 @@ def gateway_metrics(stats: GatewayStats) -> Iterable[Metric]:
     yield from _older(stats.older)
     streams = stats.streams
     yield GaugeMetricFamily(
-        "luxrelay_gateway_websockets", "WebSockets of subscribers open now.", value=streams.open
+        "luxrelay_gateway_websockets", "WebSockets and event streams open now.", value=streams.open
     )
     for name, help_text, value in (
         ("subscriptions", "Subscriptions begun.", streams.subscriptions),
         ("messages_told", "Messages told to subscribers.", streams.messages),
         ("messages_late", "Of those, told out of their order.", streams.late),
         ("gaps_told", "Gaps told to subscribers.", streams.gaps),
-        ("subscribers_slow", "WebSockets closed because nothing was taken.", streams.slow),
-        ("subscribers_failed", "WebSockets closed by a failure of ours.", streams.faults),
-        ("subscribers_crowded", "WebSockets without token that gave way.", streams.crowded),
+        ("subscribers_slow", "Streams closed because nothing was taken.", streams.slow),
+        ("subscribers_failed", "Streams closed by a failure of ours.", streams.faults),
+        ("subscribers_crowded", "Streams without token that gave way.", streams.crowded),
         ("messages_published", "Messages published over WebSockets.", streams.published),
     ):
         yield CounterMetricFamily(f"luxrelay_gateway_{name}", help_text, value=value)
@@ -89,7 +89,7 @@ def _answers(listeners: dict[str, ServerCounters]) -> Iterable[Metric]:
     )
     taken = HistogramMetricFamily(
         "luxrelay_gateway_request_ms",
-        "From a request's head to its last byte taken, WebSockets apart, milliseconds.",
+        "From a request's head to its last byte taken, streams apart, milliseconds.",
         labels=("listener",),
     )
     for name, counters in listeners.items():

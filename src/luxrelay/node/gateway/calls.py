@@ -326,14 +326,29 @@ class Request:
         return content_type in self.headers.get("accept", "")
 
 
+class OpenBody(Protocol):
+    """The body of an answer whose length is not known; the caller bounds each wait."""
+
+    async def write(self, data: bytes) -> None:
+        """Send more of it."""
+
+    async def end(self) -> None:
+        """Say that it is complete."""
+
+    async def left(self) -> None:
+        """Return when the client closes its side, or sends anything."""
+
+
 @dataclass(slots=True, kw_only=True)
 class Response:
-    """An answer, whole in memory; its bytes are bounded by what the routes may give."""
+    """An answer, whole in memory unless it is streamed; the routes bound its bytes."""
 
     status: int = 200
     content_type: str = JSON_TYPE
     body: bytes = b""
     headers: list[tuple[str, str]] = field(default_factory=list)
+    streamed: Callable[[OpenBody], Awaitable[None]] | None = None
+    """Writes the body in place of ``body``; the connection ends with it."""
 
 
 Handler = Callable[[Request], Awaitable[Response]]

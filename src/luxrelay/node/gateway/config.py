@@ -137,7 +137,7 @@ class GatewayConfig:
     )  # fmt: skip
     asking_bytes_max: int = _key(
         512 * _KIB, "bytes", whole(4 * _KIB, 64 * _MIB), "Largest WebSocket message from a client "
-        "that may not publish."
+        "that may not publish, and largest body of a subscription."
     )  # fmt: skip
     bodies_bytes_max: int = _key(
         64 * _MIB, "bytes", whole(4 * _KIB, 4096 * _MIB), "Bytes of all bodies and WebSocket "
@@ -200,7 +200,13 @@ class GatewayConfig:
         5_000, "milliseconds", whole(1, 600_000), "How long a command that changes the token file "
         "waits for another one that does."
     )  # fmt: skip
-    subscribers_max: int = _key(256, "connections", whole(1, 65_536), "WebSocket connections.")
+    subscribers_max: int = _key(
+        256, "connections", whole(1, 65_536), "WebSockets and event streams together."
+    )
+    event_id_lanes_max: int = _key(
+        128, "lanes", whole(1, 4096), "Lanes whose positions the id of an event names, as far as "
+        "they fit into half of head_bytes_max; further ones are repeated after a resume by that id."
+    )  # fmt: skip
     guest_ms: int = _key(
         10_000, "milliseconds", whole(100, 600_000), "Time after which a WebSocket without token "
         "that has not subscribed is closed; such ones hold a quarter of subscribers_max for one "

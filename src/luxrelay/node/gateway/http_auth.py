@@ -316,10 +316,14 @@ class RoutedApp:
             request=request,
             route=route,
             rates=self._rates,
-            body_bytes_max=self._config.body_bytes_max if route.bodies else 0,
+            body_bytes_max=self._body_bytes_max(route),
             upgrade=_handshake(head) if route.takeover else None,
             known=bool(caller.name),
         )
+
+    def _body_bytes_max(self, route: Route) -> int:
+        most = self._config.body_bytes_max if route.bodies else 0
+        return min(most, self._config.asking_bytes_max) if route.scope is Scope.READ else most
 
     def decorate(self, head: RequestHead, response: Response) -> None:
         """Add what every answer carries."""
@@ -405,7 +409,10 @@ class RoutedApp:
         if self._gate.allows(origin):
             response.headers += [
                 ("Access-Control-Allow-Methods", ", ".join(methods)),
-                ("Access-Control-Allow-Headers", "Authorization, Content-Type, Range"),
+                (
+                    "Access-Control-Allow-Headers",
+                    "Authorization, Content-Type, Range, Last-Event-ID",
+                ),
                 ("Access-Control-Max-Age", "600"),
             ]
         payer = payer_of(HttpCaller(key=head.address, scopes=frozenset()))

@@ -7,6 +7,7 @@ Source: docs/reference/http.md.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from luxrelay.bus import constants as c
@@ -26,6 +27,7 @@ from luxrelay.node.gateway.calls import (
     text_of,
     whole,
 )
+from luxrelay.node.gateway.events import EVENT_ID, NDJSON_TYPE, SSE_TYPE
 from luxrelay.node.gateway.http import LIMIT_DEFAULT, Gateway
 from luxrelay.node.gateway.problem import CONTENT_TYPE
 from luxrelay.node.gateway.schemas import Schema, ref
@@ -184,6 +186,7 @@ def public_routes(gateway: Gateway, streams: Streams) -> list[Route]:
             scope=Scope.NOTHING,
         ),
         _stream(streams),
+        *_events(streams),
     ]
 
 
@@ -316,6 +319,30 @@ def _blob(gateway: Gateway) -> Route:
     )
 
 
+_SUBSCRIPTION: Final = (
+    Param(name="namespace", kind=hex_of(20), sentence="Subscribe to it at once."),
+    Param(
+        name="after",
+        kind=text_of(1, 20),
+        default="0",
+        sentence='Begin behind this sequence, or at "latest".',
+    ),
+    Param(name="lanes", kind=FLAG, default=True, sentence="With the lanes of the namespace."),
+    Param(
+        name="ordered",
+        kind=FLAG,
+        default=False,
+        sentence="As a validator reads: exactly the next sequence, or nothing.",
+    ),
+    Param(
+        name="blobs",
+        kind=one_of("held", "later", "none"),
+        default="held",
+        sentence="Payloads that are here, also those that come later, or none.",
+    ),
+)
+
+
 def _stream(streams: Streams) -> Route:
     return Route(
         method="GET",
@@ -325,28 +352,7 @@ def _stream(streams: Streams) -> Route:
         sentence="With a namespace the subscription begins at once; otherwise send a subscribe "
         "message. docs/reference/http.md lists the messages of both sides.",
         params=(
-            Param(name="namespace", kind=hex_of(20), sentence="Subscribe to it at once."),
-            Param(
-                name="after",
-                kind=text_of(1, 20),
-                default="0",
-                sentence='Begin behind this sequence, or at "latest".',
-            ),
-            Param(
-                name="lanes", kind=FLAG, default=True, sentence="With the lanes of the namespace."
-            ),
-            Param(
-                name="ordered",
-                kind=FLAG,
-                default=False,
-                sentence="As a validator reads: exactly the next sequence, or nothing.",
-            ),
-            Param(
-                name="blobs",
-                kind=one_of("held", "later", "none"),
-                default="held",
-                sentence="Payloads that are here, also those that come later, or none.",
-            ),
+            *_SUBSCRIPTION,
             Param(
                 name="format",
                 kind=one_of("json", "binary"),
@@ -357,3 +363,38 @@ def _stream(streams: Streams) -> Route:
         answers={101: HttpAnswer("The WebSocket is open.")} | problem_answers(),
         takeover=streams,
     )
+
+
+def _events(streams: Streams) -> list[Route]:
+    both = (
+        Param(
+            name="format",
+            kind=one_of("ndjson", "sse"),
+            sentence="Without it sse for Accept: text/event-stream, else ndjson.",
+        ),
+        Param(name="follow", kind=FLAG, default=True, sentence="False ends after what is held."),
+        Param(name="resume", kind=EVENT_ID, sentence="Go on behind the event of this id."),
+        Param(name="last-event-id", place="header", kind=EVENT_ID, sentence="As resume; wins."),
+    )
+    topic = Param(name="topic", kind=text_of(1, 1024), sentence="In place of the namespace.")
+    content = {NDJSON_TYPE: ref("Event"), SSE_TYPE: {"type": "string"}}
+    events = {200: HttpAnswer("Events without end: one a line, or one a data field.", content)}
+    get = Route(
+        method="GET",
+        path="/v1/events",
+        scope=Scope.READ,
+        summary="Subscribe as Server-Sent Events or as lines of JSON",
+        sentence="The events are those of the WebSocket, each with an id to resume by.",
+        params=(topic, *_SUBSCRIPTION, *both),
+        answers=events | problem_answers(),
+        handler=streams.events,
+    )
+    post = replace(
+        get,
+        method="POST",
+        summary="Subscribe with the WebSocket's subscribe message as the body",
+        params=both,
+        bodies={JSON_TYPE: {"type": "object", "required": ["namespaces"]}},
+        answers=events | problem_answers(415),
+    )
+    return [get, post]

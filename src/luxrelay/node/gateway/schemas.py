@@ -94,6 +94,29 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         "completes",
     ),
     "Gap": _object({"first": _U64, "last": _U64}),
+    "Event": {
+        "type": "object",
+        "description": "One of type message has the members of Message, a gap those of Gap.",
+        "properties": {
+            "type": {
+                "enum": [
+                    "subscribed",
+                    "message",
+                    "gap",
+                    "live",
+                    "beyond",
+                    "refused",
+                    "waiting",
+                    "dropped",
+                    "inexact",
+                    "ping",
+                    "end",
+                ]
+            },
+            "id": _TEXT,
+        },
+        "required": ["type"],
+    },
     "Page": _object(
         {
             "messages": list_of(ref("Message")),

@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import logging
 import re
+import socket
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -156,6 +157,11 @@ class PaidReads(trio.abc.Stream):
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send; what is sent is charged by whoever made it."""
         await self._raw.send_all(data)
+
+    def expect_acknowledgements(self, within_ms: int) -> None:
+        """Have Linux end the connection when what was sent is not acknowledged in time."""
+        with suppress(AttributeError, OSError):  # elsewhere TCP's own timeout holds
+            self._raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, within_ms)
 
     async def wait_send_all_might_not_block(self) -> None:
         """Wait for room in the socket."""
@@ -490,6 +496,25 @@ class HttpServer:
         return self._config
 
 
+class _OpenBody:
+    """A body in chunks, or up to the close for HTTP/1.0; the head leaves with its first bytes."""
+
+    def __init__(self, http: h11.Connection, stream: Stream, head: bytes) -> None:
+        self._http = http
+        self._stream = stream
+        self._head = head
+
+    async def write(self, data: bytes) -> None:
+        head, self._head = self._head, b""
+        await self._stream.send_all(head + (self._http.send(h11.Data(data=data)) or b""))
+
+    async def end(self) -> None:
+        await self._stream.send_all(self._http.send(h11.EndOfMessage()) or b"")
+
+    async def left(self) -> None:
+        await self._stream.receive_some(1)
+
+
 class _Connection:
     """Requests and answers of one client."""
 
@@ -655,8 +680,17 @@ class _Connection:
             self._server.counters.faults += 1
             self._server.faults.note("http call", error)
             response = failure(GatewayError("see the node's log", code="gateway.fault"))
+        return await self._respond(request, head, response, begun)
+
+    async def _respond(
+        self, request: h11.Request, head: RequestHead | None, response: Response, begun: float
+    ) -> bool:
         if head is not None:
             self._server.app.decorate(head, response)
+        if response.streamed is not None:
+            _log_answer(request, head, response, 0)
+            await self._send_streamed(response, with_body=request.method != b"HEAD")
+            return False
         try:
             return await self._send(response, with_body=request.method != b"HEAD")
         finally:
@@ -689,12 +723,12 @@ class _Connection:
                             where="body",
                             code="gateway.size",
                         )
-                    self._server.bodies.hold(len(event.data))
+                    self._server.bodies.hold(len(event.data), known=admission.known)
                     held += len(event.data)
                     body += event.data
             return await admission.answer(bytes(body))
         finally:
-            self._server.bodies.let_go(held)
+            self._server.bodies.let_go(held, known=admission.known)
 
     async def _upgrade(self, response: Response, head: RequestHead) -> None:
         """Send the 101 of a request that has no body."""
@@ -750,6 +784,20 @@ class _Connection:
             await self._write_long(data, response.body)
         self._http.send(h11.EndOfMessage())
         return not close
+
+    async def _send_streamed(self, response: Response, *, with_body: bool) -> None:
+        assert response.streamed is not None
+        self._server.counters.answered(response.status)
+        headers = [("Content-Type", response.content_type), ("Server", "luxrelay")]
+        headers += [*response.headers, ("Connection", "close")]
+        head = self._http.send(h11.Response(status_code=response.status, headers=headers)) or b""
+        if not with_body:
+            await self._write(head)
+            return
+        self._seat.stays()
+        # Its reader answers no ping: only TCP can tell that it has vanished.
+        self._reads.expect_acknowledgements(self._config.stall_ms + 2 * self._config.ping_ms)
+        await response.streamed(_OpenBody(self._http, self._stream, head))
 
     async def _write_long(self, head: bytes, body: bytes) -> None:
         """Send an answer in pieces; it may lose its room to others, and then its connection ends.

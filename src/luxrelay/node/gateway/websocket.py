@@ -3,7 +3,8 @@
 The client sends JSON as text, or messages to publish as bytes; docs/reference/http.md lists both
 sides' messages. A session has three tasks: one reads, one tells, one pings. The store is read a
 page at a time, only after the page before was taken, so a slow subscriber holds nothing but its
-place; `Subscription` decides what comes next.
+place; `Subscription` decides what comes next. ``/v1/events`` is the same session with a reader
+that only listens (`luxrelay.node.gateway.events`).
 
 Source: docs/reference/http.md; user-01, user-02, user-05.
 """
@@ -13,13 +14,13 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
 import trio
 
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap
 from luxrelay.errors import BusArgumentError, GatewayError, LuxRelayError
@@ -27,7 +28,9 @@ from luxrelay.net.guarded import Faults
 from luxrelay.node.gateway.bounds import Bodies, Work
 from luxrelay.node.gateway.calls import (
     HttpCaller,
+    OpenBody,
     Request,
+    Response,
     Scope,
     Stream,
     hex_bytes,
@@ -39,6 +42,7 @@ from luxrelay.node.gateway.calls import (
     parsed_json,
 )
 from luxrelay.node.gateway.config import GatewayConfig
+from luxrelay.node.gateway.events import NDJSON_TYPE, SSE_TYPE, EventStream, Positions
 from luxrelay.node.gateway.guests import Guest, Guests, group_of
 from luxrelay.node.gateway.http_auth import Rates
 from luxrelay.node.gateway.problem import problem
@@ -46,6 +50,7 @@ from luxrelay.node.gateway.sockets import (
     CROWDED,
     GOING_AWAY,
     INTERNAL,
+    NORMAL,
     REFUSED,
     SLOW,
     SocketOverError,
@@ -175,6 +180,49 @@ class Streams:
             rates=parts.rates,
             bodies=parts.bodies,
         )
+        await self._serve(request, socket, partial(_Session, parts, self.counters, request, socket))
+
+    async def events(self, request: Request) -> Response:
+        """Return a subscription as a streamed answer (P78).
+
+        Raises:
+            GatewayError: it does not fit, or has no room; nothing was sent then.
+
+        """
+        parts, values, caller = self._parts, request.values, request.caller
+        foreign = request.headers.get("sec-fetch-site") in {"cross-site", "same-site"}
+        if foreign and "origin" not in request.headers:  # an image or a frame would hold a place
+            raise GatewayError(
+                "a page of another site embeds the stream",
+                where="Sec-Fetch-Site",
+                hint="open it with EventSource or fetch",
+                code="gateway.origin",
+            )
+        posted = request.method == "POST"
+        asked = await _parsed(parts, caller, request.body) if posted else _of_address(values)
+        wanted = _wanted_events(asked, values, parts)
+        sse = values["format"] == "sse" if values["format"] else request.accepts(SSE_TYPE)
+        kept = replace(request, body=b"")
+
+        async def streamed(body: OpenBody) -> None:
+            stream = EventStream(body, parts.config, caller, parts.rates, sse=sse)
+            session = partial(_EventSession, parts, self.counters, kept, stream, wanted=wanted)
+            await self._serve(kept, stream, session)
+
+        if request.method != "HEAD":
+            self.check_room(caller)
+        return Response(
+            content_type=SSE_TYPE if sse else NDJSON_TYPE,
+            headers=[("X-Accel-Buffering", "no")],  # or nginx holds events back
+            streamed=streamed,
+        )
+
+    async def _serve(
+        self,
+        request: Request,
+        socket: WebSocket | EventStream,
+        session: Callable[[Callable[[], None]], _Session],
+    ) -> None:
         self.counters.open += 1
         scope, guest = self._place(request.caller)
 
@@ -185,7 +233,7 @@ class Streams:
 
         try:
             with scope:
-                await _Session(self._parts, self.counters, request, socket, subscribed).run()
+                await session(subscribed).run()
             if scope.cancelled_caught:
                 await socket.close(*_why(guest))
         except* SocketOverError as group:
@@ -211,6 +259,19 @@ class Streams:
                 self._ending -= guest.crowded
 
 
+async def _parsed(parts: StreamParts, caller: HttpCaller, data: bytes) -> Any:
+    """Return the JSON of a message; a long one is paid for first, and read beside the loop."""
+    if len(data) <= SHORT_BYTES:
+        return parsed_json(data)
+    rates = parts.rates
+    bound = len(data) / 1024 * Price.JSON
+    await rates.patience(caller, bound)
+    try:
+        return await parts.work.run(partial(parsed_json, data))
+    finally:
+        rates.settle(caller, -bound)  # what the thread has spent was charged there
+
+
 def _why(guest: Guest | None) -> tuple[int, str]:
     if guest is not None and guest.crowded:
         return CROWDED, "gateway.busy: others need the place; bring a token"
@@ -232,7 +293,7 @@ class _Session:
         parts: StreamParts,
         counters: StreamCounters,
         request: Request,
-        socket: WebSocket,
+        socket: WebSocket | EventStream,
         subscribed: Callable[[], None],
     ) -> None:
         self._parts = parts
@@ -254,13 +315,17 @@ class _Session:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._socket.keep_alive)
                 nursery.start_soon(self._tell)
-                if self._request.values.get("namespace") is not None:
-                    await self._guard(self._subscribe, _of_query(self._request.values))
+                await self._open()
                 while True:
                     message = await self._socket.receive()
                     await self._guard(self._take, message)
         finally:
             self._parts.feed.leave(self._followed, self)
+
+    async def _open(self) -> None:
+        """Do what the request itself asks."""
+        if self._request.values.get("namespace") is not None:
+            await self._guard(self._subscribe, _of_query(self._request.values))
 
     # What the feed calls.
 
@@ -307,7 +372,7 @@ class _Session:
             read = partial(items_of_bytes, message, parts.config.publish_items_max)
             await self._publish(read, len(message), None)
             return
-        value = await self._parsed(message)
+        value = await _parsed(parts, self._request.caller, message.encode("utf-8", "surrogatepass"))
         kind = value.get("type") if isinstance(value, dict) else None
         if kind == "subscribe":
             await self._subscribe(value)
@@ -324,19 +389,6 @@ class _Session:
             await self._send_json({"type": "pong"})
         else:
             raise GatewayError("expected type subscribe, publish or ping", where="type")
-
-    async def _parsed(self, message: str) -> Any:
-        """Return the JSON of a message; a long one is paid for first, and read beside the loop."""
-        data = message.encode("utf-8", "surrogatepass")
-        if len(data) <= SHORT_BYTES:
-            return parsed_json(data)
-        rates, caller = self._parts.rates, self._request.caller
-        bound = len(data) / 1024 * Price.JSON
-        await rates.patience(caller, bound)
-        try:
-            return await self._parts.work.run(partial(parsed_json, data))
-        finally:
-            rates.settle(caller, -bound)  # what the thread has spent was charged there
 
     async def _publish(
         self, read: Callable[[], list[PublishItem]], size: int, identity: object
@@ -370,6 +422,9 @@ class _Session:
             await self._send_json({"type": "error", "problem": problem(error)})
             await self._socket.close(REFUSED, error.what)
             raise SocketOverError(REFUSED) from error
+        await self._follow(wanted)
+
+    async def _follow(self, wanted: _Wanted) -> None:
         subscription = Subscription(
             lanes_max=self._parts.config.subscription_lanes_max,
             gap_wait_ms=wanted.gap_wait_ms,
@@ -390,7 +445,7 @@ class _Session:
         self._counters.subscriptions += 1
         self._subscribed()
         shown = {hex_text(each): after for each, _, after in heads}
-        await self._send_json({"type": "subscribed", "positions": shown})
+        await self._confirm(_text({"type": "subscribed", "positions": shown}), subscription)
         # In one step: what is noted until here stands in `early`, what comes after is read.
         for note in self._early.values():
             subscription.note(note.namespace_id, note.parent, note.seq, note.content_id)
@@ -515,7 +570,15 @@ class _Session:
             rates, caller = self._parts.rates, self._request.caller
             rates.settle(caller, len(shown) * Price.ROW)
             rates.sent(caller, sum(map(len, shown)))
-            await self._socket.send(shown)
+            await self._write(shown, tells)
+
+    async def _confirm(self, text: str, subscription: Subscription) -> None:
+        del subscription
+        await self._socket.send([text])
+
+    async def _write(self, shown: Sequence[str | bytes], tells: Sequence[Tell]) -> None:
+        del tells
+        await self._socket.send(shown)
 
     def _shown(self, tell: Tell) -> str | bytes:
         if isinstance(tell, Told):
@@ -563,6 +626,73 @@ class _Session:
 
     async def _send_json(self, value: dict[str, Any]) -> None:
         await self._socket.send([_text(value)])
+
+
+class _EventSession(_Session):
+    """A reader of ``/v1/events``: subscribed by its request, and told an id with each event."""
+
+    def __init__(
+        self,
+        parts: StreamParts,
+        counters: StreamCounters,
+        request: Request,
+        stream: EventStream,
+        subscribed: Callable[[], None],
+        *,
+        wanted: _Wanted,
+    ) -> None:
+        super().__init__(parts, counters, request, stream, subscribed)
+        self._stream = stream
+        self._wanted = wanted
+
+    async def _open(self) -> None:
+        try:
+            await self._follow(self._wanted)
+        except LuxRelayError as error:  # it cannot ask again on this connection
+            await self._stream.close(CROWDED, f"{error.code}: {error.what}")
+            raise SocketOverError(CROWDED) from error
+
+    async def _confirm(self, text: str, subscription: Subscription) -> None:
+        await self._stream.tell([(text, self._wanted.positions | subscription.positions)])
+
+    async def _write(self, shown: Sequence[str | bytes], tells: Sequence[Tell]) -> None:
+        await self._stream.tell(zip(shown, map(_reached, tells), strict=True))
+        if not self._request.values["follow"] and any(isinstance(t, TellLive) for t in tells):
+            await self._stream.close(NORMAL, "everything that is held was told")
+            raise SocketOverError(NORMAL)
+
+
+def _reached(tell: Tell) -> Positions:
+    """Return up to where lanes are told with an event."""
+    if isinstance(tell, Told):
+        return {tell.message.namespace_id: tell.message.seq}
+    if isinstance(tell, Gap):
+        return {tell.namespace_id: tell.last}
+    return tell.positions if isinstance(tell, TellLive) else {}
+
+
+def _of_address(values: Any) -> dict[str, Any]:
+    """Return the subscription that the query of an event stream asks for."""
+    if (values["topic"] is None) == (values["namespace"] is None):
+        raise GatewayError(
+            "expected either topic or namespace", where="query", hint="such as ?topic=/chat/1/room"
+        )
+    namespace = values["namespace"] or topic_namespace(values["topic"])
+    return _of_query({**values, "namespace": namespace, "format": "json"})
+
+
+def _wanted_events(asked: Any, values: Any, parts: StreamParts) -> _Wanted:
+    """Return what an event stream follows, from behind the id that its reader brings."""
+    if not isinstance(asked, dict) or asked.get("format", "json") != "json":
+        raise GatewayError("expected a subscribe object with the format json", where="body")
+    # A browser reconnects with the first address and a newer header.
+    resumed = values["resume"] if values["last-event-id"] is None else values["last-event-id"]
+    if resumed is not None:
+        # A lane that the id does not name has begun since: "latest" would skip its messages.
+        asked = asked | {"after": 0, "positions": {k.hex(): seq for k, seq in resumed.items()}}
+    if not values["follow"]:  # or it would end before what waits behind a gap
+        asked = asked | {"gapWaitMs": 0}
+    return _Wanted.of(asked, parts.config, views=parts.in_order is not None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
