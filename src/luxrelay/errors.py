@@ -14,6 +14,7 @@ Source: decisions J10.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -51,7 +52,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "bus.fee",
         "The bytes are not a fee proof of a known kind and version.",
-        "Drop the message; docs/reference/fees-and-policies.md gives the layout.",
+        "Drop the message; `luxrelay fees --help` shows how a proof is made.",
     ),
     ErrorEntry(
         "bus.quota",
@@ -261,7 +262,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "node.config",
         "The configuration cannot be used.",
-        "Correct the named line; docs/reference/config.md lists every key.",
+        "Correct the named line; `luxrelay node init --out FILE` writes a file with every key.",
     ),
     ErrorEntry(
         "node.key",
@@ -376,7 +377,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "client.refused",
         "The node refused the call.",
-        "The text names the node's own code; docs/reference/errors.md explains it.",
+        "The text has the node's own code and reason; `luxrelay doctor --gateway` tells more.",
     ),
     ErrorEntry(
         "client.publish",
@@ -391,7 +392,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "archive.argument",
         "An option of the archive is missing or out of range.",
-        "See docs/how-to/archive.md.",
+        "See `luxrelay archive --help`.",
     ),
     ErrorEntry(
         "archive.setup",
@@ -426,12 +427,12 @@ _ENTRIES: Final = (
     ErrorEntry(
         "testing.foreign",
         "The program under test cannot be run, or does not speak the line protocol.",
-        "vectors/README.md describes it: one JSON object a line in, one a line out.",
+        "It has to answer each line of its input, a JSON object, with one such line.",
     ),
     ErrorEntry(
         "sim.scenario",
         "The scenario of a simulation is not well-formed.",
-        "Compare the file with docs/reference/scenario.md.",
+        "Correct the named key; `luxrelay sim list` names scenarios that run as they are.",
     ),
     ErrorEntry(
         "sim.recording",
@@ -504,6 +505,19 @@ class LuxRelayError(Exception):
     def __reduce__(self) -> tuple[object, ...]:
         """Survive a trip through pickle, as errors on Spark executors must."""
         return (_rebuild, (type(self), self.what, self.where, self.hint, self.code))
+
+
+def cannot_listen(error: BaseException | str) -> str:
+    """Return the one form in which every listener says that it has no port."""
+    return f"cannot listen: {getattr(error, 'strerror', None) or error}"
+
+
+def listen_hint(error: BaseException) -> str | None:
+    """Return what to do about it; None for a port that is taken, whose remedy is the code's."""
+    number = getattr(error, "errno", None) or 0
+    if number == errno.EADDRNOTAVAIL or number < 0:  # below zero: a name that is not resolved
+        return "give an address of this machine, such as 127.0.0.1 or 0.0.0.0"
+    return "choose a port above 1023" if number == errno.EACCES else None
 
 
 def _rebuild(

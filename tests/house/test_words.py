@@ -1,5 +1,6 @@
 """Names and leftovers that have no place in the house."""
 
+import ast
 import re
 from pathlib import Path
 
@@ -38,4 +39,17 @@ def test_no_leftovers() -> None:
 def test_no_registry_host_is_named() -> None:
     """No file names the host of a package registry."""
     bad = [str(p) for p in texts() if p.name != "test_words.py" and HOSTS.search(p.read_text())]
+    assert not bad
+
+
+def test_no_message_names_a_file_that_a_wheel_lacks() -> None:
+    """Docstrings may cite the repository; what a user is told may not."""
+    checkout = re.compile(r"\b(docs|examples|deploy|tools|tests)/\w|README\.md|\bmake setup")
+    bad = []
+    for path in (ROOT / "src").rglob("*.py"):
+        if checkout.search(text := path.read_text()):
+            nodes = list(ast.walk(ast.parse(text)))
+            docstrings = {each.value for each in nodes if isinstance(each, ast.Expr)}
+            told = [e for e in nodes if isinstance(e, ast.Constant) and e not in docstrings]
+            bad += [f"{path}:{each.lineno}" for each in told if checkout.search(str(each.value))]
     assert not bad

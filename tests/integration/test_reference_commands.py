@@ -103,6 +103,8 @@ def test_those_that_need_no_node(terminal: Terminal) -> None:
     encoded = terminal.type(EXAMPLES["policy encode"]).strip()
     shown = terminal.type(EXAMPLES["policy decode"].replace("0x0001…", encoded))
     assert json.loads(shown) == policy
+    owner = terminal.type("luxrelay keys export-public owner.pem").strip()
+    (folder / "policy.json").write_text(json.dumps({"owner": {"type": "raw_key", "value": owner}}))
     assert terminal.type(EXAMPLES["policy sign"])
 
     terminal.type(EXAMPLES["sim run"].replace("200", "20"))

@@ -101,7 +101,7 @@ def _wrong(reason: str) -> ArchiveError:
     return ArchiveError(
         f"the query cannot be answered: {reason}",
         where="SQL",
-        hint=f"tables: {names}; their columns are in docs/reference/tables.md",
+        hint=f"tables: {names}; ask for * of one with LIMIT 1 to see its columns",
         code="archive.failed",
     )
 

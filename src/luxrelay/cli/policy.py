@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay.bus import NamespacePolicy
+from luxrelay.bus.authorization import Access, identity_access
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.policy_json import policy_from_json, policy_to_json
 from luxrelay.bus.signed_policy import SignedPolicy
@@ -69,6 +70,7 @@ def register(commands: SubParsers) -> None:
         help="key file of the present owner",
     )
     add_passphrase_file(sign)
+    sign.add_argument("--hand-over", action="store_true", help="this version names a new owner")
     sign.add_argument("--network", required=True, metavar="NAME", help="network it is meant for")
     for name, what in (
         ("--activation-seq", "first sequence it holds for"),
@@ -127,8 +129,27 @@ def _sign(arguments: argparse.Namespace) -> int:
             hint="say from when it holds with --activation-ms",
         )
     key = open_key(arguments.key, arguments.passphrase_file)
+    _check_owner(document.policy, key.public_field, arguments)
     print("0x" + document.signed_by(key).encode().hex())
     return 0
+
+
+def _check_owner(policy: NamespacePolicy, signer: bytes, arguments: argparse.Namespace) -> None:
+    """Refuse a document that no relay would take; a later version may change the owner (H21)."""
+    access = identity_access(policy.owner, signer, None)
+    if access is Access.UNKNOWN:
+        print(
+            "luxrelay: the owner is neither key nor address; a relay needs a resolver",
+            file=sys.stderr,
+        )
+    elif access is Access.DENIED and not (arguments.hand_over and policy.version > 1):
+        later = "; if this key hands the namespace over, add --hand-over" * (policy.version > 1)
+        raise UsageError(
+            f"the key 0x{signer.hex():.66} is not the policy's owner "
+            f"0x{policy.owner.value.hex():.66}",
+            where=str(arguments.key),
+            hint=f"sign with the owner's key, or name this one as the owner{later}",
+        )
 
 
 def _from_json(arguments: argparse.Namespace) -> NamespacePolicy:

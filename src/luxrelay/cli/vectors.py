@@ -43,7 +43,7 @@ def register(commands: SubParsers) -> None:
     check.add_argument(
         "--against",
         metavar="CMD",
-        help="a program that answers one JSON object a line; vectors/README.md describes it",
+        help="a program that answers each line of its input, a JSON object, with one such line",
     )
     check.add_argument("--json", action="store_true", help="print JSON")
 

@@ -64,7 +64,7 @@ from libp2p.tools.anyio_service import TrioManager
 from multiaddr import Multiaddr
 
 from luxrelay.conduct import Cause
-from luxrelay.errors import AddressError, ConfigError, NetError
+from luxrelay.errors import AddressError, ConfigError, NetError, cannot_listen, listen_hint
 from luxrelay.gossip import PeerId
 from luxrelay.net.addresses import (
     TcpAddress,
@@ -470,7 +470,8 @@ class RelayHost:
         await self._swarm.listen(*self._listen)
         for text, error in self._transport.refused.items():
             raise NetError(
-                f"Cannot listen: {getattr(error, 'strerror', None) or error}",
+                cannot_listen(error),
+                hint=listen_hint(error),
                 where=text,
                 code="net.port",
             ) from error

@@ -194,6 +194,7 @@ def problems_of(path: Path, environ: Mapping[str, str] | None = None) -> list[Co
         document = Document(_text_of(path), str(path), environ)
         config = _config_of(document, path.parent)
         _tuned(config, document)
+        _heard(config, document)
     except ConfigError as error:
         return [error]
     return document.problems or [
@@ -279,7 +280,7 @@ def _tuned(config: NodeConfig, lines: Document) -> None:
             made(config)
         except GossipArgumentError as error:
             where = lines.where("gossip", name)
-            hint = "docs/reference/config.md names them"
+            hint = "write name=value, or leave the entry out for its default"
             lines.report(ConfigError(error.what, where=where, hint=hint))
 
 

@@ -17,7 +17,7 @@ from luxrelay.bus import SigningKey
 from luxrelay.errors import CATALOGUE, KeyFileError, NodeError
 from luxrelay.files import make_folder, make_private, read_bounded, write_whole
 from luxrelay.keyfile import read_or_create
-from luxrelay.store.durability.folder import holds_no_store
+from luxrelay.store.durability.folder import MARKER, holds_no_store
 from luxrelay.text import parse_json
 
 IDENTITY_FILE: Final = "identity.pem"
@@ -169,6 +169,13 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
 
 def _without_identity(path: Path, names: set[str]) -> NodeError:
     """Return why a folder is refused: a node's that has lost its key, or somebody else's."""
+    if MARKER in names:
+        return NodeError(
+            "this is a store, not the data folder around it",
+            where=str(path),
+            hint=f"set data_dir to a folder that holds it under the name {STORE_FOLDER!r}",
+            code="store.foreign",
+        )
     if names & {STORE_FOLDER, TOKENS_FILE}:
         return NodeError(
             f"the data folder of a node has lost its key, {IDENTITY_FILE}",

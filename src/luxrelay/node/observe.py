@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any, Final
 
-from luxrelay.errors import NodeError
+from luxrelay.errors import NodeError, cannot_listen, listen_hint
 from luxrelay.gate import BrowserGate
 from luxrelay.net.guarded import Faults
 from luxrelay.pages import Answer, PageRules, PageServer, PageStats, Shared
@@ -158,7 +158,8 @@ class Observer:
             )
         except (OSError, OverflowError) as error:
             raise NodeError(
-                f"cannot open the HTTP port: {getattr(error, 'strerror', None) or error}",
+                cannot_listen(error),
+                hint=listen_hint(error),
                 where=config.listen,
             ) from error
         self.address = f"{host}:{self._server.port}"

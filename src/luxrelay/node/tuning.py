@@ -90,7 +90,9 @@ def _tuned(base: _P, changes: Sequence[str], where: str, *, without: frozenset[s
         elif not dot and name not in without and isinstance(now, int | float):
             values[name] = _value(now, change, text, where)
         else:
-            raise GossipArgumentError(f"{name!r} is no number that can be changed", where=where)
+            names = ", ".join(each.name for each in fields(base) if each.name not in without)
+            what = f"{name!r} is no number that can be changed; there are {names}"
+            raise GossipArgumentError(what, where=where)
     for group, parts in inner.items():
         values[group] = _tuned(getattr(base, group), parts, where, without=frozenset())
     return replace(base, **values)

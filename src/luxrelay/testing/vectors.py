@@ -111,7 +111,11 @@ def read_vectors(folder: Path) -> Iterator[tuple[str, str, Case]]:
     """
     paths = sorted(folder.glob("*/*.json"))
     if not paths:
-        raise InputError("no vectors here", where=str(folder), hint="name the folder with --dir")
+        raise InputError(
+            "no vectors here",
+            where=str(folder),
+            hint="name the folder with --dir; `luxrelay vectors write` makes one",
+        )
     for path in paths:
         name = f"{path.parent.name}/{path.name}"
         try:

@@ -70,7 +70,7 @@ def test_later_version_says_from_when_it_holds(
 ) -> None:
     """A second version without an activation would unmake the namespace's history (H19)."""
     create_key_file(tmp_path / "owner.pem", SigningKey.generate())
-    arguments = ["policy", "sign", json.dumps({"owner": OWNER, "version": 2})]
+    arguments = ["policy", "sign", json.dumps({"owner": OWNER, "version": 2}), "--hand-over"]
     arguments += ["--key", str(tmp_path / "owner.pem"), "--network", "devnet", "--topic", "/a"]
 
     assert main(arguments) == 1
@@ -114,3 +114,19 @@ def test_wrong_input_is_one_line(arguments: list[str], capsys: pytest.CaptureFix
     """What cannot be read or is no policy ends with 1 and one line."""
     assert main(["policy", *arguments]) == 1
     assert capsys.readouterr().err.count("\n") == 1
+
+
+@pytest.mark.parametrize(("version", "more"), [(1, []), (1, ["--hand-over"]), (2, [])])
+def test_sign_refuses_a_key_that_is_not_the_owner(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, version: int, more: list[str]
+) -> None:
+    """Nothing is printed that a relay would refuse later; the key is named."""
+    key = SigningKey.generate()
+    create_key_file(tmp_path / "other.pem", key)
+    arguments = ["policy", "sign", json.dumps({"owner": OWNER, "version": version}), *more]
+    arguments += ["--key", str(tmp_path / "other.pem"), "--network", "devnet", "--topic", "/a"]
+
+    assert main([*arguments, "--activation-ms", "9"]) == 1
+    said = capsys.readouterr()
+    assert not said.out
+    assert f"{key.public_field.hex()} is not the policy's owner" in said.err

@@ -350,7 +350,7 @@ def _stream(streams: Streams) -> Route:
         scope=Scope.NOTHING,
         summary="A WebSocket: subscribe from a sequence, publish",
         sentence="With a namespace the subscription begins at once; otherwise send a subscribe "
-        "message. docs/reference/http.md lists the messages of both sides.",
+        'message, such as {"type":"subscribe","namespaces":["0x…"]}. See the schema Event.',
         params=(
             *_SUBSCRIPTION,
             Param(

@@ -45,7 +45,7 @@ from urllib.parse import parse_qsl, unquote_to_bytes, urlsplit
 import h11
 import trio
 
-from luxrelay.errors import GatewayError, LuxRelayError, NodeError
+from luxrelay.errors import GatewayError, LuxRelayError, NodeError, cannot_listen, listen_hint
 from luxrelay.gate import Proxies
 from luxrelay.listening import AcceptPace, listen_sorted
 from luxrelay.net.guarded import Faults
@@ -355,7 +355,7 @@ class HttpServer:
             sockets = listen_sorted(host, int(port), BACKLOG)
         except OSError as error:
             raise NodeError(
-                f"cannot open the HTTP port: {error.strerror or error}", where=self._listen
+                cannot_listen(error), hint=listen_hint(error), where=self._listen
             ) from error
         listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(each)) for each in sockets]
         number = sockets[0].getsockname()[1]

@@ -51,7 +51,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from luxrelay.errors import SyncUnreachableError
+from luxrelay.errors import SyncUnreachableError, cannot_listen, listen_hint
 from luxrelay.listening import AcceptPace, listen_sorted
 from luxrelay.sync.arrivals import Arrival, Arrivals, ArrivalsConfig, Rank
 
@@ -202,7 +202,7 @@ class Entrance:
         except OSError as error:
             self.close()
             raise SyncUnreachableError(
-                f"the sync port cannot be opened: {error.strerror}", where=where, code="sync.port"
+                cannot_listen(error), hint=listen_hint(error), where=where, code="sync.port"
             ) from error
         return port
 

@@ -34,7 +34,7 @@ from grpc_reflection.v1alpha.reflection import SERVICE_NAME as REFLECTION_NAME
 from grpc_reflection.v1alpha.reflection import enable_server_reflection
 
 from luxrelay.bus.header import NamespaceId
-from luxrelay.errors import SyncUnreachableError
+from luxrelay.errors import SyncUnreachableError, cannot_listen
 from luxrelay.sync.arrivals import ArrivalsConfig
 from luxrelay.sync.cost import Payer, Price, price_of_piece
 from luxrelay.sync.rpc import relay_node_pb2, relay_sync_pb2
@@ -220,7 +220,9 @@ class RelaySyncServer:
             server.stop(None)
             pool.shutdown(wait=False)
             raise SyncUnreachableError(
-                "the sync port cannot be opened", where=self.config.host, code="sync.port"
+                cannot_listen("gRPC does not get the port"),
+                where=self.config.host,
+                code="sync.port",
             )
         server.start()
         if entrance is not None:
