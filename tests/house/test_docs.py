@@ -52,6 +52,7 @@ TYPED = {
     "docs/how-to/secure.md": "test_docs_commands.py",
     "docs/how-to/prepaid.md": "test_docs_commands.py",
     "docs/how-to/simulate.md": "test_docs_commands.py",
+    "docs/how-to/troubleshoot.md": "test_doctor.py",
     "docs/how-to/use-a-channel.md": "test_docs_commands.py",
     "docs/how-to/write-a-client.md": "gateway/test_http_examples.py",
     "docs/how-to/write-a-policy.md": "test_docs_commands.py",

@@ -141,7 +141,7 @@ def test_a_clock_that_is_five_minutes_ahead_is_told_at_every_door(
 
     moved.move(AHEAD_S)
     eventually(lambda: told_wrong(node))
-    words = "ahead of the median clock of 2 peers"
+    words = "s ahead of 2 of 2 peers"
     assert words in " ".join(health(node)[1]["warnings"])
     eventually(lambda: words in (wrong.folder / "log").read_text())
     assert abs(sample(node, "luxrelay_clock_offset_ms") - 1_000 * AHEAD_S) < NEAR_MS
@@ -170,7 +170,7 @@ def test_a_clock_that_is_five_minutes_ahead_is_told_at_every_door(
     assert words in command(*published, "hello", environ=moved.environ)
     gateway = ["--gateway", node.gateway]
     assert "s ahead of the median of 2" in command("peers", *gateway)
-    assert "s ahead of the median of 2" in command("doctor", *gateway)
+    assert f"{words}; tolerance 30 s" in command("doctor", *gateway)
 
     with RelaySyncClient(first.sync) as relay:
         assert all(receipt.stored for receipt in relay.publish(items(20, now_ms())))

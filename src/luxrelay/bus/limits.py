@@ -77,7 +77,7 @@ class Shortfall(NamedTuple):
 
     def words(self) -> str:
         """Return it for people: whose rate, how much and when again."""
-        allowed = f"{self.per_s:,g} {self.unit}/s, burst {self.burst:,g}"
+        allowed = f"{self.per_s:,.15g} {self.unit}/s, burst {self.burst:,.15g}"
         again = f"again in {self.retry_after_ms:,} ms" if self.retry_after_ms else "it never fits"
         return f"{_WHOSE[self.layer]} is used up: {allowed}; {again}"
 
@@ -359,14 +359,18 @@ class RateLimiter:
         now: float,
         *,
         namespace_rate: Rate | None = None,
+        refused: Layer | None = None,
     ) -> Shortfall | None:
-        """Return what refuses the message for longest, None when nothing does; as for `peek`."""
+        """Return what refuses the message for longest; arguments as for `peek`.
+
+        When nothing does any more it is the layer that has ``refused`` it, or None.
+        """
         found = [
             Shortfall(layer, *self._tables[layer].lack(key, rate, scale, size, now))
             for layer, key, rate, scale in self._layers(namespace_id, sender, namespace_rate, now)
         ]
         worst = max(found, key=lambda each: each.wait_s)
-        return worst if worst.wait_s else None
+        return worst if worst.wait_s else next((e for e in found if e.layer is refused), None)
 
     def peer_shortfall(self, peer: bytes, size: int, now: float) -> Shortfall:
         """Return what `admit_peer` refuses by."""

@@ -119,12 +119,15 @@ class ContextRule(NamedTuple):
     reason: str
     broken: Callable[[MsgHeader, ValidationContext], bool]
     answer: Callable[[MsgHeader, ValidationContext], Verdict] | None = None
+    detail: Callable[[MsgHeader, ValidationContext], str] | None = None
+    """What was found and what was expected, said behind the reason."""
 
     def verdict(self, header: MsgHeader, context: ValidationContext) -> Verdict:
         """Return what a header that breaks the rule gets."""
         if self.answer is not None:
             return self.answer(header, context)
-        return Verdict(self.kind, self.code, f"{self.reason} ({self.section})")
+        found = "" if self.detail is None else f": {self.detail(header, context)}"
+        return Verdict(self.kind, self.code, f"{self.reason}{found} ({self.section})")
 
 
 def equivocates(header: MsgHeader, slot: Iterable[SlotRival]) -> bool:
@@ -207,6 +210,7 @@ _UNKNOWN_NAMESPACE: Final = ContextRule(
     "LP-6411 §2.1",
     "the namespace is not one this node knows",
     lambda _, context: not context.policy_hashes,
+    detail=lambda _, context: f"it does not carry {context.parent.hex()}",
 )
 _WRONG_TOPIC: Final = ContextRule(
     Code.WRONG_TOPIC,
@@ -252,6 +256,10 @@ _POLICY: Final = ContextRule(
     "LP-6411 §2.6, H19",
     "policyHash is none that is in force here",
     lambda header, context: header.policy_hash not in context.policy_hashes,
+    detail=lambda header, context: (
+        f"the header has {header.policy_hash.hex():.16}, {context.parent.hex():.12} has "
+        + " or ".join(f"{each.hex():.16}" for each in sorted(context.policy_hashes))
+    ),
 )
 _PQ_MODE: Final = ContextRule(
     Code.POLICY_VIOLATION,
@@ -295,6 +303,10 @@ _AHEAD: Final = ContextRule(
     "H16",
     "the sequence is further ahead of our head than we park",
     lambda header, context: header.seq > context.contiguous_seq + context.ahead_max,
+    detail=lambda header, context: (
+        f"it is {header.seq:,}, the lane is complete up to {context.contiguous_seq:,}, "
+        f"{context.ahead_max:,} beyond are taken"
+    ),
 )
 _FUTURE: Final = ContextRule(
     Code.TIMESTAMP_INVALID,
@@ -371,6 +383,7 @@ _WRITER: Final = ContextRule(
     "LP-6410 §4, H27",
     "the policy does not let this sender write",
     lambda header, context: _access(header, context) is Access.DENIED,
+    detail=lambda header, context: f"{header.sender_address.hex()} in {context.parent.hex():.12}",
 )
 _WRITER_UNKNOWN: Final = ContextRule(
     Code.UNCHECKABLE,

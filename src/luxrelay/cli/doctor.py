@@ -1,7 +1,6 @@
 """doctor: is everything here that a node, the demo and the archive need?
 
-With ``--gateway`` it asks a running node as well how far its clock is from its peers' (G36),
-and whether it shares its identity or its address (P62, P63).
+With ``--config`` or ``--gateway`` it asks instead why nothing arrives at a relay.
 """
 
 from __future__ import annotations
@@ -13,35 +12,18 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from luxrelay.bus.constants import LIVE_TOLERANCE_MS
-from luxrelay.cli.arguments import SubParsers, add_command
-from luxrelay.cli.gateway import add_gateway, chosen_token, clock_text
+from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.diagnosis import Finding
+from luxrelay.cli.doctor_relay import relay_findings
+from luxrelay.cli.gateway import add_gateway
 from luxrelay.cli.installed import NODE, has_node
 from luxrelay.cli.output import print_json, printable, table
-from luxrelay.client import RelayClient
-from luxrelay.errors import CATALOGUE, ArchiveError, LuxRelayError
+from luxrelay.errors import CATALOGUE, ArchiveError, LuxRelayError, UsageError
 
-_CLOCK_MS: Final = 5_000
-"""Offset of a node's clock above which a note says so, milliseconds."""
 _PORTS: Final = (("gossip", 9640), ("sync", 9641), ("http", 9642))
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """What one check found."""
-
-    check: str
-    """What was looked at."""
-    state: str
-    """``ok``, ``note`` (works without) or ``fail``."""
-    found: str
-    """What is there."""
-    remedy: str = ""
-    """What to do, unless all is well."""
 
 
 def register(commands: SubParsers) -> None:
@@ -49,57 +31,63 @@ def register(commands: SubParsers) -> None:
     parser = add_command(
         commands,
         "doctor",
-        "check Python, libraries, ports, Java and jars, and a node's clock; say what to do",
+        "check this installation, or find out why nothing arrives at a relay; say what to do",
         "luxrelay doctor",
         _run,
     )
+    parser.add_argument(
+        "--config",
+        type=local_path,
+        metavar="FILE",
+        help="check this file, its peers, and the relay that runs with it",
+    )
     add_gateway(parser, default=None)
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument("--topic", metavar="TEXT", help="the topic on which nothing arrives")
+    group.add_argument("--namespace", metavar="HEX", help="the same by its id")
+    parser.add_argument("--network", metavar="NAME", help="the network that you expect")
+    parser.add_argument("--policy-hash", metavar="HEX", help="what the topic's senders sign with")
+    parser.add_argument(
+        "--position",
+        type=local_path,
+        metavar="FILE",
+        help="what a subscriber of the topic has saved",
+    )
+    parser.add_argument(
+        "--topics-max",
+        type=whole_number(1, 100_000),
+        default=10,
+        metavar="N",
+        help="topics looked at when none is named (default %(default)s)",
+    )
     parser.add_argument("--json", action="store_true", help="print JSON")
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    findings = [finding for check in _CHECKS for finding in check()]
+    topic = arguments.topic or arguments.namespace
+    if (arguments.policy_hash or arguments.position) and not topic:
+        raise UsageError("--policy-hash and --position are of one topic", hint="give --topic")
+    of_relay = arguments.config or arguments.gateway
+    findings = [] if of_relay else [finding for check in _CHECKS for finding in check()]
     silent: LuxRelayError | None = None
-    if arguments.gateway:
-        try:
-            findings += _node(arguments)
-        except LuxRelayError as error:  # what else was found is told all the same
-            silent = error
-            findings.append(Finding("clock", "fail", "the node does not tell", "see below"))
+    try:
+        findings.extend(relay_findings(arguments) if of_relay else ())
+    except LuxRelayError as error:  # what else was found is told all the same
+        silent = error
+        findings.append(Finding("node", "fail", "the checks could not be finished", "see below"))
     if arguments.json:
         print_json([{s: getattr(f, s) for s in f.__slots__} for f in findings])
+    elif of_relay:  # reasons are too long for columns
+        for each in findings:
+            print(printable(f"{each.state:<5} {each.check:<13} {each.found}"))
+            if each.remedy:
+                print(printable(f"{'':<19} -> {each.remedy}"))
     else:
         rows = [(f.check, f.state, f.found, f.remedy) for f in findings]
         print(table(("check", "state", "found", "what to do"), rows))
     if silent is not None:
         raise silent
     return 1 if any(finding.state == "fail" for finding in findings) else 0
-
-
-def _node(arguments: argparse.Namespace) -> Iterator[Finding]:
-    with RelayClient(
-        arguments.gateway,
-        token=chosen_token(arguments),
-        timeout_s=arguments.timeout_s,
-        token_in_clear=arguments.token_in_clear,
-    ) as client:
-        shown = client.described("/v1/peers")
-    yield _clock(shown.get("clock"))
-    for clash in shown.get("clashes", ()):
-        # What a stranger can cause is no failure of this node.
-        state = "fail" if clash["kind"] in {"own_identity", "own_address"} else "note"
-        yield Finding("identity", state, printable(clash["text"]), printable(clash["remedy"]))
-
-
-def _clock(clock: dict[str, Any] | None) -> Finding:
-    if clock is None:
-        return Finding("clock", "note", "not told", "the node is older than this command")
-    off_ms = abs(clock["offsetMs"]) if clock["known"] else 0
-    state = "fail" if off_ms > LIVE_TOLERANCE_MS else "note" if off_ms > _CLOCK_MS else "ok"
-    remedy = "" if state == "ok" else "set the machine's clock, and keep it by NTP"
-    if not clock["known"]:
-        state, remedy = "note", "two peers at least have to tell their clocks"
-    return Finding("clock", state, clock_text(clock), remedy)
 
 
 def _python() -> Iterator[Finding]:

@@ -486,6 +486,10 @@ class GossipDriver:
             return None
         return (self._host.steady_ms() - self._host.heard_ms) / 1000
 
+    def objection(self) -> str:
+        """Why the last peer of another network or version was none of ours; empty without one."""
+        return self._greeter.objection
+
     def greeted(self) -> tuple[int, int, int]:
         """Peers accepted and refused as of another network so far, and connected now."""
         counters = self._greeter.counters

@@ -72,6 +72,8 @@ class Greeter:
         self._config = config
         self._clocks = clocks
         self.counters = GreetingCounters()
+        self.objection = ""
+        """Why the last peer of another network or version was none of ours."""
         self.on_report: Callable[[PeerId, Sequence[str]], None] = lambda _peer, _texts: None
         """Told where a peer sees other nodes with our identity."""
 
@@ -111,6 +113,7 @@ class Greeter:
         objection = self.own().objection(theirs)
         if objection:
             self.counters.foreign += 1
+            self.objection = objection
             return await self._let_go(peer, Cause.FOREIGN, objection)
         self.counters.accepted += 1
         return Greeted.OURS, theirs
@@ -185,9 +188,12 @@ class Greeter:
         """The peer's own hello is answered; what it says is taken from the one it answers us."""
         try:
             with trio.fail_after(self._config.hello_timeout_s):
-                if clash := Hello.decode(await read_frame(stream, HELLO_MAX)).clash:
+                theirs, own = Hello.decode(await read_frame(stream, HELLO_MAX)), self.own()
+                # It may hang up on our answer before it has answered us.
+                self.objection = own.objection(theirs) or self.objection
+                if clash := theirs.clash:
                     self.on_report(stream.peer, clash)
-                await stream.send_all(encode_frame(self.own().encode()))
+                await stream.send_all(encode_frame(own.encode()))
                 await stream.send_eof()
                 while await stream.receive_some(HELLO_MAX):
                     pass  # until the peer has taken it; the stream is reset when we return

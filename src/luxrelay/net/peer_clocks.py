@@ -24,8 +24,10 @@ Source: LP-6411 §2.3; decisions G36, H14.
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
+
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
 ANNOUNCED_MS: Final = 60_000
 """How long the latest stamp of a peer's announcements stands against later ones, milliseconds."""
@@ -45,6 +47,8 @@ class ClockOffset:
     """How far our wall clock is ahead of their median, milliseconds; negative: behind."""
     spread_ms: int = 0
     """Median distance of their clocks from the median, milliseconds."""
+    beyond: int = field(default=0, compare=False)
+    """Peers further away than the tolerance for live messages, on the median's side."""
 
     @property
     def text(self) -> str:
@@ -52,6 +56,8 @@ class ClockOffset:
         if not self.peers:
             return "no peer has told its clock"
         side = "ahead of" if self.offset_ms >= 0 else "behind"
+        if self.beyond and abs(self.offset_ms) > LIVE_TOLERANCE_MS:
+            return f"{abs(self.offset_ms) / 1000:,.1f} s {side} {self.beyond} of {self.peers} peers"
         what = f"{abs(self.offset_ms) / 1000:,.1f} s {side} the median clock of {self.peers} "
         return what + ("peers" if self.peers > 1 else "peer")
 
@@ -160,6 +166,7 @@ class PeerClocks:
             known=len(counting) >= self._peers_min,
             offset_ms=middle,
             spread_ms=median_near_zero([abs(each - middle) for each in counting]),
+            beyond=sum(abs(each) > LIVE_TOLERANCE_MS and each * middle > 0 for each in counting),
         )
 
 

@@ -245,6 +245,8 @@ def _network(
             greeted=driver.greeted,
             clashes=driver.clashes.view,
             verdicts=doors.counts.snapshot,
+            reason=doors.counts.reason,
+            objection=driver.objection,
         ),
         clock_warn_ms=config.peering.clock_warn_ms,
         silence_max_s=bounds.silence_max_s,

@@ -832,8 +832,8 @@ def clock_doubt(clock: ClockOffset, ahead_ms: int) -> str:
     end = "others refuse it as live until the clock is set" if refused else "set the clock"
     return (
         f"this node's clock is {clock.text}, the timestamp {abs(theirs_ms) / 1000:,.1f} s "
-        f"{'ahead of' if theirs_ms >= 0 else 'behind'} it; {LIVE_TOLERANCE_MS / 1000:g} s are "
-        f"allowed: {end} (G36)"
+        f"{'ahead of' if theirs_ms >= 0 else 'behind'} them; "
+        f"tolerance {LIVE_TOLERANCE_MS / 1000:g} s: {end} (G36)"
     )
 
 

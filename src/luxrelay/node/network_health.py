@@ -13,6 +13,8 @@ and names none: a relay may stand alone.
 *Refusals* (G37): when more than half of what peers sent in a minute was refused for one reason, it
 is told; the node stays ready, because a stranger that sends nonsense must not take it away.
 `RefusedShare` sees cumulative counts every few seconds, so no message is touched for it.
+*Reasons* (P79): beside that, whatever was refused in the last minute for a cause that somebody can
+mend is listed by door and code, with the last verdict's own words: those of a receipt.
 *Bounds*: `WINDOW_S` / `LOOK_S` samples of as many counts as there are codes; one line a kind and
 `SAID_EVERY_S`.
 
@@ -34,6 +36,7 @@ from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.net.clashes import IdentityClash
 from luxrelay.net.peer_clocks import ClockOffset
 from luxrelay.node.logs import log
+from luxrelay.text import clean
 
 WINDOW_S: Final = 60.0
 """Seconds over which refusals are counted."""
@@ -49,11 +52,25 @@ _EVENTS: Final = {
     "clock": ("the clock differs from the peers'", "the clock agrees with the peers' again"),
     "silence": ("no byte of any peer comes", "bytes of peers come again"),
     "refusals": ("most of what peers send is refused", "what peers send is accepted again"),
+    "foreign": ("peers are of another network", "a peer of this network is connected"),
     "clash": ("an identity or an address is shared", "no identity or address is shared any more"),
 }
 """Lines of the log by what they are about: while it lasts, and when it is over."""
 _DOORS: Final = frozenset({"gossip", "sync"})
 """Doors by which peers' messages come."""
+_LISTED: Final = {
+    f"{door} {code.name.lower()}": (door, code)
+    for door in ("publish", "gossip", "sync")
+    for code in (
+        Code.INVALID_NAMESPACE, Code.SEQUENCE_GAP, Code.POLICY_VIOLATION, Code.INVALID_SIGNATURE,
+        Code.RATE_LIMITED, Code.FEE_TOO_LOW, Code.TIMESTAMP_INVALID, Code.STORE_FULL,
+        Code.SIDECAR_INVALID, Code.UNCHECKABLE,
+    )
+    if door == "publish" or code is not Code.INVALID_NAMESPACE  # peers carry more than we do
+}  # fmt: skip
+"""Refusals that a configuration, a clock or a client's settings cause."""
+_REASON_MAX: Final = 300
+"""Characters of a reason that are shown."""
 
 
 class MostRefused(NamedTuple):
@@ -111,6 +128,11 @@ class RefusedShare:
         """Samples kept; bounded by the window and how often counts are taken."""
         return len(self._samples)
 
+    def lately(self) -> dict[str, int]:
+        """Return what was refused in the window, by reason."""
+        earlier, later = self._samples[0][2], self._samples[-1][2]
+        return {reason: count - earlier.get(reason, 0) for reason, count in later.items()}
+
     def view(self, standing: int = 0) -> MostRefused | None:
         """Return the reason that more than half was refused for, or None.
 
@@ -119,9 +141,7 @@ class RefusedShare:
                 are connected.
 
         """
-        _, before, earlier = self._samples[0]
-        _, after, later = self._samples[-1]
-        lately = {reason: count - earlier.get(reason, 0) for reason, count in later.items()}
+        before, after, lately = self._samples[0][1], self._samples[-1][1], self.lately()
         arrived = after - before + standing + sum(lately.values())
         if not lately or arrived < self._arrivals_min:
             return None
@@ -169,6 +189,10 @@ class NetworkSources:
     """Verdicts so far."""
     clashes: Callable[[], tuple[IdentityClash, ...]] = tuple
     """Identities and addresses that are shared; told, and the node stays ready (P62)."""
+    reason: Callable[[str, Code], str] = lambda _door, _code: ""
+    """What a door said last with a code."""
+    objection: Callable[[], str] = str
+    """Why the last peer of another network was none of ours."""
 
 
 class NetworkHealth:
@@ -199,6 +223,8 @@ class NetworkHealth:
         self._messages = RefusedShare(arrivals_min=arrivals_min)
         self._peers = RefusedShare(arrivals_min=1)
         self._lines = SaidLines()
+        self._by_door = RefusedShare(arrivals_min=1)
+        self._reasons: list[dict[str, Any]] = []
         self.refused: tuple[MostRefused, ...] = ()
         """What was mostly refused in the last minute, as of the last look."""
 
@@ -226,6 +252,34 @@ class NetworkHealth:
         clashes = self._sources.clashes()
         words = "; ".join(f"{each.text}: {each.remedy}" for each in clashes)
         self._say("clash", ",".join(sorted({each.kind for each in clashes})), now, words)
+        foreign_words = self._foreign_words()
+        self._say("foreign", "alone" if foreign_words else "", now, foreign_words)
+        self._list_reasons(now)
+
+    def _list_reasons(self, now: float) -> None:
+        counts = Counter[str]()
+        for (door, _, code), count in self._sources.verdicts().items():
+            if (key := f"{door} {code.name.lower()}") in _LISTED:
+                counts[key] += count
+        self._by_door.take(now, 0, counts)
+        reasons = []
+        for key, count in self._by_door.lately().items():
+            door, code = _LISTED[key]
+            last = clean(self._sources.reason(door, code), _REASON_MAX)
+            due = self._lines.due(key, "refused" if count else "", now)
+            if count and last:
+                reasons.append(
+                    {"door": door, "code": code.name.lower(), "count": count, "last": last}
+                )
+                if due:  # no warning: any stranger can cause it
+                    log(logging.INFO, "messages are refused", **reasons[-1])
+        self._reasons = reasons
+
+    def _foreign_words(self) -> str:
+        objection = self._sources.objection()
+        if not objection or self._sources.greeted()[2]:
+            return ""
+        return f"no peer is connected, and one was refused: {objection}"
 
     def view(self) -> tuple[bool, dict[str, Any]]:
         """Return whether the network keeps the node from being ready, and what it says."""
@@ -236,6 +290,7 @@ class NetworkHealth:
         why += [self._silence_words()] if silent else []
         why += [each.text for each in self.refused]
         why += [each.text for each in self._sources.clashes()]
+        why += filter(None, [self._foreign_words()])
         shown = {
             "clock": {
                 "state": state,
@@ -248,6 +303,10 @@ class NetworkHealth:
                 {"reason": each.reason, "refused": each.refused, "arrived": each.arrived}
                 for each in self.refused
             ],
+            "clock_text": self._clock_words() if clock.peers else clock.text,
+            "silence": self._silence_words() if silent else "",
+            "foreign": self._sources.objection(),
+            "reasons": self._reasons,
             "warnings": why,
         }
         return not (wrong or silent), shown
@@ -261,7 +320,7 @@ class NetworkHealth:
         words = f"this node's clock is {clock.text}"
         if abs(clock.offset_ms) <= LIVE_TOLERANCE_MS:
             return words
-        return f"{words}; live messages may be {LIVE_TOLERANCE_MS / 1000:g} s off"
+        return f"{words}; tolerance {LIVE_TOLERANCE_MS / 1000:g} s"
 
     def _silence_words(self) -> str:
         quiet_s = self._sources.quiet_s() or 0.0

@@ -55,6 +55,8 @@ class NodeRates:
         self._config = config
         self._clock = clock
         self._lock = threading.Lock()
+        self._last = threading.local()
+        """The layer that refused a thread last: a fast rate has room again before `answer`."""
         self._refused: Counter[str] = Counter({layer.value: 0 for layer in Layer})
 
     def admit(self, peer: bytes, size: int) -> bool:
@@ -64,6 +66,12 @@ class NodeRates:
             if not admitted:
                 self._refused[Layer.PEER.value] += 1
         return admitted
+
+    def peer_answer(self, peer: bytes, size: int) -> Verdict:
+        """Return why `admit` refused: how much the peer may send, and when again."""
+        with self._lock:
+            short = self._limiter.peer_shortfall(peer, size, self._clock())
+        return ignore(Code.RATE_LIMITED, f"{short.words()} (LP-6422)")
 
     def over(self, header: MsgHeader, parent: NamespaceId, policy: NamespacePolicy | None) -> bool:
         """Return True when a layer would refuse the message; nothing is taken."""
@@ -104,6 +112,7 @@ class NodeRates:
                 size_of(header),
                 self._clock(),
                 namespace_rate=policy_rate(policy) if policy else None,
+                refused=getattr(self._last, "layer", None),
             )
         if short is None:  # what was lacking has come meanwhile
             return ignore(Code.RATE_LIMITED, "a rate was used up (LP-6422, G20)", 1)
@@ -135,6 +144,7 @@ class NodeRates:
     def _note(self, layer: Layer | None) -> bool:
         if layer is not None:
             self._refused[layer.value] += 1
+            self._last.layer = layer
         return layer is not None
 
 

@@ -41,7 +41,7 @@ def test_an_offset_and_its_spread_are_told_with_numbers() -> None:
     """Our clock is ahead or behind, of how many, and how much they differ."""
     ahead = clocks_of(named([300_000, 299_000, 305_000])).view(WALL, STEADY)
     assert (ahead.offset_ms, ahead.spread_ms) == (300_000, 1_000)
-    assert ahead.text == "300.0 s ahead of the median clock of 3 peers"
+    assert ahead.text == "300.0 s ahead of 3 of 3 peers"
     behind = clocks_of(named([-1_500])).view(WALL, STEADY)
     assert behind.text == "1.5 s behind the median clock of 1 peer"
     assert ClockOffset().text == "no peer has told its clock"

@@ -15,6 +15,7 @@ from luxrelay.bus.semantics import LIVE_RULES, SYNC_RULES
 from luxrelay.node.rates import LAYERS, NodeRates, policy_rate, rate_of, size_of
 from luxrelay.node.stages.verify import Candidate, Judge, JudgeConfig, StoreKnowledge
 from luxrelay.store import RelayStore, RelayStoreConfig
+from luxrelay.testing import message_line
 
 NOW = 1_704_067_200_000
 PARENT = topic_namespace("/chat/1/room")
@@ -221,3 +222,17 @@ def test_a_message_that_never_fits_is_given_no_time(store: RelayStore, clock: Cl
         assert f"{unit}" in verdict.reason
         assert "it never fits" in verdict.reason
         assert verdict.retry_after_ms == 0
+
+
+def test_a_rate_is_named_although_it_has_room_again(clock: Clock) -> None:
+    """A fast one refills between the refusal and its wording; large numbers are written out."""
+    rates = NodeRates(replace(GENEROUS, sender=Rate(2_000_000, burst_messages=1)), clock)
+    header = message_line(1)[0].header
+    assert rates.charge(header, PARENT, None)
+    assert rates.over(header, PARENT, None)
+    clock.now += 0.001
+
+    assert (
+        "sender's rate is used up: 2,000,000 messages/s, burst 1; again in 1 ms"
+        in rates.answer(header, PARENT, None).reason
+    )

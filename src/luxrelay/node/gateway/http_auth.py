@@ -157,7 +157,7 @@ class Rates:
         if not limiter.admit_peer(caller.key, size, now):
             what = "bytes" if size else "requests"
             short = limiter.peer_shortfall(caller.key, size, now)
-            allowed = f"{short.per_s:,g} are allowed, burst {short.burst:,g}"
+            allowed = f"{short.per_s:,.15g} are allowed, burst {short.burst:,.15g}"
             wait_ms = short.retry_after_ms
             again = f"again in {wait_ms:,} ms" if wait_ms else f"{size:,} never fit"
             raise _too_fast(f"too many {what} a second: {allowed}; {again}", short.wait_s)

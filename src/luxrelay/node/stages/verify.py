@@ -81,11 +81,19 @@ class VerdictCounts:
         """Start at zero."""
         self._lock = threading.Lock()
         self._counts: Counter[tuple[str, VerdictKind, Code]] = Counter()
+        self._reasons: dict[tuple[str, Code], str] = {}
 
     def add(self, door: str, verdict: Verdict) -> None:
         """Count one verdict; ``door`` is ``gossip``, ``claims``, ``publish`` or ``sync``."""
         with self._lock:
             self._counts[door, verdict.kind, verdict.code] += 1
+            if verdict.reason:
+                self._reasons[door, verdict.code] = verdict.reason
+
+    def reason(self, door: str, code: Code) -> str:
+        """Return the reason that a door gave last with a code; empty for none."""
+        with self._lock:
+            return self._reasons.get((door, code), "")
 
     def snapshot(self) -> dict[tuple[str, VerdictKind, Code], int]:
         """Return a copy of all counts."""
@@ -254,7 +262,7 @@ class Judge:
         """Return whether a peer may bring one more message now, before anything is parsed (G20)."""
         if self._rates is None or self._rates.admit(peer, size):
             return ACCEPTED
-        return ignore(Code.RATE_LIMITED, "the peer sends more than it may (LP-6422)")
+        return self._rates.peer_answer(peer, size)
 
     def judge(
         self,
@@ -451,7 +459,11 @@ class Judge:
         if candidate.announcement is not None:
             distance = abs(now_ms - candidate.announcement.timestamp_ms)
             if distance > self._config.announcement_age_max_ms:
-                return ignore(Code.TIMESTAMP_INVALID, "the announcement is not of now (G9)")
+                return ignore(
+                    Code.TIMESTAMP_INVALID,
+                    f"the announcement is {distance / 1000:,.1f} s from our clock; tolerance "
+                    f"{self._config.announcement_age_max_ms / 1000:g} s (G9)",
+                )
         verdict = ACCEPTED
         if candidate.blob is not None:
             verdict = check_blob(candidate.header, candidate.blob)
@@ -505,7 +517,10 @@ class Judge:
             return announced
         network = self._config.bound_network
         holds = verify_header_bound(header, network) if network else verify_header(header)
-        return signature_verdict(holds=holds)
+        verdict = signature_verdict(holds=holds)
+        if network and not holds:
+            return replace(verdict, reason=f"{verdict.reason}; sign bound to network {network!r}")
+        return verdict
 
     def _proven(
         self,

@@ -37,7 +37,7 @@ def test_a_receipt_says_why_others_will_not_have_the_message(bench: Any) -> None
     assert (receipt.stored, receipt.code, receipt.verdict) == (True, Code.OK, VerdictKind.ACCEPT)
     assert receipt.reason == (
         "stored here; this node's clock is 300.0 s ahead of the median clock of 5 peers, the "
-        "timestamp 300.0 s ahead of it; 30 s are allowed: others refuse it as live until the clock "
+        "timestamp 300.0 s ahead of them; tolerance 30 s: others refuse it as live until the clock "
         "is set (G36)"
     )
     assert bench.doors.receipts([receipt.digest])[0].reason == receipt.reason

@@ -1,0 +1,238 @@
+"""Why does nothing arrive? Findings from what a running node tells. Pure.
+
+Each function takes answers of ``/v1/status``, ``/v1/limits`` or ``/v1/policies``. Reasons are the
+node's own words, so that a receipt, its log, its dashboard and `luxrelay doctor` agree. What an
+older node does not tell is noted, never taken to be well.
+
+Source: decisions G36, G37, P79.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.answers import Head
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.policy import default_policy
+
+Said = Mapping[str, Any]
+"""An answer of the node."""
+_SET_CLOCK: Final = "set the machine's clock, and keep it by NTP"
+_REMEDIES: Final = {
+    "invalid_namespace": "list the topic as a [[namespace]], or `luxrelay namespace follow` it",
+    "policy_violation": "give all relays one policy_file; sign with its hash, as a listed writer",
+    "timestamp_invalid": "compare the clocks of sender and relay",
+    "rate_limited": "send more slowly, or raise that rate in [limits] or in the policy",
+    "sequence_gap": "sign at the receipt's expectedSeq; give the relay sync.peers",
+    "invalid_signature": "sender and relays need the same node.signing and node.network",
+    "store_full": "raise the bound of [store] that is named",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """What one check found."""
+
+    check: str
+    """What was looked at."""
+    state: str
+    """``ok``, ``note`` (works without) or ``fail``."""
+    found: str
+    """What is there."""
+    remedy: str = ""
+    """What to do, unless all is well."""
+
+
+def _unless(check: str, found: str, remedy: str, *, wrong: object, state: str = "fail") -> Finding:
+    return Finding(check, state, found, remedy) if wrong else Finding(check, "ok", found)
+
+
+def of_status(
+    status: Said, asked_ms: int, answered_ms: int, network: str | None
+) -> Iterator[Finding]:
+    """Yield clocks, network, peers, catch-up and refusals.
+
+    Args:
+        status: The node's status.
+        asked_ms: This machine's clock before the question, Unix milliseconds.
+        answered_ms: The same after the answer.
+        network: The name that is expected; None for any.
+
+    """
+    name, health = status["network"], status.get("network_health", {})
+    if network not in (None, name):
+        yield Finding(
+            "network",
+            "fail",
+            f"the node is of {name!r}, not {network!r}",
+            "set node.network and restart it, or ask another relay",
+        )
+    elif health.get("foreign"):
+        yield Finding(
+            "network",
+            "note" if status["peers"] else "fail",
+            f"a peer was refused: {health['foreign']}",
+            "give all relays the same node.network",
+        )
+    else:
+        yield Finding("network", "ok", name)
+    if "reasons" not in health:
+        yield Finding(
+            "clock", "note", "not told, nor refusals", "the node is older than this command"
+        )
+    else:
+        yield _clock(health)
+        yield _own_clock(status["time_ms"], asked_ms, answered_ms)
+        yield from _refusals(health["reasons"])
+    yield from _peers(status)
+    if status.get("fault"):
+        yield Finding("store", "fail", status["fault"], "make room on the disk; see the log")
+
+
+def _clock(health: Said) -> Finding:
+    clock, found = health["clock"], health["clock_text"]
+    beyond = abs(clock["offset_ms"]) > LIVE_TOLERANCE_MS
+    if clock["state"] == "unknown":
+        remedy = "too few peers to tell whose clock is wrong: compare each with NTP" * beyond
+        return Finding("clock", "fail" if beyond else "note", found, remedy)
+    return _unless(
+        "clock",
+        found,
+        _SET_CLOCK,
+        wrong=clock["state"] != "right",
+        state="fail" if beyond else "note",
+    )
+
+
+def _own_clock(theirs_ms: int, asked_ms: int, answered_ms: int) -> Finding:
+    ahead_ms = min(max(theirs_ms, asked_ms), answered_ms) - theirs_ms  # a slow answer is no offset
+    found = (
+        f"this machine is {abs(ahead_ms) / 1000:,.1f} s {'behind' if ahead_ms < 0 else 'ahead of'} "
+        f"the node; tolerance {LIVE_TOLERANCE_MS / 1000:g} s"
+    )
+    return _unless(
+        "own clock", found, "set whichever clock is wrong", wrong=abs(ahead_ms) > LIVE_TOLERANCE_MS
+    )
+
+
+def _refusals(reasons: Sequence[Said]) -> Iterator[Finding]:
+    if not reasons:
+        yield Finding("refusals", "ok", "none for topic, policy, clock or rate in the last minute")
+    for each in reasons:  # notes: any stranger can cause them
+        found = f"{each['count']:,} at {each['door']} in the last minute: {each['last']}"
+        yield Finding("refusals", "note", found, _REMEDIES.get(each["code"], ""))
+
+
+def _peers(status: Said) -> Iterator[Finding]:
+    count, named = len(status["peers"]), status.get("configured_peers")
+    found = f"{count} connected" + ("" if named is None else f", {named} configured")
+    if named:
+        remedy = "check addresses, peer ids and firewalls of gossip.peers and gossip.bootstrap"
+        yield _unless(
+            "peers", found, remedy, wrong=count < named, state="note" if count else "fail"
+        )
+    else:
+        remedy = "messages stay on this relay; name others in gossip.peers"
+        yield _unless("peers", found, remedy, wrong=not count, state="note")
+    if silence := status.get("network_health", {}).get("silence"):
+        yield Finding("peers", "fail", silence, "check the network between the relays")
+    catch_up = status["catch_up"]
+    if catch_up["complete"] is not None:
+        found = "complete" if catch_up["complete"] else "not complete"
+        found += f" after {catch_up['runs']:,} runs, {catch_up['failures']:,} failed calls"
+        remedy = "if this lasts, check the addresses and certificates of sync.peers"
+        yield _unless("catch-up", found, remedy, wrong=not catch_up["complete"], state="note")
+
+
+def of_rates(limits: Said) -> Finding:
+    """Return the rates in force."""
+    parts = [
+        f"{who} {rate:,}/s (burst {limits[f'{who}BurstMessages']:,})"
+        for who in ("sender", "namespace", "peer", "node")
+        if (rate := limits.get(f"{who}MessagesPerS"))
+    ]
+    if "requestsPerS" in limits:
+        parts.append(f"{limits['requestsPerS']:,} requests/s a token")
+    return Finding("rates", "ok", ", ".join(parts) or "none")
+
+
+def of_topic(
+    name: str,
+    namespace: NamespaceId,
+    status: Said,
+    policies: Sequence[Said],
+    expected: bytes | None,
+) -> Iterator[Finding]:
+    """Yield whether node and peers carry a topic, and whether its policy hash is ``expected``."""
+    entry = next((each for each in policies if each["namespaceId"][2:] == namespace.hex()), None)
+    if entry is not None:
+        hashes, peers = [each[2:] for each in entry["policyHashes"]], len(status["peers"])
+        mesh = next(
+            (n for topic, n in status["mesh"].items() if topic.endswith(namespace.hex())), None
+        )
+        found = f"{name} is carried" + (
+            "" if mesh is None else f"; {mesh} of {peers} peers in its mesh"
+        )
+        yield _unless(
+            "topic", found, "have the peers carry it too", wrong=peers and mesh == 0, state="note"
+        )
+    elif status.get("carry") == "open":
+        hashes = [default_policy(namespace).policy_hash.hex()]
+        yield Finding("topic", "ok", f"{name} is not in use yet; the node takes every topic")
+    else:
+        others = "".join(
+            f", {each['contentTopic'] or each['namespaceId']}" for each in policies[:5]
+        )
+        found = (
+            f"{name} ({namespace.hex()}) is not carried; the node carries {len(policies):,}{others}"
+        )
+        yield Finding("topic", "fail", found, _REMEDIES["invalid_namespace"])
+        return
+    other = f", not {expected.hex()}" if expected and expected.hex() not in hashes else ""
+    remedy = "sign with the node's hash, or give it the policy_file and SIGHUP"
+    yield _unless("policy", f"{name} has {' or '.join(hashes)}{other}", remedy, wrong=other)
+
+
+def of_heads(name: str, heads: Sequence[Head]) -> Finding:
+    """Return what is held of a topic, and where a lane has a hole."""
+    lanes = [each for each in heads if each.latest_seq]
+    holes = [each for each in lanes if each.contiguous_seq < each.latest_seq]
+    count = sum(each.messages for each in lanes)
+    found = f"{name}: {count:,} messages in {len(lanes):,} lanes"
+    if holes:
+        first = holes[0]
+        found += (
+            f", {len(holes):,} with a gap: {first.namespace_id.hex():.12} is complete up to "
+            f"{first.contiguous_seq:,} of {first.latest_seq:,}"
+        )
+        return Finding("held", "note", found, "name a relay that has the rest in sync.peers")
+    remedy = (
+        "all have expired: store.ttl_ms" if lanes else "nothing was published, or it was refused"
+    )
+    return _unless("held", found, remedy, wrong=not count, state="note")
+
+
+def of_positions(positions: Mapping[NamespaceId, int], heads: Sequence[Head]) -> Iterator[Finding]:
+    """Yield how a subscriber's saved positions stand to the heads of its topic."""
+    latest = {each.namespace_id: max(each.latest_seq, each.floor_seq) for each in heads}
+    beyond = [lane for lane, seq in positions.items() if seq > latest.get(lane, 0)]
+    if beyond:
+        found = (
+            f"{len(beyond):,} of {len(positions):,} lie beyond the node: {beyond[0].hex():.12} is "
+            f"at {positions[beyond[0]]:,}, the node at {latest.get(beyond[0], 0):,}"
+        )
+        yield Finding(
+            "positions",
+            "fail",
+            found,
+            "nothing up to them is told; remove the file if the relay has lost its store",
+        )
+    behind = sum(max(0, seq - positions.get(lane, 0)) for lane, seq in latest.items())
+    gone = sum(max(0, each.floor_seq - positions.get(each.namespace_id, 0)) for each in heads)
+    found = f"{behind:,} sequences behind the node, {gone:,} of them expired"
+    yield _unless(
+        "positions", found, "read sooner, or raise store.ttl_ms", wrong=gone, state="note"
+    )
