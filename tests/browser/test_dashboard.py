@@ -85,6 +85,11 @@ def shows(text: str) -> str:
     return f"document.getElementById('messages').textContent.includes({json.dumps(text)})"
 
 
+def texts(selector: str, part: str = "textContent") -> str:
+    """Return a script that gives a part of each element that a selector finds."""
+    return f"[...document.querySelectorAll('{selector}')].map(each => each.{part})"
+
+
 READY = "document.getElementById('health').dataset.state === 'good'"
 
 
@@ -121,11 +126,13 @@ def test_it_survives_a_restart_of_the_node(node: Any, browser: Browser) -> None:
 
     assert node.stop() == 0
     browser.until("document.getElementById('health-text').textContent === 'Reconnecting'")
+    assert not browser.evaluate("at('stale').hidden")
     runtime = node.start()
     browser.until(READY, seconds=30)
     signer = LaneSigner(SigningKey.generate(), topic_namespace(TOPICS[0]))
     publish(node, runtime, b"back again", token_of(node, "publish"), signer)
     browser.until(shows("back again"))
+    assert browser.evaluate("at('stale').hidden")
 
     assert browser.errors == []
 
@@ -138,6 +145,9 @@ def test_a_locked_node_asks_for_a_token(node: Any, browser: Browser) -> None:
     browser.open(f"http://{runtime.gateway}/", dark=False)
     browser.until("!document.getElementById('door').hidden")
     assert browser.evaluate("document.activeElement.id") == "token"
+    browser.picture("locked")
+    assert set(browser.evaluate(texts(".big b, .empty"))) == {"–", "Waiting for the node."}
+    assert browser.evaluate("at('store-meter').hidden")
 
     browser.command("Input.insertText", text=token)
     browser.evaluate("document.getElementById('door').requestSubmit()")
@@ -168,6 +178,49 @@ def test_what_needs_a_look_is_said_first(node: Any, browser: Browser) -> None:
 
         browser.until("!document.getElementById('alarm-list').textContent.includes('missing')")
     assert browser.errors == []
+
+
+def test_a_sender_has_one_name_and_a_refusal_its_reason(node: Any, browser: Browser) -> None:
+    """Lane and messages look alike, in no colour of a state; the page says what receipts say."""
+    runtime = node.start()
+    token, key = token_of(node, "publish"), SigningKey.generate()
+    publish(node, runtime, b"hello", token, LaneSigner(key, topic_namespace(TOPICS[0])))
+    browser.open(f"http://{runtime.gateway}/", dark=False)
+    browser.until(f"{READY} && {shows('hello')}")
+    with RelayClient(runtime.gateway, token=token) as client:
+        (refused,) = client.publish(
+            [LaneSigner(key, topic_namespace("/other")).sign(b"", time.time_ns() // 1_000_000)]
+        )
+    browser.until(f"at('alarm-list').textContent.includes({json.dumps(refused.reason)})")
+    browser.picture("refused")
+
+    (name,) = browser.evaluate(texts(".space td.mono"))
+    assert browser.evaluate(shows(name))
+    of_lane, of_message = browser.evaluate(texts(".swatch", "style.background"))
+    assert of_lane == of_message != ""
+    hues = browser.evaluate("Array.from(Array(999), (_, n) => parseInt(colour('0x' + n).slice(4)))")
+    assert 180 < min(hues) < max(hues) < 300
+    assert browser.evaluate("at('dup').textContent") == "–"
+
+
+def test_event_source_resumes_by_itself(node: Any, browser: Browser) -> None:
+    """A page's plain EventSource gets each message once over a restart of the node (P78)."""
+    runtime = node.start()
+    token = token_of(node, "publish")
+    signer = LaneSigner(SigningKey.generate(), topic_namespace(TOPICS[0]))
+    browser.open(f"http://{runtime.gateway}/", dark=False)
+    browser.evaluate(
+        f"var got = [], source = new EventSource('/v1/events?topic={TOPICS[0]}');"
+        "source.onmessage = e => { const {blob} = JSON.parse(e.data);"
+        " if (blob) got.push(atob(blob)) }; null"
+    )
+    publish(node, runtime, b"one", token, signer)
+    browser.until("got.length")
+    assert node.stop() == 0
+    publish(node, node.start(), b"two", token, signer)
+    browser.until("got.includes('two')", seconds=60)
+
+    assert browser.evaluate("got") == ["one", "two"]
 
 
 def test_what_others_say_stays_words(node: Any, browser: Browser) -> None:
@@ -274,6 +327,7 @@ def test_nothing_serious_for_the_accessibility_checker(
         browser.open(f"http://{runtime.gateway}/", dark=dark)
         browser.until("document.querySelectorAll('#peer-rows tr').length === 2", seconds=60)
         browser.until("document.querySelectorAll('#messages li').length >= 12", seconds=60)
+        assert browser.evaluate(texts("#peer-rows .swatch")) == []
         moments = 75 if SHOTS.name else 5
         busy = "rates().filter(each => each.all > 0).length"
         browser.until(f"{busy} > {moments}", seconds=200)

@@ -22,6 +22,7 @@ from luxrelay.errors import LuxRelayError
 from luxrelay.node.dashboard.state import (
     SAMPLE_MS,
     DashboardSources,
+    LaneSenders,
     Samples,
     glimpse_json,
     held_state,
@@ -88,6 +89,7 @@ class Dashboard:
         self._work = work
         self._config = config
         self._samples = Samples(sources)
+        self._senders = LaneSenders(sources.store)
         self._tick = trio.Event()
         self._state: dict[str, Any] = {}
         self.watchers = 0
@@ -99,7 +101,7 @@ class Dashboard:
             sample = self._samples.take()
             if self.watchers:
                 with suppress(LuxRelayError):  # busy, or the store is closing: the next second
-                    held = await self._work.run(lambda: held_state(self._sources))
+                    held = await self._work.run(lambda: held_state(self._sources, self._senders))
                     self._state = {**held, "net": network_state(self._sources), "sample": sample}
             tick, self._tick = self._tick, trio.Event()
             tick.set()

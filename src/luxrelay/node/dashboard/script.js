@@ -7,6 +7,7 @@ const LATENCY_SAMPLES = 60;
 const RETRY_FIRST_MS = 500;
 const RETRY_MOST_MS = 5000;
 const SILENCE_MS = 15000;
+const WAITING = "Waiting for the node.";
 const DOORS = ["gossip", "publish", "sync"];
 
 const at = (id) => document.getElementById(id);
@@ -51,10 +52,10 @@ function ago(ms, now) {
 
 const short = (id) => (id.startsWith("0x") ? id.slice(2) : id).slice(0, 10) + "…";
 
-function hue(text) {
-  let sum = 7;
-  for (let i = 0; i < text.length; i += 1) sum = (sum * 31 + text.charCodeAt(i)) >>> 0;
-  return sum % 360;
+// Cyan to violet, in three shades: red, amber and green say how things are, never who somebody is.
+function colour(id) {
+  const number = parseInt(id.slice(2, 8), 16);
+  return `hsl(${190 + (number % 6) * 20} 70% ${48 + (Math.floor(number / 6) % 3) * 13}%)`;
 }
 
 function make(tag, className, text) {
@@ -72,7 +73,7 @@ function shape(tag, attributes) {
 
 function swatch(text) {
   const node = make("span", "swatch");
-  node.style.background = `hsl(${hue(text)} 62% 55%)`;
+  node.style.background = colour(text);
   node.setAttribute("aria-hidden", "true");
   return node;
 }
@@ -172,12 +173,12 @@ function showSamples() {
   const series = rates();
   const lately = series.slice(-5);
   const mean = lately.length ? lately.reduce((sum, entry) => sum + entry.all, 0) / lately.length : 0;
-  say("rate", amount(mean));
+  say("rate", lately.length ? amount(mean) : "–");
   drawSpark(series);
   drawChart(series);
   if (page.samples.length > 1) {
     const received = recently("received"), again = recently("duplicates");
-    say("dup", received ? one.format(100 * again / received) + " %" : "0 %");
+    say("dup", received ? one.format(100 * again / received) + " %" : "–");
     const refused = recently("rejected");
     say("rejected", refused ? whole.format(refused) + " rejected in a minute" : "none rejected in a minute");
   }
@@ -185,7 +186,7 @@ function showSamples() {
   at("p99").className = (percentile(0.99) || 0) > LATE_MS ? "warn" : "";
   showAlarm();
   const half = percentile(0.5);
-  say("p50", half === null ? "no gossip in the last minute" : "half below " + within(half));
+  say("p50", page.samples.length < 2 ? "" : half === null ? "no gossip in the last minute" : "half below " + within(half));
 }
 
 function showState(state) {
@@ -199,10 +200,10 @@ function showState(state) {
   say("peers", whole.format(net.connected));
   const meshes = Object.values(net.mesh);
   const meshed = meshes.length ? Math.max(...meshes) : 0;
-  say("mesh-sum", `${whole.format(meshed)} in the mesh`);
+  say("mesh-sum", `(${whole.format(meshed)} in the mesh)`);
   say("peers-note", `${whole.format(meshes.length)} topic${meshes.length === 1 ? "" : "s"}, ${whole.format(net.pending)} in validation`);
   say("stored", amount(store.messages));
-  say("stored-max", `messages`);
+  say("stored-max", store.messages === 1 ? "message" : "messages");
   const used = Math.min(100, 100 * store.sizeBytes / store.maxBytes);
   const meter = at("store-meter");
   meter.setAttribute("aria-valuenow", used.toFixed(1));
@@ -212,6 +213,9 @@ function showState(state) {
   say("window", store.windowS ? span(store.windowS) : "–");
   say("stored-note", `${size(store.sizeBytes)} of ${size(store.maxBytes)}`);
   page.state = state;
+  meter.hidden = false;
+  at("stale").hidden = true;
+  if (!page.messages.length) drawMessages();
   showAlarm();
   showCare(state);
   showSpaces(state);
@@ -226,9 +230,10 @@ function concerns(state) {
   const warnings = state.warnings || [];
   if (!state.healthy) found.push(["Not ready.", state.fault || warnings[0] || "The log says why."]);
   for (const each of warnings) found.push(["The network says:", each + "."]);
+  for (const each of state.reasons) found.push([`${whole.format(each.count)} refused at ${each.door} in the last minute:`, each.last + "."]);
   if (!net.connected && state.uptimeS > LONELY_S) found.push(["No peer is connected.", "Nothing is heard from other relays, and what is published stays here."]);
   for (const each of state.namespaces) if (each.missing) found.push([`${whole.format(each.missing)} ${each.missing === 1 ? "message is" : "messages are"} missing in ${each.topic || short(each.id)}.`, "No peer has brought them yet; its lanes below say where."]);
-  if (catchUp.runs && !catchUp.complete) found.push(["Catch-up is behind.", "A relay of sync.peers is away, or has not what is missing."]);
+  if (catchUp.runs && catchUp.complete === false) found.push(["Catch-up is behind.", "A relay of sync.peers is away, or has not what is missing."]);
   if (late !== null && late > LATE_MS) found.push([late === Infinity ? "Messages come late: 1 in 100 takes more than 30 s." : `Messages come late: 99 % within ${within(late)}.`, "Below 500 ms is healthy; the node, a peer or a sender's clock is slow."]);
   if (refused) found.push([`${whole.format(refused)} ${refused === 1 ? "message was" : "messages were"} rejected in the last minute.`, "Refused in the table of peers says who sends them."]);
   if (used > FULL_PERCENT) found.push([`The store is ${whole.format(used)} % full.`, "Soon the oldest messages go before their time."]);
@@ -257,10 +262,10 @@ function clockText(clock) {
 function showCare(state) {
   const { gc, archive, catchUp, store } = state;
   const rows = [
-    ["Catch-up", catchUp.complete == null ? "no peers to ask" : (catchUp.complete ? "complete" : (catchUp.runs ? "behind" : "not yet")), catchUp.complete === false && Boolean(catchUp.runs)],
+    ["Catch-up", catchUp.complete == null ? "no sync peers" : (catchUp.complete ? "complete" : (catchUp.runs ? "behind" : "not yet")), catchUp.complete === false && Boolean(catchUp.runs)],
     ["Clock against peers", clockText(state.clock || {}), state.clock && (state.clock.state === "off" || state.clock.state === "wrong")],
     ["Missing messages", whole.format(state.namespaces.reduce((sum, each) => sum + each.missing, 0)), state.namespaces.some((each) => each.missing)],
-    ["Fetched by catch-up", whole.format(catchUp.stored || 0), false],
+    ["Fetched by catch-up", whole.format(state.sample.accepted.sync), false],
     ["Calls that failed", whole.format(catchUp.failures || 0), false],
     ["Deletion cycles", whole.format(gc.cycles) + (gc.running ? ", one runs" : ""), false],
     ["Deleted in time", whole.format(gc.deleted), false],
@@ -268,7 +273,7 @@ function showCare(state) {
     ["Refused, no room", whole.format(store.refused), store.refused > 0],
     ["Archive follows", archive.handoffs ? whole.format(archive.handoffs) + " namespaces" : "none", false],
     ["Waiting for it", whole.format(archive.held), false],
-    ["Read from memory", one.format(store.hitRate * 100) + " %", false],
+    ["Read from memory", store.hitRate ? one.format(store.hitRate * 100) + " %" : "–", false],
     ["Clock", gc.clockMovedMs ? "jumped " + span(Math.abs(gc.clockMovedMs) / 1000) : "steady", gc.clockMovedMs !== 0],
   ];
   const list = at("care");
@@ -308,7 +313,7 @@ function fillSpaces(box, state) {
     const title = make("div", "title");
     title.append(make("strong", "", each.topic || "namespace"), make("span", "mono", short(each.id)));
     const facts = make("div", "facts");
-    facts.append(fact(each.messages === 1 ? "message" : "messages", whole.format(each.messages)), fact(each.lanes === 1 ? "sender" : "senders", whole.format(each.lanes) + (each.more ? "+" : "")), fact("", size(each.sizeBytes)), fact("", "newest " + ago(each.latestMs, state.ms)));
+    facts.append(fact(each.messages === 1 ? "message" : "messages", whole.format(each.messages)), fact(each.lanes === 1 ? "sender" : "senders", whole.format(each.lanes) + (each.more ? "+" : "")), fact("", size(each.sizeBytes)), fact("", each.latestMs ? "newest " + ago(each.latestMs, state.ms) : ""));
     if (each.missing) facts.append(fact("missing", whole.format(each.missing), true));
     space.append(title, facts);
     if (each.heads.length) space.append(lanesTable(each, state.ms));
@@ -326,7 +331,7 @@ function lanesTable(space, now) {
   const table = make("table");
   const caption = make("caption", "hidden", `Heads of the lanes of ${space.topic || space.id}`);
   const head = make("thead"), row = make("tr");
-  for (const [name, right] of [["Lane", 0], ["Head", 1], ["Complete to", 1], ["From", 1], ["Held", 1], ["Gaps", 1], ["Newest", 1]]) {
+  for (const [name, right] of [["Sender", 0], ["Head", 1], ["Complete to", 1], ["From", 1], ["Held", 1], ["Gaps", 1], ["Newest", 1]]) {
     const cell = make("th", right ? "n" : "", name);
     cell.scope = "col";
     row.append(cell);
@@ -336,8 +341,9 @@ function lanesTable(space, now) {
   for (const lane of space.heads) {
     const line = make("tr");
     const id = make("td", "mono");
-    id.append(swatch(lane.id), lane.lane ? short(lane.id) : "the namespace itself");
-    id.title = lane.id;
+    if (lane.sender) id.append(swatch(lane.sender), short(lane.sender));
+    else id.append(lane.lane ? "lane " + short(lane.id) : "the namespace itself");
+    id.title = (lane.sender ? `sender ${lane.sender}, ` : "") + `lane ${lane.id}`;
     line.append(id, make("td", "n", whole.format(lane.latestSeq)), make("td", "n", whole.format(lane.contiguousSeq)), make("td", "n", whole.format(lane.earliestSeq)), make("td", "n", whole.format(lane.messages)), make("td", lane.gaps ? "n warn" : "n", lane.gaps ? `${whole.format(lane.gaps)} (${whole.format(lane.missing)})` : "0"), make("td", "n", ago(lane.latestMs, now)));
     body.append(line);
   }
@@ -349,11 +355,12 @@ function lanesTable(space, now) {
 const TERMS = [["credit", "credit", 1], ["topic_penalty", "penalties", -1], ["application", "application", 1], ["colocation", "same address", -1], ["behaviour", "behaviour", -1]];
 
 function showPeers(net) {
+  say("peers-empty", "No peer is connected.");
   at("peers-empty").hidden = net.peers.length > 0;
   const rows = net.peers.map((peer) => {
     const line = make("tr");
     const id = make("td", "mono");
-    id.append(swatch(peer.peerId), peer.peerId.slice(0, 6) + "…" + peer.peerId.slice(-6));
+    id.append(peer.peerId.slice(0, 6) + "…" + peer.peerId.slice(-6));
     id.title = peer.peerId;
     const terms = make("td");
     const list = make("div", "terms");
@@ -361,7 +368,7 @@ function showPeers(net) {
       const value = peer.score ? peer.score[name] * sign : 0;
       if (value) list.append(make("span", value < 0 ? "minus" : "", `${words} ${value > 0 ? "+" : "−"}${one.format(Math.abs(value))}`));
     }
-    if (!list.children.length) list.append(make("span", "", "neutral"));
+    if (!list.children.length) list.append(make("span", "", peer.score ? "neutral" : "not scored yet"));
     terms.append(list);
     line.append(id, make("td", peer.score && peer.score.score < 0 ? "n warn" : "n", peer.score ? one.format(peer.score.score) : "–"), terms, make("td", "n", whole.format(peer.accepted || 0)), make("td", "n", whole.format(peer.duplicates || 0)), make("td", "n", whole.format((peer.rejected || 0) + (peer.malformed || 0))), make("td", "n", size(peer.bytesIn || 0)), make("td", "n", size(peer.bytesOut || 0)), make("td", "n", whole.format(peer.queuedFrames || 0)));
     return line;
@@ -402,7 +409,7 @@ function drawMessages(fresh) {
     list.replaceChildren(...page.messages.filter(wanted).map(messageRow));
   }
   at("messages-empty").hidden = list.children.length > 0;
-  say("messages-empty", page.messages.length ? "No message contains that." : "Nothing is stored yet.");
+  say("messages-empty", page.messages.length ? "No message contains that." : page.state ? "No message since the node started." : WAITING);
 }
 
 // ---------------------------------------------------------------- the connection
@@ -411,6 +418,10 @@ function health(state, words) {
   const pill = at("health");
   if (pill.dataset.state !== state) pill.dataset.state = state;
   say("health-text", words);
+  if (state === "waiting" && page.state) {
+    say("stale", `No connection: this is how things stood at ${clock.format(page.state.ms)}.`);
+    at("stale").hidden = false;
+  }
 }
 
 function take(said) {

@@ -13,7 +13,7 @@ Source: docs/how-to/dashboard.md; LP-6491; user-10.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -25,7 +25,8 @@ from luxrelay.node.gateway.calls import hex_text
 from luxrelay.node.gateway.http import peer_rows
 from luxrelay.node.stages.deliver import Glimpse, LatencyHistogram
 from luxrelay.node.stages.verify import VerdictCounts
-from luxrelay.store import RelayStore
+from luxrelay.store import NamespaceQuery, RelayStore
+from luxrelay.wire import from_hex
 
 SAMPLES_MAX: Final = 180
 """Samples kept: three minutes."""
@@ -109,12 +110,38 @@ def network_state(sources: DashboardSources) -> dict[str, Any]:
     }
 
 
-def held_state(sources: DashboardSources) -> dict[str, Any]:
+class LaneSenders:
+    """Whose the lanes on the page are; one message of each is read, once. One thread at a time."""
+
+    def __init__(self, store: RelayStore) -> None:
+        """Read from ``store``."""
+        self._store = store
+        self._known: dict[str, str] = {}
+
+    def name(self, rows: Iterable[dict[str, Any]], now_ms: int) -> None:
+        """Give rows their ``sender``, empty where it is not known; other lanes are forgotten."""
+        known, reads = {}, 0
+        for row in rows:
+            sender = self._known.get(row["id"], "")
+            if not sender and row["lane"] and row["messages"] and reads < LANES_MAX:
+                reads += 1
+                query = NamespaceQuery(
+                    namespace_id=NamespaceId(from_hex(row["id"])), limit=1, descending=True
+                )
+                for message in self._store.query(query, now_ms).messages:
+                    sender = hex_text(message.header.sender_address)
+            row["sender"] = known[row["id"]] = sender
+        self._known = known
+
+
+def held_state(sources: DashboardSources, senders: LaneSenders) -> dict[str, Any]:
     """Return store, catch-up and namespaces; called in a worker thread."""
     now_ms = sources.clock_ms()
     store = sources.store.stats()
     status = sources.status()
     healthy, why = sources.healthy()
+    namespaces = [_namespace(sources.store, each) for each in sources.namespaces()]
+    senders.name((row for each in namespaces for row in each["heads"]), now_ms)
     return {
         "ms": now_ms,
         "info": dict(sources.info),
@@ -122,6 +149,7 @@ def held_state(sources: DashboardSources) -> dict[str, Any]:
         "healthy": healthy,
         "fault": str(why.get("fault", "")) or _down(why.get("down", ())),
         "warnings": list(why.get("warnings", ())),
+        "reasons": list(why.get("reasons", ())),
         "clock": dict(why.get("clock", {})),
         "store": {
             "messages": store.messages,
@@ -146,7 +174,7 @@ def held_state(sources: DashboardSources) -> dict[str, Any]:
         },
         "archive": {"handoffs": store.handoffs, "held": store.held, "lost": store.unread_evicted},
         "catchUp": status.get("catch_up", {}),
-        "namespaces": [_namespace(sources.store, each) for each in sources.namespaces()],
+        "namespaces": namespaces,
     }
 
 
