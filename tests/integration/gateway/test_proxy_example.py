@@ -1,8 +1,9 @@
-"""The proxies of docs/how-to/secure.md: what they send is answered as their page says."""
+"""The proxies of docs/how-to/tls-and-proxies.md: what they send is answered as it says."""
 
 from __future__ import annotations
 
 import re
+import ssl
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
@@ -10,10 +11,13 @@ from typing import Any, Final
 
 import pytest
 
+from luxrelay.client import RelayClient
+from luxrelay.errors import ClientRefusedError
+
 from .conftest import Stand
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
-PAGE: Final = (Path(__file__).resolve().parents[3] / "docs/how-to/secure.md").read_text()
+PAGE: Final = (Path(__file__).resolve().parents[3] / "docs/how-to/tls-and-proxies.md").read_text()
 NAME: Final = "relay.example.org"
 Maker = Callable[..., Stand]
 
@@ -90,3 +94,31 @@ def test_what_the_proxies_of_the_page_send_is_taken(
         answers = [asked(stand, proxy(liar(n), client))[:13] for n in range(30)]
         assert any(b" 429 " in answer for answer in answers)
     assert b" 200 " in asked(stand, proxy(own, "192.0.2.4"))[:13]
+
+
+@pytest.mark.parametrize("page", ["tls-and-proxies", "containers"])
+def test_a_relay_with_the_file_of_a_page_speaks_tls(
+    new_node: Callable[[str], Any], certificate: tuple[str, str], page: str
+) -> None:
+    """Only ports and paths are others; reading needs a token."""
+    text = (Path(__file__).resolve().parents[3] / f"docs/how-to/{page}.md").read_text()
+    keys = tomllib.loads(
+        re.sub(r"964\d", "0", re.findall(r"```toml\n(.*?)```", text, re.DOTALL)[0])
+    )
+    node = new_node("relay")
+    node.topics = [each["content_topic"] for each in keys.pop("namespace")]
+    keys["node"]["data_dir"] = "data"
+    keys["gateway"] |= {
+        "admin_listen": "",
+        "tls_certificate": certificate[0],
+        "tls_key": certificate[1],
+    }
+    node.sections |= keys
+    port = node.start().gateway.rpartition(":")[2]
+
+    with RelayClient(
+        f"https://localhost:{port}", tls=ssl.create_default_context(cafile=certificate[0])
+    ) as client:
+        assert client.described("/v1/limits")["network"] == "devnet"
+        with pytest.raises(ClientRefusedError, match="needs a token"):
+            client.described("/v1/status")

@@ -227,7 +227,7 @@ def test_a_message_that_never_fits_is_given_no_time(store: RelayStore, clock: Cl
 def test_a_rate_is_named_although_it_has_room_again(clock: Clock) -> None:
     """A fast one refills between the refusal and its wording; large numbers are written out."""
     rates = NodeRates(replace(GENEROUS, sender=Rate(2_000_000, burst_messages=1)), clock)
-    header = message_line(1)[0].header
+    header = next(message_line(1)).header
     assert rates.charge(header, PARENT, None)
     assert rates.over(header, PARENT, None)
     clock.now += 0.001
