@@ -133,6 +133,19 @@ def test_what_a_client_expects_is_compared(
         assert client.described("/v1/status")["catch_up"]["complete"] is None
 
 
+def test_the_context_and_the_file_of_sub(
+    relay: Any, doctor: Doctor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A topic alone is enough where `sub` needs no more."""
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    saved = str(tmp_path / "position.json")
+    assert not last_reason(relay, LaneSigner(SigningKey.generate(), topic_namespace("/second")))
+    assert main(["context", "add", "here", relay.gateway]) == main(["context", "use", "here"]) == 0
+    assert main(["sub", "/second", "--position", saved, "--count", "1"]) == 0
+
+    assert "ok positions" in doctor("--topic", "/second", "--position", saved)
+
+
 def test_another_network_is_named_on_both_sides(
     new_node: Maker, doctor: Doctor, eventually: Callable[..., Any]
 ) -> None:
@@ -174,7 +187,7 @@ def test_a_file_whose_node_does_not_run(new_node: Maker, doctor: Doctor) -> None
         text.replace("[sync]", '[sync]\ntls_certificate = "no.pem"\ntls_key = "no.key"'),
         text.replace("/ip4/127.0.0.1/", "/dns4/localhost/"),
         text + 'policy_file = "no.policy"\n',
-        text + "headers_only = true\n",
+        text.replace("[gossip]", "[gossip]\nglobal_topics = []") + "headers_only = true\n",
     ):
         node.config.write_text(wrong)
         assert "fail configuration" in doctor("--config", node.config)

@@ -18,7 +18,7 @@ from typing import Final
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.diagnosis import Finding
 from luxrelay.cli.doctor_relay import relay_findings
-from luxrelay.cli.gateway import add_gateway
+from luxrelay.cli.gateway import add_gateway, use_context
 from luxrelay.cli.installed import NODE, has_node
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import CATALOGUE, ArchiveError, LuxRelayError, UsageError
@@ -42,6 +42,9 @@ def register(commands: SubParsers) -> None:
         help="check this file, its peers, and the relay that runs with it",
     )
     add_gateway(parser, default=None)
+    parser.add_argument(
+        "--context", metavar="NAME", help="ask its relay; --topic alone asks the current one"
+    )
     group = parser.add_mutually_exclusive_group()
     group.add_argument("--topic", metavar="TEXT", help="the topic on which nothing arrives")
     group.add_argument("--namespace", metavar="HEX", help="the same by its id")
@@ -67,6 +70,8 @@ def _run(arguments: argparse.Namespace) -> int:
     topic = arguments.topic or arguments.namespace
     if (arguments.policy_hash or arguments.position) and not topic:
         raise UsageError("--policy-hash and --position are of one topic", hint="give --topic")
+    if arguments.context or ((topic or arguments.network) and not arguments.config):
+        use_context(arguments)
     of_relay = arguments.config or arguments.gateway
     findings = [] if of_relay else [finding for check in _CHECKS for finding in check()]
     silent: LuxRelayError | None = None
