@@ -185,8 +185,7 @@ def public_routes(gateway: Gateway, streams: Streams) -> list[Route]:
             "Limits",
             scope=Scope.NOTHING,
         ),
-        _stream(streams),
-        *_events(streams),
+        *_subscriptions(streams),
     ]
 
 
@@ -365,7 +364,7 @@ def _stream(streams: Streams) -> Route:
     )
 
 
-def _events(streams: Streams) -> list[Route]:
+def _subscriptions(streams: Streams) -> list[Route]:
     both = (
         Param(
             name="format",
@@ -397,4 +396,4 @@ def _events(streams: Streams) -> list[Route]:
         bodies={JSON_TYPE: {"type": "object", "required": ["namespaces"]}},
         answers=events | problem_answers(415),
     )
-    return [get, post]
+    return [_stream(streams), get, post]
