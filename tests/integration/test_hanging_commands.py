@@ -181,7 +181,7 @@ def test_a_command_ends_and_says_what_it_waited_for(path: tuple[str, ...], folde
     kinds = ports_for(path, folder)
     with ExitStack() as stack, ThreadPoolExecutor(4) as pool:
         places = {kind: stack.enter_context(opened(make)).address for kind, make in kinds.items()}
-        if "--gateway" in COMMANDS[path]:
+        if "--relay" not in COMMANDS[path]:
             places["silence, TLS"] = f"https://{places['silence']}"
             places["clear, TLS"] = f"https://{places['garbage']}"
         cases = {kind: command(path, place, folder) for kind, place in places.items()}
