@@ -159,10 +159,13 @@ class World:
             relay.now_ms,
         )
         evicted, replaced = truth.tight and self._counted(relay) > truth.gone, []
-        for each, verdict in zip(found, verdicts, strict=True):
+        held = [truth.serves(each.header, now_ms) for each in found]
+        for each, verdict, was_held in zip(found, verdicts, held, strict=True):
             self.seen[f"{door} {verdict.code.name.lower()}"] += 1
             if verdict.accepted and slot_of(each.header) in truth.rows:
                 replaced.append(slot_of(each.header))
+            if door != "publish" and was_held and verdict.code is Code.DUPLICATE:
+                continue  # a batch is judged before it is written, and may bring the winner too
             rivals = sum(slot_of(other.header) == slot_of(each.header) for other in found)
             if door == "publish" and rivals > 1 and verdict.code is Code.CONTENTION:
                 continue  # the first of a batch keeps the slot, also when it then finds no room

@@ -121,6 +121,10 @@ class _Half:
     held: bool = False
     """The source's address owes; nothing is read from it."""
 
+    def flows(self) -> bool:
+        """Return whether the source is read from."""
+        return self.left is None and not self.over and not self.held
+
 
 @dataclass(slots=True, eq=False)
 class _Line:
@@ -456,7 +460,7 @@ class Entrance:
         half = forth if forth.source is at else back
         if events == selectors.EVENT_READ and half.left is None:
             self._pump(line, half)
-            if half.left is None and not half.over and not half.held:
+            if half.flows():
                 return  # all was passed on, as a rule: the system watches the same as before
         for half in line.halves:
             if half.sink is at and events & selectors.EVENT_WRITE and half.left is not None:
@@ -531,7 +535,7 @@ class Entrance:
         forth, back = line.halves
         for reading, writing in ((forth, back), (back, forth)):
             events = 0
-            if not reading.over and not reading.held and reading.left is None:
+            if reading.flows():
                 events |= selectors.EVENT_READ
             if writing.left is not None:
                 events |= selectors.EVENT_WRITE
