@@ -76,6 +76,7 @@ class Browser:
 
     def command(self, method: str, **params: Any) -> dict[str, Any]:
         """Return the result of a DevTools command."""
+        self._line.patience.begin(method)  # or all commands of a test share one minute
         self._number += 1
         number = self._number
         text = json.dumps({"id": number, "method": method, "params": params})
@@ -146,7 +147,9 @@ class Browser:
             width=width, height=height, deviceScaleFactor=1, mobile=width < 600,
         )  # fmt: skip
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
-        self.command("Emulation.setEmulatedMedia", features=[scheme])
+        # Without a GPU animations cost much, and pictures would catch them half done.
+        still = {"name": "prefers-reduced-motion", "value": "reduce"}
+        self.command("Emulation.setEmulatedMedia", features=[scheme, still])
 
     def press(self, key: str) -> None:
         """Press a key."""
