@@ -89,13 +89,22 @@ def test_every_module_of_the_base_imports_without_the_node(base: Path) -> None:
     assert told.endswith("RelayStore needs luxrelay-node, which is not installed\n"), told
 
 
+def test_importing_the_client_loads_only_what_single_calls_need() -> None:
+    """Its time depends on the machine and is measured by bench/first_program.py; this does not."""
+    code = "import sys, luxrelay.client; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+
+    assert not {"Crypto", "coincurve", "wsproto", "anyio.from_thread", "asyncio"} & set(loaded)
+    assert "luxrelay.bus.semantics" not in loaded
+
+
 def test_the_help_says_which_commands_need_more(base: Path) -> None:
     """All others load."""
     done = python(base, "-m", "luxrelay", "--help")
 
     lines = [line.split() for line in done.stdout.replace("\n      ", " ").splitlines()]
     marked = {words[0] for words in lines if words[1:2] == ["needs"]}
-    assert {"node"} <= marked <= NEED_MORE, done.stderr
+    assert marked == NEED_MORE, done.stderr
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,9 @@
 """Messages as values: headers, keys, commitments, namespaces, verdicts. Pure."""
 
-from luxrelay.bus.authorization import Access, authorize_write
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from luxrelay.bus.fee import FeeKind, FeeProof
-from luxrelay.bus.fee_verifiers import FeeVerifiers
-from luxrelay.bus.finality import FinalityOracle, FinalityState
 from luxrelay.bus.header import (
     ContentId,
     Digest,
@@ -19,7 +19,6 @@ from luxrelay.bus.header import (
 from luxrelay.bus.hlc import HybridClock, pack_stamp, unpack_stamp
 from luxrelay.bus.keys import SigningKey, VerifyKey, verify_header
 from luxrelay.bus.kzg import KzgCommitment, kzg_available, kzg_commit, verify_kzg
-from luxrelay.bus.limits import LimitConfig, RateLimiter
 from luxrelay.bus.namespace import (
     Naming,
     create_namespace,
@@ -34,9 +33,7 @@ from luxrelay.bus.namespace import (
 )
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, TokenGate, WritersMode
 from luxrelay.bus.quota import QuotaLedger
-from luxrelay.bus.registry import PolicyRegistry, RegistryConfig
 from luxrelay.bus.schemes import SignatureScheme
-from luxrelay.bus.semantics import ValidationContext, validate
 from luxrelay.bus.sidecar import (
     CiphertextType,
     TFHECiphertext,
@@ -47,6 +44,36 @@ from luxrelay.bus.sidecar import (
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.bus.structure import validate_structure
 from luxrelay.bus.verdict import ACCEPTED, Code, Verdict, VerdictKind
+
+if TYPE_CHECKING:
+    from luxrelay.bus.authorization import Access, authorize_write
+    from luxrelay.bus.fee_verifiers import FeeVerifiers
+    from luxrelay.bus.finality import FinalityOracle, FinalityState
+    from luxrelay.bus.limits import LimitConfig, RateLimiter
+    from luxrelay.bus.registry import PolicyRegistry, RegistryConfig
+    from luxrelay.bus.semantics import ValidationContext, validate
+else:
+
+    def __getattr__(name: str) -> object:
+        """Load what only a relay judges with on first use; a client starts sooner without it."""
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+
+
+_HOMES = {
+    "Access": "authorization",
+    "authorize_write": "authorization",
+    "FeeVerifiers": "fee_verifiers",
+    "FinalityOracle": "finality",
+    "FinalityState": "finality",
+    "LimitConfig": "limits",
+    "RateLimiter": "limits",
+    "PolicyRegistry": "registry",
+    "RegistryConfig": "registry",
+    "ValidationContext": "semantics",
+    "validate": "semantics",
+}
 
 __all__ = [
     "ACCEPTED",

@@ -8,14 +8,6 @@ from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import Query, Search
 from luxrelay.client.http import AsyncRelayClient, RelayClient
 from luxrelay.client.lane import LaneSigner
-from luxrelay.client.session import LATEST, Place, Subscribe
-from luxrelay.client.stream import (
-    NO_RETRY,
-    PublishStream,
-    Retry,
-    subscribe,
-    subscribe_async,
-)
 from luxrelay.client.values import (
     Beyond,
     Checks,
@@ -35,6 +27,8 @@ from luxrelay.client.values import (
 if TYPE_CHECKING:
     from luxrelay.client.connection import Connection, connect
     from luxrelay.client.publisher import AsyncPublisher, Publisher, PublisherConfig, PublisherStats
+    from luxrelay.client.session import LATEST, Place, Subscribe
+    from luxrelay.client.stream import NO_RETRY, PublishStream, Retry, subscribe, subscribe_async
     from luxrelay.client.subscriber import (
         AsyncSubscriber,
         Subscriber,
@@ -91,6 +85,14 @@ _HOMES = {
     "Publisher": "publisher",
     "PublisherConfig": "publisher",
     "PublisherStats": "publisher",
+    "LATEST": "session",
+    "Place": "session",
+    "Subscribe": "session",
+    "NO_RETRY": "stream",
+    "PublishStream": "stream",
+    "Retry": "stream",
+    "subscribe": "stream",
+    "subscribe_async": "stream",
     "AsyncSubscriber": "subscriber",
     "Subscriber": "subscriber",
     "SubscriberConfig": "subscriber",
@@ -99,7 +101,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> object:
-    """Load publishers and subscribers on first use; single calls need no key files."""
+    """Load streams, publishers and subscribers on first use; single calls need none of them."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)

@@ -10,17 +10,16 @@ import ssl
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import anyio
-import anyio.from_thread
-import anyio.lowlevel
-from anyio.abc import ByteStream
-from anyio.streams.tls import TLSStream
 
 from luxrelay.client.exchange import Endpoint, Steps
 from luxrelay.client.waiting import Patience, addresses_of
 from luxrelay.errors import ClientUnreachableError
+
+if TYPE_CHECKING:
+    from anyio.abc import ByteStream
 
 Result = TypeVar("Result")
 _RECEIVE_BYTES: Final = 64 * 1024
@@ -160,6 +159,8 @@ class AsyncLine:
         """
         where = endpoint.place
         patience = Patience(timeout_s, where)
+        from anyio.streams.tls import TLSStream  # noqa: PLC0415  blocking clients do without
+
         stream: ByteStream | None = None
         try:
             stream = await _dialled_async(endpoint, patience)
@@ -266,9 +267,11 @@ async def in_background(call: Callable[..., Result], *values: Any) -> Result:
     Whoever is cancelled leaves the call to itself, and it does not hold the end of the program, as
     a worker thread of anyio would.
     """
+    from anyio import from_thread, lowlevel  # noqa: PLC0415  blocking clients do without
+
     found: list[tuple[Result | None, BaseException | None]] = []
     ended = anyio.Event()
-    token = anyio.lowlevel.current_token()
+    token = lowlevel.current_token()
 
     def work() -> None:
         try:
@@ -276,7 +279,7 @@ async def in_background(call: Callable[..., Result], *values: Any) -> Result:
         except BaseException as error:  # noqa: BLE001 - raised where it is waited for
             found.append((None, error))
         with suppress(RuntimeError):  # the loop is over: nobody waits
-            anyio.from_thread.run_sync(ended.set, token=token)
+            from_thread.run_sync(ended.set, token=token)
 
     threading.Thread(target=work, name="luxrelay-call", daemon=True).start()
     await ended.wait()

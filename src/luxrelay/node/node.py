@@ -44,7 +44,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from luxrelay import __version__
-from luxrelay.bus import SigningKey
+from luxrelay.bus import SigningKey, secp256k1
+from luxrelay.bus.hashes import keccak256
 from luxrelay.errors import ConfigError, LuxRelayError, MessagingError
 from luxrelay.files import PRIVATE_UMASK
 from luxrelay.keyfile import read_shared_key
@@ -302,6 +303,9 @@ class Node:
             ready: Told where the node listens, after ``started``.
 
         """
+        # These load their libraries on first use, which no message should wait for (P71).
+        secp256k1.backend()
+        keccak256(b"")
         self._started = started
         self._tell_ready = ready
         self._config = config
