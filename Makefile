@@ -86,8 +86,8 @@ trials: setup  ## inputs that once failed, and their siblings, each at a door of
 	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests -m 'trial and not long'
 
 .PHONY: first-hour
-first-hour: $(STAMPS)/packages  ## the demonstration as its help says, from an installed wheel: without the archive beside two busy loops, then with it; it fetches packages
-	$(BIN)/python tools/first_hour.py
+first-hour: $(STAMPS)/packages  ## from installed wheels: a user's first hour on Python 3.11 to 3.14, then the demonstration without the archive and with it; it fetches packages; ARGS="--python 3.12 --no-demo"
+	$(BIN)/python tools/first_hour.py $(ARGS)
 
 ##@ Longer runs
 .PHONY: mutants
@@ -97,6 +97,10 @@ mutants: setup  ## take each defence out; the test that is named for it must fai
 .PHONY: bench
 bench: setup $(STAMPS)/peers $(STAMPS)/interop-sds/peer.mjs $(if $(filter $(or $(PART),net),net),bench-peers)  ## benchmarks, ratios against a limit or a peer of the same run; PART=store for one
 	$(BIN)/python bench/measure.py $(PART)
+
+.PHONY: first-program
+first-program: $(STAMPS)/packages $(STAMPS)/peers  ## install, lines and latency of a first program beside nats-py and @waku/sdk; writes docs/explanation/first-program.md
+	$(BIN)/python bench/first_program.py --write
 
 # The other makes of gossipsub: what cannot be built here is named in its rows and stops nothing.
 .PHONY: bench-peers

@@ -1,15 +1,21 @@
-"""What somebody meets in the first hour, from an installed wheel: the demonstration of the help.
+"""What somebody meets in the first hour, from installed wheels.
 
-A wheel is built and installed into an environment of its own, once as it is and once with the extra
-``archive``; in each the example of ``luxrelay demo --help`` is run to the letter, in a new folder.
-The one without the archive runs beside two processes that do nothing but compute: there the relays
-are most of the work. The report has to say that all held, and nothing of a run may be left.
+``make wheel`` builds both. For each Python the base is installed alone into a clean environment,
+without a compiler and within its limits, and both into another; first_hour_user.py plays a user
+between the two. A client on 3.14, where that is found, speaks to a relay on this interpreter.
 
-Usage: ``python tools/first_hour.py [FOLDER]``; exit code 1 when something does not hold.
+Then the example of ``luxrelay demo --help`` is run to the letter, in a new folder, without the
+extra ``archive`` and with it. The first runs beside two processes that do nothing but compute:
+there the relays are most of the work. The report has to say that all held, and nothing of a run may
+be left.
+
+Usage: ``python tools/first_hour.py [FOLDER] [--python 3.12 ...] [--no-demo]``; exit code 1 when
+something does not hold.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import re
@@ -18,48 +24,120 @@ import shutil
 import subprocess
 import sys
 import time
-import venv
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from zipfile import ZipFile
 
-ROOT = Path(__file__).resolve().parents[1]
-NODE = ROOT / "packaging" / "node"
-RUN_S = 1200
-"""Longest time of one command, seconds; a bound for a hang, not for a slow machine."""
+sys.path.append(str(Path(__file__).resolve().parents[1] / "bench"))
+
+from environments import ROOT, RUN_S, build_wheels, footprint, import_s, install, output
+
 ACCOUNTS = ("stored", "unaccounted")
 """What must be 0 of the broken messages."""
+OWN = f"{sys.version_info.major}.{sys.version_info.minor}"
+NODE_PYTHONS = ("3.11", "3.12", "3.13")
+PYTHONS = (*NODE_PYTHONS, "3.14")
+PACKAGES_BELOW, MEGABYTES_BELOW = 12, 30
+"""Limits of an installation of the base on Linux, itself and bytecode included."""
 
 
 def main(words: Sequence[str]) -> int:
-    """Build, install and run; say what took how long."""
-    folder = Path(words[0]).resolve() if words else ROOT / "build" / "first-hour"
+    """Build, install and run; say what took how long, and which Python was not tried."""
+    parser = argparse.ArgumentParser(description="the first hour, from installed wheels")
+    parser.add_argument("folder", nargs="?", type=Path, default=ROOT / "build" / "first-hour")
+    parser.add_argument("--python", nargs="+", choices=PYTHONS, default=PYTHONS)
+    parser.add_argument("--no-demo", action="store_true", help="leave the demonstrations out")
+    arguments = parser.parse_args(words)
+    folder = arguments.folder.resolve()
     shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
-    run(
-        [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", folder, ROOT, NODE],
-        folder, "build the wheel",
-    )  # fmt: skip
-    (wheel,) = folder.glob("luxrelay_node-*.whl")
-    faults = demonstrate(folder / "core", wheel, "", busy=2)
-    faults += demonstrate(folder / "archive", wheel, "archive", busy=0)
+    found = {version: interpreter(version) for version in (OWN, *arguments.python)}
+    with timed("make wheel"):
+        wheels = build_wheels()
+    faults = wheel_faults(wheels)
+    there = {version: path for version, path in found.items() if path}
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        for more in pool.map(lambda each: prepare(folder / each, there[each], wheels), there):
+            faults += more
+        list(pool.map(lambda each: play(folder, each), there))
+    if not arguments.no_demo:
+        python = folder / OWN / "node" / "bin" / "python"
+        faults += demonstrate(folder / "core", python, "", busy=2)
+        faults += demonstrate(folder / "archive", python, "archive", busy=0)
+    for version in sorted(found.keys() - there.keys()):
+        print(f"PYTHON {version} NOT TRIED: no python{version} on PATH or in pyenv")
+        if version in NODE_PYTHONS:
+            faults.append(f"Python {version} is missing; --python names those to try")
     for fault in faults:
         print(f"FAULT {fault}", flush=True)
     return 1 if faults else 0
 
 
-def demonstrate(folder: Path, wheel: Path, extra: str, *, busy: int) -> list[str]:
-    """Install the wheel into a fresh environment and run the help's example; return faults."""
-    venv.create(folder / "env", with_pip=True)
-    python = folder / "env" / "bin" / "python"
-    (base,) = wheel.parent.glob("luxrelay-*.whl")
-    wanted = f"{wheel}[{extra}]" if extra else str(wheel)
-    run(
-        [python, "-m", "pip", "install", "-q", "-c", ROOT / "constraints.txt", base, wanted],
-        folder, f"install {wheel.name}{f' with {extra}' if extra else ''}",
-    )  # fmt: skip
+def interpreter(version: str) -> Path | None:
+    """Return a Python of a version that starts, which a shim of pyenv need not."""
+    if version == OWN:
+        return Path(sys.executable)
+    pyenv = Path(os.environ.get("PYENV_ROOT") or "~/.pyenv").expanduser()
+    for folder in (*os.get_exec_path(), *sorted(pyenv.glob("versions/*/bin"))):
+        path = shutil.which(f"python{version}", path=folder)
+        if path and not subprocess.run([path, "-V"], capture_output=True, check=False).returncode:
+            return Path(path).absolute()
+    return None
+
+
+def wheel_faults(wheels: Sequence[Path]) -> list[str]:
+    """Return what is wrong with the wheels: they are pure, and each source file is in one."""
+    names = []
+    for wheel in wheels:
+        with ZipFile(wheel) as files:
+            names += files.namelist()
+    faults = [f"{each.name} is not pure" for each in wheels if "py3-none-any" not in each.name]
+    counts = {name: names.count(name) for name in output(["git", "ls-files"], ROOT / "src").split()}
+    return faults + [f"{name} is in {count} wheels" for name, count in counts.items() if count != 1]
+
+
+def prepare(folder: Path, python: Path, wheels: Sequence[Path]) -> list[str]:
+    """Make the environments of the Python that the folder is named for; return faults."""
+    version = folder.name
+    with timed(f"{version}: install luxrelay"):
+        client = install(folder / "base", "--only-binary", ":all:", wheels[0], interpreter=python)
+    packages, megabytes = footprint(client)
+    size = f"{version}: {packages} packages, {megabytes:.1f} MB"
+    _, cpu_s = import_s(client, "luxrelay.client", runs=2)  # depends on the machine: not judged
+    print(f"{'':10}{size}; import luxrelay.client in {cpu_s:.2f} s of CPU", flush=True)
+    if version in NODE_PYTHONS:
+        with timed(f"{version}: install luxrelay-node"):
+            install(folder / "node", "--no-compile", *wheels, interpreter=python)
+    small = packages < PACKAGES_BELOW and megabytes < MEGABYTES_BELOW
+    return [] if small or sys.platform != "linux" else [f"the base is too large on {size}"]
+
+
+def play(folder: Path, version: str) -> None:
+    """Play the user on one Python; end here when that fails."""
+    relay = version if version in NODE_PYTHONS else OWN
+    work = folder / version / "work"
+    work.mkdir()
+    python, node = folder / version / "base/bin/python", folder / relay / "node/bin/luxrelay"
+    with timed(f"{version}: the user's first hour, with a relay on {relay}"):
+        output([python, ROOT / "tools" / "first_hour_user.py", node], work)
+
+
+@contextmanager
+def timed(what: str) -> Iterator[None]:
+    """Say how long a step took that succeeded."""
+    began = time.monotonic()
+    yield
+    print(f"{time.monotonic() - began:6.1f} s  {what}", flush=True)
+
+
+def demonstrate(folder: Path, python: Path, extra: str, *, busy: int) -> list[str]:
+    """Add an extra as the hints say, and run the help's example; return faults."""
+    folder.mkdir()
     if extra:
-        run([python, "-m", "luxrelay.archive.jars"], folder, "fetch the jars, as the README says")
+        with timed(f"install the extra {extra}"):
+            install(python.parents[1], f"luxrelay-node[{extra}]")
+        run([python, "-m", "luxrelay.archive.jars"], folder, "fetch the jars")
     work = folder / "work"
     work.mkdir()
     command, *rest = example(python)

@@ -46,7 +46,7 @@ def test_links_resolve(page: Path) -> None:
 
 
 TYPED = {
-    "README.md": "test_docs_commands.py",
+    "README.md": "first_hour/test_get_started.py",
     "docs/how-to/archive.md": "archive",
     "docs/how-to/operate.md": "test_docs_commands.py",
     "docs/how-to/secure.md": "test_docs_commands.py",
@@ -74,16 +74,14 @@ def test_every_page_with_commands_is_typed() -> None:
         assert (ROOT / "tests" / "integration" / place).exists()
 
 
-def test_readme_snippets_work() -> None:
-    """The configuration and the library example of the README are what they claim to be."""
+def test_the_readme_is_short_and_shows_the_measured_program() -> None:
+    """Below 120 lines, with one program of twenty at most; test_get_started.py runs it."""
     text = (ROOT / "README.md").read_text()
-    (config,) = re.findall(r"```toml\n(.*?)```", text, re.DOTALL)
     (example,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
 
-    parsed = parse_config(config, source="README.md", base=ROOT)
-    exec(compile(example, "README.md", "exec"), {})  # noqa: S102  our own documentation
-
-    assert len(parsed.namespaces) == 1
+    assert len(text.splitlines()) < 120
+    assert len(example.splitlines()) <= 20
+    assert (ROOT / "bench/first_programs/restart_luxrelay.py").read_text().endswith(example)
 
 
 def test_tutorial_configurations_parse() -> None:

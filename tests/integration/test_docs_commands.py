@@ -180,18 +180,15 @@ def test_the_tutorial(terminal: Terminal, eventually: Callable[..., Any]) -> Non
     assert "relay_store_messages 3.0" in terminal.type(metrics)
 
 
-def test_the_readme(terminal: Terminal, eventually: Callable[..., Any]) -> None:
-    """Its quick start: a node of its own making, a message published and read."""
-    init, run, keys, publish, query, simulate, doctor = typed("README.md")
-
-    terminal.type(init)
+def test_a_first_relay_from_a_profile(terminal: Terminal, eventually: Callable[..., Any]) -> None:
+    """A node of its own making, a message published and read over the sync port."""
+    terminal.type("luxrelay node init --profile messenger --topic /chat/1/room")
     terminal.move_listeners()
-    terminal.run_node(run, terminal.folder, eventually)
-    terminal.type(keys)
-    terminal.type(publish)
-    assert "hello" in terminal.type(query)
-    assert terminal.type(f"{simulate} --nodes 40")
-    terminal.type(doctor)
+    terminal.run_node("luxrelay node run --config relay.toml", terminal.folder, eventually)
+    terminal.type("luxrelay keys new alice.pem")
+    terminal.type("echo hello | luxrelay publish --key alice.pem --topic /chat/1/room")
+    assert "hello" in terminal.type("luxrelay query --topic /chat/1/room --lanes")
+    terminal.type("luxrelay doctor")
 
 
 def test_how_to_simulate(terminal: Terminal) -> None:

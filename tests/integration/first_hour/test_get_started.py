@@ -110,6 +110,19 @@ def test_the_page(
     assert "was edited" in run("dev", "--port", "9700", code=1)
 
 
+def test_the_readme(run: Run, begin: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    """Its commands, and its program, whose second run goes on behind the first."""
+    dev, pub, sub = (shlex.split(line)[1:] for line in typed("README.md"))
+    (program,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+
+    begin([*dev, "--port", "0"], "dev.log", "ready")
+    run(*pub)
+    assert run(*sub, "--count", "1") == "hello\n"
+    for _ in range(2):
+        exec(program, {})  # noqa: S102  our own page
+    assert capsys.readouterr().out.splitlines() == [f"{n + 1} order {n % 3}" for n in range(6)]
+
+
 def test_one_port_and_one_token(run: Run, node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """All four commands use a context; a topic that is not carried is told with those that are."""
     relay = started(
