@@ -40,7 +40,6 @@ REASONS = {
     "channel/sds.py:Sds.unacknowledged": "lets a test see when everything is acknowledged",
     "client/stream.py:NO_RETRY": "public: a publish that gives up at once",
     "client/stream.py:PublishStream": "public: publishing without an answer a message",
-    "client/subscriber.py:Subscriber.ack": "public: docs/how-to/errors-and-retries.md",
     "errors.py:RecordingError": "of the simulator; all errors stand in one module",
     "errors.py:ScenarioError": "of the simulator; all errors stand in one module",
     "errors.py:SimulationError": "of the simulator; all errors stand in one module",

@@ -16,6 +16,8 @@ from luxrelay.bus.header import NamespaceId
 
 SeqRanges = Sequence[tuple[int, int]]
 """Ascending and disjoint, each with its first and last sequence."""
+NAMED_MAX: Final = 4096
+"""Positions that a client names when it subscribes, and that every gateway takes."""
 READ_MAX: Final = 65_536
 """Messages read into gaps that are known again when the stream brings them too."""
 GAPS_MAX: Final = 1024

@@ -102,6 +102,15 @@ class Announcer:
             self._size -= _weight(event)
             self._journal.remove(StateTable.EVENTS, event.position.to_bytes(8, "big"))
 
+    def discard(self, position: int) -> None:
+        """Forget one of the latest events, and none before it."""
+        for back, event in enumerate(reversed(self._events), 1):
+            if event.position == position:
+                del self._events[-back]
+                self._size -= _weight(event)
+                self._journal.remove(StateTable.EVENTS, position.to_bytes(8, "big"))
+                return
+
     def drain(self) -> list[Announce]:
         """Return what is to be told, in order."""
         out, self._out = self._out, []

@@ -302,6 +302,10 @@ class ChannelSession:
         else:
             self._sds.dispatch_failed(broadcast.message_id, now, error)
 
+    def discard(self, position: int) -> None:
+        """Forget one event, and none before it."""
+        self._announcer.discard(position)
+
     def taken(self, position: int) -> None:
         """Forget events up to a position: the application has dealt with them."""
         self._announcer.taken(position)

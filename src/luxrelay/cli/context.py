@@ -37,7 +37,7 @@ def register(commands: SubParsers) -> None:
         parser.add_argument("name", metavar="NAME", help="name of the context")
         parser.add_argument("--json", action="store_true", help="print the contexts as JSON")
     add.add_argument("url", metavar="ADDRESS", help="gateway of the relay: host:port or a URL")
-    add_token(add)
+    add_token(add, "no token")
     token = add_command(
         actions, "token", "print a context's token, for curl", "luxrelay context token", _token
     )
@@ -61,7 +61,8 @@ def _list(arguments: argparse.Namespace) -> int:
 
 
 def _add(arguments: argparse.Namespace) -> int:
-    context = RelayContext(arguments.url, chosen_token(arguments), arguments.token_in_clear)
+    token = chosen_token(arguments) if arguments.token_file else ""
+    context = RelayContext(arguments.url, token, arguments.token_in_clear)
     with Contexts.changed() as contexts:
         contexts.put(arguments.name, context)
         contexts.current = contexts.current or arguments.name

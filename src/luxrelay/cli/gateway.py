@@ -55,13 +55,13 @@ def use_context(arguments: argparse.Namespace) -> bool:
     """Take address and token from a context unless --gateway is given; False for neither.
 
     Raises:
-        ClientArgumentError: there is no context of the name.
+        ClientArgumentError: there is no context of the name, or --token-file lacks its relay.
         ClientFileError: the file of contexts cannot be read.
 
     """
     if arguments.gateway is not None:
         return True
-    context = Contexts.read().chosen(arguments.context)
+    context = Contexts.read().chosen(arguments.context, own_token=arguments.token_file is not None)
     if context is None:
         arguments.gateway = DEFAULT_GATEWAY
         return False
@@ -70,13 +70,16 @@ def use_context(arguments: argparse.Namespace) -> bool:
     return True
 
 
-def add_token(parser: argparse.ArgumentParser) -> None:
+def add_token(
+    parser: argparse.ArgumentParser,
+    default: str = f"the variable {TOKEN_VARIABLE} where no context is used",
+) -> None:
     """Add --token-file and --token-in-clear."""
     parser.add_argument(
         "--token-file",
         type=local_path,
         metavar="FILE",
-        help=f"file that holds the token (default: the variable {TOKEN_VARIABLE}; never an "
+        help=f"file that holds the token (default: {default}; never an "
         "argument, which others can read)",
     )
     add_token_in_clear(parser)
@@ -111,7 +114,7 @@ def chosen_token(arguments: argparse.Namespace) -> str:
 
     """
     if arguments.token_file is None:
-        return getattr(arguments, "context_token", "") or os.environ.get(TOKEN_VARIABLE, "").strip()
+        return getattr(arguments, "context_token", os.environ.get(TOKEN_VARIABLE, "").strip())
     try:
         data = read_bounded(arguments.token_file, _TOKEN_BYTES_MAX, private=True)
         return data.decode("ascii").strip()

@@ -22,6 +22,7 @@ from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any, Final
 
 from luxrelay.bus import Code, MsgHeader, VerdictKind
@@ -49,6 +50,8 @@ class QueuedMessage:
     """Its place among the payloads of this run, from 1; 0 for one of an earlier run."""
     awaited: bool = False
     """A caller waits for its outcome."""
+    recorded: bool = False
+    """It has lost its sequence, and stays in the state while it waits for another."""
     header: bytes = b""
     seq: int = 0
     sendings: int = 0
@@ -151,6 +154,8 @@ class Backlog:
                 free = free if below else min(free, message.seq)
         again += [each for each in self.signed if each.seq >= free]
         self.signed = [each for each in self.signed if each not in again]
+        for message in again:
+            message.recorded = True
         self._unsigned.extendleft(reversed(again))
         self.signer.next_seq = free
 
@@ -162,7 +167,9 @@ class Backlog:
     def state(self) -> dict[str, Any]:
         """Return what a later run has to know, as JSON."""
         signed = [[each.header.hex(), b64encode(each.payload).decode()] for each in self.signed]
-        return {"nextSeq": self.signer.next_seq, "signed": signed}
+        again = takewhile(lambda each: each.recorded, self._unsigned)
+        unsigned = [b64encode(each.payload).decode() for each in again]
+        return {"nextSeq": self.signer.next_seq, "signed": signed, "unsigned": unsigned}
 
     def restore(self, state: Any) -> None:
         """Go on from `state`; raises what a wrong form raises."""
@@ -177,6 +184,8 @@ class Backlog:
                 QueuedMessage(payload, header=header, seq=seq, sendings=1, in_doubt=True)
             )
             self.size_bytes += len(payload)
+        for blob in state.get("unsigned", ()):
+            self.add(QueuedMessage(b64decode(blob, validate=True), recorded=True))
 
     def _outdated(self, message: QueuedMessage, now_ms: int, *, moved: bool) -> bool:
         """Return whether a new header may pass where this one did not."""

@@ -231,6 +231,7 @@ def query(wanted: Query | Search, checks: Checks) -> Call[Page]:
             next_cursor=str(about["nextCursor"]),
             earliest_seq=int(about["earliestSeq"]),
             gaps=[SeqRange(int(gap["first"]), int(gap["last"])) for gap in about["gaps"]],
+            unanswered=about.get("unanswered") is True,
         )
 
     return Call(

@@ -1,6 +1,7 @@
 """`connect`: which relay a program speaks to, and the user's file of named relays (contexts).
 
-A context's token is sent to that context's address only.
+A context's token is sent to that context's address only, and no other token goes there unless the
+caller names that relay.
 
 Source: docs/tutorial/get-started.md; P75.
 """
@@ -88,16 +89,19 @@ def connect(
         connect_s: Seconds for which a relay that has never answered is tried again.
 
     Raises:
-        ClientArgumentError: the address or token cannot be used, or there is no such context.
+        ClientArgumentError: the address or token cannot be used, there is no such context, or a
+            token would go to the current context without that being named.
         ClientFileError: the file of contexts cannot be read.
 
     """
     if url is not None and context is not None:
         raise ClientArgumentError("an address and a context name two relays", hint="give one")
-    chosen = Contexts.read().chosen(context) if url is None else RelayContext(url)
-    chosen = chosen or RelayContext(DEFAULT_GATEWAY)
+    chosen = Contexts.read().chosen(context, own_token=bool(token)) if url is None else None
+    if chosen is None:
+        variable = os.environ.get(TOKEN_VARIABLE, "").strip()
+        chosen = RelayContext(DEFAULT_GATEWAY if url is None else url, variable)
     if token is None:
-        token = chosen.token or os.environ.get(TOKEN_VARIABLE, "").strip()
+        token = chosen.token
     in_clear = token_in_clear or chosen.token_in_clear
     Endpoint.of(chosen.url, token, token_in_clear=in_clear)
     return Connection(
@@ -168,11 +172,12 @@ class Contexts:
                 yield contexts
                 write_whole(path, json.dumps(asdict(contexts), indent=1).encode() + b"\n")
 
-    def chosen(self, name: str | None) -> RelayContext | None:
+    def chosen(self, name: str | None, *, own_token: bool = False) -> RelayContext | None:
         """Return the context of a name, or the current one if there is one.
 
         Raises:
-            ClientArgumentError: no context has the name.
+            ClientArgumentError: no context has the name; or the caller has its ``own_token`` and
+                names no relay, while the current one is not at the default address.
 
         """
         if name is not None and name not in self.named:
@@ -181,7 +186,14 @@ class Contexts:
                 where=f"known: {', '.join(sorted(self.named)) or 'none'}",
                 hint="add it with `luxrelay context add`",
             )
-        return self.named.get(name or self.current)
+        found = self.named.get(name or self.current)
+        if own_token and name is None and found is not None and found.url != DEFAULT_GATEWAY:
+            raise ClientArgumentError(
+                "a token is given without its relay",
+                where=f"the current context is {self.current}, at {found.url}",
+                hint="name the address (--gateway) or the context (--context) that it is for",
+            )
+        return found
 
     def put(self, name: str, context: RelayContext) -> None:
         """Add or replace a context.

@@ -38,6 +38,7 @@ from luxrelay.client.running import (
     as_bytes,
     interrupted,
     not_carried,
+    patiently,
 )
 from luxrelay.client.stream import may_retry
 from luxrelay.client.values import Outgoing
@@ -425,10 +426,11 @@ class AsyncPublisher(TopicUser):
 
     async def _review(self, refused: Sequence[QueuedMessage]) -> None:
         """Learn limits, policy and head as they are now, and decide on what was refused."""
-        limits = await self._limits()
-        policy_hash, rate = await self._client.call(_policy(self._parent))
-        head = await self._client.head(self.lane)
-        holes = await self._client.gaps(self.lane) if head.contiguous_seq < head.latest_seq else []
+        limits = await patiently(self._limits)
+        policy_hash, rate = await patiently(lambda: self._client.call(_policy(self._parent)))
+        head = await patiently(lambda: self._client.head(self.lane))
+        whole = head.contiguous_seq >= head.latest_seq
+        holes = [] if whole else await patiently(lambda: self._client.gaps(self.lane))
         own, shared = (
             (limits.get(f"{who}MessagesPerS", 0), limits.get(f"{who}BurstMessages", 0))
             for who in ("sender", "namespace")

@@ -12,6 +12,7 @@ import atexit
 import json
 import logging
 import sys
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
@@ -63,6 +64,8 @@ class TopicUser(ABC):
         self._stack = AsyncExitStack()
         self._failure: Exception | None = None
         self._entered = self._closed = False
+        self._receiver: anyio.TaskInfo | None = None
+        """The task that was given the last message."""
         self._change: anyio.Event | None = None
 
     async def __aenter__(self) -> Self:
@@ -84,14 +87,24 @@ class TopicUser(ABC):
         trace: TracebackType | None,
     ) -> None:
         try:
-            await self.finish(error)
+            await self.finish(error, by_receiver=self._receiver == anyio.get_current_task())
         finally:
             await self._end()
 
-    async def finish(self, error: BaseException | None = None) -> None:
-        """Do what the end of the block does, once; ``error`` is what ended the block."""
+    async def finish(
+        self, error: BaseException | None = None, *, by_receiver: bool = False
+    ) -> None:
+        """Flush or save, once.
+
+        Args:
+            error: What ended the block.
+            by_receiver: Who has the last message has left the block; nobody else knows its fate.
+
+        """
         if self._closed:
             return
+        if error is None and by_receiver:
+            self._handled()
         try:
             await self._close(error)
         except LuxRelayError as second:
@@ -110,6 +123,9 @@ class TopicUser(ABC):
     @abstractmethod
     async def _close(self, error: BaseException | None) -> None:
         """Flush or save."""
+
+    def _handled(self) -> None:  # noqa: B027  a publisher has none
+        """Count the last message that was given out as handled."""
 
     async def _end(self) -> None:
         self._closed = True
@@ -164,6 +180,22 @@ class TopicUser(ABC):
         bound = str(said.get("network", "")) if said.get("signing") == "bound" else ""
         self._client.checks = Checks(bound_network=bound)
         return {name: value for name, value in said.items() if isinstance(value, int) and value > 0}
+
+
+async def patiently(call: Callable[[], Awaitable[Result]]) -> Result:
+    """Return the result of one request, waiting out a rate for `WAIT_S`.
+
+    Work of several requests that began anew at each refusal would never end under a low rate.
+    """
+    until = anyio.current_time() + WAIT_S
+    while True:
+        try:
+            return await call()
+        except ClientRefusedError as error:
+            wait_s = error.retry_after or RETRY.most_s
+            if error.status != 429 or anyio.current_time() + wait_s > until:
+                raise
+        await anyio.sleep(wait_s)
 
 
 def interrupted(error: BaseException | None) -> bool:
@@ -251,6 +283,7 @@ class BlockingForm(Generic[Inner]):
 
     def __init__(self, inner: Inner) -> None:
         self._inner = inner
+        self._receiver: threading.Thread | None = None
         self._stack = ExitStack()
         self._portal = self._stack.enter_context(anyio.from_thread.start_blocking_portal())
         try:
@@ -276,22 +309,31 @@ class BlockingForm(Generic[Inner]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self._finish(error, by_receiver=self._receiver is threading.current_thread())
+
+    def _finish(self, error: BaseException | None, *, by_receiver: bool = False) -> None:
         if not self._open:
             return
         atexit.unregister(self._at_exit)
         try:
-            self._call(self._inner.finish, error)
+            self._call(lambda: self._inner.finish(error, by_receiver=by_receiver))
         finally:
             self._open = False
             self._stack.close()
 
     def close(self) -> None:
-        """Do what the end of a ``with`` block does; a second call does nothing."""
-        self.__exit__(None, None, None)
+        """Flush or save, once. The last message does not count as handled: ``ack`` says that."""
+        self._finish(None)
 
     def _at_exit(self) -> None:
         # It is not known whether the program ended well, so no message counts as handled.
-        self.__exit__(None, getattr(sys, "last_value", None) or SystemExit(), None)
+        self._finish(getattr(sys, "last_value", None) or SystemExit())
+
+    def _receive(
+        self, receive: Callable[[float | None], Awaitable[Result]], timeout_s: float | None
+    ) -> Result | None:
+        self._receiver = threading.current_thread()
+        return self._call(receive, timeout_s) if self._open else None
 
     def _call(self, call: Callable[..., Awaitable[Result]], *values: object) -> Result:
         if not self._open:

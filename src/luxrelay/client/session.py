@@ -8,7 +8,8 @@ chance; the masks of frames come from wsproto.
 *Positions*: `Place` keeps, for each lane, the sequence up to which everything came in order. A new
 connection subscribes behind it, so nothing is lost or repeated. Of the slot at the position the
 content ids are kept, for the node may cut off a page inside a slot and send it again.
-*Bounds*: a message has ``MESSAGE_BYTES_MAX``, a place ``LANES_MAX`` lanes.
+*Bounds*: a message has ``MESSAGE_BYTES_MAX``, a place the ``LANES_MAX`` lanes that moved last. A
+subscription names ``NAMED_MAX`` of them; what the node repeats of the others is left out here.
 
 Source: docs/reference/http.md; RFC 6455; user-01.
 """
@@ -27,7 +28,7 @@ from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap
-from luxrelay.bus.seq_ranges import ToldGaps
+from luxrelay.bus.seq_ranges import NAMED_MAX, ToldGaps
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import Answer, refused
 from luxrelay.client.values import (
@@ -69,6 +70,13 @@ class Place:
     gaps: ToldGaps = field(default_factory=ToldGaps)
     """Told gaps that may be filled still; `subscribe` reads them again after it was away."""
     _slot: dict[NamespaceId, tuple[int, list[ContentId]]] = field(default_factory=dict)
+    _kept: frozenset[NamespaceId] = field(default=frozenset(), compare=False)
+
+    def named(self, namespaces: Sequence[NamespaceId]) -> dict[NamespaceId, int]:
+        """Return the positions to subscribe with: of ``namespaces``, and those that moved last."""
+        self._kept = frozenset(namespaces)
+        lanes = sorted(self.positions, key=self._kept.__contains__)
+        return {each: self.positions[each] for each in lanes[-NAMED_MAX:]}
 
     def take(self, event: Event | Began) -> bool:
         """Move on; False for what the subscriber need not see."""
@@ -77,6 +85,9 @@ class Place:
                 self._move(namespace_id, seq)
             return False
         if isinstance(event, Gap):
+            passed = event.last <= self.positions.get(event.namespace_id, 0)
+            if passed and event.reason in {"expired", "unanswered"}:
+                return False
             self._move(event.namespace_id, event.last)
             if event.reason in {"missing", "coming"}:
                 self.gaps.tell(event.namespace_id, event.first, event.last)
@@ -97,15 +108,27 @@ class Place:
             if header.content_id in known:
                 return False
             known.append(header.content_id)
+        elif header.seq <= self.positions.get(header.namespace_id, 0):
+            return False
         else:
             self._slot[header.namespace_id] = (header.seq, [header.content_id])
         self._move(header.namespace_id, header.seq)
         return True
 
     def _move(self, namespace_id: NamespaceId, seq: int) -> None:
-        if namespace_id not in self.positions and len(self.positions) >= LANES_MAX:
-            raise ClientRemoteError(f"more than {LANES_MAX} lanes", where="subscription")
-        self.positions[namespace_id] = max(seq, self.positions.get(namespace_id, 0))
+        advance(self.positions, namespace_id, seq)
+        if len(self.positions) > LANES_MAX:
+            oldest = next(each for each in self.positions if each not in self._kept)
+            del self.positions[oldest]
+            self._slot.pop(oldest, None)
+            self.gaps.ranges.pop(oldest, None)
+
+
+def advance(positions: dict[NamespaceId, int], lane: NamespaceId, seq: int) -> None:
+    """Raise a lane's position; ``positions`` stay in the order in which they moved."""
+    if seq > positions.get(lane, -1):
+        positions.pop(lane, None)
+        positions[lane] = seq
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

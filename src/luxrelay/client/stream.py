@@ -163,7 +163,7 @@ def subscribe(
     while True:
         try:
             with _Open(client) as stream:
-                stream.session.subscribe(wanted, place.positions)
+                stream.session.subscribe(wanted, place.named(wanted.namespaces))
                 stream.waits_for(_SUBSCRIPTION)
                 if attempts:
                     yield Reconnected(attempts)
@@ -205,7 +205,7 @@ async def subscribe_async(
         try:
             stream = await _open_async(client)
             try:
-                stream.session.subscribe(wanted, place.positions)
+                stream.session.subscribe(wanted, place.named(wanted.namespaces))
                 stream.line.patience.begin(_SUBSCRIPTION)
                 if attempts:
                     yield Reconnected(attempts)

@@ -3,8 +3,8 @@
 Theory of operation
 -------------------
 One task reads the stream into a bounded queue. What is *saved* follows the application and not that
-task: a message counts as handled when the next one is asked for, at `ack`, or when the block ends
-without an error. So a process that is killed loses nothing and repeats the message in its hands.
+task: a message counts as handled when the next one is asked for, at `ack`, or when its receiver
+leaves the block without an error. So a killed process loses nothing and repeats its last message.
 *Gaps* are saved with the positions. A stream fills only those that it has told itself, so a second
 task asks for all of them now and then, until they are filled or have expired. A header whose
 payload the relay cannot give yet is such a gap.
@@ -18,6 +18,8 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -29,8 +31,16 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import READ_MAX, ToldGaps, inside
 from luxrelay.client.calls import Query
 from luxrelay.client.connection import Connection
-from luxrelay.client.running import LOG, RETRY, BlockingForm, StateFile, TopicUser, not_carried
-from luxrelay.client.session import LATEST, Began, Place, Subscribe
+from luxrelay.client.running import (
+    LOG,
+    RETRY,
+    BlockingForm,
+    StateFile,
+    TopicUser,
+    not_carried,
+    patiently,
+)
+from luxrelay.client.session import LATEST, Began, Place, Subscribe, advance
 from luxrelay.client.stream import subscribe_async
 from luxrelay.client.values import Beyond, Dropped, Event, Live, Message
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
@@ -63,10 +73,12 @@ class SubscriberConfig:
     """Messages between two writes of the position; as many may be repeated after a crash."""
     refill_s: float = 5.0
     """Seconds between two questions for what is missing, while something is."""
+    lanes_max: int = 8192
+    """Lanes whose positions are saved, those that moved last; a later run may repeat others."""
 
     def __post_init__(self) -> None:
         """Refuse bounds that hold nothing."""
-        if not min(self.refill_s, self.queue_max, self.save_every) > 0:
+        if not min(self.refill_s, self.queue_max, self.save_every, self.lanes_max) > 0:
             raise ClientArgumentError("bounds are above zero", where="SubscriberConfig")
 
 
@@ -201,7 +213,7 @@ class AsyncSubscriber(TopicUser):
                     seq = event.header.seq
                     self._note(Gap(event.header.namespace_id, seq, seq, "coming"))
             elif self._is_new(event):
-                self._in_hand = event
+                self._in_hand, self._receiver = event, anyio.get_current_task()
                 return TopicMessage(event.blob, event.header, event.late or event.completes)
         return None
 
@@ -226,7 +238,7 @@ class AsyncSubscriber(TopicUser):
             self._move(header.namespace_id, header.seq)
 
     def _move(self, lane: NamespaceId, seq: int) -> None:
-        self._positions[lane] = max(seq, self._positions.get(lane, 0))
+        advance(self._positions, lane, seq)
 
     def _note(self, event: Event) -> None:
         if not isinstance(event, Gap):
@@ -256,6 +268,10 @@ class AsyncSubscriber(TopicUser):
                 "gaps": [[lane.hex(), first, last] for lane, first, last in self._gaps.spans()],
             }
 
+        gaps = self._gaps.ranges
+        quiet = (each for each in self._positions if each != self._parent and each not in gaps)
+        for lane in list(islice(quiet, max(0, len(self._positions) - self._config.lanes_max))):
+            del self._positions[lane]
         with anyio.CancelScope(shield=True):
             async with self._saving:
                 await self._file.save(content)
@@ -280,9 +296,8 @@ class AsyncSubscriber(TopicUser):
         await self._save()
 
     async def _close(self, error: BaseException | None) -> None:
+        del error
         self._closed = True  # a task that waits for a message gets none while this one saves
-        if error is None:
-            self._handled()
         await self._save()
 
     def _began(self, began: Began) -> None:
@@ -330,16 +345,26 @@ class AsyncSubscriber(TopicUser):
             await anyio.sleep(self._config.refill_s)
 
     async def _refill_lane(self, lane: NamespaceId, gaps: list[tuple[int, int]]) -> None:
-        head = await self._client.head(lane)
-        holes = await self._client.gaps(lane)
+        head = await patiently(partial(self._client.head, lane))
+        holes = await patiently(partial(self._client.gaps, lane))
         for first, last in gaps:
-            if not any(a <= first and last <= b for a, b in holes):
+            gone = first <= head.floor_seq
+            if gone or not any(a <= first and last <= b for a, b in holes):
                 query = Query(namespace_id=lane, after_seq=first - 1, to_seq=last)
-                async with aclosing(self._client.messages(query)) as found:
-                    async for message in found:
-                        await self._put(replace(message, completes=True))
-            if first <= head.floor_seq:
-                await self._put(Gap(lane, first, min(last, head.floor_seq), "expired"))
+                if await self._fetch(query) and gone:
+                    await self._put(Gap(lane, first, min(last, head.floor_seq), "expired"))
+
+    async def _fetch(self, query: Query) -> bool:
+        """Queue what the relay gives of a gap; False when its archive did not answer."""
+        answered = True
+        while True:
+            page = await patiently(partial(self._client.page, query))
+            answered &= not page.unanswered
+            for message in page.messages:
+                await self._put(replace(message, completes=True))
+            if not page.has_more:
+                return answered
+            query = replace(query, cursor=page.next_cursor)
 
 
 class Subscriber(BlockingForm[AsyncSubscriber]):
@@ -374,7 +399,7 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
 
     def receive(self, timeout_s: float | None = None) -> TopicMessage | None:
         """Return the next message, or None; see `AsyncSubscriber.receive`."""
-        return self._call(self._inner.receive, timeout_s) if self._open else None
+        return self._receive(self._inner.receive, timeout_s)
 
     def ack(self) -> None:
         """Save now that the last message is handled."""

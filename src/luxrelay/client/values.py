@@ -240,6 +240,8 @@ class Page:
     """Lowest sequence that the node serves."""
     gaps: Sequence[SeqRange] = ()
     """Missing first and last sequences in the covered range."""
+    unanswered: bool = False
+    """An archive may hold more of the range, and did not answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

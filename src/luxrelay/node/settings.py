@@ -168,11 +168,11 @@ GUARD_KEYS: Final = (
     Key(
         "limits",
         "namespace_messages_per_s",
-        1000,
+        500,
         "messages/s",
         whole(0, 10_000_000),
         "Live messages of one namespace with its lanes, where no policy_file says it; 0 for no "
-        "limit.",
+        "limit. Keep it at half of peer_messages_per_s or less (P76).",
     ),
     Key(
         "limits",

@@ -13,6 +13,7 @@ Source: user-01; LP-6421 §2.3; decisions P23, J6.
 
 from __future__ import annotations
 
+import heapq
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,8 +24,10 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.errors import BusArgumentError, SyncArgumentError
 from luxrelay.node.gateway.subscription import (
+    REMEMBERED,
     Blobs,
     InOrder,
+    LaneStart,
     Read,
     ReadPage,
     Subscription,
@@ -75,34 +78,48 @@ def beginnings(
     *,
     lanes: bool,
     lanes_max: int,
-) -> list[tuple[NamespaceId, NamespaceId, int]]:
-    """Return (namespace, parent, after) of everything that is there to follow.
+) -> list[LaneStart]:
+    """Return what there is to follow: ``lanes_max`` that get a place, then the next best.
+
+    Lanes that are ahead of a given position are preferred, then those written to last.
 
     Args:
         store: What is followed.
         namespaces: Each with the sequence behind which it begins; `LATEST` for its newest.
         positions: The same for single lanes.
         lanes: With the lanes of the namespaces.
-        lanes_max: Stop looking for lanes beyond so many.
+        lanes_max: Places of the subscription.
 
     """
+
+    def start(head: NamespaceHead, parent: NamespaceId, after: int) -> LaneStart:
+        begin = positions.get(head.namespace_id, head.latest_seq if after == LATEST else after)
+        return LaneStart(head.namespace_id, parent, begin, head.latest_seq)
+
+    def ranked() -> Iterator[tuple[bool, int, LaneStart]]:
+        for parent, after in namespaces.items():
+            for head in _heads(store, parent):
+                if head.namespace_id not in namespaces:
+                    behind = head.latest_seq > positions.get(head.namespace_id, head.latest_seq)
+                    yield behind, head.latest_timestamp, start(head, parent, after)
+
     found = []
     for namespace_id, after in namespaces.items():
         head = store.head(namespace_id)
-        parent = head.parent if any(head.parent) else namespace_id
-        begin = head.latest_seq if after == LATEST else after
-        found.append((namespace_id, parent, positions.get(namespace_id, begin)))
-        cursor = b""
-        while lanes and len(found) <= lanes_max:
-            heads, cursor = store.heads(namespace_id, cursor, 0)
-            for lane in heads:
-                if lane.namespace_id != namespace_id:
-                    begin = lane.latest_seq if after == LATEST else after
-                    begin = positions.get(lane.namespace_id, begin)
-                    found.append((lane.namespace_id, namespace_id, begin))
-            if not cursor:
-                break
-    return found
+        found.append(start(head, head.parent if any(head.parent) else namespace_id, after))
+    if not lanes:
+        return found
+    newest = [lane for _, _, lane in heapq.nlargest((1 + REMEMBERED) * lanes_max, ranked())]
+    room = max(0, lanes_max - len(found))
+    return [*found, *reversed(newest[:room]), *newest[room:]]
+
+
+def _heads(store: RelayStore, parent: NamespaceId) -> Iterator[NamespaceHead]:
+    heads, cursor = store.heads(parent, b"", 0)
+    yield from heads
+    while cursor:
+        heads, cursor = store.heads(parent, cursor, 0)
+        yield from heads
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -177,14 +194,14 @@ class StoreFollowing:
         self._feed.follow(wanted.namespaces, notes)
         try:
             begin = LATEST if wanted.after is None else wanted.after
-            for namespace_id, parent, after in beginnings(
+            heads = beginnings(
                 self._store,
                 dict.fromkeys(wanted.namespaces, begin),
                 wanted.positions,
                 lanes=wanted.lanes,
                 lanes_max=config.lanes_max,
-            ):
-                subscription.follow(namespace_id, parent, after)
+            )
+            subscription.start(heads)
             while not ended.is_set():
                 if wanted.lanes and subscription.next_search():
                     heads = beginnings(
@@ -194,7 +211,7 @@ class StoreFollowing:
                         lanes=True,
                         lanes_max=config.lanes_max,
                     )
-                    subscription.found((each, parent) for each, parent, _ in heads)
+                    subscription.searched(heads)
                 yield from self._told(subscription)
                 yield from self._wait(subscription, notes, wanted, ended)
         finally:

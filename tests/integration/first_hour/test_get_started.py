@@ -17,9 +17,9 @@ from forked import ForkedCommand
 
 from luxrelay import connect
 from luxrelay.cli.main import main
-from luxrelay.client import PublisherConfig, SubscriberConfig
+from luxrelay.client import Connection, PublisherConfig, SubscriberConfig
 from luxrelay.client.connection import Contexts
-from luxrelay.errors import ClientRefusedError
+from luxrelay.errors import ClientArgumentError, ClientRefusedError
 from luxrelay.node.settings import KEYS
 
 from ..test_docs_commands import ROOT, Terminal, typed  # noqa: TID252
@@ -123,14 +123,43 @@ def test_the_readme(run: Run, begin: Any, capsys: pytest.CaptureFixture[str]) ->
     assert capsys.readouterr().out.splitlines() == [f"{n + 1} order {n % 3}" for n in range(6)]
 
 
-def test_one_port_and_one_token(run: Run, node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def token_file(token: str) -> tuple[str, str]:
+    """Return the option for a new file with a token."""
+    Path("token").touch(0o600)
+    Path("token").write_text(token)
+    return "--token-file", "token"
+
+
+def test_a_context_gets_no_token_of_another_relay(
+    run: Run, relay: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not the variable's, and a given one only where the relay is named too."""
+    monkeypatch.setenv("LUXRELAY_TOKEN", relay.token)
+    run("context", "add", "other", relay.url)
+    assert relay.token not in Contexts.path().read_text()
+    assert connect().token == connect(context="other").token == ""
+    assert "token" in run("pub", ROOM, "x", code=1)
+    assert "without its relay" in run("pub", ROOM, "x", *token_file(relay.token), code=1)
+    with pytest.raises(ClientArgumentError, match="without its relay"):
+        connect(token=relay.token)
+    run("pub", ROOM, "x", "--context", "other", *token_file(relay.token))
+    run("pub", ROOM, "x", "--gateway", relay.url)
+
+
+def test_one_topic_leaves_half_of_a_link(relay: Connection) -> None:
+    """What a relay takes of a topic, it forwards within its neighbour's limit for it (P76)."""
+    with relay.client() as client:
+        limits = client.described("/v1/limits")
+    for unit in ("MessagesPerS", "BurstMessages"):
+        assert 0 < 2 * limits[f"namespace{unit}"] <= limits[f"peer{unit}"]
+
+
+def test_one_port_and_one_token(run: Run, node: Any) -> None:
     """All four commands use a context; a topic that is not carried is told with those that are."""
     relay = started(
         node, sync={"allow_publish": False}, gateway={"anonymous": "nobody", "publish_items_max": 2}
     )
-    monkeypatch.setenv("LUXRELAY_TOKEN", relay.token)
-    run("context", "add", "mine", relay.url)
-    monkeypatch.delenv("LUXRELAY_TOKEN")
+    run("context", "add", "mine", relay.url, *token_file(relay.token))
     run("keys", "new", "key.pem")
     run("publish", "--topic", ROOM, "--key", "key.pem", "a", "b", "c")
     Path("data").write_bytes(b"\xff\x00")
@@ -146,12 +175,11 @@ def test_one_port_and_one_token(run: Run, node: Any, monkeypatch: pytest.MonkeyP
     assert "token" in run("pub", ROOM, "x", "--gateway", relay.url, code=1)
 
 
-def test_a_token_stays_with_its_context(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_token_stays_with_its_context(run: Run) -> None:
     """It goes to no other address, not in the clear, and into no listing."""
-    monkeypatch.setenv("LUXRELAY_TOKEN", "secret")
-    assert "in the clear" in run("context", "add", "far", "relay.example.org:80", code=1)
-    said = run("context", "add", "far", "https://relay.example.org")
-    monkeypatch.delenv("LUXRELAY_TOKEN")
+    token = token_file("secret")
+    assert "in the clear" in run("context", "add", "far", "relay.example.org:80", *token, code=1)
+    said = run("context", "add", "far", "https://relay.example.org", *token)
     assert (connect().token, connect("https://other.example.org").token) == ("secret", "")
     assert "secret" not in said + run("context", "list", "--json") + repr(connect())
     assert "known: far" in run("context", "use", "near", code=1)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import subprocess
 import sys
+from base64 import b64encode
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -13,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from luxrelay import Publisher, SigningKey, Subscriber, connect
-from luxrelay.bus import Code, MsgHeader
+from luxrelay import LaneSigner, Publisher, SigningKey, Subscriber, connect
+from luxrelay.bus import Code, MsgHeader, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import AsyncRelayClient, Connection, Outgoing, PublisherConfig, Receipt
 from luxrelay.client.publisher import sender_key
@@ -267,3 +269,36 @@ def test_nobody_there_is_told_at_opening() -> None:
     """After ``connect_s``."""
     with pytest.raises(ClientUnreachableError):
         Publisher(ROOM, relay=connect("127.0.0.1:1", connect_s=0.05))
+
+
+def test_what_has_lost_its_sequence_stays_in_the_state(
+    relay: Connection, topic: str, tmp_path: Path, link: Link
+) -> None:
+    """A recorded batch has grown old, and the next run dies while it signs the first one anew."""
+    key, state, killed = SigningKey.generate(), tmp_path / "state", tmp_path / "killed"
+    signer = LaneSigner(key, topic_namespace(topic))
+    old = [signer.sign(payload, now_ms() - 60_000) for payload in numbered(3)]
+    signed = [[each.header.hex(), b64encode(each.blob).decode()] for each in old]
+    state.write_text(
+        json.dumps({"namespace": signer.namespace_id.hex(), "nextSeq": 4, "signed": signed})
+    )
+
+    def die(request: int) -> str:
+        if request == 2:
+            shutil.copy(state, killed)
+            raise InterruptedError
+        return ""
+
+    link.loses = die
+    with pytest.raises(InterruptedError):
+        Publisher(topic, key, relay=relay, state=state)
+    for _ in range(2):
+        Publisher(topic, key, relay=relay, state=killed).close()
+        assert held(relay, signer.namespace_id) == numbered(3)
+
+
+def test_one_request_a_second_is_enough(node: Any) -> None:
+    """The questions of an opening are more than the burst."""
+    relay = started(node, gateway={"requests_per_s": 1})
+    with Publisher(ROOM, relay=connect(relay.url, relay.token)) as publisher:
+        assert publisher.publish("slowly").stored

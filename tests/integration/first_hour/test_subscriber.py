@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 
-from luxrelay import Channel, LaneSigner, Publisher, SigningKey, Subscriber
+from luxrelay import AsyncSubscriber, Channel, LaneSigner, Publisher, SigningKey, Subscriber
 from luxrelay.bus import MsgHeader, topic_namespace
+from luxrelay.channel import ChannelConfig, create_reliable_channel
 from luxrelay.client import Connection, Event, Gap, SubscriberConfig
 from luxrelay.errors import ClientFileError, PublishError
 from luxrelay.node.folder import DataFolder
@@ -185,3 +190,99 @@ def test_a_channel_repeats_only_what_was_not_handled(
     for expected in (b"a", b"b"):
         with Channel(topic, "bob", relay=relay, state=tmp_path) as bob:
             assert next(bob).message == expected
+
+
+@pytest.mark.parametrize("kind", ["subscriber", "channel"])
+def test_only_the_receiver_acknowledges(
+    relay: Connection, topic: str, tmp_path: Path, kind: str
+) -> None:
+    """Neither a close does, nor the end of the block in another thread."""
+    opened: Any = partial(Subscriber, topic, relay=relay, position=tmp_path / "position")
+    if kind == "channel":
+        opened = partial(Channel, topic, "bob", relay=relay, state=tmp_path)
+    with Channel(topic, "alice", relay=relay) as alice:
+        alice.send("a")
+        alice.send("b")
+    with closing(opened()) as reader:
+        first = next(reader)
+    with opened() as reader, ThreadPoolExecutor() as other:
+        assert next(reader) == first
+        other.submit(reader.close).result()
+    with opened() as reader, ThreadPoolExecutor() as other:
+        assert other.submit(reader.receive).result() == first
+    with closing(opened()) as reader:
+        assert next(reader) == first
+        reader.ack()
+    with opened() as reader:
+        assert next(reader) != first
+
+
+def test_only_the_receiving_task_acknowledges(
+    relay: Connection, topic: str, tmp_path: Path
+) -> None:
+    """A worker may have been cancelled with the message in its hands."""
+    publish(relay, topic, "ab")
+    opened = partial(AsyncSubscriber, topic, relay=relay, position=tmp_path / "position")
+
+    async def program() -> None:
+        async with opened() as subscriber, anyio.create_task_group() as tasks:
+            tasks.start_soon(subscriber.receive)
+        for expected in "ab":
+            async with opened() as subscriber:
+                assert (await anext(subscriber)).text == expected
+
+    anyio.run(program)
+
+
+def test_dead_lanes_give_way(node: Any, tmp_path: Path) -> None:
+    """At opening and later; a lane that wakes repeats nothing, though the relay forgot it."""
+    relay = started(node, gateway={"subscription_lanes_max": 3})
+    file = tmp_path / "position"
+    for letter in "old":
+        publish(relay, ROOM, letter)
+    with (
+        Publisher(ROOM, relay=relay) as seldom,
+        Subscriber(ROOM, relay=relay, position=file, start="latest") as subscriber,
+    ):
+        seldom.publish("1")
+        assert take(subscriber, 1) == "1"
+        for letter in "abcdefghijklmnop":
+            publish(relay, ROOM, letter)
+            assert take(subscriber, 1) == letter
+        seldom.publish("2")
+        assert take(subscriber, 1) == "2"
+    publish(relay, ROOM, "z")
+    with Subscriber(ROOM, relay=relay, position=file) as subscriber:
+        assert take(subscriber, 1) == "z"
+
+
+def test_more_positions_than_a_relay_takes(relay: Connection, topic: str, tmp_path: Path) -> None:
+    """The newest are named, the others hold all the same, and the file is pruned."""
+    with Publisher(topic, relay=relay) as publisher:
+        for letter in "ab":
+            publisher.send(letter)
+    file, parent, lane = tmp_path / "position", topic_namespace(topic).hex(), publisher.lane.hex()
+    dead = [f"{n:040x}" for n in range(9000)]
+    positions = {parent: 0} | dict.fromkeys([*dead[:4000], lane, *dead[4000:]], 1)
+    file.write_text(json.dumps({"namespace": parent, "positions": positions, "gaps": []}))
+    with Subscriber(topic, relay=relay, position=file, start="latest") as subscriber:
+        assert take(subscriber, 1) == "b"
+    assert list(json.loads(file.read_text())["positions"]) == [parent, *dead[-8190:], lane]
+
+
+def test_a_channel_that_only_sends_hears_acknowledgements(
+    relay: Connection, topic: str, monkeypatch: pytest.MonkeyPatch, eventually: Any
+) -> None:
+    """Its own events do not pile up behind a message that nobody takes."""
+    small = partial(create_reliable_channel, config=ChannelConfig(events_max=6))
+    monkeypatch.setattr("luxrelay.channel.runtime.application.create_reliable_channel", small)
+    with Channel(topic, "alice", relay=relay, wait_s=20) as alice:
+        with Channel(topic, "bob", relay=relay) as bob:
+            bob.send("unread")
+            eventually(lambda: alice._inner._offered)
+            for n in range(8):
+                alice.send(str(n))
+                alice.flush()
+                assert int(next(bob).message) == n
+        alice.flush(acknowledged=True)
+        assert next(alice).message == b"unread"

@@ -384,15 +384,14 @@ def test_a_lane_that_begins_while_subscribed_is_sent_is_told(
 ) -> None:
     """What is stored after the heads were read and before the first page is told."""
     message = LaneSigner(SigningKey.generate(), PARENT).sign(b"just now", now_ms())
-    send = _Session._send_json
+    confirm = _Session._confirm
 
-    async def slowly(session: _Session, value: dict[str, Any]) -> None:
-        await send(session, value)
-        if value["type"] == "subscribed":
-            await trio.to_thread.run_sync(stand.publish, [message])
-            await trio.testing.wait_all_tasks_blocked()  # the feed has noted it
+    async def slowly(session: _Session, *said: Any) -> None:
+        await confirm(session, *said)
+        await trio.to_thread.run_sync(stand.publish, [message])
+        await trio.testing.wait_all_tasks_blocked()  # the feed has noted it
 
-    monkeypatch.setattr(_Session, "_send_json", slowly)
+    monkeypatch.setattr(_Session, "_confirm", slowly)
     with stand.client() as client:
         events = subscribe(client, Subscribe(namespaces=[PARENT]), retry=NO_RETRY)
         blobs = [event.blob for event in islice(events, 2) if isinstance(event, Message)]

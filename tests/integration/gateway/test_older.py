@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -23,8 +24,19 @@ from luxrelay.bus import (
     sender_address,
     sha3_commitment,
 )
-from luxrelay.client import LaneSigner, Live, Outgoing, Query, Search, Subscribe, subscribe
-from luxrelay.errors import ClientRefusedError
+from luxrelay.client import (
+    LaneSigner,
+    Live,
+    Outgoing,
+    Query,
+    Search,
+    Subscribe,
+    Subscriber,
+    SubscriberConfig,
+    connect,
+    subscribe,
+)
+from luxrelay.errors import ClientRefusedError, SyncUnreachableError
 from luxrelay.store import NamespaceQuery
 from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig, WireMessage
 from luxrelay.sync.following import Followed, FollowedLive, SubscribeWanted
@@ -32,7 +44,7 @@ from luxrelay.sync.rpc import relay_gateway_pb2 as gateway_pb
 from luxrelay.sync.rpc.gateway_server import SearchRpcServer
 from luxrelay.sync.rpc.relay_gateway_pb2_grpc import RelayGatewayStub
 
-from .conftest import PARENT, Stand, now_ms
+from .conftest import PARENT, TOPIC, Stand, now_ms
 
 pytestmark = pytest.mark.slow
 
@@ -180,6 +192,34 @@ def test_a_subscription_is_told_of_an_archive_that_is_away(old: Old, door: str) 
     assert getattr(gap, "reason", "unanswered") == "unanswered"
     assert getattr(gap, "expired", True)
     assert len(rest) == 4
+
+
+def test_a_saved_gap_outlasts_a_silent_archive(
+    old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, eventually: Any
+) -> None:
+    """A page says that the archive did not answer, and the subscriber asks again."""
+    asked: list[object] = []
+
+    def silent(*question: object) -> None:
+        asked.append(question)
+        raise SyncUnreachableError("the archive is away")
+
+    file, lane = tmp_path / "position", old.lane.hex()
+    file.write_text(
+        json.dumps({"namespace": PARENT.hex(), "positions": {lane: 9}, "gaps": [[lane, 2, 3]]})
+    )
+    relay, config = connect(old.stand.address, ""), SubscriberConfig(refill_s=0.05)
+    with monkeypatch.context() as patch:
+        patch.setattr(old.stand.older, "before", silent)
+        with Subscriber(TOPIC, relay=relay, position=file, config=config) as subscriber:
+            eventually(lambda: len(asked) >= 3)
+            patch.undo()
+            found = [subscriber.receive(20) for _ in range(2)]
+    assert [each and each.header.seq for each in found] == [2, 3]
+    old.server.stop(0)
+    for order in ("false", "true"):
+        page = old.stand.fetch(f"/v1/namespaces/{lane}/messages?descending={order}").json
+        assert (page["unanswered"], page["complete"]) == (True, False)
 
 
 class Stuck:

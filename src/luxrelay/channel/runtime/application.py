@@ -80,7 +80,7 @@ class AsyncChannel(TopicUser):
     """Large payloads in causal order with acknowledgements; opened with ``async with``.
 
     The end of the block flushes, unless it is cancelled. Where others send, somebody has to
-    receive: a channel with `ChannelConfig.events_max` untaken events hears nothing more.
+    receive: a channel with `ChannelConfig.events_max` untaken messages hears nothing more.
 
     Args:
         topic: Content topic; the same for all participants.
@@ -180,7 +180,8 @@ class AsyncChannel(TopicUser):
     async def receive(self, timeout_s: float | None = None) -> MessageReceived | None:
         """Return the next message of another participant; None after ``timeout_s`` or the close.
 
-        The message before counts as handled, as does the last when the block ends without an error.
+        The message before counts as handled, as does the last when its receiver leaves the block
+        without an error.
 
         Raises:
             MessagingError: the relay refuses to go on.
@@ -191,12 +192,17 @@ class AsyncChannel(TopicUser):
             while not self._closed:
                 self._require_open()
                 if self._offered is not None:
-                    self._in_hand = True
+                    self._in_hand, self._receiver = True, anyio.get_current_task()
                     return self._offered
                 if self._failure is not None:
                     raise self._failure
                 await self._changed()
         return None
+
+    async def ack(self) -> None:
+        """Count the last message as handled; the state has that by the close at the latest."""
+        self._require_open()
+        self._handled()
 
     def _handled(self) -> None:
         if self._in_hand and self._offered is not None:
@@ -214,8 +220,8 @@ class AsyncChannel(TopicUser):
             for segment in self._channel.requests_of(each)
         )
 
-    def _watch(self, event: ChannelEvent) -> None:
-        """Follow the requests, also while the application takes no message."""
+    def _watch(self, event: ChannelEvent) -> bool:
+        """Follow the requests and take their events, also while the application takes none."""
         if isinstance(event, MessageDispatched) and event.request_id in self._open_ids:
             self._stored.add(event.request_id)
         elif (
@@ -228,6 +234,7 @@ class AsyncChannel(TopicUser):
                 count, reason = self._failed.get(stored, (0, event.error))
                 self._failed[stored] = count + 1, reason
         self._notify()
+        return isinstance(event, MessageDispatched | MessageSent | MessageSendError)
 
     async def _open(self) -> None:
         await self._first(self._limits)
@@ -251,8 +258,6 @@ class AsyncChannel(TopicUser):
                     await self._changed()
 
     async def _close(self, error: BaseException | None) -> None:
-        if error is None:
-            self._handled()
         if not interrupted(error) and not isinstance(error, PublishError):
             await self.flush()
             await self._channel.close()  # while the publisher runs: acknowledgements leave by it
@@ -311,4 +316,8 @@ class Channel(BlockingForm[AsyncChannel]):
 
     def receive(self, timeout_s: float | None = None) -> MessageReceived | None:
         """Return the next message, or None; see `AsyncChannel.receive`."""
-        return self._call(self._inner.receive, timeout_s) if self._open else None
+        return self._receive(self._inner.receive, timeout_s)
+
+    def ack(self) -> None:
+        """Count the last message as handled; see `AsyncChannel.ack`."""
+        self._call(self._inner.ack)

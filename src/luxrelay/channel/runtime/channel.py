@@ -91,8 +91,8 @@ class ReliableChannel:
         self._error: LuxRelayError | None = None
         self.message_events = MessageEvents(self._taken)
         """The events: iterate over it, or register callbacks with its ``on``."""
-        self.watch: Callable[[ChannelEvent], None] = lambda _: None
-        """Sees each event when it happens, without taking it; it must not raise."""
+        self.watch: Callable[[ChannelEvent], bool] = lambda _: False
+        """Sees each event when it happens, and takes it by returning True; it must not raise."""
         self.requested: Callable[[ReliableSendId], None] = lambda _: None
         """Sees each new request before any of its events; it must not raise."""
 
@@ -276,8 +276,10 @@ class ReliableChannel:
         if isinstance(event := action.event, SenderClash):
             fields = {"topic": self._topic, "sender": event.sender_id}
             _LOG.warning("two instances have one sender id", extra={"fields": fields})
-        self.watch(event)
-        self.message_events.put(event)
+        if self.watch(event):
+            self._post(lambda _now, _now_ms: self._session.discard(event.position))
+        else:
+            self.message_events.put(event)
 
     def _startable(self) -> bool:
         """Return whether a waiting call of `send` may go on."""

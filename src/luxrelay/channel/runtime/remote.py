@@ -179,6 +179,7 @@ class RemoteMessaging:
             try:
                 heads = await stack.enter_async_context(aclosing(self._client.heads(parent)))
                 fresh = [head async for head in heads if head.latest_timestamp >= since_ms]
+                fresh.sort(key=lambda head: (not head.messages, -head.latest_timestamp))
                 first_of: list[tuple[int, int, Message]] = []
                 lanes: list[AsyncGenerator[Message, None]] = []
                 for number, head in enumerate(fresh[:LANES_MAX]):

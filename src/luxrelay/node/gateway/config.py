@@ -217,7 +217,7 @@ class GatewayConfig:
     )  # fmt: skip
     subscription_lanes_max: int = _key(
         4096, "namespaces", whole(1, 100_000), "Namespaces and lanes that one subscription "
-        "follows; lanes beyond are told and not followed."
+        "follows at once; quiet lanes give way, and those left unread are told."
     )  # fmt: skip
     subscription_page: int = _key(
         256, "messages", whole(8, 4096), "Messages of one lane read for a subscriber at once."

@@ -28,6 +28,7 @@ import trio
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.seq_ranges import NAMED_MAX
 from luxrelay.node.gateway.calls import HttpCaller, OpenBody, ParameterForm
 from luxrelay.node.gateway.config import GatewayConfig
 from luxrelay.node.gateway.http_auth import Rates
@@ -72,22 +73,26 @@ class EventIds:
     def __init__(self, lanes_max: int) -> None:
         """Name ``lanes_max`` lanes at most."""
         self.lanes_max = lanes_max
+        self._count = 0
         self._positions: dict[NamespaceId, int] = {}
         self._entries: dict[NamespaceId, str] = {}
 
     def __len__(self) -> int:
         """Lanes that have a position, named or not."""
-        return len(self._positions)
+        return self._count
 
     def after(self, moved: Positions) -> str:
         """Return the id once lanes have reached these sequences; no position goes back."""
         for lane, seq in moved.items():
             if seq > self._positions.get(lane, 0):
+                self._count += lane not in self._positions
                 self._positions[lane] = seq
                 self._entries.pop(lane, None)
                 self._entries[lane] = f"{urlsafe_b64encode(lane).decode().rstrip('=')}.{seq}"
                 if len(self._entries) > self.lanes_max:
                     del self._entries[next(iter(self._entries))]
+        if len(self._positions) > self.lanes_max + NAMED_MAX:  # lanes come and go without end
+            self._positions = {lane: self._positions[lane] for lane in self._entries}
         return "~".join(self._entries.values()) or "0"
 
 
@@ -104,7 +109,7 @@ class EventStream:
         self._rates = rates
         self._sse = sse
         fitting = config.head_bytes_max // 2 // _ENTRY_CHARS_MAX
-        self._ids = EventIds(min(config.event_id_lanes_max, fitting))
+        self._ids = EventIds(min(config.event_id_lanes_max, fitting, NAMED_MAX))
         self._inexact = False
         self._sending = trio.Lock()
         self._whole = True

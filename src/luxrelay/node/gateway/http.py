@@ -221,13 +221,15 @@ class Gateway:
                 window_start_ms=parts.clock_ms() - parts.sync.window_ms,
             )
             about = {
-                "complete": not (page.has_more or page.gaps or expired),
+                "complete": not (page.has_more or page.gaps or expired or page.unanswered),
                 "hasMore": page.has_more,
                 "nextCursor": seal.seal(page.next_cursor).hex(),
                 "earliestSeq": page.earliest_seq,
                 "lastSeq": page.last_seq,
                 "gaps": [{"first": first, "last": last} for first, last in page.gaps],
             }
+            if page.unanswered:
+                about["unanswered"] = True
             return _page(request, [(each, head.parent) for each in page.messages], about)
 
         return await self._holdings.page(query, shown)

@@ -168,7 +168,7 @@ class StoreAndArchive:
         try:
             found = await self._aside.run(partial(older.before, query, page.earliest_seq))
         except SyncUnreachableError:
-            return page
+            return replace(page, unanswered=True)
         if found is None:
             return page
         more = found.has_more or page.has_more or bool(page.messages)
@@ -197,7 +197,7 @@ class StoreAndArchive:
                 partial(older.descending, asked, span[1], known=earliest > 0)
             )
         except SyncUnreachableError:
-            return page
+            return replace(page, unanswered=True)
         if found is None:
             return page
         if page.messages:

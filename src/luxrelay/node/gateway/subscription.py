@@ -26,6 +26,9 @@ each message that does not pass, with its code. Only what has expired is passed 
 *What is wanted*: of some senders only, at most so many messages a second, with blobs or without.
 What is not wanted is passed over; a rate makes the subscriber slower, it loses nothing. With
 ``Blobs.LATER`` a message that was told without its blob is told again when that comes.
+*Places*: with ``lanes_max`` lanes, one that gets a message takes the place of the lane that has
+been quiet for longest and is told to its end. The positions of ``REMEMBERED`` times as many are
+kept; a lane beyond them is repeated when it wakes, never skipped. So an ordered view gives up none.
 *Timers*: the earliest of the gaps that wait. *Bounds*: ``lanes_max`` lanes, ``GAPS_MAX`` told gaps
 a lane, ``RECENT_MAX`` slots, ``LATE_MAX`` late messages and ``AWAITED_MAX`` blobs; what goes beyond
 is counted and told.
@@ -65,6 +68,8 @@ CATCH_UP_WAIT_S: Final = 120.0
 """Longest time that a gap is told as coming because a catch-up may fill it, seconds."""
 CATCH_UP_LOOK_S: Final = 1.0
 """How often it is looked whether the catch-up has ended, seconds."""
+REMEMBERED: Final = 4
+"""Positions of lanes without a place that are kept, for each place."""
 RECENT_MAX: Final = 1024
 """Told slots that are remembered, so that another candidate is told as late."""
 LATE_MAX: Final = 256
@@ -200,6 +205,17 @@ class Read:
     """The last sequence wanted, of a told gap that something came into; 0 for no bound."""
 
 
+class LaneStart(NamedTuple):
+    """A namespace or lane that is there to follow."""
+
+    namespace_id: NamespaceId
+    parent: NamespaceId
+    after: int
+    """The sequence behind which it begins."""
+    latest: int
+    """The highest one that the node has held."""
+
+
 class ReadPage(NamedTuple):
     """What the store gave."""
 
@@ -285,7 +301,12 @@ class Subscription:
         self._in_order = in_order
         self._lanes_max = lanes_max
         self._gap_wait_ms = gap_wait_ms
-        self._lanes: dict[NamespaceId, LaneCursor] = {}
+        self._lanes: OrderedDict[NamespaceId, LaneCursor] = OrderedDict()
+        """The one that has been quiet for longest comes first."""
+        self._queued: OrderedDict[NamespaceId, NamespaceId] = OrderedDict()
+        """Lanes that wait for a place, with their parents."""
+        self._resting: OrderedDict[NamespaceId, int] = OrderedDict()
+        """Positions of lanes without a place."""
         self._dirty: OrderedDict[NamespaceId, None] = OrderedDict()
         self._recent: OrderedDict[tuple[NamespaceId, int], tuple[ContentId, ...]] = OrderedDict()
         self._late: deque[ContentId] = deque()
@@ -310,8 +331,61 @@ class Subscription:
                 self._refused.add(namespace_id)
             return False
         self._lanes[namespace_id] = LaneCursor(namespace_id, parent, after)
+        self._resting.pop(namespace_id, None)
         self._dirty[namespace_id] = None
         return True
+
+    def start(self, lanes: Sequence[LaneStart]) -> None:
+        """Follow the first ``lanes_max``; of the others, those with something unread are told."""
+        for index, lane in enumerate(lanes):
+            if index < self._lanes_max or lane.latest > lane.after:
+                self.follow(lane.namespace_id, lane.parent, lane.after)
+        for lane in reversed(lanes[self._lanes_max :]):
+            self._rest(lane.namespace_id, lane.after)
+
+    def searched(self, lanes: Sequence[LaneStart]) -> None:
+        """The same for what a later search has found."""
+        self.found((lane.namespace_id, lane.parent) for lane in lanes[: self._lanes_max])
+        for lane in lanes[self._lanes_max :]:
+            after = self._behind(lane.namespace_id)
+            if lane.latest > after and lane.namespace_id not in self._queued:
+                self.follow(lane.namespace_id, lane.parent, after)
+
+    def _behind(self, namespace_id: NamespaceId) -> int:
+        return self._resting.get(namespace_id, self._begin.get(namespace_id, 0))
+
+    def _rest(self, namespace_id: NamespaceId, position: int) -> None:
+        self._resting[namespace_id] = position
+        if len(self._resting) > REMEMBERED * self._lanes_max:
+            self._resting.popitem(last=False)
+
+    def _turned_up(self, namespace_id: NamespaceId, parent: NamespaceId) -> None:
+        """Follow a lane, or have it wait for a place where one can become free."""
+        if namespace_id in self._lanes or namespace_id in self._queued:
+            return
+        if (
+            self._in_order is None
+            and len(self._queued) < self._lanes_max <= len(self._lanes)
+            and any(each != lane.parent for each, lane in self._lanes.items())
+        ):
+            self._queued[namespace_id] = parent
+        else:
+            self.follow(namespace_id, parent, self._behind(namespace_id))
+
+    def _give_place(self) -> None:
+        """Give a waiting lane the place of an idle one; only while no page is being read."""
+        idle = next(filter(self._is_idle, self._lanes.values()), None)
+        if idle is not None:
+            del self._lanes[idle.namespace_id]
+            self._lost_late += sum(last - first + 1 for first, last in idle.gaps)
+            namespace_id, parent = self._queued.popitem(last=False)
+            self.follow(namespace_id, parent, self._behind(namespace_id))
+            self._rest(idle.namespace_id, idle.position)
+
+    def _is_idle(self, lane: LaneCursor) -> bool:
+        name = lane.namespace_id
+        unread = name in self._dirty or name in self._late_lanes or lane.waits_until is not None
+        return not (unread or lane.coming or name == lane.parent)
 
     def note(
         self, namespace_id: NamespaceId, parent: NamespaceId, seq: int, content_id: ContentId
@@ -319,8 +393,9 @@ class Subscription:
         """A message was stored; a lane that is not followed yet is followed from now on."""
         lane = self._lanes.get(namespace_id)
         if lane is None:
-            self.follow(namespace_id, parent, self._begin.get(namespace_id, 0))
+            self._turned_up(namespace_id, parent)
         elif seq > lane.position:
+            self._lanes.move_to_end(namespace_id)
             if lane.waiting is None or seq == lane.waiting[0]:
                 self._dirty[namespace_id] = None
         elif self._in_order is None and inside(lane.gaps, seq):
@@ -369,15 +444,18 @@ class Subscription:
     def found(self, lanes: Iterable[tuple[NamespaceId, NamespaceId]]) -> None:
         """Follow lanes and their parents that turned up, from their beginning or their entry."""
         for namespace_id, parent in lanes:
-            self.follow(namespace_id, parent, self._begin.get(namespace_id, 0))
+            self._turned_up(namespace_id, parent)
 
     def next_read(self, now: float = 0.0) -> Read | None:
         """Return the next page to read, None when every lane is told as far as it may be now."""
+        if self._queued:
+            self._give_place()
         if not (self._dirty or self._late_lanes) or self._must_wait(now):
             return None
         limit = int(self._tokens) if self._wish.max_rate else 0
         if not self._dirty:
-            return self._next_gap(limit)
+            # The lane whose gaps were read last may have become idle.
+            return self._next_gap(limit) or self.next_read(now)
         namespace_id, _ = self._dirty.popitem(last=False)
         lane = self._lanes[namespace_id]
         return Read(
@@ -487,8 +565,13 @@ class Subscription:
         """
         answered = set(missing)
         for message in messages:
-            lane = self._lanes[message.namespace_id]
             answered.add(message.header.content_id)
+            if (lane := self._lanes.get(message.namespace_id)) is None:  # it gave up its place
+                awaited = message.header.content_id in self._awaited
+                self._awaited.pop(message.header.content_id, None)
+                self._lost_blobs += awaited
+                self._lost_late += not awaited
+                continue
             told = message.header.content_id in self._recent.get(
                 (message.namespace_id, message.seq), ()
             )

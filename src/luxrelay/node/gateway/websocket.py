@@ -23,6 +23,7 @@ import trio
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap
+from luxrelay.bus.seq_ranges import NAMED_MAX
 from luxrelay.errors import BusArgumentError, GatewayError, LuxRelayError
 from luxrelay.net.guarded import Faults
 from luxrelay.node.gateway.bounds import Bodies, Work
@@ -60,6 +61,7 @@ from luxrelay.node.gateway.store_and_archive import StoreAndArchive
 from luxrelay.node.gateway.subscription import (
     Blobs,
     InOrder,
+    LaneStart,
     Read,
     Subscription,
     Tell,
@@ -440,11 +442,10 @@ class _Session:
         self._subscription = subscription
         self._parts.feed.follow(self._followed, self)
         subscription.not_carried, heads = await self._parts.work.run(partial(self._begin, wanted))
-        for namespace_id, parent, after in heads:
-            subscription.follow(namespace_id, parent, after)
+        subscription.start(heads)
         self._counters.subscriptions += 1
         self._subscribed()
-        shown = {hex_text(each): after for each, _, after in heads}
+        shown = {hex_text(each): after for each, after in subscription.positions.items()}
         await self._confirm(_text({"type": "subscribed", "positions": shown}), subscription)
         # In one step: what is noted until here stands in `early`, what comes after is read.
         for note in self._early.values():
@@ -455,9 +456,7 @@ class _Session:
         self._ready = True
         self._wake.set()
 
-    def _begin(
-        self, wanted: _Wanted
-    ) -> tuple[frozenset[NamespaceId], list[tuple[NamespaceId, NamespaceId, int]]]:
+    def _begin(self, wanted: _Wanted) -> tuple[frozenset[NamespaceId], list[LaneStart]]:
         """Return which namespaces are not carried, and what there is to follow; a worker."""
         lacking = frozenset(each for each in wanted.namespaces if not self._parts.carries(each))
         return lacking, beginnings(
@@ -489,7 +488,7 @@ class _Session:
             if self._lanes and subscription.next_search():
                 await rates.patience(caller, Price.TURN)
                 heads = await self._parts.work.run(self._search)
-                subscription.found((each, parent) for each, parent, _ in heads)
+                subscription.searched(heads)
             while (read := subscription.next_read(trio.current_time())) is not None:
                 await self._page(subscription, read)
             more = True
@@ -515,7 +514,7 @@ class _Session:
         rates.settle(caller, len(page.messages) * Price.ROW - bound)
         await self._send(tells)
 
-    def _search(self) -> list[tuple[NamespaceId, NamespaceId, int]]:
+    def _search(self) -> list[LaneStart]:
         """Return what is there to follow now; a worker."""
         return beginnings(
             self._parts.store,
@@ -735,10 +734,10 @@ class _Wanted:
             )
         after = _seq(value.get("after", 0), "subscribe.after", latest=True)
         positions = value.get("positions", {})
-        if not isinstance(positions, dict) or len(positions) > config.subscription_lanes_max:
+        most = max(NAMED_MAX, config.subscription_lanes_max)
+        if not isinstance(positions, dict) or len(positions) > most:
             raise GatewayError(
-                f"expected an object of {config.subscription_lanes_max} lanes at most",
-                where="subscribe.positions",
+                f"expected an object of {most} lanes at most", where="subscribe.positions"
             )
         wait_ms = value.get("gapWaitMs", config.gap_wait_ms)
         if not _is_whole(wait_ms, GAP_WAIT_MS_MAX):

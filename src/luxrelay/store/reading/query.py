@@ -108,6 +108,8 @@ class QueryPage:
     gaps: list[tuple[int, int]]
     """Missing ``[first, last]`` between where the page began and where it ended (P23), whatever the
     cause; of a span of time, those that may lie in it (P53)."""
+    unanswered: bool = False
+    """An archive may hold more of the range, and did not answer."""
 
 
 @dataclass(slots=True)

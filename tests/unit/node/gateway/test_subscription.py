@@ -775,3 +775,14 @@ def test_a_late_message_that_is_gone_is_read_once() -> None:
     assert read is not None
     place.page(read, shelf.read(read), 100.0, 60_000)
     assert place.next_read(100.0) is None
+
+
+def test_lanes_take_turns_at_one_place() -> None:
+    """One is told to its end before it gives way, and goes on from there when it wakes."""
+    shelf, parent = Shelf(), NamespaceId(bytes(20))
+    place = Subscription(lanes_max=1, gap_wait_ms=0)
+    for index in range(3):
+        for header in (LINE[index], BESIDE[index]):
+            shelf.put(header)
+            place.note(header.namespace_id, parent, header.seq, header.content_id)
+        assert seqs(shelf.serve(place, 0.0, 0)) == [index + 1] * 2
