@@ -84,14 +84,12 @@ def of_luxrelay(python: Path) -> list[str]:
     """Return the column of LuxRelay."""
     everything = "luxrelay.client.publisher, luxrelay.client.subscriber, asyncio"
     cells, port = installed(python, "luxrelay.client", everything), dev_port()
-    derived = output([python, "-m", "luxrelay", "namespace", "derive", "--topic", "/shop/1/web"])
-    policy = json.loads(derived)["defaultPolicyHash"]
     dev = [sys.executable, "-m", "luxrelay", "dev", "--dir", "relay", "--port", str(port)]
     for run in range(2):
         with running(dev, "ready"):
             goes_on([python, PROGRAMS / "restart_luxrelay.py"], run)
             url = f"http://127.0.0.1:{port}"
-            goes_on(["node", PROGRAMS / "restart_luxrelay.mjs", url, "relay/token", policy], run)
+            goes_on(["node", PROGRAMS / "restart_luxrelay.mjs", url, "relay/token"], run)
     cells.append(
         f"{lines('restart_luxrelay.py')} Python, {lines('restart_luxrelay.mjs')} JavaScript"
     )

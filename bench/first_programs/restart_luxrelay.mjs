@@ -1,9 +1,9 @@
 // Publish three messages and read on from the last run, without a package.
-// Arguments: URL, token file, the defaultPolicyHash that `luxrelay namespace derive` prints.
+// Arguments: URL, token file.
 import { createHash, createPublicKey, generateKeyPairSync, sign } from "node:crypto";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 
-const [url, tokenFile, policyHash] = process.argv.slice(2), topic = "/shop/1/web";
+const [url, tokenFile] = process.argv.slice(2), topic = "/shop/1/web";
 const headers = { Authorization: `Bearer ${readFileSync(tokenFile, "utf8").trim()}`, "Content-Type": "application/json" };
 const call = async (path, more = {}) => {
   const answer = await fetch(`${url}/v1/${path}`, { headers, ...more });
@@ -23,7 +23,7 @@ if (!existsSync("web.pem")) {
 const secret = readFileSync("web.pem");
 const key = Buffer.concat([uint(1, 1), createPublicKey(secret).export({ type: "spki", format: "der" }).subarray(-32)]);
 const parentId = (await json(`topics?content_topic=${topic}`)).namespaceId;
-const policy = hex(policyHash);
+const policy = hex((await json(`namespaces/${parentId}/policy`)).policyHashes[0]);
 const lane = sha3(Buffer.from("lux.ns.derived.v1"), hex(parentId), key).subarray(0, 20);
 let seq = BigInt((await json(`namespaces/${lane.toString("hex")}`)).latestSeq);
 for (let number = 0; number < 3; number++) {

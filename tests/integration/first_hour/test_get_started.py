@@ -11,11 +11,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 from forked import ForkedCommand
 
 from luxrelay import connect
+from luxrelay.bus import topic_namespace
+from luxrelay.bus.policy import default_policy_hash
 from luxrelay.cli.main import main
 from luxrelay.client import Connection, PublisherConfig, SubscriberConfig
 from luxrelay.client.connection import Contexts
@@ -116,6 +119,10 @@ def test_the_readme(run: Run, begin: Any, capsys: pytest.CaptureFixture[str]) ->
     (program,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
 
     begin([*dev, "--port", "0"], "dev.log", "ready")
+    new = topic_namespace("/never/1/used")
+    url = f"{connect().url}/v1/namespaces/{new.hex()}/policy"
+    with urlopen(url, timeout=60) as answer:  # noqa: S310  our own relay
+        assert json.load(answer)["policyHashes"] == [f"0x{default_policy_hash(new).hex()}"]
     run(*pub)
     assert run(*sub, "--count", "1") == "hello\n"
     for _ in range(2):

@@ -378,6 +378,10 @@ class Gateway:
         for each in self._parts.carried.entries():
             if each.namespace_id == wanted:
                 return as_json(self._policy(each))
+        # An open node takes a new topic, whose first sender asks here before it signs.
+        for default in self._parts.carried.default_hashes(wanted):
+            new = CarriedNamespace(namespace_id=wanted, content_topic="", policy_hash=default)
+            return as_json(self._policy(new))
         raise GatewayError(
             "this node does not carry the namespace",
             where=hex_text(wanted),
