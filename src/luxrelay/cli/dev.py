@@ -14,7 +14,7 @@ from typing import Final
 
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.client.connection import Contexts, RelayContext, file_errors
-from luxrelay.errors import GatewayError, UsageError
+from luxrelay.errors import GatewayError, LuxRelayError, UsageError
 from luxrelay.files import make_folder, read_bounded, write_whole
 from luxrelay.node.config import NodeConfig, load_config
 from luxrelay.node.document import unknown_variables
@@ -101,13 +101,18 @@ def _run(arguments: argparse.Namespace) -> int:
     if not config.gateway.listen:
         raise UsageError("the gateway is off", where=str(path), hint="set gateway.listen")
     token = _token(path.with_name("token"), config)
-    return run_node(
-        config,
-        read,
-        early=arguments.early,
-        doubts=unknown_variables(os.environ),
-        ready=lambda runtime: _ready(arguments.name, path, config, token, runtime),
-    )
+    try:
+        return run_node(
+            config,
+            read,
+            early=arguments.early,
+            doubts=unknown_variables(os.environ),
+            ready=lambda runtime: _ready(arguments.name, path, config, token, runtime),
+        )
+    except LuxRelayError as error:
+        if "cannot listen" in error.what:
+            error.hint = "another relay may run there: give another --port, or 0 for free ones"
+        raise
 
 
 def _configure(path: Path, port: int | None) -> None:

@@ -153,7 +153,8 @@ def _ports() -> Iterator[Finding]:
                     f"port {port} ({name})",
                     "note",
                     error.strerror or "not free",
-                    f"set another {name}.listen in the configuration",
+                    "a relay may run there: ask it with --context NAME or --gateway ADDRESS; "
+                    f"for a second one set another {name}.listen in the configuration",
                 )
             else:
                 yield Finding(f"port {port} ({name})", "ok", "free")

@@ -8,7 +8,13 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from luxrelay.cli.arguments import local_path, whole_number
-from luxrelay.client.connection import DEFAULT_GATEWAY, TOKEN_VARIABLE, Contexts
+from luxrelay.client.connection import (
+    DEFAULT_GATEWAY,
+    TOKEN_VARIABLE,
+    Contexts,
+    explain_token,
+    token_source,
+)
 from luxrelay.client.http import TIMEOUT_S
 from luxrelay.errors import InputError
 from luxrelay.files import read_bounded
@@ -61,18 +67,20 @@ def use_context(arguments: argparse.Namespace) -> bool:
     """
     if arguments.gateway is not None:
         return True
-    context = Contexts.read().chosen(arguments.context, own_token=arguments.token_file is not None)
+    contexts = Contexts.read()
+    context = contexts.chosen(arguments.context, own_token=arguments.token_file is not None)
     if context is None:
         arguments.gateway = DEFAULT_GATEWAY
         return False
     arguments.gateway, arguments.context_token = context.url, context.token
+    arguments.context_name = arguments.context or contexts.current
     arguments.token_in_clear |= context.token_in_clear
     return True
 
 
 def add_token(
     parser: argparse.ArgumentParser,
-    default: str = f"the variable {TOKEN_VARIABLE} where no context is used",
+    default: str = f"the context's token; with --gateway or no context, {TOKEN_VARIABLE}",
 ) -> None:
     """Add --token-file and --token-in-clear."""
     parser.add_argument(
@@ -83,6 +91,9 @@ def add_token(
         "argument, which others can read)",
     )
     add_token_in_clear(parser)
+    parser.set_defaults(
+        explain_error=lambda error, given: explain_token(error, chosen_source(given))
+    )
 
 
 def add_token_in_clear(parser: argparse.ArgumentParser) -> None:
@@ -130,6 +141,13 @@ def chosen_token(arguments: argparse.Namespace) -> str:
         ) from error
     except UnicodeDecodeError as error:
         raise InputError("the token cannot be read", where=str(arguments.token_file)) from error
+
+
+def chosen_source(arguments: argparse.Namespace) -> str:
+    """Return in words where `chosen_token` takes the token from."""
+    if arguments.token_file is not None:
+        return f"the token in {arguments.token_file} was sent"
+    return token_source(chosen_token(arguments), getattr(arguments, "context_name", ""))
 
 
 def clock_text(clock: Mapping[str, Any]) -> str:

@@ -110,7 +110,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             stack.enter_context(_private_files(arguments.command))
             if "prepare" in arguments:
                 arguments.prepare(arguments)
-            code: int = arguments.run(arguments)
+            code = _run(arguments)
         sys.stdout.flush()
     except (LuxRelayError, ImportError) as error:
         told = not_installed(error) if isinstance(error, ImportError) else error
@@ -128,6 +128,17 @@ def main(argv: Sequence[str] | None = None) -> int:
         _give_up_output()
         print(f"luxrelay: the output cannot be written: {error.strerror}", file=sys.stderr)
         return 1
+    return code
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    """Run the command; its options may add to an error what only they know."""
+    try:
+        code: int = arguments.run(arguments)
+    except LuxRelayError as error:
+        if "explain_error" in arguments:
+            arguments.explain_error(error, arguments)
+        raise
     return code
 
 

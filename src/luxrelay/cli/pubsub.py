@@ -7,16 +7,17 @@ import json
 import logging
 import math
 import os
+import re
 import sys
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from luxrelay.bus import SigningKey
 from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_U64
 from luxrelay.cli.arguments import SubParsers, add_command, input_lines, local_path, whole_number
-from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_token
+from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_source, chosen_token
 from luxrelay.cli.output import print_json, printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.client.connection import CONNECT_S, Connection, config_folder, connect, file_errors
@@ -24,7 +25,7 @@ from luxrelay.client.publisher import Publisher, PublisherConfig, sender_key
 from luxrelay.client.running import LOG, WAIT_S
 from luxrelay.client.subscriber import Subscriber, TopicMessage, log_event
 from luxrelay.client.values import Event, Live
-from luxrelay.errors import ClientUnreachableError, UsageError
+from luxrelay.errors import ClientUnreachableError, PublishError, UsageError
 from luxrelay.files import make_folder, read_bounded
 
 
@@ -85,19 +86,28 @@ def _relay(arguments: argparse.Namespace) -> Iterator[Connection]:
     remarks = _Remarks()
     LOG.addHandler(remarks)
     try:
-        yield connect(
+        relay = connect(
             arguments.gateway,
             chosen_token(arguments),
             token_in_clear=arguments.token_in_clear,
             timeout_s=arguments.timeout_s,
             connect_s=arguments.connect_s or math.inf,
         )
+        yield replace(relay, token_source=chosen_source(arguments))
+    except PublishError as error:
+        error.where = _at_exit(error.where)
+        raise
     except ClientUnreachableError as error:
         more = "`luxrelay dev` starts a relay, `luxrelay context` shows which one is asked"
         error.hint = f"{error.hint.rstrip('.')}; {more}"
         raise
     finally:
         LOG.removeHandler(remarks)
+
+
+def _at_exit(counts: str) -> str:
+    """Return a publisher's counts for a command that ends, and its queue with it."""
+    return re.sub(r" queued$", " not stored", counts)
 
 
 def _key(arguments: argparse.Namespace) -> SigningKey:
@@ -114,6 +124,12 @@ def _payloads(arguments: argparse.Namespace) -> Iterable[bytes]:
     if arguments.text:
         raise UsageError("give TEXT or --file, not both", where="--file")
     with file_errors(arguments.file, "the message"):
+        if (size := arguments.file.stat().st_size) > MAX_BLOB_BYTES:
+            raise UsageError(
+                f"the file has {size:,} bytes, a message {MAX_BLOB_BYTES:,} at most",
+                where=str(arguments.file),
+                hint="a channel carries more, in segments: see `luxrelay channel send --help`",
+            )
         return [read_bounded(arguments.file, MAX_BLOB_BYTES)]
 
 
@@ -136,7 +152,10 @@ def _pub(arguments: argparse.Namespace) -> int:
                     {"namespaceId": f"0x{lane}", "lastSeq": counts.pop("last_seq"), **counts}
                 )
             else:
-                print(f"{stats}; lane {lane[:12]} is at {stats.last_seq}")
+                print(f"{_at_exit(str(stats))}; lane {lane[:12]} is at {stats.last_seq}")
+        if not stats.stored:
+            words = "nothing was given for the topic %r: give TEXT after it, --file, or input lines"
+            LOG.warning(words, arguments.topic)
     return 0
 
 
@@ -146,6 +165,9 @@ def _sub(arguments: argparse.Namespace) -> int:
         if isinstance(event, Live):
             LOG.warning("waiting for new messages of %s at %s", arguments.topic, arguments.gateway)
 
+    if "*" in arguments.topic or {"#", "+", ">"} & set(arguments.topic.split("/")):
+        words = f"there are no wildcards: only the topic named {arguments.topic!r} is followed"
+        print(f"luxrelay: {printable(words)}", file=sys.stderr)
     with (
         _relay(arguments) as relay,
         Subscriber(

@@ -20,7 +20,7 @@ from typing import Final
 
 from luxrelay.client.exchange import Endpoint
 from luxrelay.client.http import TIMEOUT_S, AsyncRelayClient, RelayClient
-from luxrelay.errors import ClientArgumentError, ClientFileError, LuxRelayError
+from luxrelay.errors import ClientArgumentError, ClientFileError, ClientRefusedError, LuxRelayError
 from luxrelay.files import locked, make_folder, read_bounded, write_whole
 from luxrelay.text import parse_json
 
@@ -42,6 +42,8 @@ class Connection:
     token_in_clear: bool = False
     timeout_s: float = TIMEOUT_S
     connect_s: float = CONNECT_S
+    token_source: str = field(default="", compare=False)
+    """Which token is sent, in words for errors."""
 
     def client(self) -> RelayClient:
         """Return a blocking client for single calls: queries, heads, receipts."""
@@ -96,12 +98,15 @@ def connect(
     """
     if url is not None and context is not None:
         raise ClientArgumentError("an address and a context name two relays", hint="give one")
-    chosen = Contexts.read().chosen(context, own_token=bool(token)) if url is None else None
+    contexts = Contexts.read() if url is None else Contexts()
+    chosen = contexts.chosen(context, own_token=bool(token))
+    name = (context or contexts.current) if chosen else ""
     if chosen is None:
         variable = os.environ.get(TOKEN_VARIABLE, "").strip()
         chosen = RelayContext(DEFAULT_GATEWAY if url is None else url, variable)
+    source = "the token given to connect() was sent" if token else "no token was sent"
     if token is None:
-        token = chosen.token
+        token, source = chosen.token, token_source(chosen.token, name)
     in_clear = token_in_clear or chosen.token_in_clear
     Endpoint.of(chosen.url, token, token_in_clear=in_clear)
     return Connection(
@@ -111,7 +116,34 @@ def connect(
         token_in_clear=in_clear,
         timeout_s=timeout_s,
         connect_s=connect_s,
+        token_source=source,
     )
+
+
+def token_source(token: str, context: str) -> str:
+    """Return in words which token is sent: that of a context, or without one the variable's."""
+    if context:
+        ignored = f" (a context ignores {TOKEN_VARIABLE})" if os.environ.get(TOKEN_VARIABLE) else ""
+        if token:
+            return f"the token of context {context} was sent{ignored}"
+        return f"no token was sent: context {context} has none{ignored}"
+    if token:
+        return f"the token in {TOKEN_VARIABLE} was sent"
+    return (
+        f"no token was sent: {TOKEN_VARIABLE} is not set, and no context is used "
+        "(none is with --gateway or an address)"
+    )
+
+
+def explain_token(error: BaseException, source: str) -> None:
+    """Make the hint of a refused token say which one was sent; other errors stay as they are."""
+    if not isinstance(error, ClientRefusedError) or not source:
+        return
+    if error.problem.get("code") in ("gateway.token", "gateway.scope"):
+        error.hint = (
+            f"{source}; give one that allows the call with --token-file, connect(url, token) or "
+            "`luxrelay context add`; `luxrelay node token new` makes one"
+        )
 
 
 def config_folder() -> Path:

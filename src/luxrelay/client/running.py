@@ -26,7 +26,7 @@ import anyio.to_thread
 
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.client.calls import Answer, Call
-from luxrelay.client.connection import Connection, connect, file_errors
+from luxrelay.client.connection import Connection, connect, explain_token, file_errors
 from luxrelay.client.http import AsyncRelayClient
 from luxrelay.client.stream import Retry, may_retry
 from luxrelay.client.values import Checks
@@ -49,10 +49,19 @@ _TOPICS_SHOWN: Final = 5
 Result = TypeVar("Result")
 
 
+def _expect(value: object, kind: type, where: str, hint: str) -> None:
+    if not isinstance(value, kind):
+        what = f"{kind.__name__} is expected, not {type(value).__name__}"
+        raise ClientArgumentError(what, where=where, hint=hint)
+
+
 class TopicUser(ABC):
     """Uses one topic of a relay, with tasks that live as long as its ``async with``."""
 
     def __init__(self, topic: str, relay: Connection | None) -> None:
+        _expect(topic, str, "topic", 'give one topic as text, such as "/chat/1/room"')
+        if relay is not None:
+            _expect(relay, Connection, "relay", "give relay=connect(url, token)")
         self.topic = topic
         """The content topic."""
         try:
@@ -75,7 +84,8 @@ class TopicUser(ABC):
         self._stack.push_async_callback(self._client.aclose)
         try:
             await self._open()
-        except BaseException:
+        except BaseException as error:
+            explain_token(error, self._relay.token_source)
             await self._end()
             raise
         return self
@@ -141,6 +151,7 @@ class TopicUser(ABC):
         try:
             await job()
         except Exception as error:  # noqa: BLE001 - raised by the application's next call
+            explain_token(error, self._relay.token_source)
             self._failure = self._failure or error
             self._notify()
 
@@ -205,7 +216,14 @@ def interrupted(error: BaseException | None) -> bool:
 
 def as_bytes(payload: bytes | str) -> bytes:
     """Return a payload that cannot change any more; text as UTF-8."""
-    return payload.encode() if isinstance(payload, str) else bytes(memoryview(payload))
+    try:
+        return payload.encode() if isinstance(payload, str) else bytes(memoryview(payload))
+    except (TypeError, UnicodeEncodeError) as error:
+        raise ClientArgumentError(
+            f"this {type(payload).__name__} is neither bytes nor UTF-8 text",
+            where="payload",
+            hint="encode it first, for example with json.dumps",
+        ) from error
 
 
 async def not_carried(client: AsyncRelayClient, topic: str) -> ClientRefusedError:

@@ -101,6 +101,14 @@ class Place:
             return self._message(event)
         return True
 
+    def rewind(self, lane: NamespaceId, seq: int) -> bool:
+        """Set a lane back for the next subscription; False when it is not above ``seq``."""
+        if self.positions.get(lane, 0) <= seq:
+            return False
+        self.positions[lane] = seq
+        self._slot.pop(lane, None)
+        return True
+
     def _message(self, message: Message) -> bool:
         header = message.header
         seq, known = self._slot.get(header.namespace_id, (0, []))

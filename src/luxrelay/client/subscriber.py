@@ -8,6 +8,7 @@ leaves the block without an error. So a killed process loses nothing and repeats
 *Gaps* are saved with the positions. A stream fills only those that it has told itself, so a second
 task asks for all of them now and then, until they are filled or have expired. A header whose
 payload the relay cannot give yet is such a gap.
+*Checkpoints* are saved too; by them `ResumeCheck` finds lanes that were begun anew.
 
 Source: docs/how-to/errors-and-retries.md; P48, P74; user-01.
 """
@@ -27,10 +28,12 @@ import anyio
 import anyio.lowlevel
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus.answers import Gap
+from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.seq_ranges import READ_MAX, ToldGaps, inside
+from luxrelay.client import calls
 from luxrelay.client.calls import Query
 from luxrelay.client.connection import Connection
+from luxrelay.client.resume import Checkpoints, ResumeCheck, record
 from luxrelay.client.running import (
     LOG,
     RETRY,
@@ -40,9 +43,9 @@ from luxrelay.client.running import (
     not_carried,
     patiently,
 )
-from luxrelay.client.session import LATEST, Began, Place, Subscribe, advance
-from luxrelay.client.stream import subscribe_async
-from luxrelay.client.values import Beyond, Dropped, Event, Live, Message
+from luxrelay.client.session import LANES_MAX, LATEST, Began, Place, Subscribe, advance
+from luxrelay.client.stream import may_retry, subscribe_async
+from luxrelay.client.values import Beyond, Dropped, Event, Live, Message, Reconnected
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
 from luxrelay.wire import from_hex
 
@@ -87,9 +90,15 @@ def log_event(event: Event) -> None:
     match event:
         case Gap(lane, first, last, reason):
             LOG.warning("gap in lane %s: %d to %d, %s", lane.hex()[:12], first, last, reason)
-        case Beyond(lane, held, position):
-            words = "the relay holds lane %s up to %d, the position is %d: nothing up to it comes"
-            LOG.warning(words, lane.hex()[:12], held, position)
+        case Beyond(lane, held, position, anew, file):
+            words = (
+                "lane %s was begun anew behind %d, the position%s was %d: its new messages are "
+                "delivered; a publisher with a state file (--state) takes no sequence twice"
+                if anew
+                else "the relay holds lane %s up to %d, the position%s is %d: nothing up to it is "
+                "repeated; to read all that the relay holds, start without the saved position"
+            )
+            LOG.warning(words, lane.hex()[:12], held, file and f" in {file}", position)
         case Dropped(lanes, late, blobs):
             LOG.warning(
                 "the relay left out %d lanes, %d late messages, %d payloads", lanes, late, blobs
@@ -148,6 +157,8 @@ class AsyncSubscriber(TopicUser):
         self._file = StateFile(position, "positions", self._parent)
         self._saving = anyio.Lock()
         self._positions: dict[NamespaceId, int] = {}
+        self._checkpoints: Checkpoints = {}
+        self._file_name = str(position or "")
         self._gaps = ToldGaps()
         self._late: dict[ContentId, None] = {}
         self._queue: deque[Event] = deque()
@@ -229,6 +240,7 @@ class AsyncSubscriber(TopicUser):
             return
         header = message.header
         self._unsaved += 1
+        record(self._checkpoints, message)
         self._gaps.fill(header.namespace_id, header.seq)
         if message.late or message.completes:
             self._late[header.content_id] = None
@@ -240,9 +252,24 @@ class AsyncSubscriber(TopicUser):
     def _move(self, lane: NamespaceId, seq: int) -> None:
         advance(self._positions, lane, seq)
 
+    def _set_back(self, lane: NamespaceId, seq: int) -> None:
+        self._positions[lane] = seq
+        if (checkpoint := self._checkpoints.pop(lane, None)) and seq:
+            self._checkpoints[lane] = seq, checkpoint[1]
+        for first, last in self._gaps.ranges.pop(lane, ()):
+            if first <= seq:
+                self._gaps.tell(lane, first, min(last, seq))
+
+    def _tell(self, event: Event) -> None:
+        if isinstance(event, Beyond):
+            event = replace(event, file=self._file_name)
+            if event.anew:
+                self._set_back(event.namespace_id, event.held)
+        self._on_event(event)
+
     def _note(self, event: Event) -> None:
         if not isinstance(event, Gap):
-            self._on_event(event)
+            self._tell(event)
             return
         lane, first, last = event.namespace_id, event.first, event.last
         position, gaps = self._positions.get(lane, 0), self._gaps.ranges.get(lane, [])
@@ -265,6 +292,11 @@ class AsyncSubscriber(TopicUser):
         def content() -> dict[str, Any]:
             return {
                 "positions": {lane.hex(): seq for lane, seq in self._positions.items()},
+                "checkpoints": {
+                    lane.hex(): each
+                    for lane, each in self._checkpoints.items()
+                    if lane in self._positions
+                },
                 "gaps": [[lane.hex(), first, last] for lane, first, last in self._gaps.spans()],
             }
 
@@ -272,6 +304,7 @@ class AsyncSubscriber(TopicUser):
         quiet = (each for each in self._positions if each != self._parent and each not in gaps)
         for lane in list(islice(quiet, max(0, len(self._positions) - self._config.lanes_max))):
             del self._positions[lane]
+            self._checkpoints.pop(lane, None)
         with anyio.CancelScope(shield=True):
             async with self._saving:
                 await self._file.save(content)
@@ -281,6 +314,8 @@ class AsyncSubscriber(TopicUser):
         size = len(self._parent)
         for lane, seq in state["positions"].items():
             self._move(NamespaceId(from_hex(lane, size)), int(seq))
+        for lane, (seq, time_ms) in state.get("checkpoints", {}).items():
+            self._checkpoints[NamespaceId(from_hex(lane, size))] = int(seq), int(time_ms)
         for lane, first, last in state["gaps"]:
             self._gaps.tell(NamespaceId(from_hex(lane, size)), int(first), int(last))
 
@@ -316,6 +351,21 @@ class AsyncSubscriber(TopicUser):
     async def _read(self) -> None:
         place = _WatchedPlace(dict(self._positions))
         place.began = self._began
+        latest = self._wanted.after == LATEST and not self._positions
+        heads = await self._heads() if latest or self._positions else None
+        for lane, head in (heads or {}).items():  # for positions that no message has led to
+            if head.latest_seq and (latest or head.latest_seq == self._positions.get(lane)):
+                self._checkpoints.setdefault(lane, (head.latest_seq, head.latest_timestamp))
+        check = ResumeCheck(place, dict(self._checkpoints))
+        if heads is not None:
+            self._queue += check.compare(heads)  # not `_put`: nobody makes room before the opening
+        del heads
+        while True:
+            await self._follow(place, check)
+
+    async def _follow(self, place: Place, check: ResumeCheck) -> None:
+        """Queue the events of a stream until the place is set back."""
+        check.rewound = False
         events = subscribe_async(
             self._client, self._wanted, place=place, retry=RETRY, lost=self._lost
         )
@@ -323,7 +373,36 @@ class AsyncSubscriber(TopicUser):
             async for event in events:
                 if isinstance(event, Live) and event.not_carried:
                     raise await not_carried(self._client, self.topic)
-                await self._put(event)
+                for each in check.take(event) if isinstance(event, Message) else [event]:
+                    if self._subscribed:
+                        await self._put(each)
+                if isinstance(event, Reconnected) and (heads := await self._heads()) is not None:
+                    behind = check.compare(heads)
+                    for each in behind if self._subscribed else ():
+                        await self._put(each)
+                if check.rewound:
+                    return
+
+    async def _heads(self) -> dict[NamespaceId, Head] | None:
+        """Return the heads of the topic's lanes, waiting out an outage; None if it is refused."""
+        found: dict[NamespaceId, Head] = {}
+        cursor, failures = "", 0
+        while len(found) <= LANES_MAX:  # a lane that is left out is read again, and not repeated
+            try:
+                call = partial(self._client.call, calls.heads(self._parent, cursor))
+                page, cursor = await patiently(call)
+            except (ClientUnreachableError, ClientRefusedError) as error:
+                if not may_retry(error):
+                    LOG.warning("positions are not compared with the relay: %s", error.what)
+                    return None
+                self._lost(error)
+                found, cursor, failures = {}, "", failures + 1
+                await anyio.sleep(RETRY.pause_s(failures))
+                continue
+            found |= {head.namespace_id: head for head in page}
+            if not cursor:
+                break
+        return found
 
     async def _put(self, event: Event) -> None:
         if isinstance(event, Message) and event.blob is None:

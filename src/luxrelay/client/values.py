@@ -165,6 +165,10 @@ class Beyond:
     held: int
     """The node's latest sequence; 0 for nothing."""
     position: int
+    anew: bool = False
+    """Of a `Subscriber`: the sequences above ``held`` were signed again, and are delivered."""
+    file: str = field(default="", compare=False)
+    """Of a `Subscriber`: its position file, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)

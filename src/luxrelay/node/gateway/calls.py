@@ -503,7 +503,9 @@ def parsed(params: tuple[Param, ...], found: Mapping[str, Mapping[str, str]]) ->
     for name in found["query"]:
         if name not in known:
             raise GatewayError(
-                "a parameter that this call does not have", where=f"query {name[:40]!r}"
+                "a parameter that this call does not have",
+                where=f"query {name[:40]!r}",
+                hint=f"Its query parameters: {', '.join(sorted(known)) or 'none'}.",
             )
     return values
 

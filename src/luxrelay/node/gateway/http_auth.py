@@ -371,6 +371,8 @@ class RoutedApp:
         hint = "/openapi.json lists every path"
         if head.path.startswith("/admin/") and not self._admin:
             hint = "admin calls are on another port: gateway.admin_listen"
+        elif head.path in {"/healthz", "/metrics"}:
+            hint = "health and metrics are on another port: [http] listen"
         elif self._admin and not head.path.startswith("/admin/"):
             hint = "only /admin/v1/... is on this port; the other calls are on gateway.listen"
         return GatewayError(

@@ -1,0 +1,110 @@
+"""`ResumeCheck`: whether a lane at a relay is still the one that a position was taken in.
+
+A sender without state signs sequences again after its relay has lost them. Time does not run
+backwards in a lane, so a message at or below a checkpoint that is newer than it was never read.
+
+The heads decide where a stream begins. Where the relay is behind, it begins at the relay's head;
+where it is ahead, one message early; where it holds newer messages, at 0. What was read before is
+marked as a repeat. No request is made for a single lane, and there is no I/O here.
+
+Source: docs/how-to/errors-and-retries.md; LP-6411 §2.3.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.answers import Gap, Head
+from luxrelay.client.session import LANES_MAX, Place
+from luxrelay.client.values import Beyond, Event, Message
+
+Checkpoints = dict[NamespaceId, tuple[int, int]]
+"""Lane to the highest sequence and the newest timestamp (Unix milliseconds) of its messages."""
+
+
+def record(checkpoints: Checkpoints, message: Message) -> None:
+    """Raise the checkpoint of a message's lane; the `LANES_MAX` that moved last are kept."""
+    header = message.header
+    seq, time_ms = checkpoints.pop(header.namespace_id, (0, 0))
+    if header.seq > seq or not message.completes:
+        seq, time_ms = max(seq, header.seq), max(time_ms, header.timestamp)
+    checkpoints[header.namespace_id] = seq, time_ms
+    if len(checkpoints) > LANES_MAX:
+        del checkpoints[next(iter(checkpoints))]
+
+
+@dataclass(slots=True)
+class _Overlap:
+    """Sequences above ``after`` up to ``position`` come again."""
+
+    after: int
+    position: int
+    checkpoint: tuple[int, int]
+    same: int | None
+    """Up to here the lane is known to be unchanged; None while that is open."""
+
+
+class ResumeCheck:
+    """Sets a place back, and tells repeats from new messages."""
+
+    def __init__(self, place: Place, checkpoints: Checkpoints) -> None:
+        self._place = place
+        self.checkpoints = checkpoints
+        """Of what was read from the stream."""
+        self.rewound = False
+        """The place was set back, so an open stream has to be replaced."""
+        self._overlaps: dict[NamespaceId, _Overlap] = {}
+
+    def compare(self, heads: Mapping[NamespaceId, Head]) -> list[Beyond]:
+        """Set the place back as the relay's heads require; return where it is merely behind."""
+        behind = []
+        before, self._overlaps = self._overlaps, {}
+        for lane, (seq, time_ms) in self.checkpoints.items():
+            position = self._place.positions.get(lane, 0)
+            if lane in before:
+                self._overlaps[lane] = before[lane]
+                position = max(position, before[lane].position)
+            head = heads.get(lane) or Head(namespace_id=lane, parent_id=lane)
+            held, newer = max(head.latest_seq, head.floor_seq), head.latest_timestamp > time_ms
+            if not position or head.floor_seq >= seq or (held >= seq and not newer):
+                continue
+            after = seq - 1 if held > seq else 0 if newer else held
+            after = min(after, self._place.positions.get(lane, 0))
+            same = None if after and newer else after
+            self._overlaps[lane] = _Overlap(after, position, (seq, time_ms), same)
+            self.rewound |= self._place.rewind(lane, after)
+            if held and not newer:
+                behind.append(Beyond(lane, held, position))
+        return behind
+
+    def take(self, message: Message) -> list[Event]:
+        """Return what to pass on; a repeat has ``completes``, so it can only fill a gap."""
+        lane, seq = message.header.namespace_id, message.header.seq
+        overlap, told = self._overlaps.get(lane), list[Event]()
+        if overlap and overlap.after < seq <= overlap.position and not message.completes:
+            known, time_ms = overlap.checkpoint
+            if seq > known or message.header.timestamp <= time_ms:
+                overlap.same = max(overlap.same or 0, seq)
+                return [replace(message, completes=True)]
+            if not message.late:
+                if overlap.same is None:
+                    self._rewind_all()
+                    return []
+                same = min(overlap.same, seq - 1)
+                del self._overlaps[lane]
+                self.checkpoints.pop(lane, None)
+                told.append(Beyond(lane, same, overlap.position, anew=True))
+                if same + 1 < seq:
+                    told.append(Gap(lane, same + 1, seq - 1, "missing"))
+        record(self.checkpoints, message)
+        return [*told, message]
+
+    def _rewind_all(self) -> None:
+        """Read all undecided lanes from 0: one new stream, however many were begun anew."""
+        for lane, overlap in self._overlaps.items():
+            if overlap.same is None:
+                overlap.position = max(overlap.position, self._place.positions.get(lane, 0))
+                overlap.after = overlap.same = 0
+                self.rewound |= self._place.rewind(lane, 0)
