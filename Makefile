@@ -63,19 +63,19 @@ types: $(STAMPS)/packages  ## mypy, strict
 
 .PHONY: unit
 unit: $(STAMPS)/packages  ## unit, property and house tests: no network, no processes
-	$(BIN)/pytest -n $(JOBS) --dist worksteal tests/unit tests/property tests/house tests/fuzz
+	$(BIN)/pytest -n $(JOBS) --dist worksteal tests/unit tests/property tests/house
 
 .PHONY: integration
 integration: setup  ## real libp2p, RocksDB, gRPC, processes that are killed
-	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests/integration tests/chaos -m 'not long and not spark'
+	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests/integration tests/chaos -m 'not long and not spark' --ignore tests/integration/first_hour
 
 .PHONY: spark
 spark: setup  ## the tests that start Spark with Delta: the archive, the demonstration, the story; CI runs them after make test
 	$(BIN)/pytest -n $(JOBS) --dist worksteal tests/integration tests/chaos -m 'spark and not long'
 
 .PHONY: adversary-short
-adversary-short: $(STAMPS)/packages  ## 600 hostile sequences at each door, and what once did harm; CI runs them after make test
-	$(BIN)/pytest -n $(JOBS) tests/adversary
+adversary-short: $(STAMPS)/packages  ## 600 hostile sequences at each door, seconds of fuzzing, and what once did harm; CI runs them after make test
+	$(BIN)/pytest -n $(JOBS) tests/adversary tests/fuzz
 
 .PHONY: model-short
 model-short: $(STAMPS)/packages  ## some forty histories against the model, and those that once differed; CI runs them after make test
@@ -86,7 +86,8 @@ trials: setup  ## inputs that once failed, and their siblings, each at a door of
 	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests -m 'trial and not long'
 
 .PHONY: first-hour
-first-hour: $(STAMPS)/packages  ## from installed wheels: a user's first hour on Python 3.11 to 3.14, then the demonstration without the archive and with it; it fetches packages; ARGS="--python 3.12 --no-demo"
+first-hour: $(STAMPS)/packages  ## the tests of clients, dev, pub and sub; from installed wheels a user's first hour on Python 3.11 to 3.14, then the demonstration without the archive and with it; it fetches packages; ARGS="--python 3.12 --no-demo"
+	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests/integration/first_hour
 	$(BIN)/python tools/first_hour.py $(ARGS)
 
 ##@ Longer runs

@@ -32,7 +32,7 @@ BY_CPU = (
     "runpy.run_path(sys.argv[1], run_name='__main__')"
 )
 """Runs a program to which the CPU time of its process is the clock."""
-SIZES = frozenset({"bytes", "MiB", "share"})
+SIZES = frozenset({"B", "bytes", "MiB", "share"})
 """Units of results that are no speeds."""
 Results = dict[str, tuple[float, str]]
 """Value and unit by name."""
