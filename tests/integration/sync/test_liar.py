@@ -38,7 +38,9 @@ class Liar:
     """A relay that claims what the store holds, leaves out some messages and forges some."""
 
     store: RelayStore
-    forged: dict[bytes, bytes] = field(default_factory=dict)
+    lies: set[str] = field(default_factory=set)
+    lied: threading.Event = field(default_factory=threading.Event)
+    """Set when it has left out a message and forged one."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.store, name)
@@ -47,6 +49,10 @@ class Liar:
         """Return a page with something left out and something forged."""
         page = self.store.query(query, now_ms)
         kept = [self._forge(each) for each in page.messages if self._number(each) % OMITS]
+        if len(kept) < len(page.messages):
+            self.lies.add("omitted")
+        if self.lies == {"omitted", "forged"}:
+            self.lied.set()
         return replace(page, messages=kept)
 
     @staticmethod
@@ -56,6 +62,7 @@ class Liar:
     def _forge(self, message: StoredMessage) -> StoredMessage:
         if self._number(message) % FORGES:
             return message
+        self.lies.add("forged")
         signature = message.header.signature
         forged = replace(message.header, signature=bytes([signature[0] ^ 1]) + signature[1:])
         return replace(message, header_bytes=forged.encode())
@@ -107,8 +114,10 @@ def test_catch_up_although_one_of_two_lies(harbour: Harbour) -> None:
     history, live = missed(harbour)
     everything = [message for lane in history for message in lane]
     honest, source = harbour.store(everything), harbour.store(everything)
-    liar = harbour.serve(Liar(source), SyncServerConfig(fairness=FREE))
-    good = harbour.serve(honest, SyncServerConfig(fairness=FREE))
+    lying = Liar(source)
+    liar = harbour.serve(lying, SyncServerConfig(fairness=FREE))
+    # One call takes all lanes, so the first peer to list its heads may be the only one asked.
+    good = harbour.serve(Late(honest, lying.lied), SyncServerConfig(fairness=FREE))
     ours = harbour.store()
     sink = LiveSink(harbour.sink(ours), live, every=4)
 
@@ -164,17 +173,17 @@ class Mortal:
 
 @dataclass
 class Late:
-    """A relay that lists nothing before the other one is dead."""
+    """A relay that lists nothing before an event at the other one."""
 
     store: RelayStore
-    dead: threading.Event
+    after: threading.Event
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.store, name)
 
     def heads(self, *asked: Any) -> Any:
         """Return the heads."""
-        self.dead.wait(10)
+        self.after.wait(10)
         return self.store.heads(*asked)
 
 
@@ -224,21 +233,23 @@ def test_a_stream_that_stalls(harbour: Harbour) -> None:
     """21-25: a relay that accepts calls and sends nothing delays and changes nothing."""
     messages = harbour.author(1).messages(range(1, 101))
     theirs, ours = harbour.store(messages), harbour.store()
-    stuck = threading.Event()
+    asked, stuck = threading.Event(), threading.Event()
 
     class Stalled(Liar):
         """Claims everything and never answers a page."""
 
         def query(self, query: NamespaceQuery, now_ms: int) -> QueryPage:
+            asked.set()
             stuck.wait(20)
             return super().query(query, now_ms)
 
     stalled = harbour.serve(Stalled(theirs), SyncServerConfig())
-    good = harbour.serve(theirs)
+    good = harbour.serve(Late(theirs, asked))
     try:
         report = catch_up(harbour, ours, [stalled, good])
     finally:
         stuck.set()
 
+    assert asked.is_set()
     assert report.complete
     assert ours.tree_root() == theirs.tree_root()
