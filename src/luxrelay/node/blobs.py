@@ -122,7 +122,7 @@ class MissingBlobs:
         for wanted in self._wanted.take(left, self._clock_ms()) if left > 0 else ():
             if stopping.is_set():
                 break
-            if self._settled(wanted):
+            if self._settled(wanted) or self._copied(wanted):
                 continue
             if self._wanted.coming(wanted.commitment):
                 self._fetcher.heard(wanted.commitment)
@@ -252,7 +252,7 @@ class MissingBlobs:
             for (wanted, _), verdict in zip(some, verdicts, strict=True):
                 if wanted.sidecar and verdict.code is Code.SIDECAR_INVALID:
                     # The bytes are what the header names, and no sidecar of it: there is no other.
-                    self._wanted.arrived(wanted.commitment, sidecar=True)
+                    self._wanted.arrived(wanted.commitment, wanted.header.content_id, sidecar=True)
                 elif not (verdict.accepted or verdict.code is Code.DUPLICATE):
                     log(
                         logging.WARNING,
@@ -268,11 +268,22 @@ class MissingBlobs:
             self._came += len(stored)
 
     def _settled(self, wanted: WantedBlob) -> bool:
-        """Whether the blob is stored; then it is wanted no longer."""
-        held = self._store.has_sidecar if wanted.sidecar else self._store.has_blob
-        if not held(wanted.commitment, self._clock_ms()):
+        """Whether the message has its blob; then it is wanted no longer."""
+        content = wanted.header.content_id
+        if not self._store.has_payload(content, sidecar=wanted.sidecar):
             return False
-        self._wanted.arrived(wanted.commitment, sidecar=wanted.sidecar)
+        self._wanted.arrived(wanted.commitment, content, sidecar=wanted.sidecar)
+        return True
+
+    def _copied(self, wanted: WantedBlob) -> bool:
+        """Give a message the equal blob of another one; False when the store has none (P83)."""
+        blob = self._held(wanted.commitment)
+        if blob is None:
+            return False
+        if wanted.sidecar or check_blob(wanted.header, blob).accepted:
+            self._keep([(wanted, blob)])
+        else:  # its header names another length: no peer has a blob that fits
+            self._wanted.arrived(wanted.commitment, wanted.header.content_id)
         return True
 
     def _held(self, commitment: bytes) -> bytes | None:

@@ -378,8 +378,8 @@ class NodeStore(Protocol):
     def has(self, content_id: ContentId) -> bool:
         """Return True when the content is stored."""
 
-    def has_blob(self, commitment: bytes, now_ms: int) -> bool:
-        """Return True when the blob of a commitment is stored."""
+    def has_payload(self, content_id: ContentId, *, sidecar: bool = False) -> bool:
+        """Return True when the message is stored with its blob, or with its sidecar."""
 
     def has_sidecar(self, commitment: bytes, now_ms: int) -> bool:
         """Return True when the sidecar of a commitment is stored."""
@@ -697,21 +697,17 @@ class Doors:
                     source=candidate.source,
                     sidecar=sidecar,
                 )
-        elif commitment in self._wanted.named and (
-            after.accepted
-            or (after.code is Code.DUPLICATE and self._completed(commitment, sidecar=sidecar))
-        ):
-            self._wanted.arrived(commitment, sidecar=sidecar)
-            return not after.accepted
-        return False
-
-    def _completed(self, commitment: bytes, *, sidecar: bool = False) -> bool:
-        """Whether what was lacking is stored now: there may have been no room for it."""
-        if self._wanted.find(commitment) is None:
             return False
-        held = self._store.has_sidecar if sidecar else self._store.has_blob
+        # By the store, not by the list: that forgets, and the fetcher may have struck it off first.
+        came = after.code is Code.DUPLICATE and self._completed(candidate.header, sidecar=sidecar)
+        if commitment in self._wanted.named and (came or after.accepted):
+            self._wanted.arrived(commitment, candidate.header.content_id, sidecar=sidecar)
+        return came
+
+    def _completed(self, header: MsgHeader, *, sidecar: bool) -> bool:
+        """Whether what was lacking is stored now: there may have been no room for it."""
         try:
-            return held(commitment, self._clock_ms())
+            return self._store.has_payload(header.content_id, sidecar=sidecar)
         except StoreError:
             return False  # it is looked for again when it is asked for
 

@@ -196,6 +196,8 @@ class WantedBlobs:
             heard = tuple(self.named.get(commitment, ()))
             for content in heard:
                 known = self._wanted[content]
+                if not (holder or known.ask_at_ms):  # it is due already
+                    continue
                 said = tuple(dict.fromkeys((holder, *known.holders) if holder else known.holders))
                 self._wanted[content] = replace(
                     known, ask_at_ms=0, asked=0, holders=said[:HOLDERS_MAX]
@@ -260,14 +262,20 @@ class WantedBlobs:
                 self._drop(content)
             return [self._put_off(content, now_ms) for content in due]
 
-    def arrived(self, commitment: bytes, *, sidecar: bool = False) -> None:
-        """Ask no more for a blob, or a sidecar, that is stored now."""
+    def arrived(self, commitment: bytes, content_id: ContentId, *, sidecar: bool = False) -> None:
+        """Strike off a message whose blob, or sidecar, is stored now.
+
+        Other messages with the same commitment are due at once; they get it from the store (P83).
+        """
         with self._lock:
-            lacks = [lack for lack in self.named.get(commitment, ()) if lack[1] == sidecar]
-            for lack in lacks:
-                self._drop(lack)
-        for told in self.came if lacks else ():
+            named = self.named.get(commitment, ())
+            if not named:
+                return
+            if (content_id, sidecar) in named:
+                self._drop((content_id, sidecar))
+        for told in self.came:
             told(commitment)
+        self.hear(commitment)
 
     def _put_off(self, content: Lack, now_ms: int) -> WantedBlob:
         wanted = self._wanted.pop(content)

@@ -117,6 +117,7 @@ class Stand:
     async def _serve(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         self.feed = Feed(self._token.run_sync_soon, now_ms)
+        self.wanted = WantedBlobs(ttl_ms=TTL_MS)
         self.doors = Doors(
             store=self.store,
             judge=self.judge,
@@ -125,7 +126,7 @@ class Stand:
             inline_blob_max=1024,
             clock_ms=now_ms,
             spread=lambda items: [2] * len(items),
-            wanted=WantedBlobs(ttl_ms=TTL_MS),
+            wanted=self.wanted,
             deliver=self.feed.stored,
             completed=self.feed.completed,
         )

@@ -69,6 +69,28 @@ def test_a_blob_that_comes_later_is_told(stand: Stand, door: Door) -> None:
 
 
 @DOORS
+@pytest.mark.parametrize("way", ["after its twin", "off the list"])
+def test_a_blob_is_told_whichever_way_it_comes(stand: Stand, door: Door, way: str) -> None:
+    """P83: another message has the same payload, or the list of missing blobs has forgotten it."""
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    one, twin = signer.sign(b"same", now_ms()), signer.sign(b"same", now_ms())
+    bring(stand, one, b"")
+    bring(stand, twin, b"same" if way == "after its twin" else b"")
+    if way == "off the list":
+        stand.wanted.take(2, 2**62)
+    with closing(door(stand, blobs="later")) as told:
+        assert next(told) == (1, None, False)
+
+        bring(stand, one, b"same")
+        seen: list[Shown] = []
+        for seq in (3, 4, 5):  # each takes a turn of the subscription, so silence is no hang
+            bring(stand, signer.sign(b"end", now_ms()), b"end")
+            seen += iter(told.__next__, (seq, b"end", False))
+
+    assert seen.count((1, b"same", True)) == 1
+
+
+@DOORS
 def test_headers_alone(stand: Stand, door: Door) -> None:
     """For who decides by the header what to fetch."""
     signer = LaneSigner(SigningKey.generate(), PARENT)

@@ -44,15 +44,15 @@ class Altered:
 
 @dataclass
 class Watched:
-    """A real store that notes which commitments are looked for."""
+    """A real store that notes which messages and commitments are looked for."""
 
     store: RelayStore
     looks: list[bytes]
 
-    def has_blob(self, commitment: bytes, now_ms: int) -> bool:
+    def has_payload(self, content_id: Any, *, sidecar: bool) -> bool:
         """Return what the store says."""
-        self.looks.append(commitment)
-        return self.store.has_blob(commitment, now_ms)
+        self.looks.append(content_id)
+        return self.store.has_payload(content_id, sidecar=sidecar)
 
     def get_blob(self, commitment: bytes, now_ms: int) -> bytes | None:
         """Return what the store says."""
@@ -151,7 +151,7 @@ def test_a_round_looks_only_for_what_it_takes(harbour: Harbour, desk: Make) -> N
     assert ours.missing.settle(threading.Event()) == 0
     assert len(ours.wanted) == 100
     assert harbour.servers[0].stats().requests == {("GetBlobParts", "OK"): 100}
-    assert len(set(looks)) == 101
+    assert len(set(looks)) == 101 + 100  # each message, and the blob of each that lacks it
     looks.clear()
     assert ours.missing.settle(threading.Event()) == 0
     assert looks == []

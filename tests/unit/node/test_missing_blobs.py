@@ -51,8 +51,8 @@ def test_what_arrived_or_expired_is_not_asked_for() -> None:
     for each in (arrived, expired, missing):
         wanted.add(each, PARENT)
 
-    wanted.arrived(arrived.blob_commitment)
-    wanted.arrived(bytes(32))
+    wanted.arrived(arrived.blob_commitment, arrived.content_id)
+    wanted.arrived(bytes(32), arrived.content_id)
     assert len(wanted) == 2
     assert [each.message_id for each in wanted.take(9, NOW)] == [missing.message_id]
     assert len(wanted) == 1
@@ -60,17 +60,18 @@ def test_what_arrived_or_expired_is_not_asked_for() -> None:
     assert len(wanted) == 0
 
 
-def test_arrived_drops_every_header_of_a_blob() -> None:
-    """Two headers may name one blob; when it is stored neither lacks it."""
+def test_other_headers_of_a_blob_are_due_when_it_arrives() -> None:
+    """P83: two headers may name one blob, and each needs it in its own row."""
     wanted = WantedBlobs(ttl_ms=1000)
-    blob = header(1)
-    wanted.add(blob, PARENT)
-    wanted.add(replace(header(2), blob_commitment=blob.blob_commitment), PARENT)
+    one = header(1)
+    twin = replace(header(2), blob_commitment=one.blob_commitment)
+    wanted.add(one, PARENT)
+    wanted.add(twin, PARENT)
+    wanted.take(2, NOW)
 
-    wanted.arrived(blob.blob_commitment)
+    wanted.arrived(one.blob_commitment, one.content_id)
 
-    assert len(wanted) == 0
-    assert wanted.find(blob.blob_commitment) is None
+    assert [each.header for each in wanted.take(2, NOW)] == [twin]
 
 
 def test_find_by_commitment() -> None:
@@ -260,7 +261,7 @@ def test_shares_agree_with_the_list(steps: list[tuple[str, int, int]]) -> None:
             wanted.take(seq, now)
             now += 100 * sender
         else:
-            wanted.arrived(each.blob_commitment)
+            wanted.arrived(each.blob_commitment, each.content_id)
 
         held = Counter(entry.header.sender_pub_key for entry in wanted._wanted.values())
         assert held.total() <= 5
@@ -308,7 +309,7 @@ def test_accounts_follow_the_list(added: list[tuple[int, int, bytes]]) -> None:
     assert set(wanted._brought) == set(held)
 
     for each in list(wanted._wanted.values()):
-        wanted.arrived(each.commitment)
+        wanted.arrived(each.commitment, each.header.content_id)
     assert not wanted._brought
     assert not wanted._shares._entries
     assert not wanted._sources._entries
@@ -332,9 +333,9 @@ def test_blob_and_sidecar_of_a_header_are_wanted_apart() -> None:
     found = wanted.find(one.tfhe_sidecar.commitment)
     assert found is not None
     assert (found.sidecar, found.commitment) == (True, one.tfhe_sidecar.commitment)
-    wanted.arrived(one.tfhe_sidecar.commitment)  # a blob of the same bytes is no sidecar
+    wanted.arrived(one.tfhe_sidecar.commitment, one.content_id)  # a blob is no sidecar
     assert wanted.sidecars == 1
-    wanted.arrived(one.tfhe_sidecar.commitment, sidecar=True)
+    wanted.arrived(one.tfhe_sidecar.commitment, one.content_id, sidecar=True)
     assert (len(wanted), wanted.sidecars) == (1, 0)
     assert wanted.find(one.blob_commitment) is not None
 
@@ -385,6 +386,6 @@ def test_what_is_on_its_way_is_asked_for_when_something_is_heard_only() -> None:
     wanted.hear(key)
     wanted.ended(key, NOW)
     assert wanted.next_ms() == 0
-    wanted.arrived(key)
-    wanted.arrived(key)
+    wanted.arrived(key, one.content_id)
+    wanted.arrived(key, one.content_id)
     assert told == [key]

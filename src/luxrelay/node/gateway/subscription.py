@@ -580,6 +580,8 @@ class Subscription:
                 if message.blob is not None or message.sidecar_len:
                     if not _lacks_something(message):
                         del self._awaited[message.header.content_id]
+                        if message.header.content_id in self._late:  # noted again meanwhile
+                            self._late.remove(message.header.content_id)
                     self._tokens -= 1.0
                     self._out.append(Told(message, lane.parent, completes=True))
             elif self._in_order is None:

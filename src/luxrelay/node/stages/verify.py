@@ -154,11 +154,8 @@ class KnownMessages(Protocol):
     def has(self, content_id: ContentId) -> bool:
         """Return True when the content is stored."""
 
-    def get_blob(self, commitment: bytes) -> bytes | None:
-        """Return a stored blob, or None."""
-
-    def has_sidecar(self, commitment: bytes) -> bool:
-        """Return True when the sidecar of a commitment is stored."""
+    def has_payload(self, content_id: ContentId, *, sidecar: bool = False) -> bool:
+        """Return True when the message is stored with its blob, or with its sidecar."""
 
     def encoded_header(self, content_id: ContentId) -> bytes | None:
         """Return the header that is stored with a content, or None."""
@@ -183,8 +180,7 @@ class StoreKnowledge:
     def __init__(self, store: RelayStore) -> None:
         """Ask ``store``."""
         self.has = store.has
-        self.get_blob = store.get_blob
-        self.has_sidecar = store.has_sidecar
+        self.has_payload = store.has_payload
         self.encoded_header = store.encoded_header
         self.predecessor = store.predecessor
         self._head = store.head
@@ -481,13 +477,13 @@ class Judge:
     def _completes(self, candidate: Candidate) -> bool:
         """Return True when it brings the blob or sidecar that a stored header still lacks."""
         header = candidate.header
-        if candidate.blob and self._known.get_blob(header.blob_commitment) is None:
+        if candidate.blob and not self._known.has_payload(header.content_id):
             return True
         reference = header.tfhe_sidecar
         return (
             candidate.sidecar is not None
             and reference is not None
-            and not self._known.has_sidecar(reference.commitment)
+            and not self._known.has_payload(header.content_id, sidecar=True)
         )
 
     def _signs_sidecars(self) -> bool:

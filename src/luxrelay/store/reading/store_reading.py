@@ -158,12 +158,26 @@ class StoreReading:
 
     def encoded_header(self, content_id: ContentId) -> bytes | None:
         """Return the header held with this content, with all that is not signed; None without."""
+        row = self._row_of(content_id)
+        return None if row is None else row.header
+
+    def has_payload(self, content_id: ContentId, *, sidecar: bool = False) -> bool:
+        """Return True when this message is held with its blob, or with its ``sidecar``.
+
+        Equal bytes of another message do not count: they go when that one goes (P83).
+        """
+        row = self._row_of(content_id)
+        if row is None:
+            return False
+        return bool(row.sidecar_len) if sidecar else row.place is not layout.BlobPlace.ABSENT
+
+    def _row_of(self, content_id: ContentId) -> layout.MessageRow | None:
         with self._gate.passage():
             slices = self._ledger.slices
             entry = slices.get(layout.CONTENTS, content_id)
             slot = b"" if entry is None else layout.decode_content(entry)[0]
             value = None if entry is None else slices.get(layout.HEADERS, slot + content_id)
-            return None if value is None else layout.decode_row(value).header
+            return None if value is None else layout.decode_row(value)
 
     def has(self, content_id: ContentId) -> bool:
         """Return True when a message with this content is held (J11)."""
