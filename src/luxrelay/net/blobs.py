@@ -32,6 +32,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields
 from enum import IntEnum
+from functools import partial
 from math import ceil
 from struct import Struct
 from typing import Final
@@ -59,6 +60,8 @@ VERSION_RANGES: Final = 2
 """Version of the question for a range."""
 PIECE_BYTES: Final = 16 * 1024
 """Bytes of an answer that are written at a time: a second of 128 kbit/s."""
+NARROW_PIECE_BYTES: Final = 4 * 1024
+"""The same over a narrow uplink, where every other frame of the connection waits for a piece."""
 END_STALLS: Final = 4
 """Times ``stall_s`` that the end may take: a window of bytes is still on its way then."""
 _REQUEST: Final = Struct(f">BB{c.HASH_BYTES}sI")
@@ -269,6 +272,8 @@ class _Served:
     since: float
     scope: trio.CancelScope
     sent: int = 0
+    gives_way: Callable[[], bool] = bool
+    """Whether the answer ends early, for the first copy of another blob."""
 
 
 class BlobAnswerStream:
@@ -463,14 +468,15 @@ class BlobExchange:
 
     async def _open(self, peer: PeerId, request: BlobRequest) -> BlobAnswerStream | None:
         try:
-            stream = await self._host.open_stream(peer, BLOB_RANGES, BLOBS)
+            question = encode_frame(request.encode_range())
+            stream = await self._host.open_stream(peer, BLOB_RANGES, BLOBS, first=question)
         except NetError:
             return None
         done = False
         try:
             ranges = stream.protocol == BLOB_RANGES
-            question = request.encode_range() if ranges else request.encode()
-            await stream.send_all(encode_frame(question))
+            if not ranges:
+                await stream.send_all(encode_frame(request.encode()))
             answer = await _beginning(stream, request, ranges=ranges, counters=self.counters)
             done = True
         except trio.BrokenResourceError:
@@ -491,6 +497,7 @@ class BlobExchange:
 
     def arrived(self, commitment: bytes) -> None:
         """A blob is here now; who asked for it meanwhile is told. Called on the loop."""
+        self._uplink.fetched(commitment)
         if not any(asked == commitment for asked, _ in (*self._asked_us, *self._asked_early)):
             return
         with suppress(trio.WouldBlock):
@@ -526,12 +533,12 @@ class BlobExchange:
     async def _tell(self, commitment: bytes, peer: PeerId) -> None:
         """Tell a peer that it may ask for a blob."""
         with trio.move_on_after(self._config.tell_s), suppress(NetError):
-            stream = await self._host.open_stream(peer, BLOB_RANGES)
+            news = encode_frame(BlobRequest.here(commitment).encode_range())
+            stream = await self._host.open_stream(peer, BLOB_RANGES, first=news)
             try:
                 with suppress(trio.BrokenResourceError):
-                    await stream.send_all(encode_frame(BlobRequest.here(commitment).encode_range()))
-                    await stream.send_eof()
                     self.counters.told += 1
+                    await stream.send_eof()
                     await stream.receive_some(1)
             finally:
                 await stream.reset()
@@ -584,6 +591,8 @@ class BlobExchange:
             head = encode_frame(bytes([BlobStatus.FOUND]) + blob)[: -len(blob)]
         self._limits.give_back_peer(stream.peer, request.asked - len(part))
         asker = peer_text(stream.peer)
+        if ranges and self._uplink.is_surplus(request.commitment, asker):
+            place.gives_way = partial(self._uplink.has_first_copies, request.commitment)
         later_s = self._uplink.begin(request.commitment, asker, len(part), must=not ranges)
         if later_s:
             counters.later += 1
@@ -631,13 +640,18 @@ class BlobExchange:
         try:
             with trio.fail_after(stall_s):
                 await stream.send_all(head)
-            for start in range(0, len(part), PIECE_BYTES):
-                piece = part[start : start + PIECE_BYTES]
+            while part:
+                size = NARROW_PIECE_BYTES if self._uplink.narrow else PIECE_BYTES
+                piece, part = part[:size], part[size:]
                 with trio.fail_after(stall_s):
                     await stream.send_all(piece)
                 if place is not None:
                     place.sent += len(piece)
                     self._uplink.sent(len(piece), narrow=self._host.crowded(stream.peer))
+                    if len(part) > PIECE_BYTES and place.gives_way():
+                        self.counters.later += 1
+                        await stream.send_eof()  # the asker keeps what came
+                        return False
             await stream.send_eof()
             with trio.fail_after(END_STALLS * stall_s):
                 await stream.receive_some(1)  # the end: the peer has taken it

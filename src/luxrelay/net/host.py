@@ -249,7 +249,11 @@ class _BoundedHost(BasicHost):
         await handler(net_stream)
 
     async def new_stream(
-        self, peer_id: ID, protocol_ids: Sequence[TProtocol], over: INetConn | None = None
+        self,
+        peer_id: ID,
+        protocol_ids: Sequence[TProtocol],
+        over: INetConn | None = None,
+        first: bytes = b"",
     ) -> INetStream:
         """A stream of the first protocol the peer speaks, over one connection or the newest.
 
@@ -264,12 +268,24 @@ class _BoundedHost(BasicHost):
         if not live:
             raise StreamFailure(f"{peer_id} is not connected")
         stream = await live[-1].new_stream()  # the newest: an older one may be dead unnoticed
+        mux = stream.muxed_conn
+        known = mux.agreed_to if isinstance(mux, GuardedYamux) else set()
+        # A peer that declines would read early bytes as the next proposal.
+        early = first if protocol_ids[0] in known else b""
         try:
             config = network.config
             protocol = await select_protocol(
-                stream, protocol_ids, config.handshake_timeout_s, config.negotiation_lines_max
+                stream,
+                protocol_ids,
+                config.handshake_timeout_s,
+                config.negotiation_lines_max,
+                early=early,
             )
+            if first and not early and protocol == protocol_ids[0]:
+                known.add(protocol)
+                await stream.write(first)
         except MultiselectClientError as error:
+            known.discard(protocol_ids[0])
             raise StreamFailure(f"{peer_id} speaks none of {protocol_ids}") from error
         except BaseException:
             with shielded(FAREWELL_S):
@@ -626,11 +642,12 @@ class RelayHost:
         await self._swarm.probe(self._swarm.get_connections(ID(peer)), seconds)
 
     async def open_stream(
-        self, peer: PeerId, *protocols: str, over: INetConn | None = None
+        self, peer: PeerId, *protocols: str, over: INetConn | None = None, first: bytes = b""
     ) -> RelayStream:
         """A stream to a connected peer, of the first of ``protocols`` that it speaks.
 
-        It runs ``over`` that one of `connections`, or over the newest.
+        It runs ``over`` that one of `connections`, or over the newest. The ``first`` bytes are sent
+        if the first protocol is agreed on; with the proposal, once the peer is known to speak it.
 
         Raises:
             NetError: There is no connection, or the peer speaks none of the protocols.
@@ -641,7 +658,7 @@ class RelayHost:
         try:
             with trio.fail_after(2 * self.config.handshake_timeout_s):
                 names = [TProtocol(protocol) for protocol in protocols]
-                stream = await self._host.new_stream(ID(peer), names, over)
+                stream = await self._host.new_stream(ID(peer), names, over, first)
         except (BaseLibp2pError, trio.TooSlowError, KeyError) as error:
             raise NetError(
                 f"The peer opens no stream for {' or '.join(protocols)}", where=peer_text(peer)

@@ -21,7 +21,7 @@ from libp2p.protocol_muxer.exceptions import (
     MultiselectCommunicatorError,
     MultiselectError,
 )
-from libp2p.protocol_muxer.multiselect import Multiselect
+from libp2p.protocol_muxer.multiselect import MULTISELECT_PROTOCOL_ID, Multiselect
 from libp2p.protocol_muxer.multiselect_client import MultiselectClient
 from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
 from libp2p.security.noise.transport import Transport as NoiseTransport
@@ -30,6 +30,7 @@ from libp2p.transport.exceptions import MuxerUpgradeFailure, SecurityUpgradeFail
 from libp2p.transport.upgrader import TransportUpgrader
 
 from luxrelay.gossip import PeerId
+from luxrelay.wire import varint
 
 LINE_MAX: Final = 1024
 """Bytes of one multistream-select line, the newline included."""
@@ -64,6 +65,7 @@ class LineCommunicator(IMultiselectCommunicator):
     def __init__(self, duplex: Duplex, lines_max: int = LINES_MAX) -> None:
         self._duplex = duplex
         self._lines_max = self._lines_left = lines_max
+        self._ahead: list[str] = []
         self.declined = False
         """Whether the last line said that the peer does not speak what it was asked for."""
 
@@ -74,11 +76,19 @@ class LineCommunicator(IMultiselectCommunicator):
             MultiselectCommunicatorError: It is not.
 
         """
-        line = msg_str.encode() + b"\n"
-        length = len(line)
-        prefix = bytes([length]) if length < 0x80 else bytes([length & 0x7F | 0x80, length >> 7])
+        if self._ahead and self._ahead[0] == msg_str:
+            del self._ahead[0]
+        else:
+            await self._send(_line(msg_str))
+
+    async def propose(self, protocol: str, data: bytes) -> None:
+        """Both lines of a proposal and the protocol's first bytes go in one write; as `write`."""
+        self._ahead = [MULTISELECT_PROTOCOL_ID, protocol]
+        await self._send(b"".join(map(_line, self._ahead)) + data)
+
+    async def _send(self, data: bytes) -> None:
         try:
-            await self._duplex.write(prefix + line)
+            await self._duplex.write(data)
         except BaseLibp2pError as error:
             raise MultiselectCommunicatorError("the line cannot be sent") from error
 
@@ -121,10 +131,22 @@ class LineCommunicator(IMultiselectCommunicator):
         return data
 
 
+def _line(text: str) -> bytes:
+    line = text.encode() + b"\n"
+    return varint(len(line)) + line
+
+
 async def select_protocol(
-    duplex: Duplex, protocols: Sequence[str], timeout_s: float, lines_max: int = LINES_MAX
+    duplex: Duplex,
+    protocols: Sequence[str],
+    timeout_s: float,
+    lines_max: int = LINES_MAX,
+    *,
+    early: bytes = b"",
 ) -> str:
     """The first of ``protocols`` that the peer agreed to speak.
+
+    With ``early`` bytes only the first is proposed, and they follow without a round trip.
 
     Raises:
         UnspokenError: It said that it speaks none of them.
@@ -135,7 +157,12 @@ async def select_protocol(
     names = [TProtocol(protocol) for protocol in protocols]
     lines = LineCommunicator(duplex, lines_max)
     try:
+        if early:
+            await lines.propose(protocols[0], early)
+            del names[1:]
         return str(await client.select_one_of(names, lines, math.ceil(timeout_s)))
+    except MultiselectCommunicatorError as error:
+        raise MultiselectClientError(str(error)) from error
     except MultiselectClientError as error:
         if lines.declined:
             raise UnspokenError(str(error)) from error

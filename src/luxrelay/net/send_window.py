@@ -17,7 +17,7 @@ Theory of operation
     Every `FRESH_S` a round is made with the smallest window, so that a longer path is found out.
   Not on paths shorter than `NEAR_S`: they hold next to nothing, and looking costs more than it
     brings.
-  Bounds: `FLOOR` and `CEILING`.
+  Bounds: `FLOOR`, `CROWDED_FLOOR` and `CEILING`.
   What else to change when you change this: `transport.py`, which looks and waits.
 
 Source: LP-6421 §5.2; decision P51.
@@ -30,7 +30,9 @@ from math import inf
 from typing import Final
 
 FLOOR: Final = 16 * 1024
-"""Bytes that always may be on their way: about what TCP begins with (RFC 6928)."""
+"""Bytes that may be on their way at first: about what TCP begins with (RFC 6928)."""
+CROWDED_FLOOR: Final = 6 * 1024
+"""The same behind a queue: four segments, so that a few connections do not overflow it together."""
 CEILING: Final = 16 * 1024 * 1024
 """Bytes on their way over the longest and fastest path."""
 NEAR_S: Final = 0.004
@@ -152,4 +154,6 @@ class SendWindow:
         self.crowded = look.rtt_s > QUEUED * shortest_s
         self._doubling = self._doubling and not self.crowded
         holds = 2 * self.size if self._doubling else int(2 * count / took_s * shortest_s)
-        self.size = max(FLOOR, min(holds, 2 * self.size, CEILING))
+        self.size = max(
+            FLOOR if self._doubling else CROWDED_FLOOR, min(holds, 2 * self.size, CEILING)
+        )

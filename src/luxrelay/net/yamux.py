@@ -367,6 +367,8 @@ class GuardedYamux(Yamux):
         self.unread = 0
         self.spoke = trio.Event()
         """Set once a stream was agreed on for a protocol of ours, and when the connection ends."""
+        self.agreed_to: set[str] = set()
+        """Protocols that the peer agreed to when we last proposed them."""
         self.cause = Cause.ENDED
         """Why it is over, once it is."""
         self._config = config

@@ -107,6 +107,13 @@ class BlobPeers:
         others = self._rng.sample(left, min(OTHERS_MAX, len(left)))
         return [_name(each) for each in named], [_name(each) for each in others]
 
+    def new_holders(self, commitment: bytes) -> Sequence[str]:
+        """Return who has just said to have a blob; after a hint, all who are said to."""
+        wanted = self._wanted.find(commitment)
+        if wanted is not None and wanted.said and all(wanted.said):
+            return [_name(PeerId(each)) for each in wanted.said]
+        return self.peers(commitment)[0]
+
     def hosts(self) -> dict[str, str]:
         """Return the connected, by the IP addresses of their machines; one of each machine."""
         try:

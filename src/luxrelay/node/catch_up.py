@@ -21,6 +21,7 @@ from luxrelay.bus import ACCEPTED, Code, MsgHeader, NamespaceId, Verdict, Verdic
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.conduct import Cause
 from luxrelay.errors import LuxRelayError, SyncProtocolError
+from luxrelay.gossip.announcements import INLINE_BLOB_MAX
 from luxrelay.node.blobs import FETCHING, MissingBlobs
 from luxrelay.node.ingress import Doors
 from luxrelay.node.logs import log
@@ -29,7 +30,7 @@ from luxrelay.node.peer_reputation import PeerStanding
 from luxrelay.node.stages.deliver import LatencyHistogram
 from luxrelay.node.totals import BLOBS
 from luxrelay.store import NamespaceHead, RelayStore, StoredMessage, TimeQuery
-from luxrelay.sync import ClientTls, PeerHead, RelaySyncClient, WireMessage
+from luxrelay.sync import CatchUpConfig, ClientTls, PeerHead, RelaySyncClient, WireMessage
 from luxrelay.sync.fetch import Blame, FetchConfig
 from luxrelay.sync.postponed import (
     DECLINED_MS,
@@ -66,6 +67,8 @@ POSTPONED_MAX: Final = 65_536
 """Messages remembered that came before their time."""
 RECONCILE_TRIES: Final = 3
 """Peers tried for one comparison: some are away, or do not know the stream."""
+BESIDE_BLOBS: Final = CatchUpConfig(few_blob_bytes=INLINE_BLOB_MAX)
+"""While blobs are fetched, the newest ones would come twice: in a page, and after their header."""
 _ALREADY_HERE: Final = frozenset({Code.DUPLICATE, Code.CONTENTION})
 _DECLINED: Final = frozenset(
     {
@@ -308,6 +311,7 @@ class CatchUpLoop:
                     report = run_catchup(
                         self._best_first(),
                         self._sink,
+                        BESIDE_BLOBS if self._fetching() else None,
                         parent=parent,
                         windows=self._windows,
                         postponed=postponed,

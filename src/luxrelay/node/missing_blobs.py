@@ -60,6 +60,8 @@ class WantedBlob:
     """When it is asked for next, Unix milliseconds."""
     asked: int = field(default=0, compare=False)
     """How often it was asked for since something new was heard of it."""
+    said: tuple[bytes, ...] = field(default=(), compare=False)
+    """Who said to have it since it was last taken; an empty id stands for a hint."""
     sidecar: bool = False
     """Whether it is the TFHE sidecar, of which the header says no length (LP-6411 §2.10)."""
 
@@ -196,11 +198,16 @@ class WantedBlobs:
             heard = tuple(self.named.get(commitment, ()))
             for content in heard:
                 known = self._wanted[content]
-                if not (holder or known.ask_at_ms):  # it is due already
+                before = () if known.ask_at_ms else known.said
+                if holder in before:
                     continue
                 said = tuple(dict.fromkeys((holder, *known.holders) if holder else known.holders))
                 self._wanted[content] = replace(
-                    known, ask_at_ms=0, asked=0, holders=said[:HOLDERS_MAX]
+                    known,
+                    ask_at_ms=0,
+                    asked=0,
+                    holders=said[:HOLDERS_MAX],
+                    said=(holder, *before)[:HOLDERS_MAX],
                 )
         if heard:
             self._news()

@@ -238,8 +238,13 @@ class CatchUp:
         self._queue(lane)
         self._advance(now)
 
-    def failed(self, request: int, fault: Fault, now: float) -> None:
-        """Take a request that brought nothing; another peer or a later moment may do better."""
+    def failed(
+        self, request: int, fault: Fault, now: float, stored: AcceptResult | None = None
+    ) -> None:
+        """Take a request without an end; another peer or a later moment may do better.
+
+        ``stored`` is what the sink made of the messages that came before the fault.
+        """
         asked = self._requests.pop(request, None)
         if asked is None or self._finished:
             return
@@ -252,6 +257,9 @@ class CatchUp:
             else:
                 self._unreachable(peer, now)
         else:
+            if stored is not None:
+                peer.count(stored)
+                self._gained = self._gained or Outcome.STORED in stored.outcomes
             self._returned(asked, now, late=fault is Fault.UNREACHABLE)
             if fault is Fault.UNUSABLE:
                 self._unusable(asked, now)

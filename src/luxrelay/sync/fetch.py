@@ -221,6 +221,8 @@ class _Blob:
     parts: BlobParts
     peers: list[str]
     """Still to be asked, the next one last."""
+    aliases_at: float
+    """Until then a peer's second name is asked only when no first name is left."""
     requests: list[int] = field(default_factory=list)
     tries: dict[str, int] = field(default_factory=dict)
     later: dict[str, float] = field(default_factory=dict)
@@ -337,7 +339,7 @@ class BlobFetch:
         parts = self._kept.pop(commitment, None)
         if parts is None or (parts.most, parts.exact) != (length, exact):
             parts = BlobParts(length, exact=exact)
-        self._blobs[commitment] = blob = _Blob(parts, asked[::-1])
+        self._blobs[commitment] = blob = _Blob(parts, asked[::-1], now + 2 * self._config.silence_s)
         self._ask_for(commitment, blob, now)
         return WantedRange.ASKED
 
@@ -559,9 +561,10 @@ class BlobFetch:
             return
         if blob.requests and self._hedge_at(blob) > now:
             return
-        peer = next((peer for peer in reversed(blob.peers) if self._takes(peer, blob, now)), "")
+        peers = self._candidates(blob, now)
+        peer = next((peer for peer in reversed(peers) if self._takes(peer, blob, now)), "")
         if not peer or not (blob.begun or self._room_for(blob.parts.bound)):
-            waits_at = [x for x in map(self._line, blob.peers) if blob.later.get(x, now) <= now]
+            waits_at = [x for x in map(self._line, peers) if blob.later.get(x, now) <= now]
             if waits_at and not blob.requests:
                 self._waited.add(waits_at[-1])  # what is younger does not pass it there
             return
@@ -570,6 +573,11 @@ class BlobFetch:
         blob.tries[peer] = blob.tries.get(peer, 0) + 1
         self.totals.hedged += bool(blob.requests)
         self._begin(commitment, blob, peer, now)
+
+    def _candidates(self, blob: _Blob, now: float) -> list[str]:
+        """Return who may be asked, the best last; a second name mostly repeats the first's word."""
+        firsts = [each for each in blob.peers if each not in self._same]
+        return firsts if firsts and now < blob.aliases_at else blob.peers
 
     def _begin(self, commitment: bytes, blob: _Blob, peer: str, now: float) -> None:
         line = self._line(peer)
@@ -647,7 +655,7 @@ class BlobFetch:
         soon = self._looked_at + LOOK_S
         if blob.requests:
             return max(soon, self._hedge_at(blob))
-        lines = list(map(self._line, blob.peers))
+        lines = list(map(self._line, self._candidates(blob, self._looked_at)))
         later = [blob.later[each] for each in lines if each in blob.later]
         if len(later) == len(lines):
             return max(soon, min(later))

@@ -5,7 +5,7 @@ Source: LP-6421 §2.2; decisions P23, P35, P36, P37.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from struct import Struct
 from typing import Final
@@ -124,6 +124,8 @@ class PageFlow:
     """Larger blobs are left out; 0 for none."""
     took: Callable[[int], object] = bool
     """Told the bytes of each frame as it comes, in the calling thread."""
+    so_far: Callable[[Sequence[Sequence[WireMessage]]], object] = bool
+    """Told the messages of each lane after each frame; the lists go on growing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

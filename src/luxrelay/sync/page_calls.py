@@ -6,8 +6,8 @@ Theory of operation
 *Decides*: pages of many namespaces share a call, because a relay counts calls (20 a second of one
 address) and most namespaces lack a message or two after an absence. A call is put together during
 one pass of the machine and closed by the next. It is full at ``call_lanes`` namespaces,
-``page_messages`` messages, or the bytes of a page, which are a quarter of the peer's window: so a
-slow link is asked for little, and what it brings is stored before more is asked for.
+``page_messages`` messages, or the bytes of a page, which are a quarter of the peer's window, or all
+of a small one: so a slow link is asked for a few seconds' worth.
 
 *Does not know*: namespaces, holes, answers. How many bytes a page may bring is told by whoever
 asks; it is a guess, from what the peer says of its own store, and a wrong one harms only the pace.
@@ -23,6 +23,7 @@ from dataclasses import dataclass
 
 from luxrelay.sync.params import CatchUpConfig
 from luxrelay.sync.peers import PeerRecord
+from luxrelay.sync.transfer import PAGES_A_WINDOW
 
 
 @dataclass(slots=True)
@@ -129,7 +130,9 @@ class PageCalls:
 
     def page_bytes(self, peer: PeerRecord) -> int:
         """Return the bytes that one call asks the peer for."""
-        return min(self.config.page_bytes, peer.window.page_bytes)
+        # Each call idles for a round trip: a quarter of a small window is one message.
+        least = min(peer.window.size, self.config.transfer.window_first // PAGES_A_WINDOW)
+        return min(self.config.page_bytes, max(least, peer.window.page_bytes))
 
     def page_rows(self, peer: PeerRecord, each: int) -> int:
         """Return the messages of ``each`` bytes that a call asks for: twice what should fit.

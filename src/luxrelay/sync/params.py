@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 
+from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.transfer import TransferConfig
 
@@ -22,7 +23,7 @@ class CatchUpConfig:
     page_messages: int = 1_000
     """Messages asked for in one page (LP-6421 §2.3)."""
     page_bytes: int = 4 * 1024 * 1024
-    """Bytes asked for in one page at most; on a slow link a quarter of its window."""
+    """Bytes asked for in one page at most; on a slow link its window."""
     call_lanes: int = 128
     """Namespaces asked for in one call at most."""
     transfer: TransferConfig = field(default_factory=TransferConfig)
@@ -53,6 +54,12 @@ class CatchUpConfig:
     """Peers that must have forgotten a hole before it is given up."""
     holes_listed: int = 1_000
     """Holes and skips named in the report."""
+    few_messages: int = 64
+    """Messages of one run that `few_blob_bytes` applies to, in calls that ask for no more."""
+    few_blob_bytes: int = MAX_BLOB_BYTES
+    """Larger blobs of those are left out, for a caller who fetches blobs from many peers (P52)."""
+    store_after_s: float = 0.5
+    """A call that lasts longer has its messages stored as they come, seconds."""
 
     def __post_init__(self) -> None:
         """Refuse what cannot work."""

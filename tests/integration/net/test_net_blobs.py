@@ -496,3 +496,49 @@ async def test_news_of_a_blob_takes_no_place(world: Any) -> None:
         await ours._tell(bytes(32), host.peer_id)  # as after a question of the server's
         await world.until(lambda: heard == [bytes(32)])
         nursery.cancel_scope.cancel()
+
+
+async def test_a_second_copy_gives_way_to_the_first_of_another_blob(world: Any) -> None:
+    """P52: both copies began before the uplink was known to be narrow; the first one goes on."""
+    other = LARGEST[::-1]
+    async with trio.open_nursery() as nursery:
+        host = await world.host(nursery, "server")
+        host.crowded = lambda _: False
+        held, uplink = shelf(LARGEST, other), BlobUplink(lambda: 100.0)
+        await nursery.start(BlobExchange(host, lambda key, _: held.get(key), uplink=uplink).run)
+        answers = []
+        for name, blob in (("first", LARGEST), ("second", LARGEST), ("third", other)):
+            ours = await asker(nursery, world, host, name)
+            answer = await ours.open(host.peer_id, part(blob, 0))
+            assert answer is not None
+            answers.append(answer)
+
+        uplink.sent(0, narrow=True)
+
+        assert 0 < await rest_of(answers[1]) < MAX_BLOB_BYTES
+        assert await rest_of(answers[0]) == await rest_of(answers[2]) == MAX_BLOB_BYTES
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_question_comes_with_its_proposal_once_the_protocol_is_known(world: Any) -> None:
+    """P84: no round trip lies between them; a peer that gave the protocol up is asked anew."""
+    waiting: list[bool] = []
+
+    async def missing(stream: Any) -> None:
+        waiting.append(bool(stream.raw.muxed_stream.buffer))
+        await read_frame(stream, 64)
+        status = bytes([BlobStatus.MISSING])
+        await stream.send_all(status if stream.protocol == BLOB_RANGES else encode_frame(status))
+
+    async with trio.open_nursery() as nursery:
+        host = await world.host(nursery, "server")
+        host.handle(BLOB_RANGES, missing)
+        host.handle(BLOBS, missing)
+        ours = await asker(nursery, world, host)
+        found = [await ours.ask(host.peer_id, request(b"a")) for _ in range(2)]
+        host.unhandle(BLOB_RANGES)
+        found += [await ours.ask(host.peer_id, request(b"a")) for _ in range(2)]
+
+        assert waiting[1]
+        assert [status.name for status, _ in found] == ["MISSING", "MISSING", "FAILED", "MISSING"]
+        nursery.cancel_scope.cancel()

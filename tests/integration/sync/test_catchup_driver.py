@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Sequence
+from itertools import count
 from typing import Any
 
 import pytest
@@ -25,7 +26,7 @@ from luxrelay.sync import (
 from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
 BASE_MS = 1_800_000_000_000
-SMALL = CatchUpConfig(page_messages=16, backoff_s=0.01, backoff_max_s=0.05)
+SMALL = CatchUpConfig(page_messages=16, store_after_s=600, backoff_s=0.01, backoff_max_s=0.05)
 
 
 def held(store: Any, namespace_id: bytes) -> list[int]:
@@ -404,7 +405,9 @@ def test_what_came_before_a_relay_fell_silent_is_kept(harbour: Any) -> None:
 
     client = harbour.client(harbour.serve(Stalling(), SyncServerConfig(read_messages=8)))
     sink = Noting(harbour.store())
-    config = CatchUpConfig(transfer=TransferConfig(silence_s=1.0, window_first=8 * 1024 * 1024))
+    config = CatchUpConfig(
+        store_after_s=600, transfer=TransferConfig(silence_s=1.0, window_first=8 * 1024 * 1024)
+    )
 
     report = catch_up(harbour, sink, client, config=config)
 
@@ -443,9 +446,53 @@ def test_bound_what_is_under_way(harbour: Any) -> None:
         [*author.messages(range(1, 41), blob=blob), *other.messages(range(1, 41), blob=blob)]
     )
     sink = harbour.sink(harbour.store())
-    config = CatchUpConfig(pages_max=2, page_bytes=1_000_000)
+    config = CatchUpConfig(pages_max=2, page_bytes=1_000_000, store_after_s=600)
 
     report = catch_up(harbour, sink, client, config=config)
 
     assert report.stored == 80
-    assert max(count for _, count in sink.accepted) == 4
+    assert max(size for _, size in sink.accepted) == 4
+
+
+@pytest.mark.parametrize("breaks", [False, True])
+@pytest.mark.parametrize("lanes", [1, 3])
+def test_a_slow_page_is_stored_as_it_comes(harbour: Any, lanes: int, *, breaks: bool) -> None:
+    """P46: the relay goes on once the sink has something; each message is counted once."""
+    authors = [harbour.author(number + 1) for number in range(lanes)]
+    store = harbour.store([m for a in authors for m in a.messages(range(1, 17), blob=bytes(4_000))])
+    came, reads = threading.Event(), count(1)
+
+    class Slow:
+        def __getattr__(self, name: str) -> Any:
+            return getattr(store, name)
+
+        def query(self, *asked: Any) -> Any:
+            if next(reads) == 4 and came.wait(20) and breaks:
+                raise StoreError("the disk is gone")
+            return store.query(*asked)
+
+    class Noting(harbour.sink):
+        def accept(self, peer: str, parent: bytes, messages: Sequence[WireMessage]) -> AcceptResult:
+            came.set()
+            return super().accept(peer, parent, messages)
+
+    client = harbour.client(harbour.serve(Slow(), SyncServerConfig(read_messages=4)))
+    sink = Noting(harbour.store())
+
+    report = catch_up(harbour, sink, client, config=CatchUpConfig(store_after_s=1e-9))
+
+    assert 0 < report.stored == sink.store.stats().messages
+    if not breaks:
+        assert (report.received, report.peers[0].cut) == (16 * lanes, 0)
+
+
+@pytest.mark.parametrize(("few", "whole"), [(2, False), (1, True)])
+def test_few_messages_leave_their_large_blobs_out(harbour: Any, few: int, *, whole: bool) -> None:
+    """P52: a longer absence brings them in its pages, since the list of missing ones is bounded."""
+    blobs = [bytes(2_000), b"small"]
+    client = harbour.relay([harbour.author().message(n, blob=b) for n, b in enumerate(blobs, 1)])
+    sink = harbour.sink(harbour.store())
+
+    catch_up(harbour, sink, client, config=CatchUpConfig(few_messages=few, few_blob_bytes=1_000))
+
+    assert [sink.store.has_blob(sha3_commitment(blob)) for blob in blobs] == [whole, True]

@@ -260,3 +260,17 @@ def test_two_names_of_a_machine_are_one_link() -> None:
     machine.wake(3.0)
     assert len(asked(machine)) == 1
     assert machine.links == 1
+
+
+def test_a_second_name_is_asked_last_but_not_never() -> None:
+    """P52: a peer that puts us off for ever hides no relay behind another peer's address."""
+    machine = fetcher(silence_s=5)
+    machine.want(ID, 7, ["a", "b", "b:1"], 0.0, same={"b:1": "b"})
+    machine.later(1, 10.0, 0.0)
+    machine.missing(2, 0.0)
+    assert asked(machine) == [(1, "a"), (2, "b")]
+    assert machine.wake_at() == 10.0
+
+    machine.wake(10.0)
+
+    assert asked(machine) == [(3, "b:1")]

@@ -106,6 +106,9 @@ class OtherSources(Protocol):
         A name is none of a relay's address; it comes back in `ask`.
         """
 
+    def new_holders(self, commitment: bytes) -> Sequence[str]:
+        """Return who is worth asking again, after news of a blob."""
+
     def hosts(self) -> Mapping[str, str]:
         """Return who could be asked, by the IP address of the machine."""
 
@@ -236,7 +239,7 @@ class BlobFetcher:
         """Ask those who are said to have a blob that is being fetched, also those who had not."""
         if self._others is None:
             return
-        named, _ = self._others.peers(commitment)
+        named = self._others.new_holders(commitment)
         with self._changed:
             self._fetch.heard(commitment, self._order(named), time.monotonic())
             self._act()

@@ -18,6 +18,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
+from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.header import NamespaceId
 from luxrelay.errors import LuxRelayError, SyncUnreachableError
 from luxrelay.sync.actions import AskHeads, AskPage, Fault, Finished, SkipTo
@@ -37,6 +38,8 @@ POLL_S: Final = 0.1
 """How soon a cancelled catch-up notices, seconds."""
 PROGRESS_S: Final = 0.5
 """Time between two reports of progress, seconds."""
+PART_S: Final = 0.2
+"""Shortest time between two parts of one call, seconds: each costs a sync of the disk."""
 _HEADS_A_STEP: Final = 100
 """Heads of a listing that count as progress."""
 
@@ -109,7 +112,17 @@ class _Failed:
     """What happened, in words."""
 
 
-_Answer = _Listed | _Came | _Fetched | _Failed
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """Messages of a call that is still under way."""
+
+    request: int
+    lanes: list[tuple[AskPage, Sequence[WireMessage]]]
+    """Of each lane all that has come."""
+
+
+_Answer = _Listed | _Came | _Part | _Fetched | _Failed
+_NOTHING: Final = AcceptResult(outcomes=(), contiguous_seq=0)
 
 
 def run_catchup(
@@ -196,6 +209,9 @@ class _Run:
         """What the last call that failed came to, by peer."""
         self._due: dict[int, tuple[AskHeads | AskPage, Transfer]] = {}
         """When a request is over although no answer and no failure came; each step moves it."""
+        self._stored: dict[int, AcceptResult] = {}
+        """What the sink made of the first messages of requests under way."""
+        self._few_left = config.few_messages if config.few_blob_bytes < MAX_BLOB_BYTES else 0
         # Listings have threads of their own: a relay that is slow to list delays no page.
         workers = config.pages_max + max(1, len(clients))
         self._pool = Workers(workers, "luxrelay-catchup")
@@ -259,8 +275,17 @@ class _Run:
                 case Finished():
                     finished = True
         for asks in calls.values():
-            self._pool.submit(partial(self._fetch, asks))
+            self._pool.submit(partial(self._fetch, self._lightened(asks)))
         return finished
+
+    def _lightened(self, asks: list[AskPage]) -> list[AskPage]:
+        """Return the pages of a call, without large blobs if they are among the few (P52)."""
+        rows = sum(ask.to_seq - ask.from_seq for ask in asks)
+        if rows > self._few_left:
+            return asks
+        self._few_left -= rows
+        most = min(asks[0].max_blob_bytes or MAX_BLOB_BYTES, self._config.few_blob_bytes)
+        return [replace(ask, max_blob_bytes=most) for ask in asks]
 
     def _wait(self) -> None:
         """Feed the next answer, or the passing of time."""
@@ -280,12 +305,17 @@ class _Run:
             for ask, _ in list(self._due.values()):
                 if ask.peer == waiting[0].peer:
                     self._moved(ask)
+        self._feed(answer)
+
+    def _feed(self, answer: _Answer) -> None:
         match answer:
             case _Came(request, size_bytes):
                 self._machine.came(request, size_bytes, self._clock())
             case _Listed(request, heads, held):
                 self._due.pop(request, None)
                 self._machine.heads_received(request, heads, self._clock(), held)
+            case _Part(_, lanes):
+                self._store(lanes)
             case _Fetched():
                 self._take(answer)
             case _Failed(request):
@@ -296,7 +326,8 @@ class _Run:
             raise failed.error
         if asked is not None:
             self._reasons[asked[0].peer] = failed.reason
-        self._machine.failed(failed.request, failed.fault, self._clock())
+        stored = self._stored.pop(failed.request, None)
+        self._machine.failed(failed.request, failed.fault, self._clock(), stored)
 
     def _moved(self, ask: AskHeads | AskPage) -> None:
         """Give a request the time of one answer from now on, and what ends its call twice over."""
@@ -311,30 +342,34 @@ class _Run:
         for request in [each for each, (_, due) in self._due.copy().items() if due.late(now)]:
             ask, _ = self._due.pop(request)
             self._reasons[ask.peer] = "the relay did not answer in time, and its call did not end"
-            self._machine.failed(request, Fault.UNREACHABLE, now)
+            self._machine.failed(request, Fault.UNREACHABLE, now, self._stored.pop(request, None))
 
-    def _take(self, fetched: _Fetched) -> None:
-        """Hand what came to the sink, all of a parent at once: each time waits for the disk."""
-        by_parent: dict[NamespaceId, list[tuple[AskPage, SyncPage]]] = {}
-        for ask, page in fetched.pages:
-            by_parent.setdefault(ask.parent, []).append((ask, page))
-        for parent, pages in by_parent.items():
-            messages = [message for _, page in pages for message in page.messages]
-            whole = AcceptResult(outcomes=(), contiguous_seq=0)
-            if messages:
-                whole = self._sink.accept(pages[0][0].peer, parent, messages)
-            at = 0
-            for ask, page in pages:
-                end = at + len(page.messages)
-                alone = whole.contiguous_seq if len(pages) == 1 else 0
-                result = AcceptResult(
-                    outcomes=whole.outcomes[at:end],
+    def _store(self, lanes: Iterable[tuple[AskPage, Sequence[WireMessage]]]) -> None:
+        """Hand what is new to the sink, all of a parent at once: each time waits for the disk."""
+        by_parent: dict[NamespaceId, list[tuple[AskPage, Sequence[WireMessage]]]] = {}
+        for ask, came in lanes:
+            if new := came[len(self._stored.get(ask.request, _NOTHING).outcomes) :]:
+                by_parent.setdefault(ask.parent, []).append((ask, new))
+        for parent, parts in by_parent.items():
+            messages = [message for _, new in parts for message in new]
+            whole = self._sink.accept(parts[0][0].peer, parent, messages)
+            alone = whole.contiguous_seq if len(parts) == 1 else 0
+            outcomes = iter(whole.outcomes)
+            for ask, new in parts:
+                before = self._stored.get(ask.request, _NOTHING).outcomes
+                self._stored[ask.request] = AcceptResult(
+                    outcomes=(*before, *islice(outcomes, len(new))),
                     contiguous_seq=whole.reached.get(ask.namespace_id, alone),
                 )
-                at = end
-                self._due.pop(ask.request, None)
-                seqs = [message.seq for message in page.messages]
-                self._machine.page_stored(ask.request, seqs, page.status, result, self._clock())
+
+    def _take(self, fetched: _Fetched) -> None:
+        """Store the rest of a call, and tell the machine of its pages."""
+        self._store((ask, page.messages) for ask, page in fetched.pages)
+        for ask, page in fetched.pages:
+            self._due.pop(ask.request, None)
+            seqs = [message.seq for message in page.messages]
+            result = self._stored.pop(ask.request, _NOTHING)
+            self._machine.page_stored(ask.request, seqs, page.status, result, self._clock())
         for ask in fetched.passed_over:
             self._due.pop(ask.request, None)
             self._machine.passed_over(ask.request, self._clock())
@@ -377,8 +412,9 @@ class _Run:
         """Ask for pages in one call; of a relay that knows no such call one after the other."""
         first = asks[0]
         if len(asks) > 1 and first.peer not in self._plain:
-            answer = _guarded(first.request, partial(self._lanes, asks))
-            if not (isinstance(answer, _Failed) and answer.fault is Fault.UNUSABLE):
+            parts = self._parts(asks)
+            answer = _guarded(first.request, partial(self._lanes, asks, parts))
+            if parts.handed or not (isinstance(answer, _Failed) and answer.fault is Fault.UNUSABLE):
                 self._put(answer, asks)
                 return
             if answer.error is None:
@@ -402,12 +438,12 @@ class _Run:
             ask.max_messages,
             cursor=ask.cursor,
             max_bytes=ask.max_bytes,
-            flow=self._flow(ask),
+            flow=self._flow(ask, self._parts([ask])),
             scope=self._scope,
         )
         return _Fetched(ask.request, [(ask, page)])
 
-    def _lanes(self, asks: Sequence[AskPage]) -> _Answer:
+    def _lanes(self, asks: Sequence[AskPage], parts: _Parts) -> _Answer:
         first = asks[0]
         lanes = [
             LaneRange(
@@ -422,19 +458,41 @@ class _Run:
             lanes,
             max(ask.max_messages for ask in asks),
             max_bytes=first.max_bytes,
-            flow=self._flow(first),
+            flow=self._flow(first, parts),
             scope=self._scope,
         )
         served = list(zip(asks, pages, strict=False))
         return _Fetched(first.request, [*served], asks[len(served) :])
 
-    def _flow(self, ask: AskPage) -> PageFlow:
+    def _parts(self, asks: Sequence[AskPage]) -> _Parts:
+        return _Parts(asks, self._answers, self._clock, self._clock() + self._config.store_after_s)
+
+    def _flow(self, ask: AskPage, parts: _Parts) -> PageFlow:
         return PageFlow(
             silence_s=self._config.transfer.silence_s,
             frame_bytes=ask.max_frame_bytes,
             blob_bytes=ask.max_blob_bytes,
             took=lambda size_bytes: self._answers.put(_Came(ask.request, size_bytes)),
+            so_far=parts.offer,
         )
+
+
+@dataclass(slots=True)
+class _Parts:
+    """Hands the messages of a slow call to the storing thread before its end."""
+
+    asks: Sequence[AskPage]
+    answers: queue.SimpleQueue[_Answer]
+    clock: Callable[[], float]
+    due: float
+    handed: bool = False
+
+    def offer(self, lanes: Sequence[Sequence[WireMessage]]) -> None:
+        """Take what has come of each lane."""
+        if (now := self.clock()) >= self.due:
+            self.due, self.handed = now + PART_S, True
+            copies = map(list, lanes)
+            self.answers.put(_Part(self.asks[0].request, [*zip(self.asks, copies, strict=False)]))
 
 
 def _guarded(request: int, work: Callable[[], _Answer]) -> _Answer:

@@ -577,11 +577,13 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             call = RelaySyncStub(channel).SyncNamespace(request, timeout=timeout)
             return beating(call, silence_s)
 
-        took, size = bool if flow is None else flow.took, 0
+        size = 0
         try:
             for frame in self._stream(start, scope):
                 check.take(frame)
-                took(check.size_bytes - size)
+                if flow is not None:
+                    flow.took(check.size_bytes - size)
+                    flow.so_far(check.messages)
                 size = check.size_bytes
         except ValueError as error:
             raise self._bad(str(error)) from None

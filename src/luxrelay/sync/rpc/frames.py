@@ -101,6 +101,11 @@ class PageCheck:
         return self._bytes_max - self._bytes_left
 
     @property
+    def messages(self) -> list[list[WireMessage]]:
+        """What has come of each lane, in the order asked."""
+        return [lane.messages for lane in (*self._done, self._lane) if lane is not None]
+
+    @property
     def begun(self) -> bool:
         """True when something came that can be kept."""
         return self._any or bool(self._done)

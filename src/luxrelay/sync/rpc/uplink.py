@@ -10,6 +10,10 @@ once a blob was given to one, and while more is under way than the uplink carrie
 others are put off for as long as that takes. By then who got it has told them, and they ask there;
 else they come back, as soon as they are told that there is room (`next_askers`), and are served.
 
+A blob that was `fetched` has other holders, and is put off only beyond `RELAYED_WINDOWS` times as
+much. A further copy of an own blob (`is_surplus`) ends early while others wait for their first
+(`has_first_copies`).
+
 Only of an uplink on which something stood in a queue of late: a far peer is slow to serve, and
 that is no reason to send to nobody else.
 
@@ -18,7 +22,7 @@ serve blobs, because they share the uplink.
 
 *Bounds*: for one blob nobody is put off for longer than `PUT_OFF_S`: an uplink that looks narrow
 because one peer takes little delays others that long, and no more. Of put-off questions
-`PUT_OFF_MAX` are remembered, of blobs that were given `GIVEN_MAX`.
+`PUT_OFF_MAX` are remembered, of blobs that were given and that were fetched `GIVEN_MAX` each.
 
 *What else to change when you change this*: ``net/blobs.py``, ``reading.py``, ``sync/fetch.py``.
 
@@ -38,6 +42,8 @@ from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
 UPLINK: Final = TransferConfig(ahead_s=0.25, window_first=64 * 1024, window_min=32 * 1024)
 """How much may be under way before anybody is put off: what goes in a quarter of a second."""
+RELAYED_WINDOWS: Final = 14
+"""Times as much for a blob that others hold too: to find one of them takes about a second."""
 NARROW_S: Final = 60.0
 """An uplink counts as narrow for so many seconds after something stood in a queue."""
 LATER_MIN_S: Final = 2.0
@@ -85,6 +91,7 @@ class BlobUplink:
         self._put_off: OrderedDict[tuple[bytes, str], _PutOff] = OrderedDict()
         self._narrow_until = -inf
         self._given: OrderedDict[bytes, None] = OrderedDict()
+        self._fetched: OrderedDict[bytes, None] = OrderedDict()
         self._handed: deque[_Handed] = deque()
         self._handed_bytes = 0
         self.put_off = 0
@@ -125,6 +132,30 @@ class BlobUplink:
             if measured:
                 self._window.asked(size, now)
             return 0.0
+
+    @property
+    def narrow(self) -> bool:
+        """Whether something stood in a queue of late."""
+        return self._clock() < self._narrow_until
+
+    def fetched(self, commitment: bytes) -> None:
+        """Take note that a blob came from another node: we are not its only source."""
+        with self._lock:
+            _remember(self._fetched, commitment)
+
+    def is_surplus(self, commitment: bytes, asker: str) -> bool:
+        """Whether an answer would be a further copy of our own blob, to one who can still wait."""
+        with self._lock:
+            known = self._put_off.get((commitment, asker))
+            patient = known is None or self._clock() < known.until
+            return patient and commitment not in self._fetched and self._repeats(commitment)
+
+    def has_first_copies(self, beside: bytes) -> bool:
+        """Whether a narrow uplink carries another blob that no other node holds yet."""
+        with self._lock:
+            others = self._sending.keys() - {beside}
+            rare = (x not in self._given and x not in self._fetched for x in others)
+            return self._busy(self._clock()) and any(rare)
 
     def sent(self, size: int, *, narrow: bool) -> None:
         """Take note that ``size`` bytes of an answer have gone.
@@ -194,10 +225,7 @@ class BlobUplink:
         if not self._sending[commitment]:
             del self._sending[commitment]
         if given:
-            self._given[commitment] = None
-            self._given.move_to_end(commitment)
-            if len(self._given) > GIVEN_MAX:
-                self._given.popitem(last=False)
+            _remember(self._given, commitment)
 
     def _purge(self, now: float) -> None:
         while self._handed and self._handed[0].until <= now:
@@ -208,12 +236,15 @@ class BlobUplink:
         return self._window.under_way + self._handed_bytes
 
     def _full(self, commitment: bytes, now: float) -> bool:
-        busy = self._busy(now)
-        return busy and (commitment in self._given or self._sending[commitment] > 0)
+        windows = RELAYED_WINDOWS if commitment in self._fetched else 1
+        return self._busy(now, windows) and self._repeats(commitment)
 
-    def _busy(self, now: float) -> bool:
+    def _repeats(self, commitment: bytes) -> bool:
+        return commitment in self._given or self._sending[commitment] > 0
+
+    def _busy(self, now: float, windows: int = 1) -> bool:
         under_way = self._under_way(now)
-        return now < self._narrow_until and under_way > self._window.size
+        return now < self._narrow_until and under_way > windows * self._window.size
 
     def _wait_s(self, now: float) -> float:
         rate = self._window.rate or self._window.size
@@ -224,3 +255,10 @@ class BlobUplink:
         self._put_off[key] = known
         if len(self._put_off) > PUT_OFF_MAX:
             self._put_off.popitem(last=False)
+
+
+def _remember(blobs: OrderedDict[bytes, None], commitment: bytes) -> None:
+    blobs[commitment] = None
+    blobs.move_to_end(commitment)
+    if len(blobs) > GIVEN_MAX:
+        blobs.popitem(last=False)

@@ -337,15 +337,15 @@ def test_header_without_blob_is_asked_for_until_the_blob_is_there(bench: Any) ->
     assert len(bench.wanted) == 0
 
 
-def test_a_blob_that_comes_with_another_header_is_asked_for_no_more(bench: Any) -> None:
-    """Whichever message brings the bytes, they are here."""
+def test_a_blob_that_comes_with_another_header_is_due_at_once(bench: Any) -> None:
+    """P83: the bytes are here, and the next round gives them to the message that lacks them."""
     alone, whole = bench.header(1, b"shared"), bench.header(2, b"shared")
     bench.doors.gossip([bench.validate(bench.envelope(alone.encode(), None))])
-    assert len(bench.wanted) == 1
+    assert bench.wanted.take(1, alone.timestamp)
 
     bench.doors.gossip([bench.validate(bench.envelope(whole.encode(), b"shared"))])
 
-    assert len(bench.wanted) == 0
+    assert [each.header for each in bench.wanted.take(1, alone.timestamp)] == [alone]
 
 
 def test_a_blob_that_found_no_room_is_wanted_still(

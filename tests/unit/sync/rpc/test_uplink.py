@@ -180,3 +180,26 @@ def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         assert uplink.begin(blobs[2], name, SIZE) > 0
     uplink.ended(OTHER, SIZE, most=True)
     assert uplink.next_askers() == [(blobs[2], "e"), (blobs[2], "f")]
+
+
+def test_a_fetched_blob_goes_to_several_at_once() -> None:
+    """P52: to as many as 3.5 s carry, and none of these copies gives way."""
+    uplink = narrow(Clock(), rate=200_000)
+    uplink.fetched(BLOB)
+
+    served = [not uplink.begin(BLOB, name, SIZE) for name in "abcdefghi"]
+
+    assert served == [True] * 8 + [False]
+    assert not uplink.is_surplus(BLOB, "b")
+    assert not uplink.has_first_copies(OTHER)
+
+
+def test_who_waited_his_time_gives_way_no_more() -> None:
+    """P52: a steady stream of new blobs starves no asker of an old one."""
+    clock = Clock()
+    uplink = narrow(clock)
+    uplink.begin(BLOB, "a", SIZE)
+    assert uplink.begin(BLOB, "b", SIZE)
+    assert uplink.is_surplus(BLOB, "b")
+    clock.now += PUT_OFF_S
+    assert not uplink.is_surplus(BLOB, "b")
