@@ -70,6 +70,11 @@ _ENTRIES: Final = (
         "Check the file, its signer and its number.",
     ),
     ErrorEntry(
+        "bus.proof",
+        "The file is no proof of a message, or a step of it does not hold.",
+        "Do not rely on it; `luxrelay archive prove` makes one.",
+    ),
+    ErrorEntry(
         "bus.commitment",
         "The bytes are no container of KZG commitments, or no polynomials of a payload.",
         "Drop the message; its sender must build it again.",
@@ -549,6 +554,12 @@ class HeaderError(RemoteError):
 
     default_code = "bus.header"
     verdict_code: int = 0
+
+
+class ProofError(RemoteError):
+    """Bytes that are no proof of a message, or a proof that does not hold."""
+
+    default_code = "bus.proof"
 
 
 class PolicyError(RemoteError):

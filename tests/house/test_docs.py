@@ -48,6 +48,8 @@ def test_links_resolve(page: Path) -> None:
 TYPED = {
     "README.md": "first_hour/test_get_started.py",
     "docs/how-to/archive.md": "archive",
+    "docs/how-to/ask-the-archive.md": "archive/test_archive_people.py",
+    "docs/how-to/prove-a-message.md": "test_proof_files.py",
     "docs/how-to/operate.md": "test_docs_commands.py",
     "docs/how-to/secure.md": "test_docs_commands.py",
     "docs/how-to/prepaid.md": "test_docs_commands.py",

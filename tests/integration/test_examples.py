@@ -1,5 +1,7 @@
 """The examples run as they stand."""
 
+import json
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -83,3 +85,15 @@ def test_node_with_channel(new_node: Callable[[str], Any]) -> None:
     said = run("node_with_channel.py", str(node.config), "room", topic, "alice")
 
     assert said == "in room, open requests: 0\n"
+
+
+def test_verify_proof() -> None:
+    """The sample holds, by a program of 80 lines at most that imports nothing of ours."""
+    program, sample = EXAMPLES / "verify_proof.py", EXAMPLES / "proof.json"
+    root = json.loads(sample.read_bytes())["proof"]["root"]
+
+    said = subprocess.check_output([sys.executable, program, sample, root], text=True)
+
+    assert said.startswith("holds: ")
+    assert len(program.read_text().splitlines()) <= 80
+    assert not re.search(r"(import|from) luxrelay", program.read_text())

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from luxrelay.archive.proofs import InclusionProof
 from luxrelay.bus import (
     CiphertextType,
     Code,
@@ -37,6 +36,7 @@ from luxrelay.bus import (
     lane,
 )
 from luxrelay.bus.finality import FinalityState
+from luxrelay.bus.inclusion import InclusionProof
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.cli.main import main
 from luxrelay.cli.quotas import read_quotas

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from luxrelay.archive.completeness import audit
+    from luxrelay.archive.names import create_views
     from luxrelay.archive.pipeline import ingest
     from luxrelay.archive.recovery import restore
     from luxrelay.archive.reporting import report
@@ -18,6 +19,7 @@ __all__ = [
     "ArchiveSession",
     "audit",
     "compact",
+    "create_views",
     "ingest",
     "register_source",
     "report",
@@ -29,6 +31,7 @@ _HOMES = {
     "ArchiveSession": "session",
     "audit": "completeness",
     "compact": "upkeep",
+    "create_views": "names",
     "ingest": "pipeline",
     "register_source": "session",
     "report": "reporting",

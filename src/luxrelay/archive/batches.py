@@ -24,16 +24,16 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from luxrelay.archive.decode import checker
 from luxrelay.archive.folder import ArchiveFolder
 from luxrelay.archive.merging import by_slot, holds_any, holds_or_shares, merge_batch
 from luxrelay.archive.part_files import PARTS_DDL, Check, PartReport, PartWriter
-from luxrelay.archive.rules import CODE_EPHEMERAL, ArchiveRules
+from luxrelay.archive.rules import CODE_EPHEMERAL, CODE_ERASED, ArchiveRules
 from luxrelay.archive.schema import CODE_UNREAD, RAW, WRITTEN
-from luxrelay.archive.tables import append_files, has_batch
+from luxrelay.archive.tables import append_files, erased_senders, has_batch
 from luxrelay.archive.task_source import ReadingCheck, delivers_tasks, held_tasks, read_tasks
 
 if TYPE_CHECKING:
@@ -70,6 +70,8 @@ class BatchCounts:
     """Tasks that missed a relay."""
     ephemeral: int
     """Valid rows whose class says that they are not archived."""
+    erased: int = 0
+    """Rows of erased senders."""
 
 
 class StreamStoppedError(Exception):
@@ -88,6 +90,8 @@ class BatchWriter:
     unread: Counter[str] = field(default_factory=Counter)
     ephemeral: int = 0
     """Valid rows whose class says that they are not archived."""
+    erased: int = 0
+    """Rows of erased senders."""
     barred: Sequence[bytes] = ()
     """Namespaces that were erased: nothing of them is taken up."""
     stop: threading.Event | None = None
@@ -106,7 +110,7 @@ class BatchWriter:
         """Where it writes."""
         return BatchTables(
             folder=self.folder,
-            rules=self.rules,
+            rules=replace(self.rules, erased=erased_senders(self.folder)),
             barred=tuple(self.barred),
             again=self.again,
             rereads=self.rereads,
@@ -125,6 +129,7 @@ class BatchWriter:
         self.rejected_by_code.update(counts.rejected_by_code)
         self.unread.update(counts.unread)
         self.ephemeral += counts.ephemeral
+        self.erased += counts.erased
         if self.progress is not None:
             self.progress(counts.report)
         if self.stop is not None and self.stop.is_set():
@@ -183,6 +188,7 @@ class BatchTables:
             rejected_by_code=rejected,
             unread=unread,
             ephemeral=ephemeral,
+            erased=sum(number for _, code, number in groups if code == CODE_ERASED),
         )
 
     def _take_again(self, raw: DataFrame, now_ms: int) -> _Counted:
@@ -252,7 +258,7 @@ def count_rows(
             unread[relay] += number
         elif code == CODE_EPHEMERAL:
             ephemeral += number
-        else:
+        elif code != CODE_ERASED:
             served[relay] += number
             if code:
                 rejected[code] += number

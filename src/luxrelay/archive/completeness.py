@@ -8,6 +8,7 @@ Source: 21-52; decisions H17, J11, P25, P26, P42.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -203,6 +204,12 @@ def _table(spark: SparkSession, folder: ArchiveFolder, table: Table) -> DataFram
     return spark.read.format("delta").load(str(folder.table(table)))
 
 
+def _holes_max(folder: ArchiveFolder) -> int:
+    """Return how many holes of a namespace are looked at; those made on purpose come on top."""
+    passed = Counter(span.namespace for span in passed_spans(folder))
+    return GAPS_MAX + max(passed.values(), default=0)
+
+
 def _sequences(
     spark: SparkSession, folder: ArchiveFolder
 ) -> tuple[list[NamespaceAudit], list[Span], bool]:
@@ -237,7 +244,7 @@ def _sequences(
             f.array_sort(f.collect_list("hole")).alias("holes"),
         )
         .withColumn("holes_count", f.size("holes"))
-        .withColumn("holes", f.slice("holes", 1, GAPS_MAX))
+        .withColumn("holes", f.slice("holes", 1, _holes_max(folder)))
         .limit(NAMESPACES_MAX + 1)
         .collect()
     )

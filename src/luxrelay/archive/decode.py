@@ -36,8 +36,15 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from luxrelay.archive.rules import (
+    CODE_ERASED,
+    UNKNOWN,
+    ArchiveRules,
+    Judgement,
+    RuleOutcome,
+    lane_of,
+)
 from luxrelay.archive.rules import GOOD as _GOOD
-from luxrelay.archive.rules import UNKNOWN, ArchiveRules, Judgement, RuleOutcome, lane_of
 from luxrelay.archive.schema import (
     CHECKED,
     CODE_UNREAD,
@@ -49,12 +56,15 @@ from luxrelay.archive.schema import (
 from luxrelay.bus import Code, MsgHeader, VerifyKey, check_sidecar, sender_address
 from luxrelay.bus import constants as c
 from luxrelay.bus.keys import SIGNING_SCHEMES
+from luxrelay.bus.schemes import SCHEMES
 from luxrelay.bus.structure import structure_verdict
 from luxrelay.bus.structure_batch import HASHES, decode_columns
 from luxrelay.errors import BusArgumentError, KeyFormatError
 
 KEPT_MAX: Final = 4096
 """Keys, addresses and lanes remembered from batch to batch; a key has 2,593 bytes at most."""
+KEY_BYTES_MAX: Final = max(each.key_field_bytes for each in SCHEMES.values())
+"""The longest key field."""
 
 _HASH_WORDS: Final = c.HASH_BYTES // 8
 _CHECKED_SCHEMA: Final = CHECKED.arrow()
@@ -99,8 +109,14 @@ def check_batch(batch: pa.RecordBatch, rules: ArchiveRules | None = None) -> pa.
         code[row], reason[row] = outcome
     columns["parent_id"] = _parents(batch.column("parent"), columns)
     columns |= {name: batch.column(name) for name in _KEPT_AS_READ}
+    columns["served_seq"] = seqs = batch.column("seq")
+    if rules is not None and rules.erased:
+        gone = [claimed_sender(header) in rules.erased for header in _values(heads.headers)]
+        erased = np.array([*gone, False])[heads.places]
+        # A forgery stands for no sequence: it would hide the gap of somebody else's message.
+        columns["served_seq"] = _if_any(erased & (code > 0), pa.scalar(None, pa.int64()), seqs)
+        code[erased] = CODE_ERASED
     columns |= {"code": pa.array(code), "reason": pa.array(reason, pa.string())}
-    columns["served_seq"] = batch.column("seq")
     columns["namespace_id"] = _if_any(
         code != 0, batch.column("namespace"), columns["namespace_id"].cast(pa.binary())
     )
@@ -266,7 +282,7 @@ def _spread(heads: _Heads, bad: Outcomes, judged: _Judged) -> dict[str, pa.Array
     columns["namespace_key"] = _prune_keys(columns["namespace_id"])
     firsts, groups = _groups(columns["sender_pub_key"])
     keys = _values(_at(columns["sender_pub_key"], firsts))
-    addresses = [None if key is None else _address(key) for key in keys]
+    addresses = [None if key is None else key_address(key) for key in keys]
     for name, values in (
         ("sender_address", pa.array(addresses, pa.binary())),
         ("sender_key", pa.array([prune_key(address) for address in addresses], pa.int64())),
@@ -287,8 +303,16 @@ def _spread(heads: _Heads, bad: Outcomes, judged: _Judged) -> dict[str, pa.Array
     return {name: column.take(rows) for name, column in columns.items()} | {"digest": digests}
 
 
+def claimed_sender(header: bytes) -> bytes | None:
+    """Return the address of the key in a header, which may be broken anywhere else."""
+    begin = c.OFFSET_KEY_LEN + 2
+    size = int.from_bytes(header[c.OFFSET_KEY_LEN : begin], "big")
+    return key_address(header[begin : begin + size]) if size <= KEY_BYTES_MAX else None
+
+
 @lru_cache(maxsize=KEPT_MAX)
-def _address(key_field: bytes) -> bytes | None:
+def key_address(key_field: bytes) -> bytes | None:
+    """Return the address of a key field; None when it has none."""
     try:
         return sender_address(key_field)
     except BusArgumentError:

@@ -2,7 +2,7 @@
 
 A message of the class Ephemeral is checked like any other and then passed over (J2); of it only the
 sequence is kept, so that it does not look like a loss. A batch writes the ranges it has met, and
-`retain` makes one row of those that touch.
+`retain` makes one row of those that touch. So it is with the messages of an erased sender (P87).
 
 Source: decision J2.
 """
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive.rules import CODE_EPHEMERAL
+from luxrelay.archive.rules import PASSED_CODES
 from luxrelay.archive.schema import PASSED
 
 
@@ -56,7 +56,8 @@ def passed_of(checked: pa.Table, now_ms: int) -> pa.Table:
     """
     # A file may hold a row that was asked for under no sequence: it stands for none.
     asked = pc.is_valid(checked.column("served_seq"))
-    some = checked.filter(pc.and_(pc.equal(checked.column("code"), CODE_EPHEMERAL), asked))
+    passed = pc.is_in(checked.column("code"), pa.array(PASSED_CODES, pa.int32()))
+    some = checked.filter(pc.and_(passed, asked))
     names, seqs = (some.column(name).to_pylist() for name in ("namespace_id", "served_seq"))
     singles = (PassedRow(name, seq, seq, now_ms) for name, seq in zip(names, seqs, strict=True))
     rows = merged(singles)

@@ -13,6 +13,7 @@ Source: decisions P23, P25; H18.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -74,17 +75,24 @@ def above(spans: Iterable[Span], floors: Mapping[bytes, int]) -> list[Span]:
 def beside(spans: Iterable[Span], others: Iterable[Span]) -> list[Span]:
     """Return what of ``spans`` lies in none of ``others``, each sequence once."""
     taken: dict[bytes, list[Span]] = {}
-    for other in others:
-        taken.setdefault(other.namespace, []).append(other)
-    left: list[Span] = []
-    for span in spans:
-        parts = [span]
-        mine = taken.setdefault(span.namespace, [])
-        for other in mine:
-            parts = [rest for part in parts for rest in _without(part, other.first, other.last)]
-        left += parts
-        mine += parts
-    return left
+    for other in sorted(others):
+        _take(taken.setdefault(other.namespace, []), other)
+    return [part for span in spans for part in _take(taken.setdefault(span.namespace, []), span)]
+
+
+def _take(taken: list[Span], span: Span) -> list[Span]:
+    """Add a span to disjoint ones in order; return what of it is new.
+
+    By bisection: an erased sender leaves a range for each message in a shared namespace.
+    """
+    begin = bisect_left(taken, span.first, key=lambda each: each.last)
+    end = bisect_right(taken, span.last, key=lambda each: each.first)
+    met = taken[begin:end]
+    firsts = [span.first, *(each.last + 1 for each in met)]
+    lasts = [*(each.first - 1 for each in met), span.last]
+    new = [Span(span.namespace, a, b) for a, b in zip(firsts, lasts, strict=True) if a <= b]
+    taken[begin:end] = sorted([*met, *new])
+    return new
 
 
 def rejected_heads(

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 from luxrelay.archive.folder import ArchiveFolder
 from luxrelay.archive.part_files import AHEAD_MAX_MS, Check
-from luxrelay.archive.rules import CODE_EPHEMERAL
+from luxrelay.archive.rules import PASSED_CODES
 from luxrelay.archive.schema import (
     CHECKED,
     MESSAGES,
@@ -168,7 +168,7 @@ def merge_batch(
             _merge(folder, _messages_of(checked))
         if any(code > 0 for code in codes):
             _add_absent(folder, _rejects_of(checked), REJECTS)
-        if CODE_EPHEMERAL in codes:
+        if codes.intersection(PASSED_CODES):
             _add_absent(folder, _passed_of(checked), PASSED)
     finally:
         checked.unpersist()
@@ -298,7 +298,7 @@ def _rejects_of(checked: DataFrame) -> DataFrame:
 
 
 def _passed_of(checked: DataFrame) -> DataFrame:
-    passed = checked.where(f"code = {CODE_EPHEMERAL} AND served_seq IS NOT NULL")
+    passed = checked.where(f"code IN {PASSED_CODES} AND served_seq IS NOT NULL")
     return passed.selectExpr(
         "namespace_id", "served_seq AS first", "served_seq AS last", "ingested_at"
     )

@@ -246,6 +246,8 @@ class IngestReport:
     """Time of the whole run, without the start of Spark."""
     ephemeral: int = 0
     """Valid rows that were passed over because their class is Ephemeral."""
+    erased: int = 0
+    """Rows of erased senders that were passed over, outside the lanes erased with them."""
     derived: RefreshReport | None = None
     """What became of the tables made from others; None when that was not wanted."""
     handoff: HandoffReport | None = None
@@ -419,6 +421,7 @@ def _report(
         unread=dict(sorted(writer.unread.items())),
         seconds=seconds,
         ephemeral=writer.ephemeral,
+        erased=writer.erased,
         derived=made,
         handoff=told,
     )

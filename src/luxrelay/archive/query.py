@@ -23,6 +23,7 @@ Source: LP-6440 (queries by namespace, time and sender); LP-6440; decisions P20,
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date, timedelta
@@ -35,35 +36,37 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from luxrelay.archive.answers import AnswerPlace, ArchivedMessage, ArchivePage, NamespaceReach
-from luxrelay.archive.folder import committed_offsets, open_folder
+from luxrelay.archive.folder import ArchiveFolder, committed_offsets, open_folder
 from luxrelay.archive.missing_reasons import passed_spans
-from luxrelay.archive.proofs import InclusionProof, prove
+from luxrelay.archive.names import CHAT_IN_DELTA_RS
+from luxrelay.archive.proofs import prove
 from luxrelay.archive.schema import (
     MAX_I64,
     MAX_TIMESTAMP_MS,
     MS_PER_DAY,
+    PEOPLE,
     ROOTS,
+    SERVED,
+    TABLES,
+    TOPICS,
+    Table,
     prune_key,
 )
 from luxrelay.archive.snapshot import Snapshot, table_rows
-from luxrelay.archive.tables import retired
-from luxrelay.bus.header import ContentId
-from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.archive.tables import all_rows, erased_senders, open_table, retired
+from luxrelay.bus.header import ContentId, MsgHeader
+from luxrelay.bus.inclusion import InclusionProof, MessageProof, ServedCopy
+from luxrelay.errors import ArchiveArgumentError, ArchiveError, ProofError
 from luxrelay.store.namespaces import SlotCandidate, settle
 
 if TYPE_CHECKING:
     from pyarrow.dataset import Expression
 
-
-import re
-
-from luxrelay.archive.folder import ArchiveFolder
-from luxrelay.archive.schema import TABLES
-from luxrelay.archive.tables import open_table
-
 SQL_ROWS_MAX: Final = 1_000_000
 """Rows of one answer to SQL at most."""
 _SELECT: Final = re.compile(r"(\s|\(|--[^\n]*\n)*(select|with)\b", re.IGNORECASE)
+_WITH: Final = re.compile(r"(\s|--[^\n]*\n)*with\b(\s+recursive\b)?", re.IGNORECASE)
+_NAMES_CHAT: Final = re.compile(r"\bchat\b", re.IGNORECASE)
 
 
 def answer(folder: ArchiveFolder, statement: str) -> pa.Table:
@@ -76,7 +79,11 @@ def answer(folder: ArchiveFolder, statement: str) -> pa.Table:
     """
     if not _SELECT.match(statement):
         raise _wrong("only SELECT is answered")  # COPY would write files
-    opened = [(table.name, open_table(folder, table)) for table in TABLES]
+    if _NAMES_CHAT.search(statement):
+        statement = _with_chat(folder, statement)
+    opened = [
+        (table.name, open_table(folder, table)) for table in TABLES if folder.has_table(table)
+    ]
     from deltalake import QueryBuilder  # noqa: PLC0415  # with the extra only, as was seen above
 
     builder = QueryBuilder()
@@ -96,12 +103,25 @@ def answer(folder: ArchiveFolder, statement: str) -> pa.Table:
     return pa.Table.from_batches(batches) if batches else pa.table({})
 
 
+def _with_chat(folder: ArchiveFolder, statement: str) -> str:
+    """Return a statement that knows the view ``chat``; delta-rs registers tables only."""
+    empty = [  # of an older archive, and a reader changes nothing
+        f"{table.name} AS (SELECT X'' AS {table.names[0]}, '' AS {table.names[1]} LIMIT 0)"
+        for table in (TOPICS, PEOPLE)
+        if not folder.has_table(table)
+    ]
+    views = ", ".join([*empty, f"chat AS ({CHAT_IN_DELTA_RS})"])
+    if own := _WITH.match(statement):
+        return f"{own.group()} {views}, {statement[own.end() :]}"
+    return f"WITH {views} {statement}"
+
+
 def _wrong(reason: str) -> ArchiveError:
     names = ", ".join(table.name for table in TABLES)
     return ArchiveError(
         f"the query cannot be answered: {reason}",
         where="SQL",
-        hint=f"tables: {names}; ask for * of one with LIMIT 1 to see its columns",
+        hint=f"tables: chat, {names}; ask for * of one with LIMIT 1 to see its columns",
         code="archive.failed",
     )
 
@@ -274,6 +294,30 @@ class ArchiveReader:
         _check(len(address) == 20, "an address has 20 bytes", "address")
         return self._page(_narrowed(_in_time(from_ms, to_ms), "sender", address), limit, cursor)
 
+    def search(
+        self,
+        *,
+        parent: bytes | None = None,
+        senders: Sequence[bytes] = (),
+        from_ms: int = 0,
+        to_ms: int = MAX_TIMESTAMP_MS,
+        limit: int = 100,
+        cursor: bytes = b"",
+        descending: bool = False,
+    ) -> ArchivePage:
+        """Return messages of a namespace with its lanes, and of some addresses, in order of time.
+
+        What is not given narrows nothing. Arguments and errors are those of `by_time`.
+        """
+        scope = _in_time(from_ms, to_ms)
+        condition = scope.condition
+        if parent is not None:
+            condition &= _is("parent_id", parent) | _is("namespace_id", parent)
+        if senders:
+            condition &= pc.field("sender_key").isin([prune_key(each) for each in senders])
+            condition &= pc.field("sender_address").isin(pa.array(senders, pa.binary()))
+        return self._page(replace(scope, condition=condition, descending=descending), limit, cursor)
+
     def by_sender_in_lanes(
         self, address: bytes, from_ms: int, to_ms: int, *, limit: int, cursor: bytes, max_bytes: int
     ) -> ArchivePage:
@@ -327,6 +371,65 @@ class ArchiveReader:
                 code="archive.failed",
             )
         return proof, root[0]
+
+    def message_proof(self, content_id: bytes, *, bound_network: str | None = None) -> MessageProof:
+        """Return the checked proof of one message; looks at every file (P85).
+
+        Args:
+            content_id: 32 bytes.
+            bound_network: The network, if its signatures are bound (H3).
+
+        Raises:
+            ArchiveArgumentError: no message has this id.
+            ArchiveError: ``archive.failed``: its day has no root yet, or the proof does not hold.
+
+        """
+        where = content_id.hex()
+        found = self.by_ids("content_id", [content_id])
+        if not found:
+            hint = "it is not ingested yet, or was deleted; `archive query --json` shows contentId"
+            raise ArchiveArgumentError("the archive has no such message", where=where, hint=hint)
+        message = found[0][1]
+        proven = self.prove(message)
+        if proven is None:
+            hint = "run `luxrelay archive ingest`, which writes roots at its end"
+            raise ArchiveError(
+                "its day has no root yet", where=where, hint=hint, code="archive.failed"
+            )
+        proof = MessageProof(
+            header=MsgHeader.decode(message.header),
+            blob=message.blob,
+            inclusion=proven[0],
+            root=proven[1],
+            topic=self.names(TOPICS).get(message.parent_id or message.place.namespace_id),
+            bound_network=bound_network,
+            receipts=self._served(message),
+        )
+        try:
+            proof.check()
+        except ProofError as error:
+            hint = "give --bound and --network as to ingest; else run `archive audit --verify 200`"
+            raise ArchiveError(error.what, where=where, hint=hint, code="archive.failed") from None
+        return proof
+
+    def _served(self, message: ArchivedMessage) -> tuple[ServedCopy, ...]:
+        """Return who served a message; the times are in ``raw``, which is kept for less long."""
+        place = message.place
+        own = _is("date", message.date) & _is("content_id", place.content_id)
+        lists = self.rows(["relays"], own).column(0).to_pylist()
+        slot = _is("namespace", place.namespace_id) & _is("seq", place.seq) & _is("code", 0)
+        rows = table_rows(self._folder, SERVED, ["relay", "header", "received_at"], slot)
+        times = {
+            row["relay"]: row["received_at"]
+            for row in rows.to_pylist()
+            if MsgHeader.decode(row["header"]).content_id == place.content_id
+        }
+        return tuple(ServedCopy(relay, times.get(relay)) for relays in lists for relay in relays)
+
+    def names(self, table: Table) -> dict[bytes, str]:
+        """Return the names in ``TOPICS`` by namespace, or those in ``PEOPLE`` by address."""
+        key, name = table.names[:2]
+        return {row[key]: row[name] for row in all_rows(self._folder, table)}
 
     def _leaves(self, day: date, namespace_id: bytes) -> tuple[_Leaves, tuple[bytes, int] | None]:
         """Return what a day's root is over, and the root and the count that are written.
@@ -436,6 +539,10 @@ class ArchiveReader:
     def retired(self) -> dict[bytes, int]:
         """Return up to which sequence each namespace was deleted on purpose."""
         return retired(self._folder)
+
+    def erased_senders(self) -> frozenset[bytes]:
+        """Return the addresses of the senders that were erased (P87)."""
+        return erased_senders(self._folder)
 
     def left_out(self) -> dict[bytes, int]:
         """Return each namespace's highest sequence that was read, deleted or passed over (P66)."""

@@ -33,6 +33,10 @@ from luxrelay.bus.signed_policy import SignedPolicy
 
 CODE_EPHEMERAL: Final = -2
 """``CHECKED.code`` of a valid message that is never archived because its class is Ephemeral."""
+CODE_ERASED: Final = -3
+"""``CHECKED.code`` of a row, valid or not, whose header has the key of an erased sender (P87)."""
+PASSED_CODES: Final = (CODE_EPHEMERAL, CODE_ERASED)
+"""Of such rows the table ``passed`` keeps the sequence, and no table keeps more."""
 REMEMBERED_MAX: Final = 65_536
 """Namespaces whose open policy's hash is kept, 0.2 KiB each."""
 LANES_MAX: Final = 4096
@@ -79,6 +83,8 @@ class ArchiveRules:
     """Histories of policies."""
     parents: tuple[NamespaceId, ...] = ()
     """Namespaces whose history the registry holds."""
+    erased: frozenset[bytes] = frozenset()
+    """Addresses of erased senders; whoever opens the archive puts them here."""
     _remembered: dict[bytes, bytes] = field(default_factory=dict)
 
     @classmethod

@@ -268,7 +268,7 @@ REJECTS: Final = Table(
 
 PASSED: Final = Table(
     "passed",
-    "A range of sequences that were read and are not archived, because their class is Ephemeral.",
+    "A range of sequences that were read and are not archived: Ephemeral, or of an erased sender.",
     (
         Column("namespace_id", ColumnKind.BINARY, "namespace, 20 bytes", required=True),
         Column("first", ColumnKind.LONG, "lowest sequence", required=True),
@@ -379,7 +379,7 @@ ROOTS: Final = Table(
         Column(
             "messages", ColumnKind.LONG, "leaves: content ids by seq and content id", required=True
         ),
-        Column("root", ColumnKind.BINARY, "32 bytes, see luxrelay.archive.proofs", required=True),
+        Column("root", ColumnKind.BINARY, "32 bytes, see luxrelay.bus.inclusion", required=True),
     ),
     partition_by=("date",),
     key=("date", "namespace_id"),
@@ -402,9 +402,58 @@ RETIRED: Final = Table(
     key=("namespace_id",),
 )
 
+ERASED_SENDERS: Final = Table(
+    "erased_senders",
+    "A sender whose messages were deleted by law and are never archived again.",
+    (
+        Column("sender_address", ColumnKind.BINARY, "address, 20 bytes", required=True),
+        Column("erased_at", ColumnKind.LONG, "when, ms", required=True),
+    ),
+    key=("sender_address",),
+)
+
+RUNS: Final = Table(
+    "runs",
+    "The receipt of one erasure.",
+    (
+        Column("run_id", ColumnKind.STRING, "32 hex digits", required=True),
+        Column("kind", ColumnKind.STRING, "erase", required=True),
+        Column("began_at", ColumnKind.LONG, "when it began, ms", required=True),
+        Column("ended_at", ColumnKind.LONG, "when it ended, ms; null when it was cut off"),
+        Column("code_version", ColumnKind.STRING, "version of LuxRelay", required=True),
+        Column("details", ColumnKind.STRING, "what was asked and found, as JSON", required=True),
+    ),
+    key=("run_id",),
+    bounds=("began_at",),
+)
+
+TOPICS: Final = Table(
+    "topics",
+    "The name of a namespace and its lanes.",
+    (
+        Column("namespace_id", ColumnKind.BINARY, "derived from the name, 20 bytes", required=True),
+        Column("topic", ColumnKind.STRING, "content topic, such as /chat/1/room", required=True),
+        Column("named_at", ColumnKind.LONG, "when it was named, ms", required=True),
+    ),
+    key=("namespace_id",),
+    bounds=("named_at",),
+)
+
+PEOPLE: Final = Table(
+    "people",
+    "The name that the keeper of the archive gave a sender; one name may have several.",
+    (
+        Column("sender_address", ColumnKind.BINARY, "address, 20 bytes", required=True),
+        Column("name", ColumnKind.STRING, "any text; nobody has signed it", required=True),
+        Column("named_at", ColumnKind.LONG, "when it was named, ms", required=True),
+    ),
+    key=("sender_address",),
+    bounds=("named_at",),  # bounds of names would stay in the log after an erasure
+)
+
 WRITTEN: Final = (SERVED, MESSAGES, REJECTS, PASSED)
 """Tables that micro-batches are written to."""
 DERIVED: Final = (CONTENTION, GAPS, NAMESPACES, SENDERS, MINUTES, ROOTS)
 """Tables that are made from those."""
-TABLES: Final = (*WRITTEN, *DERIVED, RETIRED)
+TABLES: Final = (*WRITTEN, *DERIVED, RETIRED, ERASED_SENDERS, RUNS, TOPICS, PEOPLE)
 """The Delta tables of an archive folder."""

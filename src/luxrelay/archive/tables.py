@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from datetime import date
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,7 +20,7 @@ import pyarrow as pa
 
 from luxrelay.archive.folder import ArchiveFolder
 from luxrelay.archive.part_files import PartFile, TableWriter
-from luxrelay.archive.schema import ERASED, RETIRED, TABLES, WRITTEN, Table
+from luxrelay.archive.schema import ERASED, ERASED_SENDERS, RETIRED, TABLES, WRITTEN, Table
 from luxrelay.errors import ArchiveError
 
 if TYPE_CHECKING:
@@ -364,19 +365,35 @@ def vacuum(folder: ArchiveFolder, table: Table, hours: int) -> int:
 
 def retired(folder: ArchiveFolder) -> dict[bytes, int]:
     """Return up to which sequence each namespace was deleted on purpose."""
-    return {row["namespace_id"]: row["up_to"] for row in _retired(folder)}
+    return {row["namespace_id"]: row["up_to"] for row in all_rows(folder, RETIRED)}
 
 
 def erased(folder: ArchiveFolder) -> list[bytes]:
     """Return the namespaces that were deleted by law."""
-    return sorted(row["namespace_id"] for row in _retired(folder) if row["cause"] == ERASED)
+    return sorted(
+        row["namespace_id"] for row in all_rows(folder, RETIRED) if row["cause"] == ERASED
+    )
 
 
-def _retired(folder: ArchiveFolder) -> list[dict[str, Any]]:
-    if not folder.has_table(RETIRED):
+def erased_senders(folder: ArchiveFolder) -> frozenset[bytes]:
+    """Return the addresses of the senders that were erased."""
+    return frozenset(row["sender_address"] for row in all_rows(folder, ERASED_SENDERS))
+
+
+def all_rows(folder: ArchiveFolder, table: Table) -> list[dict[str, Any]]:
+    """Return the rows of a small table."""
+    if not folder.has_table(table):
         return []  # an archive of a version before, that was not written to since
-    rows: list[dict[str, Any]] = open_table(folder, RETIRED).to_pyarrow_table().to_pylist()
+    rows: list[dict[str, Any]] = open_table(folder, table).to_pyarrow_table().to_pylist()
     return rows
+
+
+def upsert_rows(folder: ArchiveFolder, table: Table, rows: Sequence[dict[str, Any]]) -> None:
+    """Add rows to a small table, in the place of those with their keys; as `replace_rows`."""
+    if rows:
+        key = itemgetter(*table.key)
+        merged = {key(row): row for row in (*all_rows(folder, table), *rows)}
+        replace_rows(folder, table, pa.Table.from_pylist([*merged.values()], schema=table.arrow()))
 
 
 def _files(table: DeltaTable) -> dict[str, date]:

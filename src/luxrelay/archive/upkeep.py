@@ -1,4 +1,4 @@
-"""`compact`, `retain`, `erase`: fewer files, nothing kept past its class, one namespace deleted.
+"""`compact`, `retain`, `erase`: fewer files, nothing kept past its class, deletion by law.
 
 Theory of operation
 -------------------
@@ -10,6 +10,7 @@ later of two clocks, the sender's and the first relay's, so that neither can mak
 Before rows are deleted, the table ``retired`` notes up to which sequence a namespace has been
 retired: what was deleted on purpose is no gap. A namespace erased by law is noted as such, its
 rows go from every table and from every older version of it, and `ingest` never takes it up again.
+Of an erased sender the lanes go so; in shared namespaces the sequences are noted in ``passed``.
 *Bounds*: a day is rewritten when it has ``FILES_MIN`` files or more, into files of
 ``FILE_BYTES``.
 *What else to change when you change this*: `schema`, `derived`, `batches`.
@@ -19,39 +20,54 @@ Source: LP-6400 retention classes; decisions J1, J2, P42.
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Iterator, Mapping
+import uuid
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+import pyarrow as pa
+
+from luxrelay import __version__
+from luxrelay.archive.decode import KEY_BYTES_MAX, key_address
 from luxrelay.archive.derived import read_table, refresh
+from luxrelay.archive.ephemeral_ranges import PassedRow, merged
 from luxrelay.archive.folder import ArchiveFolder, open_folder, writing
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.missing_reasons import gather_passed
 from luxrelay.archive.schema import (
     CONTENTION,
     ERASED,
+    ERASED_SENDERS,
     GAPS,
     MAX_I64,
     MESSAGES,
     MS_PER_DAY,
     NAMESPACES,
     PASSED,
+    PEOPLE,
     REJECTS,
     RETIRED,
     ROOTS,
+    RUNS,
     SERVED,
     TABLES,
     Table,
 )
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.tables import (
+    all_rows,
+    erased,
+    erased_senders,
     file_counts,
     prepare_tables,
+    replace_rows,
     table_name,
     target_name,
+    upsert_rows,
     vacuum,
 )
 from luxrelay.bus.policy import RetentionClass
@@ -74,6 +90,12 @@ KEEP_DAYS: Final[Mapping[int, int | None]] = {
 """Days that messages of a class are kept; None for ever."""
 SERVED_DAYS: Final = 30
 """Days that ``raw`` and ``rejects`` are kept."""
+SENDERS_MAX: Final = 10_000
+"""Senders of one erasure: each is a literal of its statements."""
+_KEY_IN_HEADER: Final = (
+    "substring(header, 109, CAST(conv(hex(substring(header, 107, 2)), 16, 10) AS INT))"
+)
+"""senderPubKey, behind its length; SQL counts bytes from 1 (LP-6411 §1.2)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,6 +122,8 @@ class RetainReport:
     """Rows of ``raw`` and ``rejects``."""
     namespaces: int
     """Namespaces that lost messages."""
+    run_id: str = ""
+    """The receipt of an erasure in the table ``runs``."""
     seconds: float
     """Time it took."""
 
@@ -226,16 +250,26 @@ def retain(
 
 
 def erase(
-    session: ArchiveSession, *, out: Path, namespace_id: bytes, now_ms: int | None = None
+    session: ArchiveSession,
+    *,
+    out: Path,
+    namespace_id: bytes | None = None,
+    senders: Collection[bytes] = (),
+    dry_run: bool = False,
+    now_ms: int | None = None,
 ) -> RetainReport:
-    """Delete a namespace from every table and from the disk, and never archive it again.
+    """Delete a namespace or senders from every table and from the disk; never archive them again.
 
-    Older versions of the tables cannot be read afterwards. May run again after a crash.
+    Older versions of the tables cannot be read afterwards. May run again after a crash. The table
+    ``runs`` gets a receipt.
 
     Args:
         session: A running Spark.
         out: The archive folder.
         namespace_id: 20 bytes.
+        senders: Addresses of 20 bytes, ``SENDERS_MAX`` at most: their lanes, their messages in
+            namespaces that they share with others, and their names (P87).
+        dry_run: Count, and change no row.
         now_ms: The time, Unix milliseconds; the clock's when not given.
 
     Raises:
@@ -243,31 +277,116 @@ def erase(
         ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
 
     """
-    if len(namespace_id) != 20:
-        raise ArchiveArgumentError("a namespace has 20 bytes", where="erase")
-    now = int(time.time() * 1000) if now_ms is None else now_ms
-    name, began = f"X'{namespace_id.hex()}'", time.monotonic()
+    named = [] if namespace_id is None else [namespace_id]
+    if {len(each) for each in (*named, *senders)} != {20} or len(senders) > SENDERS_MAX:
+        raise ArchiveArgumentError(
+            f"name a namespace or 1 to {SENDERS_MAX:,} addresses, of 20 bytes each", where="erase"
+        )
+    now, began = int(time.time() * 1000) if now_ms is None else now_ms, time.monotonic()
     with _at_work(session, out) as folder:
-        spark = session.spark
-        barred = spark.sql(f"SELECT {name} AS namespace_id, {MAX_I64} AS up_to")
-        _note_frame(barred, folder, now, ERASED)
-        namespaces, messages = _delete(spark, folder, MESSAGES, f"namespace_id = {name}")
-        others = 0
+        erasure = _Erasure(session.spark, folder, named, frozenset(senders))
+        found, run_id = erasure.count(), "" if dry_run else uuid.uuid4().hex
+        if not dry_run:
+            asked = {
+                "namespace_id": None if namespace_id is None else namespace_id.hex(),
+                "senders": sorted(each.hex() for each in senders),
+            }
+            receipt = {"run_id": run_id, "kind": "erase", "code_version": __version__}
+            begun = {**receipt, "began_at": now, "details": json.dumps(asked | found)}
+            upsert_rows(
+                folder, RUNS, [begun]
+            )  # first: after a crash the rows are not to be counted
+            erasure.bar(now)
+            erasure.delete(now)
+            ended_at = now + round(1000 * (time.monotonic() - began))
+            upsert_rows(folder, RUNS, [{**begun, "ended_at": ended_at}])
+    return RetainReport(**found, run_id=run_id, seconds=time.monotonic() - began)
+
+
+class _Erasure:
+    """The rows of some namespaces and senders, in all tables."""
+
+    def __init__(
+        self,
+        spark: SparkSession,
+        folder: ArchiveFolder,
+        namespaces: list[bytes],
+        senders: frozenset[bytes],
+    ) -> None:
+        self._spark, self._folder, self._senders = spark, folder, senders
+        self._theirs = _among("sender_address", senders)
+        self._whole = [*namespaces, *(self._lanes() if senders else ())]
+        self._inside = _among("namespace_id", self._whole)
+        served = (
+            _among("namespace", self._whole),
+            _among("substring(header, 3, 20)", self._whole),  # a broken row may name it here alone
+            _among(_KEY_IN_HEADER, self._keys() if senders else ()),
+        )
+        self._served = " OR ".join(served)
+        self._messages = f"{self._inside} OR {self._theirs}"
+
+    def _rows(self, table: Table) -> DataFrame:
+        return read_table(self._spark, self._folder, table)
+
+    def _lanes(self) -> list[bytes]:
+        """Return the lanes of the senders, without those that hold a message of anybody else."""
+        rows = self._rows(MESSAGES)
+        own = rows.where(f"{self._theirs} AND parent_id != namespace_id").select("namespace_id")
+        shared = rows.where(f"({self._theirs}) IS NOT TRUE").select("namespace_id")
+        return [bytes(name) for (name,) in own.subtract(shared).collect()]
+
+    def _keys(self) -> list[bytes]:
+        """Return the senders' keys as rows of relays name them; a key may have rejects only."""
+        headers = self._rows(SERVED).select("header").union(self._rows(REJECTS).select("header"))
+        keys = headers.selectExpr(f"{_KEY_IN_HEADER} AS key").where(
+            f"length(key) <= {KEY_BYTES_MAX}"
+        )
+        found = (bytes(key) for (key,) in keys.distinct().toLocalIterator())
+        return [key for key in found if key_address(key) in self._senders]
+
+    def count(self) -> dict[str, int]:
+        """Return how much there is, by the names of `RetainReport`."""
+        namespaces, messages = _count(self._spark, self._folder, MESSAGES, self._messages)
+        others = sum(self._rows(each).where(self._served).count() for each in (SERVED, REJECTS))
+        return {"messages": messages, "others": others, "namespaces": namespaces}
+
+    def bar(self, now_ms: int) -> None:
+        """Note what is never taken up again, and which sequences are no gaps; before rows go."""
+        folder = self._folder
+        new = sorted(self._senders - erased_senders(folder))
+        upsert_rows(
+            folder, ERASED_SENDERS, [{"sender_address": x, "erased_at": now_ms} for x in new]
+        )
+        whole = {"up_to": MAX_I64, "retired_at": now_ms, "cause": ERASED}
+        upsert_rows(folder, RETIRED, [{"namespace_id": name, **whole} for name in self._whole])
+        shared = self._rows(MESSAGES).where(f"{self._theirs} AND NOT {self._inside}")
+        slots = shared.select("namespace_id", "seq").collect()
+        ranges = merged(PassedRow(bytes(name), seq, seq, now_ms) for name, seq in slots)
+        upsert_rows(folder, PASSED, [asdict(each) for each in ranges])
+
+    def delete(self, now_ms: int) -> None:
+        """Delete the rows, and every file that held them."""
+        spark, folder = self._spark, self._folder
+        _delete(spark, folder, MESSAGES, self._messages)
         for table in (SERVED, REJECTS):
-            # A broken row may name the namespace in its bytes alone.
-            held = f"namespace = {name} OR substring(header, 3, 20) = {name}"
-            others += _delete(spark, folder, table, held)[1]
+            _delete(spark, folder, table, self._served)
+        # By all erased namespaces: after a crash no message is left to name the lanes.
+        gone = erased(folder)
         for table in (GAPS, CONTENTION, NAMESPACES, ROOTS, PASSED):
-            _delete(spark, folder, table, f"namespace_id = {name}")
-        refresh(spark, folder, now)
+            _delete(spark, folder, table, _among("namespace_id", gone))
+        refresh(spark, folder, now_ms)
         for table in TABLES:
             vacuum(folder, table, 0)
-    return RetainReport(
-        messages=messages,
-        others=others,
-        namespaces=namespaces,
-        seconds=time.monotonic() - began,
-    )
+        # Last, so that a command that was cut off can be given again by the same name.
+        kept = [x for x in all_rows(folder, PEOPLE) if x["sender_address"] not in self._senders]
+        replace_rows(folder, PEOPLE, pa.Table.from_pylist(kept, schema=PEOPLE.arrow()))
+        vacuum(folder, PEOPLE, 0)
+
+
+def _among(column: str, values: Collection[bytes]) -> str:
+    """Return the SQL condition that a column has one of some values."""
+    listed = ", ".join(f"X'{each.hex()}'" for each in sorted(values))
+    return f"{column} IN ({listed})" if values else "false"
 
 
 def past_condition(config: RetentionConfig, now_ms: int) -> str:
@@ -314,30 +433,32 @@ def _retire(spark: SparkSession, folder: ArchiveFolder, past: str, now_ms: int) 
 
     rows = read_table(spark, folder, MESSAGES).where(past)
     highest = rows.groupBy("namespace_id").agg(f.max("seq").alias("up_to"))
-    _note_frame(highest.select("namespace_id", "up_to"), folder, now_ms, "retention")
-
-
-def _note_frame(frame: DataFrame, folder: ArchiveFolder, now_ms: int, cause: str) -> None:
-    from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
-
-    rows = frame.withColumn("retired_at", f.lit(now_ms).cast("bigint"))
+    rows = highest.withColumn("retired_at", f.lit(now_ms).cast("bigint"))
     target = target_name(folder, RETIRED)
     # In SQL: Delta's own Python table needs a plugin on a Spark Connect server.
-    frame.sparkSession.sql(
+    spark.sql(
         f"MERGE INTO {target} AS t USING {{noted}} AS s ON t.namespace_id = s.namespace_id"
         " WHEN MATCHED AND s.up_to > t.up_to THEN UPDATE SET *"
         " WHEN NOT MATCHED THEN INSERT *",
-        noted=rows.withColumn("cause", f.lit(cause)),
+        noted=rows.withColumn("cause", f.lit("retention")),
     )
+
+
+def _count(
+    spark: SparkSession, folder: ArchiveFolder, table: Table, condition: str
+) -> tuple[int, int]:
+    """Return how many namespaces and rows fit."""
+    name = "namespace" if "namespace" in table.names else "namespace_id"
+    rows = read_table(spark, folder, table).where(condition)
+    namespaces, count = rows.selectExpr(f"count(DISTINCT {name})", "count(*)").collect()[0]
+    return namespaces, count
 
 
 def _delete(
     spark: SparkSession, folder: ArchiveFolder, table: Table, condition: str
 ) -> tuple[int, int]:
     """Delete rows; return how many namespaces and rows they were."""
-    name = "namespace" if "namespace" in table.names else "namespace_id"
-    rows = read_table(spark, folder, table).where(condition)
-    namespaces, count = rows.selectExpr(f"count(DISTINCT {name})", "count(*)").collect()[0]
+    namespaces, count = _count(spark, folder, table, condition)
     if count:
         spark.sql(f"DELETE FROM {table_name(folder, table)} WHERE {condition}")  # noqa: S608
     return namespaces, count

@@ -12,7 +12,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from luxrelay.archive.answers import ArchivedMessage, NamespaceReach
@@ -99,7 +99,7 @@ def verify(
         reader=reader,
         reaches={reach.namespace_id: reach for reach in reaches},
         retired=reader.retired(),
-        rules=rules or ArchiveRules(),
+        rules=replace(rules or ArchiveRules(), erased=reader.erased_senders()),
         now_ms=int(time.time() * 1000) if now_ms is None else now_ms,
     )
     chosen = [reach.namespace_id for reach in rng.sample(reaches, min(sample, len(reaches)))]

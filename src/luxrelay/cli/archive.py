@@ -1,31 +1,29 @@
-"""archive: ingest, audit, report, compact, retain, erase, query, restore, serve."""
+"""archive: ingest, audit, report, compact, retain, name, erase, query, prove, restore, serve."""
 
 from __future__ import annotations
 
 import argparse
 from pathlib import Path
-from typing import Any
 
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.cli.archive_audit import register_audit
 from luxrelay.cli.archive_common import (
     add_action,
     add_finality,
-    add_out,
     add_relays,
     add_tls,
     open_session,
+    removed,
     show,
     statements_of,
     tls_of,
 )
 from luxrelay.cli.archive_ingest import register_ingest
-from luxrelay.cli.archive_query import run_query
+from luxrelay.cli.archive_people import register_people
+from luxrelay.cli.archive_query import register_query
 from luxrelay.cli.archive_restore import register_restore
 from luxrelay.cli.arguments import (
     SubParsers,
-    add_command,
-    hex_bytes,
     local_path,
     whole_number,
 )
@@ -58,12 +56,7 @@ def register(commands: SubParsers) -> None:
             help=f"days that the class {name} is kept (default %(default)s)",
         )
     retain.add_argument("--json", action="store_true", help="print JSON")
-    erase = add_action(
-        actions, "erase", "delete one namespace for good", " --namespace HEX --yes", _erase
-    )
-    erase.add_argument("--namespace", required=True, metavar="HEX", help="40 hex digits")
-    erase.add_argument("--yes", action="store_true", help="there is no way back")
-    erase.add_argument("--json", action="store_true", help="print JSON")
+    register_people(actions)
     finality = add_action(
         actions,
         "finality",
@@ -74,36 +67,8 @@ def register(commands: SubParsers) -> None:
     add_finality(finality)
     finality.add_argument("--network", metavar="NAME", help="network of the statements")
     finality.add_argument("--json", action="store_true", help="print JSON")
-    _register_query(actions)
+    register_query(actions)
     register_restore(actions)
-
-
-def _register_query(actions: SubParsers) -> None:
-    query = add_command(
-        actions,
-        "query",
-        "ask by SQL, or by namespace, time, sender or blob; needs no Java",
-        "luxrelay archive query --out archive "
-        "--sql 'SELECT date, count(*) FROM messages GROUP BY date'",
-        run_query,
-    )
-    add_out(query)
-    query.add_argument("--sql", metavar="TEXT", help="a SELECT over the tables")
-    query.add_argument("--namespace", metavar="HEX", help="40 hex digits")
-    query.add_argument("--sender", metavar="HEX", help="an address, 40 hex digits")
-    query.add_argument("--blob", metavar="HEX", help="a commitment, 64 hex digits")
-    sequence = whole_number(0, 2**63 - 1)
-    query.add_argument("--from-seq", type=sequence, default=1, metavar="N", help="from it on")
-    query.add_argument("--to-seq", type=sequence, default=2**63 - 1, metavar="N", help="up to it")
-    query.add_argument("--from-ms", type=sequence, metavar="MS", help="from this time on")
-    query.add_argument("--to-ms", type=sequence, metavar="MS", help="up to this time")
-    query.add_argument(
-        "--limit", type=whole_number(1, 10_000), default=100, metavar="N", help="messages"
-    )
-    query.add_argument("--descending", action="store_true", help="the newest first")
-    query.add_argument("--cursor", default="", metavar="HEX", help="nextCursor of the page before")
-    query.add_argument("--proof", action="store_true", help="with a proof for each message")
-    query.add_argument("--json", action="store_true", help="print JSON")
 
 
 def _report(arguments: argparse.Namespace) -> int:
@@ -148,19 +113,7 @@ def _retain(arguments: argparse.Namespace) -> int:
     )
     with open_session(arguments) as session:
         done = retain(session, out=arguments.out, config=config)
-    show(arguments, _removed(done.messages, done.others, done.namespaces, done.seconds))
-    return 0
-
-
-def _erase(arguments: argparse.Namespace) -> int:
-    from luxrelay.archive.upkeep import erase  # noqa: PLC0415  with the extra only
-
-    namespace = hex_bytes(arguments.namespace, 20, "--namespace")
-    if not arguments.yes:
-        raise UsageError("erasing has no way back", where="--yes", hint="say so with --yes")
-    with open_session(arguments) as session:
-        done = erase(session, out=arguments.out, namespace_id=namespace)
-    show(arguments, _removed(done.messages, done.others, done.namespaces, done.seconds))
+    show(arguments, removed(done))
     return 0
 
 
@@ -177,12 +130,3 @@ def _finality(arguments: argparse.Namespace) -> int:
         {"statements": done.applied, "refused": done.refused, "messages": done.messages},
     )
     return 1 if done.refused else 0
-
-
-def _removed(messages: int, others: int, namespaces: int, seconds: float) -> dict[str, Any]:
-    return {
-        "messages": messages,
-        "rawAndRejectedRows": others,
-        "namespaces": namespaces,
-        "seconds": round(seconds, 1),
-    }

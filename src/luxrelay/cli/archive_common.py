@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from luxrelay.archive import ArchiveSession
     from luxrelay.archive.rules import ArchiveRules
     from luxrelay.archive.statements import Statements
+    from luxrelay.archive.upkeep import RetainReport
 
 _SESSION: Final = argparse.ArgumentParser(add_help=False)
 _SESSION.add_argument(
@@ -192,3 +193,13 @@ def show(arguments: argparse.Namespace, values: dict[str, Any]) -> None:
         print_json(values)
     else:
         print(table(("what", "value"), list(values.items())))
+
+
+def removed(done: RetainReport) -> dict[str, Any]:
+    """Return what `show` says of deleted rows."""
+    return {
+        "messages": done.messages,
+        "rawAndRejectedRows": done.others,
+        "namespaces": done.namespaces,
+        "seconds": round(done.seconds, 1),
+    }

@@ -240,6 +240,7 @@ def _ingest_json(done: IngestReport) -> dict[str, Any]:
         "messages": done.messages,
         "rejected": done.rejected,
         "ephemeral": done.ephemeral,
+        "erased": done.erased,
         "openGaps": gaps.open_gaps if gaps else None,
         "missing": gaps.missing if gaps else None,
         "unreadRelays": ", ".join(done.unread) if done.unread else "none",

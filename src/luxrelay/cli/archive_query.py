@@ -1,16 +1,25 @@
-"""archive query: answers from Delta without Java, as tables or JSON."""
+"""archive query and prove: answers from Delta without Java, as tables or JSON."""
 
 from __future__ import annotations
 
 import argparse
 import json
-from datetime import UTC, date, datetime
+import sys
+from dataclasses import replace
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
-from luxrelay.cli.arguments import hex_bytes
+from luxrelay.cli.archive_common import add_out
+from luxrelay.cli.arguments import (
+    SubParsers,
+    add_command,
+    chosen_namespace,
+    hex_bytes,
+    whole_number,
+)
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import UsageError
 
@@ -18,18 +27,123 @@ if TYPE_CHECKING:
     from luxrelay.archive.answers import ArchivedMessage, ArchivePage
     from luxrelay.archive.query import ArchiveReader
 
-_QUESTION = ("namespace", "sender", "blob", "from_seq", "to_seq", "from_ms", "to_ms", "descending")
+_QUESTION = (
+    "topic",
+    "namespace",
+    "sender",
+    "blob",
+    "from_seq",
+    "to_seq",
+    "from_ms",
+    "to_ms",
+    "descending",
+)
+_ALL_SEQS = (1, 2**63 - 1)
 _TEXT_SHOWN = 60
 _YEAR_10000_MS = 253_402_300_799_999
+
+
+def register_query(actions: SubParsers) -> None:
+    """Add both commands."""
+    query = add_command(
+        actions,
+        "query",
+        "ask by SQL, or by topic, namespace, time, sender or blob; needs no Java",
+        "luxrelay archive query --out archive "
+        "--sql 'SELECT date, count(*) FROM messages GROUP BY date'",
+        run_query,
+    )
+    add_out(query)
+    query.add_argument("--sql", metavar="TEXT", help="a SELECT over the tables and the view chat")
+    query.add_argument("--namespace", metavar="HEX", help="40 hex digits")
+    query.add_argument("--topic", metavar="TEXT", help="a content topic, with all its lanes")
+    query.add_argument(
+        "--sender", "--key", metavar="WHO", help="an address, a key field, or a name in people"
+    )
+    query.add_argument("--blob", metavar="HEX", help="a commitment, 64 hex digits")
+    sequence = whole_number(0, 2**63 - 1)
+    query.add_argument("--from-seq", type=sequence, default=1, metavar="N", help="from it on")
+    query.add_argument("--to-seq", type=sequence, default=2**63 - 1, metavar="N", help="up to it")
+    begin, end = query.add_mutually_exclusive_group(), query.add_mutually_exclusive_group()
+    begin.add_argument("--from-ms", type=sequence, metavar="MS", help="from this time on")
+    begin.add_argument(
+        "--since",
+        type=_moment_ms,
+        dest="from_ms",
+        metavar="TIME",
+        help="the same as 2026-12-24, 2026-12-24T18:00+01:00, yesterday or today; UTC unless said",
+    )
+    end.add_argument("--to-ms", type=sequence, metavar="MS", help="up to this time")
+    end.add_argument(
+        "--until",
+        type=lambda text: _moment_ms(text) - 1,
+        dest="to_ms",
+        metavar="TIME",
+        help="before this time, written as for --since",
+    )
+    query.add_argument(
+        "--limit", type=whole_number(1, 10_000), default=100, metavar="N", help="messages"
+    )
+    query.add_argument("--descending", action="store_true", help="the newest first")
+    query.add_argument("--cursor", default="", metavar="HEX", help="nextCursor of the page before")
+    query.add_argument("--proof", action="store_true", help="with a proof for each message")
+    query.add_argument("--json", action="store_true", help="print JSON")
+    _register_prove(actions)
+
+
+def _register_prove(actions: SubParsers) -> None:
+    prove = add_command(
+        actions,
+        "prove",
+        "write the proof of one message, for `luxrelay verify`; needs no Java",
+        "luxrelay archive prove --out archive HEX > proof.json",
+        _prove,
+    )
+    prove.add_argument("content_id", metavar="CONTENT_ID", help="64 hex digits")
+    add_out(prove)
+    prove.add_argument("--without-payload", action="store_true", help="show its commitment only")
+    prove.add_argument("--network", metavar="NAME", help="the network, with --bound")
+    prove.add_argument("--bound", action="store_true", help="its signatures are bound (H3)")
+
+
+def _moment_ms(text: str) -> int:
+    """Return the Unix milliseconds of a day's begin or of a time in ISO 8601."""
+    if text in {"today", "yesterday"}:
+        text = str(datetime.now(UTC).date() - timedelta(days=text == "yesterday"))
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is no time; write 2026-12-24, 2026-12-24T18:00, yesterday or today"
+        ) from None
+    return max(0, round(1000 * moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()))
+
+
+def _prove(arguments: argparse.Namespace) -> int:
+    from luxrelay.archive.query import ArchiveReader  # noqa: PLC0415  with the extra only
+
+    content_id = hex_bytes(arguments.content_id, 32, "CONTENT_ID")
+    if arguments.bound and not arguments.network:
+        raise UsageError("bound signatures name their network", where="--network")
+    network = arguments.network if arguments.bound else None
+    proof = ArchiveReader(arguments.out).message_proof(content_id, bound_network=network)
+    if arguments.without_payload:
+        proof = replace(proof, blob=None)
+    elif proof.blob is None:
+        print("luxrelay: no relay served the payload; its commitment is shown", file=sys.stderr)
+    sys.stdout.buffer.write(proof.encode())
+    return 0
 
 
 def run_query(arguments: argparse.Namespace) -> int:
     """Answer one question and return the exit code."""
     from luxrelay.archive.query import ArchiveReader  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.schema import PEOPLE, TOPICS  # noqa: PLC0415  as above
     from luxrelay.archive.store_query import message_json, sealed_page  # noqa: PLC0415  as above
 
     reader = ArchiveReader(arguments.out)
     if arguments.sql is not None:
+        _refuse(arguments, "--sql", "topic", "namespace", "sender", "blob", "from_ms", "to_ms")
         rows = reader.sql(arguments.sql)
         if arguments.json:
             print_json([_plain(row) for row in rows.to_pylist()])
@@ -45,24 +159,49 @@ def run_query(arguments: argparse.Namespace) -> int:
         print_json({"messages": messages, "nextCursor": page.next_cursor.hex()})
         return 0
     head = ("time", "namespace", "seq", "sender", "copies", "payload", "proof")
-    print(table(head, [_as_row(reader, each, proof=arguments.proof) for each in page.messages]))
+    names = reader.names(TOPICS) | reader.names(PEOPLE)
+    lines = [_as_row(reader, each, names, proof=arguments.proof) for each in page.messages]
+    print(table(head, lines))
     if page.next_cursor:
         print(f"more: --cursor {page.next_cursor.hex()}")
     return 0
 
 
+def _refuse(arguments: argparse.Namespace, given: str, *others: str) -> None:
+    """Refuse options that would have no effect beside another."""
+    for name in others:
+        if getattr(arguments, name) is not None:
+            other = "times" if name.endswith("_ms") else f"--{name}"
+            raise UsageError("one question at a time", where=given, hint=f"leave out {other}")
+
+
 def _page(reader: ArchiveReader, arguments: argparse.Namespace, cursor: bytes) -> ArchivePage:
+    from luxrelay.archive.names import addresses_of  # noqa: PLC0415  with the extra only
+
     limit, descending = arguments.limit, arguments.descending
     named = {
         name: hex_bytes(getattr(arguments, name), size, f"--{name}")
-        for name, size in (("namespace", 20), ("sender", 20), ("blob", 32))
+        for name, size in (("namespace", 20), ("blob", 32))
         if getattr(arguments, name) is not None
     }
     timed = arguments.from_ms is not None or arguments.to_ms is not None
     from_ms: int = arguments.from_ms or 0
     to_ms: int = _YEAR_10000_MS if arguments.to_ms is None else arguments.to_ms
-    if descending and set(named) - {"namespace"}:
-        raise UsageError("it is for a namespace or for times", where="--descending")
+    if (timed or "namespace" not in named) and (arguments.from_seq, arguments.to_seq) != _ALL_SEQS:
+        raise UsageError("sequences are for --namespace without times", where="--from-seq")
+    if arguments.topic is not None or arguments.sender is not None:
+        _refuse(arguments, "--topic or --sender", "namespace", "blob")
+        return reader.search(
+            parent=None if arguments.topic is None else chosen_namespace(arguments),
+            senders=addresses_of(arguments.out, {arguments.sender} - {None}),
+            from_ms=from_ms,
+            to_ms=to_ms,
+            limit=limit,
+            cursor=cursor,
+            descending=descending,
+        )
+    if descending and "blob" in named:
+        raise UsageError("it is not for --blob", where="--descending")
     if set(named) == {"namespace"} and not timed:
         return reader.by_namespace(
             named["namespace"],
@@ -71,10 +210,6 @@ def _page(reader: ArchiveReader, arguments: argparse.Namespace, cursor: bytes) -
             limit=limit,
             cursor=cursor,
             descending=descending,
-        )
-    if set(named) == {"sender"}:
-        return reader.by_sender(
-            named["sender"], from_ms=from_ms, to_ms=to_ms, limit=limit, cursor=cursor
         )
     if set(named) == {"blob"} and not timed:
         return reader.by_blob(named["blob"], limit=limit, cursor=cursor)
@@ -90,18 +225,21 @@ def _page(reader: ArchiveReader, arguments: argparse.Namespace, cursor: bytes) -
     raise UsageError(
         "one question at a time",
         where="archive query",
-        hint="give --sql, --namespace, --sender, --blob, or times with or without --namespace",
+        hint="give --sql, --blob, or --topic, --sender or --namespace with or without times",
     )
 
 
-def _as_row(reader: ArchiveReader, message: ArchivedMessage, *, proof: bool) -> tuple[Any, ...]:
+def _as_row(
+    reader: ArchiveReader, message: ArchivedMessage, names: dict[bytes, str], *, proof: bool
+) -> tuple[Any, ...]:
     stamp = datetime.fromtimestamp(message.place.timestamp / 1000, UTC)
     found = reader.prove(message) if proof else None
+    lane, sender = message.place.namespace_id, message.sender_address
     return (
         stamp.isoformat(sep=" ", timespec="milliseconds"),
-        message.place.namespace_id.hex(),
+        names.get(message.parent_id or lane, lane.hex()),
         message.place.seq,
-        message.sender_address.hex() if message.sender_address else "–",
+        names.get(sender, sender.hex()) if sender else "–",
         message.copies,
         printable((message.blob or b"").decode(errors="replace"))[:_TEXT_SHOWN],
         found[1].hex() if found else "–",

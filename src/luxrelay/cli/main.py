@@ -43,6 +43,7 @@ _COMMANDS: Final = {
     "channel": "channel",
     "store": "store",
     "archive": "archive",
+    "verify": "verify",
     "sim": "sim",
     "vectors": "vectors",
     "doctor": "doctor",

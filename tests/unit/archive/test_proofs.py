@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay.archive.proofs import day_root, leaf, prove, seal
+from luxrelay.archive.proofs import day_root, prove
+from luxrelay.bus.inclusion import leaf, seal
 from luxrelay.errors import ArchiveArgumentError
 
 NS = b"n" * 20

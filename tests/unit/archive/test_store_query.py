@@ -13,9 +13,9 @@ from urllib.parse import urlencode
 import pytest
 
 from luxrelay.archive import store_query as module
-from luxrelay.archive.proofs import InclusionProof
 from luxrelay.archive.store_query import StoreQueryServer, StoreQueryService
 from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus.inclusion import InclusionProof
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.sync import WireMessage
 

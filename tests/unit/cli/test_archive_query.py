@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,8 +13,8 @@ from types import ModuleType
 import pytest
 from archives import archive_of
 
-from luxrelay.archive.proofs import InclusionProof
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.inclusion import InclusionProof
 from luxrelay.cli.main import main
 from luxrelay.sync import WireMessage
 
@@ -182,3 +183,45 @@ def test_nested_bytes_of_sql_are_hex(ask: Ask) -> None:
     answer = ask("--sql", "SELECT array_agg(DISTINCT namespace_id) AS n FROM messages")
 
     assert answer == [{"n": ["0x" + NS.hex()]}]
+
+
+@pytest.mark.parametrize("older", [False, True])
+def test_chat_without_names(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], older: bool
+) -> None:
+    """P86: ids stand for names, also in an archive from before these tables."""
+    out = archive_of(tmp_path, [FORGE._forge(NS, 1, blob=b"\xff"), FORGE._forge(NS, 2, blob=b"a")])
+    for table in ("topics", "people", "runs", "erased_senders") if older else ():
+        shutil.rmtree(out / table)
+    sql = "-- own\nWITH own AS (SELECT * FROM chat) SELECT room, text FROM own ORDER BY seq"
+
+    assert main(["archive", "query", "--out", str(out), "--json", f"--sql={sql}"]) == 0
+
+    rows = json.loads(capsys.readouterr().out)
+    assert rows == [{"room": NS.hex(), "text": text} for text in (None, "a")]
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("query --sender nobody", "nobody has this name"),
+        ("query --sql SELECT --topic /a", "leave out --topic"),
+        ("query --topic /a --from-seq 3", "sequences are for"),
+        (f"query --topic /a --namespace {NS.hex()}", "leave out --namespace"),
+        ("erase --sender nobody --yes", "nobody has this name"),
+        (f"erase --sender {'ab' * 32} --yes", "neither an address"),
+        (f"erase --sender {NS.hex()}", "no way back"),
+        ("erase --list absent --yes", "cannot be read"),
+        ("name", "give --topic"),
+        ("name --person alice", "HEX=NAME"),
+        (f"name --person {NS.hex()}={'ab' * 20}", "no hex id"),
+        (f"name --person {NS.hex()}={'x' * 257}", "1 to 256"),
+        (f"name --person {NS.hex()}=a --person {NS.hex()}=b", "two names"),
+    ],
+)
+def test_mistakes_with_names(
+    archive: tuple[str, Messages], capsys: pytest.CaptureFixture[str], line: str, error: str
+) -> None:
+    """None is answered with silence, and none starts Spark."""
+    assert main(["archive", *line.split(), "--out", archive[0]]) == 1
+    assert error in capsys.readouterr().err

@@ -1,0 +1,239 @@
+"""Proofs of inclusion, and the file that proves one message from its sender to its row. Pure.
+
+A day of a namespace is a Merkle tree over the content ids of its messages, in order of sequence
+and content id:
+
+    leaf   := SHA3-256(0x00 ‖ seq u64 ‖ content id)
+    node   := SHA3-256(0x01 ‖ left ‖ right)        the left side is the largest power of two
+    root   := SHA3-256(0x02 ‖ "lux.archive.day.v1" ‖ namespace 20 ‖ day u32 ‖ count u64 ‖ top node)
+
+The tree is that of RFC 9162 with another hash: leaves, nodes and roots cannot be taken for one
+another, no leaf is repeated, and a proof names its place. A day is its number since 1970-01-01.
+Whoever holds a day's root can check that a message belongs to it without trusting the archive.
+
+Source: LP-6440's proofs of inclusion; decisions J11, P85.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from struct import Struct
+from typing import Any, Final, NamedTuple, TypeVar
+
+from luxrelay.bus import constants as c
+from luxrelay.bus.bound import verify_header_bound
+from luxrelay.bus.header import MsgHeader, check_blob
+from luxrelay.bus.keys import verify_header
+from luxrelay.bus.namespace import lane, topic_namespace
+from luxrelay.errors import BusArgumentError, HeaderError, ProofError
+from luxrelay.text import json_text, parse_json
+from luxrelay.wire import from_hex, to_hex
+
+FORMAT: Final = "luxrelay-proof/1"
+FILE_BYTES_MAX: Final = 2 * c.MAX_BLOB_BYTES + 1024 * 1024
+"""Largest proof file: the largest payload in hex, and the rest."""
+_DAY_MS: Final = 86_400_000
+_LAST_DAY: Final = 2_932_896
+"""9999-12-31, where an archive's days end."""
+_T = TypeVar("_T")
+TAG: Final = b"lux.archive.day.v1"
+DEPTH_MAX: Final = 64
+"""Longest proof, nodes: a day has at most 2⁶⁴ messages."""
+_LEAF, _NODE, _ROOT = b"\x00", b"\x01", b"\x02"
+_U64: Final = Struct(">Q")
+_HEAD: Final = Struct(">20sIQ")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InclusionProof:
+    """That a message is the one at ``index`` of its namespace's day."""
+
+    namespace: bytes
+    """The namespace, 20 bytes."""
+    day: int
+    """Days since 1970-01-01 UTC."""
+    count: int
+    """Messages of that day."""
+    index: int
+    """Place of the message, from 0, in order of sequence and content id."""
+    path: tuple[bytes, ...]
+    """The siblings from the leaf up, 32 bytes each."""
+
+    def root(self, seq: int, content_id: bytes) -> bytes | None:
+        """Return the day's root that this proof leads to; None when its shape is impossible."""
+        if not 0 <= self.index < self.count or len(self.path) > DEPTH_MAX:
+            return None
+        node, place, last = leaf(seq, content_id), self.index, self.count - 1
+        for sibling in self.path:
+            if last == 0 or len(sibling) != 32:
+                return None
+            if place & 1 or place == last:
+                node = join(sibling, node)
+                while place and not place & 1:
+                    place, last = place >> 1, last >> 1
+            else:
+                node = join(node, sibling)
+            place, last = place >> 1, last >> 1
+        return None if last else seal(self.namespace, self.day, self.count, node)
+
+    def holds(self, seq: int, content_id: bytes, root: bytes) -> bool:
+        """Return True when the message stands under ``root``."""
+        return self.root(seq, content_id) == root
+
+
+def leaf(seq: int, content_id: bytes) -> bytes:
+    """Return the leaf of one message."""
+    return hashlib.sha3_256(_LEAF + _U64.pack(seq) + content_id).digest()
+
+
+def seal(namespace: bytes, day: int, count: int, top: bytes) -> bytes:
+    """Return the root of a day: its top node, bound to namespace, day and count."""
+    head = _HEAD.pack(namespace, day, count)
+    return hashlib.sha3_256(_ROOT + TAG + head + top).digest()
+
+
+def join(left: bytes, right: bytes) -> bytes:
+    """Return the node above two others."""
+    return hashlib.sha3_256(_NODE + left + right).digest()
+
+
+class ServedCopy(NamedTuple):
+    """The archive's record that a relay served a message; relays do not sign it (P85)."""
+
+    relay: str
+    """``host:port``."""
+    received_at: int | None
+    """When the relay said it received the message, Unix milliseconds; None when no longer known."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MessageProof:
+    """One message with what leads from its sender's key to the root of its day."""
+
+    header: MsgHeader
+    """The signed header."""
+    blob: bytes | None
+    """The payload; None when only the commitment to it is shown."""
+    inclusion: InclusionProof
+    """Its place in the tree of its namespace and day."""
+    root: bytes
+    """The root of that tree, 32 bytes."""
+    topic: str | None = None
+    """The content topic that its namespace derives from, where the archive knows the name."""
+    bound_network: str | None = None
+    """The network, if the signature is bound to one (H3)."""
+    receipts: tuple[ServedCopy, ...] = ()
+    """Who served it. `check` cannot check these."""
+
+    def check(self, root: bytes | None = None) -> None:
+        """Check signature, payload, topic and path; needs neither archive nor network.
+
+        Args:
+            root: The day's root from a source that the caller trusts. Without it the proof says
+                who signed what, and nothing about any archive: anybody can build a tree.
+
+        Raises:
+            ProofError: a step does not hold; ``where`` names it.
+
+        """
+        header, place = self.header, self.inclusion
+        try:
+            _require(self._signed(), "the signature does not hold", "header")
+            _require(self._in_topic(), "the namespace does not derive from the topic", "topic")
+        except BusArgumentError as error:
+            raise ProofError(error.what, where=error.where) from error
+        if self.blob is not None:
+            verdict = check_blob(header, self.blob)
+            _require(verdict.accepted, verdict.reason, "blob")
+        own = (header.namespace_id, header.timestamp // _DAY_MS)
+        _require((place.namespace, place.day) == own, "the tree is of another day", "proof.day")
+        leads = place.holds(header.seq, header.content_id, self.root)
+        _require(leads, "the path does not lead to the root", "proof.path")
+        _require(root in (None, self.root), f"it leads to another root, {self.root.hex()}", "root")
+
+    def _signed(self) -> bool:
+        if self.bound_network is None:
+            return verify_header(self.header)
+        return verify_header_bound(self.header, self.bound_network)
+
+    def _in_topic(self) -> bool:
+        if self.topic is None:
+            return True
+        parent = topic_namespace(self.topic)
+        return self.header.namespace_id in {parent, lane(parent, self.header.sender_pub_key)}
+
+    def encode(self) -> bytes:
+        """Return the file: JSON in UTF-8, as docs/how-to/prove-a-message.md describes it."""
+        place = self.inclusion
+        value = {
+            "format": FORMAT,
+            "topic": self.topic,
+            "boundNetwork": self.bound_network,
+            "header": to_hex(self.header.encode()),
+            "blob": None if self.blob is None else to_hex(self.blob),
+            "proof": {
+                "day": place.day,
+                "count": place.count,
+                "index": place.index,
+                "path": [to_hex(node) for node in place.path],
+                "root": to_hex(self.root),
+            },
+            "receipts": [{"relay": relay, "receivedAt": at} for relay, at in self.receipts],
+        }
+        return json_text(value, indent=2).encode() + b"\n"
+
+    @classmethod
+    def decode(cls, data: bytes) -> MessageProof:
+        """Return the proof in a file, unchecked.
+
+        Raises:
+            ProofError: the bytes are no proof of this format.
+
+        """
+        try:
+            value = parse_json(data)
+            _require(_member(value, "format", str) == FORMAT, f"it is not {FORMAT}", "format")
+            header = MsgHeader.decode(from_hex(_member(value, "header", str)))
+            blob, place = _optional(value, "blob", str), _member(value, "proof", dict)
+            return cls(
+                header=header,
+                blob=None if blob is None else from_hex(blob),
+                inclusion=_inclusion(header.namespace_id, place),
+                root=from_hex(_member(place, "root", str), c.HASH_BYTES),
+                topic=_optional(value, "topic", str),
+                bound_network=_optional(value, "boundNetwork", str),
+                receipts=tuple(
+                    ServedCopy(_member(each, "relay", str), _optional(each, "receivedAt", int))
+                    for each in _member(value, "receipts", list)
+                ),
+            )
+        except HeaderError as error:
+            raise ProofError(error.what, where="header") from error
+        except ValueError as error:
+            raise ProofError(f"this is no proof: {error}") from error
+
+
+def _inclusion(namespace: bytes, place: dict[str, Any]) -> InclusionProof:
+    day, count, index = (_member(place, name, int) for name in ("day", "count", "index"))
+    _require(0 <= day <= _LAST_DAY and count <= c.MAX_U64, "a number is out of range", "proof")
+    nodes = _member(place, "path", list)
+    _require(all(isinstance(node, str) for node in nodes), "a node is no text", "proof.path")
+    path = tuple(from_hex(node, c.HASH_BYTES) for node in nodes)
+    return InclusionProof(namespace=namespace, day=day, count=count, index=index, path=path)
+
+
+def _member(value: object, name: str, kind: type[_T]) -> _T:
+    found = value.get(name) if isinstance(value, dict) else None
+    if not isinstance(found, kind) or isinstance(found, bool):
+        raise ProofError(f"a member of type {kind.__name__} is missing", where=name)
+    return found
+
+
+def _optional(value: dict[str, Any], name: str, kind: type[_T]) -> _T | None:
+    return None if value.get(name) is None else _member(value, name, kind)
+
+
+def _require(holds: bool, fault: str, where: str) -> None:
+    if not holds:
+        raise ProofError(fault, where=where)

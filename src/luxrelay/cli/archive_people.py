@@ -1,0 +1,109 @@
+"""archive name and archive erase: topics and people by their names (P86, P87)."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import Final
+
+from luxrelay.cli.archive_common import add_action, add_out, open_session, removed, show
+from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path
+from luxrelay.errors import InputError, UsageError
+from luxrelay.files import read_bounded
+
+LIST_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Largest file of names or senders."""
+
+
+def register_people(actions: SubParsers) -> None:
+    """Add both commands."""
+    name = add_command(
+        actions,
+        "name",
+        "tell the archive the names of topics and people; needs no Java",
+        "luxrelay archive name --out archive --topic /chat/1/room",
+        _name,
+    )
+    add_out(name)
+    for one, several, form, words in (
+        ("--topic", "--topics", "TEXT", "a content topic"),
+        ("--person", "--people", "HEX=NAME", "an address or key field, and its name"),
+    ):
+        name.add_argument(
+            one, action="append", default=[], metavar=form, help=f"{words}; may be given again"
+        )
+        name.add_argument(several, type=local_path, metavar="FILE", help=f"one {one} a line")
+    name.add_argument("--json", action="store_true", help="print JSON")
+    erase = add_action(
+        actions, "erase", "delete senders or a namespace for good", " --namespace HEX --yes", _erase
+    )
+    what = erase.add_mutually_exclusive_group(required=True)
+    what.add_argument("--namespace", metavar="HEX", help="40 hex digits")
+    what.add_argument(
+        "--sender",
+        action="append",
+        metavar="WHO",
+        help="an address, a key field, or a name with all its keys; may be given again",
+    )
+    what.add_argument("--list", type=local_path, metavar="FILE", help="one --sender a line")
+    erase.add_argument("--dry-run", action="store_true", help="count, and delete nothing")
+    erase.add_argument("--yes", action="store_true", help="there is no way back")
+    erase.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _name(arguments: argparse.Namespace) -> int:
+    from luxrelay.archive.names import add_names, address_of  # noqa: PLC0415  with the extra only
+
+    topics = {*arguments.topic, *_lines(arguments.topics)}
+    people: dict[bytes, str] = {}
+    for line in (*arguments.person, *_lines(arguments.people)):
+        sender, equals, name = (part.strip() for part in line.partition("="))
+        if not equals:
+            raise UsageError("write HEX=NAME", where=line[:80])
+        if people.setdefault(address_of(sender), name) != name:
+            raise UsageError("one sender is given two names", where=sender[:80])
+    if not (topics or people):
+        raise UsageError("give --topic, --topics, --person or --people", where="archive name")
+    add_names(arguments.out, topics=topics, people=people)
+    show(arguments, {"topics": len(topics), "senders": len(people)})
+    return 0
+
+
+def _erase(arguments: argparse.Namespace) -> int:
+    from luxrelay.archive.names import addresses_of  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.upkeep import erase  # noqa: PLC0415  as above
+
+    namespace, senders = None, []
+    if arguments.namespace is not None:
+        namespace = hex_bytes(arguments.namespace, 20, "--namespace")
+    else:
+        senders = addresses_of(arguments.out, arguments.sender or _lines(arguments.list))
+    if not (arguments.yes or arguments.dry_run):
+        raise UsageError(
+            "erasing has no way back", where="--yes", hint="say so with --yes, or try --dry-run"
+        )
+    with open_session(arguments) as session:
+        done = erase(
+            session,
+            out=arguments.out,
+            namespace_id=namespace,
+            senders=senders,
+            dry_run=arguments.dry_run,
+        )
+    more = {"senders": len(senders), "dryRun": arguments.dry_run, "runId": done.run_id}
+    show(arguments, removed(done) | more)
+    return 0
+
+
+def _lines(path: Path | None) -> list[str]:
+    """Return the lines of a file that are not empty; Windows' mark and line ends are taken."""
+    if path is None:
+        return []
+    try:
+        text = read_bounded(path, LIST_BYTES_MAX).decode("utf-8-sig")
+    except (OSError, UnicodeDecodeError) as error:
+        raise InputError(f"the list cannot be read: {error}", where=str(path)) from error
+    lines = [line.strip() for line in text.split("\n") if line.strip()]
+    if not lines:
+        raise InputError("the list is empty", where=str(path))
+    return lines

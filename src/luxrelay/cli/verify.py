@@ -1,0 +1,90 @@
+"""verify: check the proof of a message offline; the client's wheel is enough (P85)."""
+
+from __future__ import annotations
+
+import argparse
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
+from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path
+from luxrelay.cli.output import print_json, printable
+from luxrelay.errors import InputError, ProofError
+from luxrelay.files import read_bounded
+from luxrelay.wire import to_hex
+
+_TEXT_SHOWN: Final = 200
+
+
+def register(commands: SubParsers) -> None:
+    """Add the command."""
+    parser = add_command(
+        commands,
+        "verify",
+        "check a file of `archive prove` offline; 1 when it does not hold",
+        "luxrelay verify proof.json",
+        _verify,
+    )
+    parser.add_argument("file", type=local_path, metavar="FILE", help="the proof")
+    parser.add_argument("--root", metavar="HEX", help="the day's root, from a source you trust")
+    parser.add_argument("--sender", metavar="HEX", help="the address or key field you expect")
+    parser.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _verify(arguments: argparse.Namespace) -> int:
+    root = None if arguments.root is None else hex_bytes(arguments.root, 32, "--root")
+    sender = None if arguments.sender is None else hex_bytes(arguments.sender, None, "--sender")
+    try:
+        proof = MessageProof.decode(read_bounded(arguments.file, FILE_BYTES_MAX))
+    except OSError as error:
+        raise InputError(
+            f"the proof cannot be read: {error.strerror or error}",
+            where=str(arguments.file),
+            hint="name a file that `luxrelay archive prove` wrote",
+        ) from error
+    proof.check(root)
+    header = proof.header
+    if sender not in {None, header.sender_address, header.sender_pub_key}:
+        raise ProofError(f"the sender is {header.sender_address.hex()}", where="--sender")
+    if not arguments.json:
+        _print(proof, compared=root is not None)
+        return 0
+    print_json(
+        {
+            "contentId": to_hex(header.content_id),
+            "senderAddress": to_hex(header.sender_address),
+            "boundNetwork": proof.bound_network,
+            "topic": proof.topic,
+            "namespaceId": to_hex(header.namespace_id),
+            "seq": header.seq,
+            "timestamp": header.timestamp,
+            "blobCommitment": to_hex(header.blob_commitment),
+            "blob": None if proof.blob is None else to_hex(proof.blob),
+            "root": to_hex(proof.root),
+            "rootCompared": root is not None,
+        }
+    )
+    return 0
+
+
+def _print(proof: MessageProof, *, compared: bool) -> None:
+    """Say what is proven, and what the file only claims."""
+    header, place = proof.header, proof.inclusion
+    stamp = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=header.timestamp)
+    network = f" for the network {proof.bound_network}" if proof.bound_network else ""
+    payload = f"left out; its commitment is {header.blob_commitment.hex()}"
+    if proof.blob is not None:
+        more = "…" if len(proof.blob) > _TEXT_SHOWN else ""
+        payload = repr(proof.blob[:_TEXT_SHOWN].decode(errors="replace")) + more
+    relays = ", ".join(each.relay for each in proof.receipts) or "none"
+    rows = {
+        "signed by": header.sender_address.hex() + network,
+        "signed at": f"{stamp:%Y-%m-%d %H:%M:%S} UTC by the sender's clock",
+        "sequence": f"{header.seq} in {proof.topic or header.namespace_id.hex()}",
+        "payload": f"{header.blob_len:,} bytes, {payload}",
+        "place": f"{place.index + 1:,} of {place.count:,} under the root {proof.root.hex()}",
+        "root": "equals --root" if compared else "NOT COMPARED: give the archive's with --root",
+        "relays": f"unsigned, by the file alone: {relays}",
+    }
+    for name, text in rows.items():
+        print(f"{name:10} {printable(text)}")
