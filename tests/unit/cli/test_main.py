@@ -13,6 +13,7 @@ from luxrelay.cli.completion import SHELLS
 from luxrelay.cli.main import build_parser, main
 
 TEXT_ONLY = {
+    "archive prove": "JSON already",
     "archive report": "writes a page",
     "archive serve": "answers HTTP",
     "completion": "a script",
