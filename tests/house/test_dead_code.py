@@ -21,6 +21,7 @@ pytestmark = pytest.mark.trial
 SRC = Path(__file__).resolve().parents[2] / "src"
 ROOMS_OF_TESTS = ("testing", "sim")
 REASONS = {
+    "archive/names.py:create_views": "public: docs/how-to/ask-the-archive.md has a job call it",
     "bus/fee_verifiers.py:OnChainVerifier": "a chain's receipts: for who has the chain (S7)",
     "bus/fee_verifiers.py:StakeVerifier": "a chain's stake: for who has the chain (S7)",
     "bus/fee_verifiers.py:StateChannelVerifier": "channels with a relay: for who settles them (S7)",
@@ -56,6 +57,7 @@ REASONS = {
     "node/rates.py:LAYERS": "docs/reference/tables.md is made from it",
     "pages.py:_Handler.do_GET": "http.server calls it by the method's name",
     "sim/measures.py:MEANINGS": "docs/reference/scenario.md is made from it",
+    "store/reading/store_reading.py:StoreReading.has_blob": "a blob is seen without being read",
     "store/merkle.py:differing_buckets": "the walk down a tree, for who asks a relay's (J5)",
     "store/merkle.py:differing_nodes": "the walk down a tree, for who asks a relay's (J5)",
     "sync/rpc/node_calls.py:NodeCalls.get_receipts": "public: docs/reference/relay-sync.md",

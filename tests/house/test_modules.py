@@ -13,6 +13,7 @@ REASONS = {
     "luxrelay.archive.continuous": "the loop of one command, without the command's arguments",
     "luxrelay.channel.clock": "one of the machines of SDS, each of which has a file",
     "luxrelay.channel.instances": "one of the machines of SDS, each of which has a file",
+    "luxrelay.cli.archive_people": "two commands, in a file as the archive's others are",
     "luxrelay.client.resume": "a machine without I/O beside the subscriber, which has the tasks",
     "luxrelay.net.names": "what a peer's address may be, for the configuration of another room",
     "luxrelay.net.own_link": "a machine without I/O beside the driver, which has its sockets",

@@ -13,6 +13,7 @@ import shutil
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -127,7 +128,7 @@ class Network:
             "node.assembly.Feed": lambda _, clock: Feed(lambda work: work(), clock),
             "node.assembly.StartGate": partial(StartGate, clock=self.monotonic),
             "node.assembly.meter_of": lambda _: None,  # it counts real processor time
-            "node.catch_up.run_catchup": partial(run_catchup, config=CatchUpConfig(failures_max=1)),
+            "node.catch_up.run_catchup": _catch_up_without_retry,
             "node.subscription_messages.BEAT_S": 0.0,  # a beat in place of each wait
             "node.gateway.subscription.LATE_MAX": LATE_MAX,
             "sync.rpc.workers.Workers.submit": lambda _, work: work() or True,
@@ -149,6 +150,12 @@ class StatusError(grpc.RpcError):
     def details(self) -> str:
         """Return the text."""
         return self.args[1]
+
+
+def _catch_up_without_retry(
+    peers: Any, sink: Any, config: CatchUpConfig | None, **more: Any
+) -> Any:
+    return run_catchup(peers, sink, replace(config or CatchUpConfig(), failures_max=1), **more)
 
 
 def _raise(error: Exception) -> None:
