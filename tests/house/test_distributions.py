@@ -77,7 +77,8 @@ def test_the_node_has_exactly_what_the_base_leaves_out() -> None:
     """And it requires the base of its own version."""
     node = tomllib.loads((ROOT / "packaging" / "node" / "pyproject.toml").read_text())
 
-    assert node["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"] == EXCLUDED
+    included = node["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"]
+    assert included == [*EXCLUDED, "src/pyspark_luxrelay"]
     assert f"luxrelay=={__version__}" in node["project"]["dependencies"]
     assert len({"luxrelay"} | required(BASE["project"]["dependencies"])) < 12
 
@@ -96,6 +97,16 @@ def test_importing_the_client_loads_only_what_single_calls_need() -> None:
 
     assert not {"Crypto", "coincurve", "wsproto", "anyio.from_thread", "asyncio"} & set(loaded)
     assert "luxrelay.bus.semantics" not in loaded
+
+
+def test_what_spark_imports_at_its_start_loads_nothing_more() -> None:
+    """Every job of the environment pays for it, also one that reads no relay (P88)."""
+    code = (
+        "import sys, pyspark.sql.datasource; before = set(sys.modules);"
+        "import pyspark_luxrelay; print(*set(sys.modules) - before - {'__future__'})"
+    )
+
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "pyspark_luxrelay\n"
 
 
 def test_the_help_says_which_commands_need_more(base: Path) -> None:

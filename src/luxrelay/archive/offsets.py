@@ -19,7 +19,7 @@ of its limit, and at least one.
 *What else to change when you change this*: the checkpoint of a running archive holds these
 offsets as JSON; older ones must stay readable.
 
-Source: decisions P25, P42, J8.
+Source: decisions P25, P42, P89, J8.
 """
 
 from __future__ import annotations
@@ -328,6 +328,54 @@ def lost_spans(spans: Iterable[Span], reach: Mapping[str, Reach]) -> list[Span]:
         if next_seq <= span.last:
             lost.append(Span(span.namespace, next_seq, span.last))
     return lost
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RelayStanding:
+    """Where one relay stands against a checkpoint."""
+
+    lag: int = 0
+    """Sequences that it holds above the checkpoint."""
+    behind: int = 0
+    """Sequences by which its heads are below the checkpoint, in the namespaces that it knows."""
+    behind_namespaces: int = 0
+    """How many namespaces those are."""
+    unknown_namespaces: int = 0
+    """Namespaces that were read, and of which it knows nothing."""
+
+    def warning(self, relay: str) -> str:
+        """Return what an operator is told; empty when the relay is not behind."""
+        if not self.behind and not self.unknown_namespaces:
+            return ""
+        return (
+            f"relay {relay} is behind the checkpoint: by {self.behind} sequences in"
+            f" {self.behind_namespaces} namespaces, and {self.unknown_namespaces} namespaces are"
+            " unknown to it. If it lost its store, what senders number again up to the checkpoint"
+            " is not read"
+        )
+
+
+def head_seq(head: HeadView) -> int:
+    """Return the highest sequence that a relay has seen, held or not; 0 for none."""
+    return min(max(head.contiguous_seq, head.latest_seq), MAX_I64)
+
+
+def standing(heads: Iterable[HeadView], offsets: Mapping[str, int]) -> RelayStanding:
+    """Return where a relay with these heads stands against ``offsets`` (P89)."""
+    tops: dict[str, int] = {}
+    lag = 0
+    for head in heads:
+        name = head.namespace_id.hex()
+        tops[name] = head_seq(head)
+        if head.earliest_seq:
+            lag += max(0, tops[name] - max(offsets.get(name, 0), head.earliest_seq - 1))
+    short = [read - tops[name] for name, read in offsets.items() if 0 < tops.get(name, 0) < read]
+    return RelayStanding(
+        lag=lag,
+        behind=sum(short),
+        behind_namespaces=len(short),
+        unknown_namespaces=sum(read > 0 and not tops.get(name) for name, read in offsets.items()),
+    )
 
 
 def split(

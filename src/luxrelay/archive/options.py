@@ -13,7 +13,8 @@ from typing import Final, Literal
 
 from luxrelay.archive.offsets import Offsets, parse_offsets
 from luxrelay.bus import constants as c
-from luxrelay.errors import ArchiveArgumentError
+from luxrelay.bus.namespace import MAX_PATH_BYTES, topic_namespace
+from luxrelay.errors import ArchiveArgumentError, BusArgumentError
 from luxrelay.text import parse_json
 from luxrelay.wire import from_hex
 
@@ -25,13 +26,18 @@ PATH_CHARS_MAX: Final = 4_096
 PATIENCE_MAX_MS: Final = 86_400_000
 ROWS_MAX: Final = 10_000_000
 """Upper bound of maxRowsPerTrigger, rows."""
+TIMEOUT_MIN_MS: Final = 100
+TIMEOUT_MAX_MS: Final = 600_000
 
+_OF_TABLE: Final = "option."
+"""What Spark's catalog puts before each key of a table's OPTIONS."""
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[^\s:,/]+):[0-9]{1,5}")
 
 ReadMode = Literal["all", "any"]
 HeadMode = Literal["contiguous", "latest"]
 Delivery = Literal["rows", "tasks"]
 DELIVERIES: Final = ("rows", "tasks")
+TimeType = Literal["bigint", "timestamp"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,7 +49,7 @@ class SourceOptions:
     namespaces: tuple[bytes, ...] = ()
     """``namespaces``: ids as 40 hex digits, comma-separated; empty (``all``) reads everything."""
     parent: bytes | None = None
-    """``namespaces`` as ``parent:<hex>``: this namespace and its lanes (J6)."""
+    """``namespaces`` as ``parent:<hex>`` or ``topic:<name>``: this namespace and its lanes (J6)."""
     starting: Literal["earliest", "latest"] | Offsets = "earliest"
     """``startingOffsets``: earliest, latest or JSON ``{namespace hex: last sequence read}``."""
     rows_max: int = 200_000
@@ -61,6 +67,14 @@ class SourceOptions:
     """``failOnDataLoss``: stop when every relay has forgotten what was not read yet."""
     partitions: int = 2
     """``numPartitions``: parallel tasks of one read, 1 to 1,024."""
+    timeout_ms: int | None = None
+    """``timeoutMs``: how long a relay may take for one call, 100 ms to ten minutes; when not
+    given, ten seconds for heads and thirty for a page."""
+    time_type: TimeType = "bigint"
+    """``timeType``: ``received_at`` and ``expires_at`` as Unix milliseconds (``bigint``) or as
+    ``timestamp``."""
+    push_filters: bool = False
+    """``pushFilters``: a batch read takes over filters on namespace and sequence (P88)."""
     tls_ca: str = ""
     """``tlsCa``: a PEM file with the authority of the relays; TLS is spoken when any of the three
     is given. The files are read where tasks run."""
@@ -90,7 +104,11 @@ class SourceOptions:
                 f"unknown option {unknown[0]!r}", where="source luxrelay", hint=f"known: {known}"
             )
         if "relays" not in given:
-            raise ArchiveArgumentError("option relays is missing", where="source luxrelay")
+            raise ArchiveArgumentError(
+                "option relays is missing",
+                where="source luxrelay",
+                hint="give host:port; a table keeps its OPTIONS only when created without columns",
+            )
         values: dict[str, object] = {}
         for key, value in given.items():
             option, parser = _PARSERS[key]
@@ -98,6 +116,18 @@ class SourceOptions:
         known_fields = {entry.name for entry in fields(cls)}
         assert set(values) <= known_fields
         return cls(**values)  # type: ignore[arg-type]  # each parser returns its own fields
+
+
+def table_options(properties: Mapping[str, str]) -> dict[str, str]:
+    """Return the OPTIONS among a table's properties, without owner, comment and the like.
+
+    Empty when the values do not come from ``CREATE TABLE``.
+    """
+    return {
+        key.lower().removeprefix(_OF_TABLE): value
+        for key, value in properties.items()
+        if key.lower().startswith(_OF_TABLE)
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,11 +145,12 @@ class _Choice:
 class _Number:
     name: str
     maximum: int
+    minimum: int = 1
 
     def __call__(self, option: str, value: str) -> dict[str, object]:
         number = int(value) if re.fullmatch(r"[0-9]{1,12}", value) else 0
-        if not 1 <= number <= self.maximum:
-            raise _wrong(option, value, f"a number from 1 to {self.maximum}")
+        if not self.minimum <= number <= self.maximum:
+            raise _wrong(option, value, f"a number from {self.minimum} to {self.maximum}")
         return {self.name: number}
 
 
@@ -163,9 +194,20 @@ def _namespace(option: str, text: str) -> bytes:
         raise _wrong(option, text, "40 hex digits") from None
 
 
+def _topic(option: str, name: str) -> bytes:
+    try:
+        return topic_namespace(name)
+    except (BusArgumentError, UnicodeEncodeError):
+        raise _wrong(option, name, f"a topic of 1 to {MAX_PATH_BYTES} bytes") from None
+
+
 def _namespaces(option: str, value: str) -> dict[str, object]:
     if value.strip() == "all":
         return {}
+    if value.startswith("topic:"):
+        return {"parent": _topic(option, value.removeprefix("topic:"))}
+    if value.startswith("/"):
+        raise _wrong(option, value, f"a topic as topic:{value[:80]}")
     if value.startswith("parent:"):
         return {"parent": _namespace(option, value.removeprefix("parent:"))}
     names = tuple(dict.fromkeys(_namespace(option, part) for part in value.split(",")))
@@ -200,6 +242,9 @@ _TABLE: Final = (
     ("holePatienceMs", _Number("hole_patience_ms", PATIENCE_MAX_MS)),
     ("failOnDataLoss", _Flag("fail_on_data_loss")),
     ("numPartitions", _Number("partitions", PARTITIONS_MAX)),
+    ("timeoutMs", _Number("timeout_ms", TIMEOUT_MAX_MS, TIMEOUT_MIN_MS)),
+    ("timeType", _Choice("time_type", ("bigint", "timestamp"))),
+    ("pushFilters", _Flag("push_filters")),
     ("tlsCa", _PathText("tls_ca")),
     ("tlsCertificate", _PathText("tls_certificate")),
     ("tlsKey", _PathText("tls_key")),

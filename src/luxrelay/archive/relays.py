@@ -1,16 +1,18 @@
 """Asking relays: their heads for the planner, their messages for a task.
 
-A relay that fails is left alone for the rest of the task. That is an error only when nobody else
-serves what it was asked for; otherwise the task goes on with the others, and the relay appears as
-an unread row when the option ``faultRows`` asks for it.
+A relay that fails is left alone for the rest of the task, which goes on with the others; it appears
+as an unread row when the option ``faultRows`` asks for it. When the others leave a hole, the task
+decides as a new plan without that relay would: a hole that was waited for is passed. For anything
+else the absent relays are asked once more, and only then does the task fail (P89).
 Short ranges of many namespaces are asked for together, up to ``LANES_MAX`` in one call. What is
 past its time at a relay and waits for the archive is asked for as well (J8).
 
-Source: LP-6421 §2.2; decisions P23, P24, P26.
+Source: LP-6421 §2.2; decisions P23, P24, P26, P89.
 """
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,13 +20,13 @@ from dataclasses import dataclass, field
 from itertools import accumulate, compress
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive.offsets import LEAP_MAX, Span
+from luxrelay.archive.offsets import LEAP_MAX, RelayStanding, Span, head_seq, standing
 from luxrelay.archive.options import SourceOptions
 from luxrelay.archive.schema import MAX_I64, RAW
 from luxrelay.bus import constants as c
@@ -39,6 +41,7 @@ from luxrelay.errors import (
 from luxrelay.sync.heads import PeerHead, SeqRange, holes_between
 from luxrelay.sync.messages import SLOT, LaneRange, SyncPage, WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient
+from luxrelay.sync.rpc.config import SyncClientConfig
 from luxrelay.sync.rpc.tls import ClientTls
 
 CHUNK_SEQUENCES: Final = 500
@@ -57,6 +60,10 @@ LANES_MAX: Final = 200
 """Namespaces asked for in one call."""
 SURVEY_THREADS: Final = 8
 """Relays asked for their heads at once."""
+STEPS_MAX: Final = 20
+"""Messages looked at in one namespace: what they find is old enough, if not always the newest."""
+UNLISTED_MAX: Final = 20
+"""Namespaces of a checkpoint that a relay is asked for by name because its list lacks them."""
 
 _SCHEMA: Final = RAW.arrow()
 _STATES: Final = frozenset(map(int, FinalityState))
@@ -72,11 +79,14 @@ def connect(relay: str, options: SourceOptions) -> RelaySyncClient:
         SyncArgumentError: a file cannot be read here.
 
     """
+    settings: dict[str, Any] = {}
+    if options.timeout_ms is not None:
+        settings["config"] = SyncClientConfig.waiting(options.timeout_ms / 1000)
     named = [path or None for path in (options.tls_ca, options.tls_certificate, options.tls_key)]
-    if not any(named):
-        return RelaySyncClient(relay)
-    ca, certificate, key = (None if path is None else Path(path) for path in named)
-    return RelaySyncClient(relay, tls=ClientTls.from_files(ca, certificate, key))
+    if any(named):
+        ca, certificate, key = (None if path is None else Path(path) for path in named)
+        settings["tls"] = ClientTls.from_files(ca, certificate, key)
+    return RelaySyncClient(relay, **settings)
 
 
 def list_heads(options: SourceOptions) -> tuple[list[list[PeerHead]], tuple[str, ...]]:
@@ -136,6 +146,58 @@ def _doubt(client: RelaySyncClient, relay: str, head: PeerHead) -> None:
     )
 
 
+def relay_standings(options: SourceOptions, offsets: Mapping[str, int]) -> dict[str, RelayStanding]:
+    """Return lag and arrears of each relay that answers, against the offsets of a checkpoint."""
+    try:
+        heads, down = list_heads(options)
+    except SyncUnreachableError:
+        return {}
+    answering = [relay for relay in options.relays if relay not in down]
+    return standings_by_heads(options, dict(zip(answering, heads, strict=True)), offsets)
+
+
+def standings_by_heads(
+    options: SourceOptions, heads: Mapping[str, Sequence[PeerHead]], offsets: Mapping[str, int]
+) -> dict[str, RelayStanding]:
+    """Return `relay_standings` from heads that were listed already."""
+    named = {namespace.hex() for namespace in options.namespaces}
+    read = {name: seq for name, seq in offsets.items() if seq and (not named or name in named)}
+    found = {}
+    for relay, listed in heads.items():
+        unlisted = sorted(read.keys() - {head.namespace_id.hex() for head in listed})
+        try:
+            with connect(relay, options) as client:
+                asked = [client.get_head(bytes.fromhex(name)) for name in unlisted[:UNLISTED_MAX]]
+        except (SyncUnreachableError, SyncRemoteError):
+            continue
+        # A store may leave idle namespaces out of its list. One that knows any of those asked for
+        # is taken to know the rest.
+        spared = set(unlisted[UNLISTED_MAX:]) if any(map(head_seq, asked)) else set()
+        judged = {name: seq for name, seq in read.items() if name not in spared}
+        found[relay] = standing([*listed, *asked], judged)
+    return found
+
+
+def waited_up_to(
+    client: RelaySyncClient, head: PeerHead, bounds: tuple[int, int], edge: int
+) -> int:
+    """Return the highest sequence found whose message has been at the relay since ``edge``."""
+    low, high = bounds
+    middle = high
+    for _ in range(STEPS_MAX):
+        if low >= high:
+            break
+        page = client.sync_page(head.namespace_id, middle - 1, high, 1, held=True)
+        if not page.messages:
+            high = middle - 1
+        elif page.messages[0].received_at <= edge:
+            low = max(low, page.messages[0].seq)
+        else:
+            high = middle - 1
+        middle = (low + high + 1) // 2
+    return low
+
+
 def data_loss(lost: Sequence[Span], down: Sequence[str] = ()) -> ArchiveError:
     """Return the error for ranges that nobody holds any more."""
     first = lost[0]
@@ -150,6 +212,18 @@ def data_loss(lost: Sequence[Span], down: Sequence[str] = ()) -> ArchiveError:
     )
 
 
+def held_back(spans: Sequence[Span], down: Sequence[str]) -> SyncUnreachableError:
+    """Return the error for ranges that only a relay which does not answer can have."""
+    first = spans[0]
+    return SyncUnreachableError(
+        f"{sum(span.size for span in spans)} planned messages are at no relay that answers, the"
+        f" first are sequences {first.first} to {first.last} of {first.namespace.hex()}",
+        where=", ".join(down),
+        hint="run again when the relay is back or the others have them; if it is gone for good,"
+        " allow the loss",
+    )
+
+
 def read_spans(
     options: SourceOptions,
     spans: Sequence[Span],
@@ -161,7 +235,7 @@ def read_spans(
     Args:
         options: Relays, read mode and what to do about losses.
         spans: Ranges of sequences.
-        down: Relays that are not to be asked.
+        down: Relays that are asked only for what no other serves.
         parents: Namespaces that are lanes, and whose (J6).
 
     Raises:
@@ -173,13 +247,13 @@ def read_spans(
     with _Readers(options, down) as readers:
         for group in _groups(spans, CHUNK_ALONE if len(options.relays) == 1 else CHUNK_SEQUENCES):
             answers = {span.namespace: _Answer(span) for span in group}
-            for relay, namespace, served in readers.fetch(answers):
+            for relay, namespace, served in readers.gather(answers):
                 for part in readers.with_sidecars(relay, served):
                     yield from rows.add(relay, namespace, part)
             for answer in answers.values():
                 readers.judge(answer)
         if options.fault_rows:
-            for relay in readers.down:
+            for relay in readers.missed:
                 yield from rows.add_unread(relay, spans[0])
     yield from rows.rest()
 
@@ -215,6 +289,8 @@ class _Answer:
     earliest: int = MAX_I64
     """Lowest sequence that any answering relay holds."""
     answered: bool = False
+    passed: bool = False
+    """Whether a plan made with the relays that answer would read past the holes."""
 
     def note(self, page: SyncPage, parts: Sequence[SeqRange]) -> Served:
         """Take in a page and return its messages of the ranges that were wanted."""
@@ -235,6 +311,14 @@ class _Answer:
             return []
         return holes_between(self.chunk.first, self.chunk.last, sorted(self.seen))
 
+    def forgotten(self) -> list[Span]:
+        """Return the holes that lie below what the answering relays hold."""
+        return [
+            Span(self.chunk.namespace, hole.first, min(hole.last, self.earliest - 1))
+            for hole in self.holes()
+            if hole.first < self.earliest
+        ]
+
 
 def _endless(relay: str, namespace: bytes) -> SyncRemoteError:
     return SyncRemoteError(
@@ -248,8 +332,12 @@ class _Readers:
 
     def __init__(self, options: SourceOptions, down: Sequence[str]) -> None:
         self._options = options
-        self.down = list(down)
-        self._fault: LuxRelayError | None = None  # of a relay that the plan had counted on
+        self.missed = dict.fromkeys(down)
+        """Relays that were left out of any part of the task."""
+        self._unplanned = frozenset(down)
+        # Who is left out now, and why; None for one that has not been asked.
+        self._down: dict[str, LuxRelayError | None] = dict.fromkeys(down)
+        self._recalled = False
         self._clients = {
             relay: connect(relay, options) for relay in options.relays if relay not in down
         }
@@ -266,12 +354,47 @@ class _Readers:
         for client in self._clients.values():
             client.close()
 
-    def fetch(self, answers: Mapping[bytes, _Answer]) -> Iterator[tuple[str, bytes, Served]]:
-        """Yield messages of a group: of every relay, or of one and of others for what it lacks."""
-        wanted = {
-            namespace: [SeqRange(answer.chunk.first, answer.chunk.last)]
-            for namespace, answer in answers.items()
-        }
+    def gather(self, answers: Mapping[bytes, _Answer]) -> Iterator[tuple[str, bytes, Served]]:
+        """Yield messages of a group; while a relay is absent, holes are asked for a second time."""
+        yield from self._fetch(answers)
+        holed = {name: answer for name, answer in answers.items() if answer.holes()}
+        if not holed or not self._down:
+            return
+        for name, answer in holed.items():
+            answer.passed = self._passes(name, answer.holes()[-1].last)
+        if any(not answer.passed or answer.forgotten() for answer in holed.values()):
+            self._recall()
+        yield from self._fetch(holed)  # also what has reached the others meanwhile
+
+    def _passes(self, namespace: bytes, seq: int) -> bool:
+        """Return whether a relay that answers lets a read go past a hole that ends at ``seq``."""
+        edge = int(time.time() * 1000) - self._options.hole_patience_ms
+        for relay, client in list(self._clients.items()):
+            try:
+                head = client.get_head(namespace)
+                reach = head.latest_seq
+                if self._options.heads == "contiguous":
+                    reach = waited_up_to(client, head, (seq, min(reach, MAX_I64)), edge)
+            except (SyncUnreachableError, SyncRemoteError) as error:
+                self._lose(relay, error)
+                continue
+            if reach > seq or head.contiguous_seq >= seq:
+                return True
+        return False
+
+    def _recall(self) -> None:
+        """Take back the relays that did not answer, once a task; not those that answered badly."""
+        if self._recalled:
+            return
+        self._recalled = True
+        for relay, fault in list(self._down.items()):
+            if not isinstance(fault, SyncRemoteError):
+                self._clients[relay] = connect(relay, self._options)
+                del self._down[relay]
+
+    def _fetch(self, answers: Mapping[bytes, _Answer]) -> Iterator[tuple[str, bytes, Served]]:
+        """Yield what is not served yet: of every relay, or of one and others for what it lacks."""
+        wanted = {namespace: answer.holes() for namespace, answer in answers.items()}
         relays = list(self._clients)
         if self._options.read_mode == "any":
             turn = next(iter(wanted))[0] % max(1, len(relays))  # spreads groups over relays
@@ -297,6 +420,8 @@ class _Readers:
                 if room < 0:
                     raise _endless(relay, namespace)
                 yield namespace, page
+                if relay not in self._clients:  # it failed at a sidecar of that page
+                    return
         except (SyncUnreachableError, SyncRemoteError) as error:
             self._lose(relay, error)
 
@@ -344,26 +469,23 @@ class _Readers:
         yield messages[first:], seqs[first:]
 
     def _lose(self, relay: str, error: LuxRelayError) -> None:
-        self._fault = error
         self._clients.pop(relay).close()
-        self.down.append(relay)
+        self._down[relay] = error
+        self.missed[relay] = None
 
     def judge(self, answer: _Answer) -> None:
         """Raise when a chunk is incomplete and that is nobody's choice."""
         holes = answer.holes()
         if not holes:
             return
-        if self._fault is not None:
-            raise self._fault
+        down, strict = list(self._down), self._options.fail_on_data_loss
+        fault = next((self._down[relay] for relay in down if relay not in self._unplanned), None)
         if not answer.answered:
-            raise SyncUnreachableError("no relay is left to ask", where=", ".join(self.down))
-        lost = [
-            Span(answer.chunk.namespace, hole.first, min(hole.last, answer.earliest - 1))
-            for hole in holes
-            if hole.first < answer.earliest
-        ]
-        if lost and self._options.fail_on_data_loss:
-            raise data_loss(lost, self.down)
+            raise fault or SyncUnreachableError("no relay is left to ask", where=", ".join(down))
+        if down and not answer.passed and (fault or strict):
+            raise fault or held_back([Span(answer.chunk.namespace, *hole) for hole in holes], down)
+        if strict and (lost := answer.forgotten()):
+            raise fault or data_loss(lost, down)
 
 
 def _sidecar(client: RelaySyncClient, header: bytes) -> bytes:

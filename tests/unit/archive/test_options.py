@@ -3,6 +3,7 @@
 import pytest
 
 from luxrelay.archive.options import NAMESPACES_MAX, SourceOptions
+from luxrelay.bus import topic_namespace
 from luxrelay.errors import ArchiveArgumentError
 
 NS = "ab" * 20
@@ -101,3 +102,13 @@ def test_refuse_missing_relays() -> None:
     """There is no default relay."""
     with pytest.raises(ArchiveArgumentError, match="relays is missing"):
         SourceOptions.parse({})
+
+
+def test_a_topic_is_named_with_its_prefix() -> None:
+    """It stands for its namespace with all lanes, commas in its name or not."""
+    options = SourceOptions.parse({"relays": "a:1", "namespaces": "topic:/chat/1/a,b"})
+
+    assert options.parent == topic_namespace("/chat/1/a,b")
+    for wrong, hint in (("topic:", "a topic of 1 to"), ("/chat/1/a", "topic:/chat/1/a")):
+        with pytest.raises(ArchiveArgumentError, match=hint):
+            SourceOptions.parse({"relays": "a:1", "namespaces": wrong})

@@ -10,9 +10,15 @@ from typing import Any, Self
 import pytest
 
 from luxrelay.archive import relays as module
-from luxrelay.archive.offsets import LEAP_MAX, Span
+from luxrelay.archive.offsets import LEAP_MAX, RelayStanding, Span
 from luxrelay.archive.options import SourceOptions
-from luxrelay.archive.relays import CHUNK_ALONE, CONTENTS_MAX, list_heads, read_spans
+from luxrelay.archive.relays import (
+    CHUNK_ALONE,
+    CONTENTS_MAX,
+    list_heads,
+    read_spans,
+    relay_standings,
+)
 from luxrelay.archive.schema import RAW
 from luxrelay.bus import (
     CiphertextType,
@@ -155,11 +161,64 @@ def test_a_range_that_only_a_failing_relay_holds_is_an_error(
         _read(_options(), Span(NS, 1, 2))
 
 
-@pytest.mark.usefixtures("memory_relays")
-def test_no_relay_left_is_an_error() -> None:
+def test_no_relay_left_is_an_error(memory_relays: Any) -> None:
     """A task whose relays are all down says so."""
+    memory_relays.down |= {"a:1", "b:1"}
+
     with pytest.raises(SyncUnreachableError, match="no relay is left"):
         _read(_options(), Span(NS, 1, 2), down=("a:1", "b:1"))
+
+
+def test_a_relay_that_the_plan_found_down_is_the_last_resort(
+    memory_relays: Any, forge: Forge
+) -> None:
+    """It is back and the other is gone: the same task succeeds (P89)."""
+    memory_relays.put("b:1", forge(seq=1))
+    memory_relays.down.add("a:1")
+
+    assert _read(_options(), Span(NS, 1, 1), down=("b:1",)) == [("b:1", 1)]
+
+
+@pytest.mark.parametrize("down", [(), ("b:1",)])
+def test_a_young_hole_is_not_passed_while_a_relay_is_absent(
+    memory_relays: Any, forge: Forge, down: tuple[str, ...]
+) -> None:
+    """One that was waited for is, whether the relay went before the plan or after it (P89)."""
+    young = replace(forge(OTHER, 3), received_at=2**62)
+    memory_relays.put("a:1", forge(seq=1), forge(seq=3), forge(OTHER, 1), young)
+    memory_relays.down.add("b:1")
+
+    assert _read(_options(), Span(NS, 1, 3), down=down) == [("a:1", 1), ("a:1", 3)]
+    with pytest.raises(SyncUnreachableError, match="b:1"):
+        _read(_options(), Span(OTHER, 1, 3), down=down)
+
+
+def test_each_relay_that_answers_has_a_standing(memory_relays: Any, forge: Forge) -> None:
+    """Lag is what it holds above the checkpoint; a head below it, or none, is arrears."""
+    memory_relays.put("a:1", *(forge(seq=seq) for seq in range(1, 8)), forge(OTHER, 1))
+    memory_relays.put("b:1", forge(seq=1))
+    memory_relays.down.add("c:1")
+    read = {NS.hex(): 5, OTHER.hex(): 1}
+
+    assert relay_standings(_options("a:1,b:1,c:1"), read) == {
+        "a:1": RelayStanding(lag=2),
+        "b:1": RelayStanding(behind=4, behind_namespaces=1, unknown_namespaces=1),
+    }
+    assert relay_standings(_options("c:1"), read) == {}
+
+
+def test_namespaces_that_a_relay_knows_and_does_not_list_are_no_arrears(
+    memory_relays: Any, forge: Forge
+) -> None:
+    """UNLISTED_MAX of them are asked for, and speak for the rest."""
+    names = [bytes([number]) * 20 for number in range(module.UNLISTED_MAX + 5)]
+    memory_relays.put("a:1", *(forge(name, 1) for name in names))
+    options = _options(namespaces=f"parent:{NS.hex()}")
+
+    assert relay_standings(options, {name.hex(): 1 for name in names}) == {
+        "a:1": RelayStanding(),
+        "b:1": RelayStanding(unknown_namespaces=len(names)),
+    }
 
 
 def test_forgotten_meanwhile_is_data_loss(memory_relays: Any, forge: Forge) -> None:
@@ -311,6 +370,19 @@ def test_a_relay_that_ends_while_it_gives_sidecars_is_down(
 
     assert [row["seq"] for row in rows if row["header"]] == [1, 2]
     assert all(row["sidecar"] is None for row in rows)
+
+
+def test_a_relay_that_fails_at_a_sidecar_is_asked_for_no_further_page(
+    memory_relays: Any, forge: Forge
+) -> None:
+    """Its connection is closed by then; the other relay serves the rest."""
+    messages = [replace(with_sidecar(forge(NS, seq)), sidecar=b"") for seq in (1, 2)]
+    memory_relays.page_messages = 1
+    memory_relays.put("a:1", *messages)
+    memory_relays.put("b:1", *messages)
+    memory_relays.blobs |= {"a:1": None, "b:1": {}}
+
+    assert _read(_options(), Span(NS, 1, 2)) == [("a:1", 1), ("b:1", 1), ("b:1", 2)]
 
 
 def with_sidecar(message: WireMessage, *, held: bool = True) -> WireMessage:

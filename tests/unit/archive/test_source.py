@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -23,12 +24,12 @@ from pyspark.sql.streaming.datasource import (
     ReadMaxRows,
     SupportsTriggerAvailableNow,
 )
-from pyspark.sql.types import StructType
+from pyspark.sql.types import LongType, StringType, StructType, TimestampType
 
 from luxrelay.archive.jvm_errors import recover
 from luxrelay.archive.source import LuxRelaySource, RelayStreamReader
 from luxrelay.archive.task_source import TASKS_DDL, read_tasks
-from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
 from luxrelay.sync import WireMessage
 
 NS, HOT = b"n" * 20, b"o" * 20
@@ -168,6 +169,19 @@ def test_initial_offset_is_what_relays_still_hold(filled: Any) -> None:
     assert stream.partitions(start, {NS.hex(): 3, HOT.hex(): 40})
 
 
+def test_latest_does_not_move_between_plannings(filled: Any, forge: Forge) -> None:
+    """The first batch is empty whenever it is planned, and ends at the newest messages (P88)."""
+    stream = _stream(startingOffsets="latest", maxRowsPerTrigger="1")
+    start = stream.initialOffset()
+    end = stream.latestOffset(start, stream.getDefaultReadLimit())
+    filled.put("a:1", forge(NS, 4))
+
+    assert _stream(startingOffsets="latest").initialOffset() == start
+    assert stream.partitions(start, end) == []
+    assert end == {NS.hex(): 3, HOT.hex(): 40}
+    assert stream.latestOffset(end, ReadAllAvailable()) == stream.reportLatestOffset() != end
+
+
 def test_forgotten_messages_stop_the_stream(filled: Any) -> None:
     """The error says which are lost, and travels through a traceback; on request it goes on."""
     for relay in ("a:1", "b:1"):
@@ -206,14 +220,17 @@ def test_a_relay_that_is_down_is_left_alone(filled: Any) -> None:
 def test_name_schema_and_options() -> None:
     """The format name is luxrelay; a wrong option is refused when the source is made."""
     assert LuxRelaySource.name() == "luxrelay"
-    assert _source().schema().startswith("relay STRING, namespace BINARY")
+    columns = _source().schema()
+    assert isinstance(columns, StructType)
+    assert columns.simpleString().startswith("struct<relay:string,namespace:binary")
+    assert not columns[0].metadata
     with pytest.raises(ArchiveArgumentError, match="unknown option"):
         _source(startingOffset="earliest")
 
 
 def test_a_batch_read_takes_filters_over(filled: Any) -> None:
     """Namespaces and sequences that filters rule out are not asked of the relays (push-down)."""
-    reader: Any = _source(readMode="any").reader(StructType())
+    reader: Any = _source(readMode="any", pushFilters="true").reader(StructType())
     other = EqualTo(("relay",), "a:1")
     filters = [
         EqualTo(("namespace",), HOT),
@@ -243,7 +260,8 @@ def test_a_batch_read_takes_filters_over(filled: Any) -> None:
 @pytest.mark.usefixtures("filled")
 def test_bounds_of_filters_are_exact(taken: Filter, seqs: list[int]) -> None:
     """A filter that is taken over is applied by nobody else."""
-    reader: Any = _source(readMode="any", namespaces=HOT.hex()).reader(StructType())
+    source = _source(readMode="any", namespaces=HOT.hex(), pushFilters="true")
+    reader: Any = source.reader(StructType())
 
     assert list(reader.pushFilters([taken])) == []
     assert [seq for _, seq in _rows(reader, reader.partitions())] == seqs
@@ -264,3 +282,84 @@ def test_lanes_are_marked_with_their_parent(memory_relays: Any, forge: Forge) ->
     }
 
     assert parents == {NS: NS, HOT: NS}
+
+
+@pytest.mark.parametrize(
+    ("schema", "told"),
+    [
+        (StructType().add("text", StringType()), "'text' of the schema is none of the source"),
+        (StructType().add("seq", LongType()).add("Seq", LongType()), "'Seq' .* named twice"),
+        (StructType().add("received_at", TimestampType()), "is bigint, not timestamp.*timeType"),
+        (StructType().add("expires_at", LongType(), nullable=False), "may be null"),
+    ],
+)
+def test_a_schema_that_cannot_be_served_is_refused(schema: StructType, told: str) -> None:
+    """By the column's name, before a relay is asked, for a batch and for a stream."""
+    for plan in (_source().reader, _source().streamReader):
+        with pytest.raises(ArchiveArgumentError, match=told):
+            plan(schema)
+
+
+def test_a_time_beyond_the_calendar_becomes_its_end(memory_relays: Any, forge: Forge) -> None:
+    """A relay may claim any time; the row of an unread relay has none."""
+    memory_relays.put("a:1", replace(forge(NS, 1), expires_at=2**64 - 1))
+    memory_relays.down.add("b:1")
+    source = _source(timeType="timestamp", faultRows="true")
+    reader: Any = source.reader(StructType().add("expires_at", TimestampType()))
+
+    (batch,) = reader.read(*reader.partitions())
+
+    assert [at and at.year for at in batch.column(0).to_pylist()] == [9999, None]
+
+
+@pytest.mark.usefixtures("filled")
+def test_a_table_is_read_with_its_options_and_those_of_the_query() -> None:
+    """A read that names its own relays takes nothing from a schema that it borrowed."""
+    table = {"option.relays": "a:1", "option.namespaces": NS.hex(), "owner": "somebody"}
+    schema = LuxRelaySource(table).schema()
+    assert isinstance(schema, StructType)
+
+    def count(**options: str) -> int:
+        reader: Any = LuxRelaySource(options).reader(schema)
+        return len(_rows(reader, reader.partitions()))
+
+    assert [count(), count(namespaces=HOT.hex()), count(relays="b:1")] == [3, 40, 43]
+    with pytest.raises(ArchiveArgumentError, match="relays is missing"):
+        LuxRelaySource({}).reader(StructType().add("seq", LongType()))
+
+
+def test_what_only_an_absent_relay_has_is_not_called_forgotten(filled: Any, forge: Forge) -> None:
+    """The batch cannot be planned now, and can when the relay is back."""
+    filled.put("b:1", forge(NS, 4))
+    stream, start, end = _stream(), {NS.hex(): 3}, {NS.hex(): 4}
+    filled.down.add("b:1")
+
+    with pytest.raises(SyncUnreachableError, match="sequences 4 to 4"):
+        stream.partitions(start, end)
+
+    filled.down.clear()
+    assert _rows(stream, stream.partitions(start, end)) == [("b:1", 4)]
+
+
+def test_a_relay_that_hung_rests_unless_it_is_needed(
+    filled: Any, forge: Forge, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For REST_MAX_S at most; a range that it alone has, or the silence of the others, ends it."""
+    monkeypatch.setattr("luxrelay.archive.source.SLOW_S", -1)
+    monkeypatch.setattr("luxrelay.archive.source.REST_TIMES", 10**9)
+    filled.put("b:1", forge(NS, 4))
+
+    def after_a_silence() -> RelayStreamReader:
+        stream = _stream()
+        filled.down = {"b:1"}
+        stream.initialOffset()
+        filled.down = set()
+        return stream
+
+    assert after_a_silence().latestOffset({}, ReadAllAvailable())[NS.hex()] == 3
+    assert after_a_silence().partitions({}, {NS.hex(): 4})
+    stream = after_a_silence()
+    filled.down = {"a:1"}
+    assert stream.latestOffset({}, ReadAllAvailable())[NS.hex()] == 4
+    monkeypatch.setattr("luxrelay.archive.source.REST_MAX_S", -1)
+    assert after_a_silence().latestOffset({}, ReadAllAvailable())[NS.hex()] == 4

@@ -1,0 +1,34 @@
+"""Makes the format ``luxrelay`` known to Spark without a call.
+
+Spark imports every top-level package named ``pyspark_*`` once and registers its `DefaultSource`.
+An error there would take all such sources from the session, and every job waits for the import.
+So nothing of LuxRelay is loaded until somebody reads the format.
+
+Source: decision P88.
+"""
+
+from __future__ import annotations
+
+from collections.abc import MutableMapping
+
+from pyspark.sql.datasource import DataSource
+
+__all__ = ["DefaultSource"]
+
+
+class DefaultSource(DataSource):
+    """Stands for `luxrelay.archive.source.LuxRelaySource`; calling it returns one of those."""
+
+    def __new__(cls, options: MutableMapping[str, str]) -> DataSource:  # type: ignore[misc]
+        """Load the source and return it with these options."""
+        try:
+            from luxrelay.archive.source import LuxRelaySource  # noqa: PLC0415  # see above
+        except ImportError as error:
+            error.add_note("the format luxrelay needs: pip install 'luxrelay-node[archive]'")
+            raise
+        return LuxRelaySource(options)
+
+    @classmethod
+    def name(cls) -> str:
+        """The format name."""
+        return "luxrelay"
