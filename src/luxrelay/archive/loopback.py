@@ -1,4 +1,6 @@
-"""A small HTTP server on the loopback, in a thread of its own: the archive's metrics and questions.
+"""A small HTTP server in a thread of its own: the archive's metrics and questions.
+
+It listens on the loopback unless it is given another address.
 
 Source: LP-6440, LP-6491.
 """
@@ -8,7 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Final, Self
 
@@ -20,13 +22,13 @@ _LOG: Final = logging.getLogger("luxrelay.archive")
 _EVERY_S: Final = 60.0
 """Seconds between two lines of log about one kind of failure."""
 _HINTS: Final = {
-    "Host": "ask 127.0.0.1 or localhost",
+    "Host": "ask by address, or by a name that the server was given",
     "Origin": "open the page itself; no other site may ask here",
 }
 
 
 class LoopbackServer:
-    """Answers GET on 127.0.0.1 until it is closed; a context manager.
+    """Answers GET until it is closed; a context manager.
 
     Args:
         answer: Called with what was asked for, path and parameters, by any thread.
@@ -34,6 +36,8 @@ class LoopbackServer:
         busy: What is said beyond ``calls_max``.
         calls_max: Answers that are made and sent at once.
         timeout_s: Seconds for a whole request, and for each 64 KiB of the answer.
+        host: Where it listens.
+        names: Names by which it may be asked, besides addresses, localhost and ``host``.
 
     Raises:
         ArchiveError: ``archive.argument``: the port cannot be had.
@@ -48,6 +52,8 @@ class LoopbackServer:
         busy: Answer,
         calls_max: int,
         timeout_s: int,
+        host: str = "127.0.0.1",
+        names: Sequence[str] = (),
     ) -> None:
         free = threading.BoundedSemaphore(calls_max)
 
@@ -61,10 +67,10 @@ class LoopbackServer:
 
         try:
             self._server = PageServer(
-                ("127.0.0.1", port),
+                (host, port),
                 bounded,
                 PageRules(
-                    gate=BrowserGate(),
+                    gate=BrowserGate([host, *names]),
                     hints=_HINTS,
                     clients_max=4 * (calls_max + 1),
                     timeout_s=timeout_s,
@@ -72,10 +78,10 @@ class LoopbackServer:
                 ),
                 name="loopback",
             )
-        except (OSError, OverflowError) as error:
+        except (OSError, OverflowError, UnicodeError) as error:
             raise ArchiveError(
                 f"the port cannot be had: {getattr(error, 'strerror', None) or error}",
-                where=f"127.0.0.1:{port}",
+                where=f"{host}:{port}",
                 hint="name another one, or 0",
                 code="archive.argument",
             ) from None

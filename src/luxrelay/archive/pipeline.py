@@ -36,7 +36,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -50,6 +50,7 @@ from luxrelay.archive.folder import (
     writing,
 )
 from luxrelay.archive.jvm_errors import failure
+from luxrelay.archive.offsets import RelayStanding
 from luxrelay.archive.options import HeadMode, ReadMode, SourceOptions
 from luxrelay.archive.rules import ArchiveRules
 from luxrelay.archive.session import ArchiveSession
@@ -72,7 +73,7 @@ from luxrelay.archive.folder import write_whole
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
-from luxrelay.archive.relays import connect
+from luxrelay.archive.relays import connect, relay_standings
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.messages import Watermark
@@ -252,6 +253,10 @@ class IngestReport:
     """What became of the tables made from others; None when that was not wanted."""
     handoff: HandoffReport | None = None
     """What the relays were told; None when that was not wanted."""
+    rejected_by_relay: dict[str, int] = field(default_factory=dict)
+    """Rejected rows by the relay that served them."""
+    standings: dict[str, RelayStanding] = field(default_factory=dict)
+    """Where each relay that answered at the end of the run stands against the checkpoint."""
 
     @property
     def rows(self) -> int:
@@ -358,7 +363,8 @@ def ingest(
         if handoff:
             told = hand_off(checked, committed_offsets(folder.checkpoint))
         made = _derive(session.spark, folder, statements) if derived else None
-    return _report(writer, time.monotonic() - began, made, told)
+        standings = relay_standings(checked, committed_offsets(folder.checkpoint))
+    return replace(_report(writer, time.monotonic() - began, made, told), standings=standings)
 
 
 def ingest_segments(

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from luxrelay.archive.batches import BatchReport
 from luxrelay.archive.loopback import LoopbackServer
+from luxrelay.archive.offsets import RelayStanding
 from luxrelay.archive.options import RELAYS_MAX
 from luxrelay.archive.pipeline import IngestReport
 from luxrelay.pages import Answer
@@ -31,11 +32,22 @@ _HELP: Final = {
     "failed_runs_total": ("counter", "Runs that ended with an error."),
     "rejected_total": ("counter", "Rejected rows by the code of their verdict."),
     "unread_total": ("counter", "Tasks that could not read a relay, by relay."),
+    "relay_rows_total": ("counter", "Raw rows read, by relay."),
+    "relay_rejected_total": ("counter", "Rejected rows, by relay."),
+    "relay_lag_sequences": ("gauge", "Sequences that a relay held above the checkpoint."),
+    "relay_behind_sequences": ("gauge", "Sequences by which a relay was below the checkpoint."),
+    "relay_unknown_namespaces": ("gauge", "Namespaces of the checkpoint unknown to a relay."),
     "open_gaps": ("gauge", "Gaps of the archive that are open."),
     "missing_sequences": ("gauge", "Sequences in open gaps."),
     "last_batch_timestamp_seconds": ("gauge", "When the last micro-batch was written."),
 }
 """Every metric once: kind and help."""
+_STANDINGS: Final[dict[str, Callable[[RelayStanding], int]]] = {
+    "relay_lag_sequences": lambda stands: stands.lag,
+    "relay_behind_sequences": lambda stands: stands.behind,
+    "relay_unknown_namespaces": lambda stands: stands.unknown_namespaces,
+}
+"""Gauges of the end of the last run; a relay that did not answer then has none."""
 
 
 _OTHERS: Final = "others"
@@ -54,7 +66,10 @@ class ArchiveProgress:
         self._lock = threading.Lock()
         self._values: Counter[str] = Counter()
         self._rejected: Counter[int] = Counter()
-        self._unread: Counter[str] = Counter()
+        self._by_relay: dict[str, Counter[str]] = {
+            name: Counter()
+            for name in ("unread_total", "relay_rows_total", "relay_rejected_total", *_STANDINGS)
+        }
         self._seconds = 0.0
 
     def batch(self, report: BatchReport, now_ms: int) -> None:
@@ -71,12 +86,20 @@ class ArchiveProgress:
         with self._lock:
             self._values["runs_total"] += 1
             self._rejected.update(report.rejected_by_code)
-            for relay, count in report.unread.items():
-                known = relay in self._unread or len(self._unread) < RELAYS_MAX
-                self._unread[relay if known else _OTHERS] += count
+            self._add("unread_total", report.unread)
+            self._add("relay_rows_total", report.rows_by_relay)
+            self._add("relay_rejected_total", report.rejected_by_relay)
+            for name, value in _STANDINGS.items():
+                self._by_relay[name].clear()
+                self._add(name, {relay: value(each) for relay, each in report.standings.items()})
             if report.derived is not None:
                 self._values["open_gaps"] = report.derived.open_gaps
                 self._values["missing_sequences"] = report.derived.missing
+
+    def _add(self, name: str, counts: Mapping[str, int]) -> None:
+        values = self._by_relay[name]
+        for relay, count in counts.items():
+            values[relay if relay in values or len(values) < RELAYS_MAX else _OTHERS] += count
 
     def failed(self) -> None:
         """Count a run that did not."""
@@ -96,8 +119,8 @@ class ArchiveProgress:
             if name == "rejected_total":
                 for code, count in sorted(self._rejected.items()):
                     yield f'{full}{{code="{code}"}} {count}'
-            elif name == "unread_total":
-                for relay, count in sorted(self._unread.items()):
+            elif name in self._by_relay:
+                for relay, count in sorted(self._by_relay[name].items()):
                     yield f'{full}{{relay="{_label(relay)}"}} {count}'
             elif name == "batch_seconds_total":
                 yield f"{full} {self._seconds:.3f}"
@@ -106,22 +129,32 @@ class ArchiveProgress:
 
 
 class MetricsServer(LoopbackServer):
-    """Serves ``/metrics`` on the loopback; a context manager.
+    """Serves ``/metrics``; a context manager.
 
     Args:
         progress: What is served.
         port: TCP port; 0 lets the system choose.
+        host: Where it listens.
+        names: Further names by which it may be asked.
 
     Raises:
         ArchiveError: ``archive.argument``: the port cannot be had.
 
     """
 
-    def __init__(self, progress: ArchiveProgress, port: int) -> None:
+    def __init__(
+        self,
+        progress: ArchiveProgress,
+        port: int,
+        host: str = "127.0.0.1",
+        names: Sequence[str] = (),
+    ) -> None:
         def answer(path: str) -> Answer:
             if path != "/metrics":
                 return 404, _TEXT, b"see /metrics\n"
             return 200, _TEXT, progress.page().encode()
 
         busy = 503, _TEXT, b"too many readers at once\n"
-        super().__init__(answer, port, busy=busy, calls_max=READERS_MAX, timeout_s=5)
+        super().__init__(
+            answer, port, busy=busy, calls_max=READERS_MAX, timeout_s=5, host=host, names=names
+        )

@@ -50,7 +50,7 @@ def register_ingest(actions: SubParsers) -> None:
         "--namespaces",
         default="all",
         metavar="TEXT",
-        help="all, ids as hex with commas, or parent:HEX (default %(default)s)",
+        help="all, ids as hex with commas, parent:HEX or topic:NAME (default %(default)s)",
     )
     ingest.add_argument(
         "--read-mode",
@@ -122,7 +122,20 @@ def _add_running(ingest: argparse.ArgumentParser) -> None:
         "--metrics-port",
         type=whole_number(0, 65_535),
         metavar="N",
-        help="serve /metrics for Prometheus on the loopback",
+        help="serve /metrics for Prometheus",
+    )
+    ingest.add_argument(
+        "--metrics-host",
+        default="127.0.0.1",
+        metavar="ADDRESS",
+        help="where /metrics listens; it asks for no token (default %(default)s)",
+    )
+    ingest.add_argument(
+        "--metrics-name",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="a host name by which /metrics is asked for; may be repeated",
     )
 
 
@@ -135,8 +148,12 @@ def _ingest(arguments: argparse.Namespace) -> int:
     counted = ArchiveProgress()
     with ExitStack() as stack:
         if arguments.metrics_port is not None:
-            served = stack.enter_context(MetricsServer(counted, arguments.metrics_port))
-            print(f"http://127.0.0.1:{served.port}/metrics", file=sys.stderr)
+            host = arguments.metrics_host.strip("[]")
+            served = stack.enter_context(
+                MetricsServer(counted, arguments.metrics_port, host, arguments.metrics_name)
+            )
+            shown = f"[{host}]" if ":" in host else host
+            print(f"http://{shown}:{served.port}/metrics", file=sys.stderr)
         stop = threading.Event()
         if arguments.every is not None:
             # Spark's own threads must not be cut off: stop is obeyed between two batches.
@@ -153,6 +170,7 @@ def _ingest_with(
 
     progress, rules = Progress(), rules_of(arguments)
     progress.step("starting Spark")
+    warned: dict[str, str] = {}
 
     def told(batch: BatchReport) -> None:
         counted.batch(batch, time.time_ns() // 1_000_000)
@@ -167,6 +185,11 @@ def _ingest_with(
         counted.run(report)
         for relay, why in report.handoff.refused.items() if report.handoff else ():
             print(f"luxrelay: {relay} took no watermark: {printable(why)}", file=sys.stderr)
+        for relay, stands in report.standings.items():
+            warning = stands.warning(relay)
+            if warning and warning != warned.get(relay):
+                print(f"luxrelay: {warning}", file=sys.stderr)
+            warned[relay] = warning
         progress.update(f"run ended: {report.messages:,} messages, {report.rejected:,} rejected")
 
     with open_session(arguments) as session:
@@ -234,6 +257,7 @@ def _runner(
 
 def _ingest_json(done: IngestReport) -> dict[str, Any]:
     gaps = done.derived
+    behind = [relay for relay, stands in done.standings.items() if stands.warning(relay)]
     return {
         "batches": len(done.batches),
         "rows": done.rows,
@@ -244,6 +268,7 @@ def _ingest_json(done: IngestReport) -> dict[str, Any]:
         "openGaps": gaps.open_gaps if gaps else None,
         "missing": gaps.missing if gaps else None,
         "unreadRelays": ", ".join(done.unread) if done.unread else "none",
+        "relaysBehind": ", ".join(behind) or "none",
         "handedOff": sum(done.handoff.told.values()) if done.handoff else None,
         "seconds": round(done.seconds, 1),
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
@@ -9,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from luxrelay.archive.batches import BatchReport
 from luxrelay.archive.derived import RefreshReport
+from luxrelay.archive.offsets import RelayStanding
 from luxrelay.archive.options import RELAYS_MAX
 from luxrelay.archive.pipeline import IngestReport
 from luxrelay.archive.progress import ArchiveProgress, MetricsServer
@@ -23,7 +25,9 @@ def _counted() -> ArchiveProgress:
     progress.run(
         IngestReport(
             batches=(batch, batch),
-            rows_by_relay={},
+            rows_by_relay={"b:1": 20},
+            rejected_by_relay={"b:1": 6},
+            standings={"b:1": RelayStanding(lag=3, behind=4, unknown_namespaces=5)},
             rejected_by_code={1005: 5, 1201: 1},
             unread={"a:1": 2},
             seconds=1.0,
@@ -49,6 +53,9 @@ def test_counters_as_prometheus_understands_them() -> None:
         ("batch_seconds_total",): 1.0, ("runs_total",): 1, ("failed_runs_total",): 1,
         ("rejected_total", "1005"): 5, ("rejected_total", "1201"): 1,
         ("unread_total", "a:1"): 2, ("open_gaps",): 2, ("missing_sequences",): 7,
+        ("relay_rows_total", "b:1"): 20, ("relay_rejected_total", "b:1"): 6,
+        ("relay_lag_sequences", "b:1"): 3, ("relay_behind_sequences", "b:1"): 4,
+        ("relay_unknown_namespaces", "b:1"): 5,
         ("last_batch_timestamp_seconds",): 1_700_000_001,
     }  # fmt: skip
 
@@ -71,6 +78,30 @@ def test_the_page_is_served_on_the_loopback() -> None:
         assert _get(server.port, "/") == (404, "see /metrics\n")
         with pytest.raises(ArchiveError, match="cannot be had"):
             MetricsServer(progress, server.port)
+
+
+def test_the_page_is_served_where_the_operator_says() -> None:
+    """And by the names that were given, no others."""
+    statuses = []
+    with MetricsServer(ArchiveProgress(), 0, "127.0.0.2", ["archive"]) as server:
+        for name in ("archive", "elsewhere"):
+            with closing(HTTPConnection("127.0.0.2", server.port, timeout=10)) as connection:
+                connection.request("GET", "/metrics", headers={"Host": name})
+                statuses.append(connection.getresponse().status)
+
+    assert statuses == [200, 403]
+
+
+def test_a_relay_that_does_not_answer_has_no_gauges() -> None:
+    """Its counters stay."""
+    progress = _counted()
+
+    progress.run(
+        IngestReport(batches=(), rows_by_relay={}, rejected_by_code={}, unread={}, seconds=1.0)
+    )
+
+    assert "relay_lag_sequences{" not in progress.page()
+    assert 'relay_rows_total{relay="b:1"} 20' in progress.page()
 
 
 def test_readers_beyond_the_bound_are_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
