@@ -70,8 +70,11 @@ integration: setup  ## real libp2p, RocksDB, gRPC, processes that are killed
 	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests/integration tests/chaos -m 'not long and not spark' --ignore tests/integration/first_hour
 
 .PHONY: spark
-spark: setup  ## the tests that start Spark with Delta: the archive, the demonstration, the story; CI runs them after make test
+spark: setup s3  ## the tests that start Spark with Delta: the archive, the demonstration, the story; CI runs them after make test
 	$(BIN)/pytest -n $(JOBS) --dist worksteal tests/integration tests/chaos -m 'spark and not long'
+
+.PHONY: s3
+s3: $(STAMPS)/s3/versitygw $(STAMPS)/s3-jars  ## the S3 server of the archive's tests, built by Go, and Spark's jars for s3://
 
 .PHONY: adversary-short
 adversary-short: $(STAMPS)/packages  ## 600 hostile sequences at each door, seconds of fuzzing, and what once did harm; CI runs them after make test
@@ -82,7 +85,7 @@ model-short: $(STAMPS)/packages  ## some forty histories against the model, and 
 	$(BIN)/pytest -n $(JOBS) --dist worksteal tests/model
 
 .PHONY: trials
-trials: setup  ## inputs that once failed, and their siblings, each at a door of a running node
+trials: setup s3  ## inputs that once failed, and their siblings, each at a door of a running node
 	$(BIN)/pytest -n $(WAITING_JOBS) --dist worksteal tests -m 'trial and not long'
 
 .PHONY: first-hour
@@ -92,11 +95,11 @@ first-hour: $(STAMPS)/packages  ## the tests of clients, dev, pub and sub; from 
 
 ##@ Longer runs
 .PHONY: mutants
-mutants: setup  ## take each defence out; the test that is named for it must fail
+mutants: setup s3  ## take each defence out; the test that is named for it must fail
 	$(BIN)/python tools/mutants.py --jobs $(JOBS) $(if $(GO_ON),--go-on)
 
 .PHONY: bench
-bench: setup $(STAMPS)/peers $(STAMPS)/interop-sds/peer.mjs $(if $(filter $(or $(PART),net),net),bench-peers)  ## benchmarks, ratios against a limit or a peer of the same run; PART=store for one
+bench: setup $(if $(filter archive-spark,$(PART)),s3) $(STAMPS)/peers $(STAMPS)/interop-sds/peer.mjs $(if $(filter $(or $(PART),net),net),bench-peers)  ## benchmarks, ratios against a limit or a peer of the same run; PART=store for one
 	$(BIN)/python bench/measure.py $(PART)
 
 .PHONY: first-program
@@ -134,11 +137,11 @@ soak-whole: setup  ## two hours of three relays, an archive and 20 clients with 
 	$(BIN)/python bench/soak_whole.py $(ARGS)
 
 .PHONY: cluster
-cluster: setup  ## the archive's page, command by command, and its pipeline on a standalone Spark cluster and through Spark Connect: processes on the loopback, ten minutes
+cluster: setup s3  ## the archive's page, command by command, and its pipeline on a standalone Spark cluster and through Spark Connect: processes on the loopback, ten minutes
 	$(BIN)/pytest tests/integration/archive/test_archive_cluster.py tests/integration/test_docs_commands.py::test_how_to_archive -o faulthandler_timeout=0
 
 .PHONY: archive
-archive: setup  ## the archive at length: 20,000 messages against an independent check, upkeep, finality, a cluster, Spark Connect, killed drivers and relays, the page's commands
+archive: setup s3  ## the archive at length: 20,000 messages against an independent check, upkeep, finality, a cluster, Spark Connect, killed drivers and relays, the page's commands
 	$(BIN)/pytest tests/integration/archive tests/chaos/test_kill_driver.py tests/integration/test_docs_commands.py -m long -o faulthandler_timeout=0
 
 .PHONY: operations
@@ -175,7 +178,7 @@ fuzz: setup  ## fuzz every decoder for a minute each (FUZZ_S=600 for longer), th
 	$(BIN)/python tests/fuzz/million.py
 
 .PHONY: long
-long: setup  ## the tests that are marked long: minutes each, the archive's above all
+long: setup s3  ## the tests that are marked long: minutes each, the archive's above all
 	$(BIN)/pytest tests -m long -o faulthandler_timeout=0
 
 .PHONY: strangers
@@ -284,6 +287,15 @@ $(STAMPS)/interop-rpc/client.mjs: $(wildcard tests/interop/rpc/*)
 $(STAMPS)/jars: $(STAMPS)/packages src/luxrelay/archive/jars.py
 	$(BIN)/python -m luxrelay.archive.jars
 	@mkdir -p $(STAMPS) && touch $@
+
+$(STAMPS)/s3-jars: $(STAMPS)/jars
+	$(BIN)/python -m luxrelay.archive.jars --s3
+	@touch $@
+
+# Apache-2.0; a tool of the tests only.
+$(STAMPS)/s3/versitygw:
+	@command -v $(GO) >/dev/null 2>&1 || { echo "the S3 server of the tests needs Go; name it: make GO=/path/to/go s3"; exit 1; }
+	GOBIN=$(CURDIR)/$(STAMPS)/s3 CGO_ENABLED=0 $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
 
 # What the benchmarks measure us against: Redis by the distribution, NATS by the Go toolchain.
 $(STAMPS)/peers: bench/install_peers.py

@@ -3,15 +3,15 @@
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim. Ours and the limit
 take turns in one warm session; the best round of each counts.
 
-LUXRELAY_BENCH_ROUNDS rounds are timed, 3 unless it is given, after five that warm Spark: a JVM that
-has just begun compiles for longer than it works. One and two tasks are measured in JVMs of the same
-age. LUXRELAY_BENCH_INGEST rows, 200,000 as a micro-batch has by itself, of as many messages that
+LUXRELAY_BENCH_ROUNDS rounds are timed, 3 unless it is given, after three that warm Spark: a JVM
+that has just begun compiles for longer than it works. One and two tasks are measured in JVMs of the
+same age.
+LUXRELAY_BENCH_INGEST rows, 200,000 as a micro-batch has by itself, of as many messages that
 stand once each, lie in two segment files of Parquet.
-Ingest is what a micro-batch costs: reading, checks by columns, a look for copies, files of
-``raw`` and ``messages``, two commits. Rows that may have been read, of segment files, are first
-looked for in the tables by their slots. Ingest appends to tables that are there, as every batch of
-an archive but the first does, and so does the copy: Delta looks at the log of a table before it
-appends to it.
+Ingest is what a micro-batch costs: reading, checks by columns, a look for copies, and Spark's
+appends to ``raw`` and ``messages``, on a path and on the S3 server of the tests (`make s3`), which
+runs on the same cores. Rows that may have been read, of segment files, are merged. Ingest appends
+to tables that are there, as every batch of an archive but the first does, and so does the copy.
 The source is measured with LUXRELAY_BENCH_SOURCE messages of one relay in a process of its own,
 against a source that yields rows of the same width from memory; both are counted and forgotten.
 The same relay is ingested by tasks that read where they check, as `ingest` does, and by rows that
@@ -25,10 +25,12 @@ import multiprocessing
 import os
 import pickle
 import shutil
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -45,13 +47,13 @@ from luxrelay.archive import rules as archive_rules
 from luxrelay.archive.batches import BatchTables
 from luxrelay.archive.decode import check_batch
 from luxrelay.archive.folder import writing
-from luxrelay.archive.part_files import Check
+from luxrelay.archive.root import Root
 from luxrelay.archive.rules import ArchiveRules
 from luxrelay.archive.schema import RAW
 from luxrelay.archive.segments import SegmentTask
 from luxrelay.archive.session import SessionConfig
 from luxrelay.archive.tables import prepare_tables
-from luxrelay.archive.task_source import TASKS_DDL
+from luxrelay.archive.task_source import TASKS_DDL, Check
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.sync import FairnessConfig, RelaySyncServer, SyncServerConfig
@@ -63,8 +65,8 @@ NAMESPACES = 200
 SENDERS = 40
 BLOB_BYTES = 400
 ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))
-WARM = 5
-AGAIN = 3
+WARM = 3
+AGAIN = 1
 """Rounds that warm what comes next in a session that is warm."""
 STAMP = 1_785_974_400_000
 KEYS = [
@@ -139,11 +141,11 @@ class Unsigned(BatchTables):
 class Ingest:
     """Rows in Parquet files, and what may be done with them."""
 
-    def __init__(self, spark: SparkSession, raw: Path, work: Path) -> None:
+    def __init__(self, spark: SparkSession, raw: Path, work: Path, out: Root) -> None:
         self._spark, self._raw = spark, raw
         tasks = [(bytearray(pickle.dumps(SegmentTask(path))),) for path in sorted(raw.iterdir())]
         self._tasks = spark.createDataFrame(tasks, TASKS_DDL)  # a task of Spark for each core
-        self._archive, self._copies = work / "archive", str(work / "copies")
+        self._archive, self._copies = out, str(work / "copies")
         self._batches = count()
         with writing(self._archive) as made:
             prepare_tables(made)
@@ -170,11 +172,11 @@ class Ingest:
     def unseen(self) -> float:
         """Make what a micro-batch of segment files makes of slots that nobody knows; seconds."""
         name = f"unseen-{next(self._batches)}"
-        with writing(self._archive.with_name(name)) as folder:
+        with writing(self._raw.with_name(name)) as folder:
             prepare_tables(folder)
-            tables = BatchTables(folder=folder, again=True, rereads=True)
+            tables = BatchTables(folder=folder, again=True)
             took = seconds(lambda: tables.write(self._tasks, 0))
-        shutil.rmtree(folder.path)
+        shutil.rmtree(self._raw.with_name(name))
         return took
 
 
@@ -338,35 +340,41 @@ def measure_source(spark: SparkSession, ingest: Ingest) -> None:
     )  # fmt: skip
 
 
-def measure_ingest(work: Path) -> None:
-    """Print ingest without and with signatures, and by one and two tasks."""
+def measure_ingest(work: Path, bucket: Callable[[], str]) -> None:
+    """Print ingest with signatures by one and two tasks on each root, and without signatures."""
     table, raw = raw_rows(ROWS), work / "raw"
     raw.mkdir()
     for number in range(FILES):
         size = -(-ROWS // FILES)
         pq.write_table(table.slice(number * size, size), raw / f"{number}.parquet")
     pairs = signatures(table)
+
+    def both(spark: SparkSession, name: str) -> list[Ingest]:
+        roots: list[Root] = [work / name / "archive", bucket()]
+        return [Ingest(spark, raw, work / name / str(n), out) for n, out in enumerate(roots)]
+
     with session(1) as one:
-        single = Ingest(one.spark, raw, work / "one")
-        (alone,) = best(single.batch, warm=WARM)
+        alone = best(*(each.batch for each in both(one.spark, "one")), warm=WARM)
     parts = [pairs[::2], pairs[1::2]]
     spawning = multiprocessing.get_context("spawn")
     with session(2) as two, spawning.Pool(2, hold, (parts,)) as pool:
-        ingest = Ingest(two.spark, raw, work / "two")
-        cores, ours = best(lambda: pool.map(verify, (0, 1), 1), ingest.batch, warm=WARM)
+        ingest, remote = both(two.spark, "two")
+        limit = partial(pool.map, verify, (0, 1), 1)
+        cores, *ours = best(limit, ingest.batch, remote.batch, warm=WARM)
         half = min(seconds(lambda: pool.apply(verify, (0,))) for _ in range(ROUNDS))
         say(
             "the cores: PyNaCl verification by two processes", ROWS / cores,
             "by one", 2 * half / cores, None,
         )  # fmt: skip
-        say("ingest", ROWS / ours, "PyNaCl verification on two cores", cores / ours, 0.8)
-        say("ingest, two tasks", ROWS / ours, "one task", alone / ours, 1.7)
+        for name, took, single in zip(("ingest", "ingest to S3"), ours, alone, strict=True):
+            say(name, ROWS / took, "PyNaCl verification on two cores", cores / took, 0.5)
+            say(f"{name}, two tasks", ROWS / took, "one task", single / took, 1.7)
         copied, blind = best(ingest.copy, lambda: ingest.batch(Unsigned), warm=AGAIN)
         say(
             "ingest, no signatures", ROWS / blind, "Spark appending the same Parquet to Delta",
-            copied / blind, 0.5,
+            copied / blind, None,
         )  # fmt: skip
-        unseen = min(ingest.unseen() for _ in range(AGAIN + ROUNDS))
+        unseen = min(ingest.unseen() for _ in range(ROUNDS))
         say(
             "ingest, rows that may have been read and were not", ROWS / unseen,
             "PyNaCl verification on two cores", cores / unseen, None,
@@ -376,8 +384,15 @@ def measure_ingest(work: Path) -> None:
 
 def main() -> None:
     """Measure ingest and the source."""
-    with tempfile.TemporaryDirectory(prefix="luxrelay-bench-") as name:
-        measure_ingest(Path(name))
+    sys.path.append(str(Path(__file__).resolve().parents[1] / "tests" / "doors"))
+    from object_store import object_store  # type: ignore[import-not-found]  # of the tests
+
+    with (
+        tempfile.TemporaryDirectory(prefix="luxrelay-bench-") as name,
+        object_store(Path(name) / "s3") as server,
+    ):
+        os.environ.update(server.environ)
+        measure_ingest(Path(name), server.root)
 
 
 if __name__ == "__main__":

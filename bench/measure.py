@@ -30,9 +30,10 @@ PARTS = {
     "archive": ("archive",),
     "channel": ("channel", "channel_relays"),
     "archive-spark": ("archive_spark",),
+    "archive-growth": ("archive_growth",),
 }
 """Each part's programs."""
-ON_REQUEST = {"archive-spark"}
+ON_REQUEST = {"archive-spark", "archive-growth"}
 """Parts that are measured only when they are named: minutes of Spark."""
 FLOOR = 0.7
 """Share of its aim below which a ratio is a failure: machines differ by less than that."""

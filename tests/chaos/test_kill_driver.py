@@ -4,13 +4,15 @@ The driver is a process of its own with its JVM; both are killed with SIGKILL at
 after a random batch, round after round on one folder, and once a relay goes away in between. Then
 one run is left alone, and every table must be exactly right.
 
-LUXRELAY_KILLS sets the rounds: 2 unless it is given.
+LUXRELAY_KILLS sets the rounds: 2 unless it is given. On an S3 server the driver is also killed
+before each kind of commit, and each next one has to wait for its lease.
 
 Source: J8; 21-52.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import signal
@@ -24,22 +26,51 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from archives import derived_differences
+from object_store import object_store
 
+from luxrelay.archive.folder import LOCK
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.chaos, pytest.mark.slow, pytest.mark.long]
 KILLS = int(os.environ.get("LUXRELAY_KILLS", "2"))
 COUNT = 400 * (KILLS + 2)
 """Slots of the corpus: enough batches for every round."""
+PLACES = (
+    "raw", "messages", "rejects", "stream", "namespaces", "senders", "roots", "contention", "gaps",
+    "minutes", "runs",
+)  # fmt: skip
+"""The commits of a run, in order."""
 
 CHILD = """
+import os
 import sys
-from pathlib import Path
+
+from pyspark.sql.readwriter import DataFrameWriter
 
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.session import SessionConfig
 
-out, relays = Path(sys.argv[1]), sys.argv[2].split(",")
+out, relays, place = sys.argv[1], sys.argv[2].split(","), sys.argv[3]
+save = DataFrameWriter.save
+
+
+def reach(where):
+    if where == place:
+        os.killpg(0, 9)
+
+
+def saving(writer, path, **more):
+    reach(path.rpartition("/")[2])
+    save(writer, path, **more)
+
+
+def told(batch):
+    reach("stream")
+    print("batch", batch.batch, flush=True)
+
+
+DataFrameWriter.save = saving
 options = (  # compiling a plan is not worth it for a few rows
     ("spark.sql.codegen.wholeStage", "false"),
     ("spark.sql.codegen.factoryMode", "NO_CODEGEN"),
@@ -52,7 +83,7 @@ with ArchiveSession(SessionConfig(master="local[2]", tasks=2, options=options)) 
         out=out,
         heads="latest",
         rows_per_batch=600,
-        progress=lambda batch: print("batch", batch.batch, flush=True),
+        progress=told,
     )
 print("done", flush=True)
 """
@@ -72,10 +103,10 @@ def _load_oracle() -> ModuleType:
 class Driver:
     """A run in processes of its own: Python, its workers and the JVM are one group."""
 
-    def __init__(self, out: Path, relays: list[str], log: Path) -> None:
+    def __init__(self, out: Path | str, relays: list[str], log: Path, place: str = "") -> None:
         self._log = log.open("ab")
         self.process = subprocess.Popen(
-            [sys.executable, "-W", "ignore", "-c", CHILD, str(out), ",".join(relays)],
+            [sys.executable, "-W", "ignore", "-c", CHILD, str(out), ",".join(relays), place],
             stdout=subprocess.PIPE,
             stderr=self._log,
             text=True,
@@ -94,7 +125,7 @@ class Driver:
 
     def close(self) -> int:
         """Wait for its end and return the exit code."""
-        code = self.process.wait(timeout=300)
+        code = self.process.wait(timeout=900)
         if self.process.stdout is not None:
             self.process.stdout.close()
         self._log.close()
@@ -138,3 +169,30 @@ def test_a_driver_killed_at_any_moment_loses_and_doubles_nothing(tmp_path: Path)
     assert said[-1] == "done\n"
     assert killed, "no run was killed before its end"
     assert oracle.differences(out, corpus.expected, relays) == []
+
+
+def test_a_driver_killed_before_each_commit_on_an_object_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each leaves its lease behind, and the next takes it over when its term has passed (P90)."""
+    oracle = _load_oracle()
+    corpus = oracle.Corpus(150, [b"to a bucket"], namespaces=6, holes=4, contended=4)
+    with ExitStack() as stack:
+        s3 = stack.enter_context(object_store(tmp_path / "s3"))
+        for name, value in (s3.environ | {"LUXRELAY_LEASE_S": "2"}).items():
+            monkeypatch.setenv(name, value)
+        root, log, relays = s3.root(), tmp_path / "spark.log", []
+        for store in corpus.stores:
+            server = RelaySyncServer(
+                store, SyncServerConfig(port=0), clock_ms=lambda: corpus.NOW_MS
+            )
+            relays.append(f"127.0.0.1:{server.start()}")
+            stack.callback(server.stop, 0)
+        for place in (*PLACES, ""):
+            code = Driver(root, relays, log, place).close()
+            assert code == (-signal.SIGKILL if place else 0), (place, log.read_text()[-2_000:])
+
+    assert oracle.differences(s3.on_disk(root), corpus.expected, relays) == []
+    assert derived_differences(s3.on_disk(root)) == []
+    lease = json.loads((s3.on_disk(root) / LOCK).read_text())
+    assert (lease["epoch"], lease["holder"]) == (len(PLACES) + 1, "")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import date
@@ -11,17 +11,29 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
-from deltalake import write_deltalake
+from deltalake import DeltaTable, write_deltalake
 
 from luxrelay.archive.decode import check_batch
 from luxrelay.archive.folder import MARKER, ArchiveFolder, Marker
-from luxrelay.archive.proofs import day_root
 from luxrelay.archive.rules import ArchiveRules
 from luxrelay.archive.schema import MESSAGES, RAW, ROOTS
 from luxrelay.archive.tables import prepare_tables
+from luxrelay.bus.inclusion import join, leaf, seal
 from luxrelay.sync import WireMessage
 
 T0 = 1_704_067_200_000
+
+
+def day_root(namespace: bytes, day: int, messages: Sequence[tuple[int, bytes]]) -> bytes:
+    """Return the root of a day by the recursive definition of RFC 9162."""
+
+    def top(nodes: Sequence[bytes]) -> bytes:
+        if len(nodes) == 1:
+            return nodes[0]
+        left = 1 << (len(nodes) - 1).bit_length() - 1
+        return join(top(nodes[:left]), top(nodes[left:]))
+
+    return seal(namespace, day, len(messages), top([leaf(*each) for each in sorted(messages)]))
 
 
 def archive_of(
@@ -85,3 +97,46 @@ def archive_of(
             mode="append",
         )
     return path
+
+
+def derived_differences(path: Path) -> list[str]:
+    """Return the derived tables that are not what plain Python makes of all messages."""
+
+    def rows(table: str, *names: str) -> list[tuple[Any, ...]]:
+        found = pa.table(DeltaTable(path / table).scan(list(names))).to_pylist()
+        return sorted(tuple(row[name] for name in names) for row in found)
+
+    columns = ("date", "namespace_id", "sender_pub_key", "seq", "content_id", "timestamp")
+    messages = rows("messages", *columns, "blob_len", "copies", "received_at")
+    days, keys, slots = (defaultdict[Any, list[Any]](list) for _ in range(3))
+    for row in messages:
+        days[row[:2]].append(row)
+        keys[row[0], row[2]].append(row)
+        slots[row[1], row[3]].append(row[4])
+
+    def of(some: list[Any], place: int) -> list[Any]:
+        return [row[place] for row in some]
+
+    wanted: dict[str, list[tuple[Any, ...]]] = {
+        "namespaces date namespace_id messages slots senders first_seq last_seq blob_bytes"
+        " copies": [
+            (*key, len(x), len({*of(x, 3)}), len({*of(x, 2)}), min(of(x, 3)), max(of(x, 3)),
+             sum(of(x, 6)), sum(of(x, 7)))
+            for key, x in days.items()
+        ],
+        "senders date sender_pub_key messages namespaces blob_bytes first_at last_at": [
+            (*key, len(x), len({*of(x, 1)}), sum(of(x, 6)), min(of(x, 5)), max(of(x, 5)))
+            for key, x in keys.items()
+        ],
+        "roots date namespace_id root": [
+            (day, name, day_root(name, (day - date(1970, 1, 1)).days, [row[3:5] for row in x]))
+            for (day, name), x in days.items()
+        ],
+        "contention namespace_id seq content_id": [
+            (*slot, each) for slot, ids in slots.items() if len(ids) > 1 for each in ids
+        ],
+    }  # fmt: skip
+    good = Counter(row[8] - row[8] % 60_000 for row in messages)
+    bad = Counter(at - at % 60_000 for (at,) in rows("rejects", "received_at"))
+    wanted["minutes minute messages rejected"] = [(at, good[at], bad[at]) for at in good + bad]
+    return [name for name, made in wanted.items() if rows(*name.split()) != sorted(made)]

@@ -20,13 +20,13 @@ import grpc
 import pyarrow as pa
 import pytest
 from archives import archive_of
+from deltalake import write_deltalake
 
 from luxrelay.archive.folder import open_folder
 from luxrelay.archive.offsets import end_offsets, union_reach
 from luxrelay.archive.schema import ERASED, MAX_I64, PASSED, RETIRED
 from luxrelay.archive.serving import ArchiveStore
 from luxrelay.archive.store_query import StoreQueryServer, StoreQueryService
-from luxrelay.archive.tables import replace_rows
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
@@ -371,7 +371,8 @@ def archive(relay: Relay, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     passed = [(relay.lanes[kind], *LEFT_OUT[kind], 1) for kind in ("ephemeral", "ephemeral all")]
     for table, rows in ((PASSED, passed), (RETIRED, [(relay.lanes["erased"], MAX_I64, 1, ERASED)])):
         named = [dict(zip(table.names, row, strict=True)) for row in rows]
-        replace_rows(open_folder(path), table, pa.Table.from_pylist(named, schema=table.arrow()))
+        made = pa.Table.from_pylist(named, schema=table.arrow())
+        write_deltalake(path / table.name, made, mode="append")
     store.refresh()
     server = SearchRpcServer(store, SyncServerConfig(port=0), clock_ms=lambda: relay.stamp_ms)
     yield path, f"127.0.0.1:{server.start()}"

@@ -10,6 +10,7 @@ from luxrelay.archive.folder import open_folder, writing
 from luxrelay.archive.segment_files import write_segments
 from luxrelay.archive.segments import SegmentOptions
 from luxrelay.channel.runtime.sqlite import SqlitePersistence
+from luxrelay.cli.archive_common import archive_root
 from luxrelay.cli.arguments import local_path
 from luxrelay.cli.main import build_parser, main
 from luxrelay.errors import LocalError
@@ -43,7 +44,10 @@ def places(parser: argparse.ArgumentParser, words: list[str]) -> Iterator[list[s
         if isinstance(action, argparse._SubParsersAction):
             for name, inner in action.choices.items():
                 yield from places(inner, [*words, name])
-        elif action.type in {Path, local_path} or action.metavar in {"FOLDER", "PATH"}:
+        elif action.type in {Path, local_path, archive_root} or action.metavar in {
+            "FOLDER",
+            "PATH",
+        }:
             yield [*words, *(action.option_strings[:1] or before)]
         if not action.option_strings:
             before.append("x")
@@ -57,10 +61,22 @@ def test_each_option_of_each_command_refuses_one_by_name(
     assert ["archive", "ingest", "--out"] in found
     assert ["store", "import", "x"] in found
     for words in found:
-        with pytest.raises(SystemExit) as ended:
-            main([*words, URIS[0]])
-        assert ended.value.code == 2
-        assert "the URI scheme 's3a' is not supported" in capsys.readouterr().err, words
+        at_s3 = words[0] == "archive" and words[-1] == "--out"
+        for scheme in ("gs", "hdfs", "file", *(() if at_s3 else ("s3", "s3a"))):
+            with pytest.raises(SystemExit) as ended:
+                main([*words, f"{scheme}://bucket/x"])
+            assert ended.value.code == 2
+            assert f"the URI scheme '{scheme}' is not supported" in capsys.readouterr().err, words
+
+
+@pytest.mark.parametrize(
+    "root", ["s3://", "s3://B/x", "s3://bucket//x", "s3://bucket/../x", "s3://a:b@bucket/x"]
+)
+def test_an_s3_root_that_is_none_is_refused(root: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """By the commands with Spark before it starts, and by those without."""
+    for words in (["ingest"], ["query", "--sql", "SELECT 1"], ["name", "--topic", "/a/1/b"]):
+        assert main(["archive", *words, "--out", root]) == 1
+        assert "no bucket with a prefix" in capsys.readouterr().err
 
 
 def test_each_key_of_the_configuration_refuses_one(capsys: pytest.CaptureFixture[str]) -> None:

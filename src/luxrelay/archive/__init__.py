@@ -10,16 +10,19 @@ if TYPE_CHECKING:
     from luxrelay.archive.completeness import audit
     from luxrelay.archive.names import create_views
     from luxrelay.archive.pipeline import ingest
+    from luxrelay.archive.query import ArchiveReader
     from luxrelay.archive.recovery import restore
     from luxrelay.archive.reporting import report
     from luxrelay.archive.session import ArchiveSession, register_source
-    from luxrelay.archive.upkeep import compact, retain
+    from luxrelay.archive.upkeep import compact, erase, retain
 
 __all__ = [
+    "ArchiveReader",
     "ArchiveSession",
     "audit",
     "compact",
     "create_views",
+    "erase",
     "ingest",
     "register_source",
     "report",
@@ -28,10 +31,12 @@ __all__ = [
 ]
 
 _HOMES = {
+    "ArchiveReader": "query",
     "ArchiveSession": "session",
     "audit": "completeness",
     "compact": "upkeep",
     "create_views": "names",
+    "erase": "upkeep",
     "ingest": "pipeline",
     "register_source": "session",
     "report": "reporting",

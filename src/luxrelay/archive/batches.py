@@ -4,18 +4,17 @@ Theory of operation
 -------------------
 *Decides* what a batch that runs again may write, and when a batch has to be merged.
 *Does not know* where rows come from and how far a run goes (`pipeline`).
-A batch is one Spark job: its tasks read, check and write files (`part_files`). Here these become
-part of the tables: one Delta commit for raw rows, one for messages, one for rejects when there are
-any.
+Executors read and check the rows once (``mapInArrow``), Spark keeps them for the batch, and each
+table that has rows in it gets one commit of its finished rows (`finished_rows`).
 *Exactly once*: a batch carries the checkpoint's name and its number into the table's log; a table
 that has a batch is left out when it runs again after a crash. Within one checkpoint a sequence is
 read once, so appending is enough. When a checkpoint was lost and the archive reads again from the
-relays, reads a gap again, or has also read segment files, a batch that has a slot of which the
-tables know is merged by each table's key instead (`merging`).
+relays, reads a gap again, or has also read segment files, the same rows are merged by each
+table's key instead.
 *Bounds*: none of its own; a batch is as large as the source's limit.
-*What else to change when you change this*: `part_files`, `merging`, `completeness`.
+*What else to change when you change this*: `finished_rows`, `completeness`.
 
-Source: 21-52; decisions J8, J11, P42.
+Source: 21-52; decisions J8, J11, P42, P91.
 """
 
 from __future__ import annotations
@@ -23,21 +22,55 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
+from luxrelay.archive.commits import (
+    Txn,
+    append,
+    configured,
+    inserting,
+    merge,
+    on_days,
+    spark_errors,
+)
 from luxrelay.archive.decode import checker
+from luxrelay.archive.finished_rows import (
+    ANOTHER_COPY,
+    admitted,
+    messages_of,
+    passed_of,
+    rejects_of,
+    served_of,
+)
 from luxrelay.archive.folder import ArchiveFolder
-from luxrelay.archive.merging import by_slot, holds_any, holds_or_shares, merge_batch
-from luxrelay.archive.part_files import PARTS_DDL, Check, PartReport, PartWriter
-from luxrelay.archive.rules import CODE_EPHEMERAL, CODE_ERASED, ArchiveRules
-from luxrelay.archive.schema import CODE_UNREAD, RAW, WRITTEN
-from luxrelay.archive.tables import append_files, erased_senders, has_batch
-from luxrelay.archive.task_source import ReadingCheck, delivers_tasks, held_tasks, read_tasks
+from luxrelay.archive.jvm_errors import carry
+from luxrelay.archive.rules import CODE_EPHEMERAL, CODE_ERASED, PASSED_CODES, ArchiveRules
+from luxrelay.archive.schema import CHECKED, CODE_UNREAD, MESSAGES, PASSED, REJECTS, SERVED, Table
+from luxrelay.archive.tables import erased_senders
+from luxrelay.archive.task_source import Check, ReadingCheck, delivers_tasks
+from luxrelay.errors import ArchiveError, LuxRelayError
 
 if TYPE_CHECKING:
+    import pyarrow as pa
     from pyspark.sql import DataFrame
+
+_UNIQUE: Final = (
+    "header", "blob", "blob_commitment", "signature", "header_hash", "digest", "message_id",
+    "content_id", "timestamp", "received_at", "expires_at", "sidecar",
+)  # fmt: skip
+"""Columns whose values hardly repeat: a dictionary of them would be built and thrown away."""
+_WRITING: Final = {
+    # A batch is kept for seconds, and is mostly hashes.
+    "spark.sql.inMemoryColumnarStorage.compressed": "false",
+    # Parquet looks at its size after 100 rows, which may be 200 MiB.
+    "parquet.page.size.row.check.min": "4",
+    "parquet.block.size": str(32 * 1024 * 1024),
+    **{f"parquet.enable.dictionary#{name}": "false" for name in _UNIQUE},
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +105,8 @@ class BatchCounts:
     """Valid rows whose class says that they are not archived."""
     erased: int = 0
     """Rows of erased senders."""
+    rejected_by_relay: dict[str, int] = field(default_factory=dict)
+    """Rejected rows."""
 
 
 class StreamStoppedError(Exception):
@@ -87,6 +122,7 @@ class BatchWriter:
     batches: list[BatchReport] = field(default_factory=list)
     rows_by_relay: Counter[str] = field(default_factory=Counter)
     rejected_by_code: Counter[int] = field(default_factory=Counter)
+    rejected_by_relay: Counter[str] = field(default_factory=Counter)
     unread: Counter[str] = field(default_factory=Counter)
     ephemeral: int = 0
     """Valid rows whose class says that they are not archived."""
@@ -100,8 +136,6 @@ class BatchWriter:
     """Set by us, between two batches, when it is to end."""
     again: bool = False
     """The rows may have been read before: merge them instead of appending."""
-    rereads: bool = False
-    """As of `BatchTables`."""
     rules: ArchiveRules = field(default_factory=ArchiveRules)
     """What rows are checked by."""
 
@@ -113,7 +147,6 @@ class BatchWriter:
             rules=replace(self.rules, erased=erased_senders(self.folder)),
             barred=tuple(self.barred),
             again=self.again,
-            rereads=self.rereads,
         )
 
     def write(self, raw: DataFrame, batch: int) -> None:
@@ -127,6 +160,7 @@ class BatchWriter:
         self.batches.append(counts.report)
         self.rows_by_relay.update(counts.rows_by_relay)
         self.rejected_by_code.update(counts.rejected_by_code)
+        self.rejected_by_relay.update(counts.rejected_by_relay)
         self.unread.update(counts.unread)
         self.ephemeral += counts.ephemeral
         self.erased += counts.erased
@@ -148,8 +182,6 @@ class BatchTables:
     """Namespaces that were erased: nothing of them is taken up."""
     again: bool = False
     """The rows may have been read before: merge them instead of appending."""
-    rereads: bool = False
-    """Tasks read files, so that reading twice costs less than a way through Spark."""
 
     @property
     def check(self) -> Check:
@@ -164,16 +196,19 @@ class BatchTables:
             batch: Its number in the checkpoint.
 
         Raises:
-            ArchiveError: ``archive.failed``: a file cannot be written, or is not where executors
-                said that they wrote it.
+            ArchiveError: ``archive.failed``: Delta refuses a commit; ``archive.busy``: the lease is
+                lost.
 
         """
         began = time.monotonic()
-        now_ms = int(time.time() * 1000)
-        if self.again or self.folder.marker.checkpoints > 1:
-            groups, messages = self._take_again(raw, now_ms)
-        else:
-            groups, messages = self._append(raw, now_ms, batch)
+        try:
+            with spark_errors("a batch"), configured(raw.sparkSession, _WRITING):
+                groups, messages = self._write(raw, batch)
+        except LuxRelayError as error:
+            raise carry(error) from None  # Spark has called, and hands on a text
+        bad: Counter[str] = Counter()
+        for relay, code, number in groups:
+            bad[relay] += number if code > 0 else 0
         served, rejected, unread, ephemeral = count_rows(groups)
         report = BatchReport(
             batch=batch,
@@ -189,55 +224,74 @@ class BatchTables:
             unread=unread,
             ephemeral=ephemeral,
             erased=sum(number for _, code, number in groups if code == CODE_ERASED),
+            rejected_by_relay=dict(+bad),
         )
 
-    def _take_again(self, raw: DataFrame, now_ms: int) -> _Counted:
-        """Append rows of slots that the archive has not seen; merge a batch that has any other.
-
-        Needs no number in a log: a batch that runs again is one that has been seen. Tasks that
-        read files write what they read themselves, unless two have rows of one slot: these have to
-        come together, through Spark.
-        """
-        if delivers_tasks(raw):
-            if self.rereads:
-                raw = held_tasks(raw)
-                if not holds_or_shares(self.folder, raw):
-                    return self._append(raw, now_ms, None)
-            raw = raw.mapInArrow(read_tasks, RAW.plain_ddl())
-        raw = raw.persist()  # it is looked through before it is written
+    def _write(self, raw: DataFrame, batch: int) -> tuple[list[tuple[str, int, int]], int]:
+        """Return rows by relay and code, and how many messages there are."""
+        check = ReadingCheck(self.check) if delivers_tasks(raw) else self.check
+        checked = raw.mapInArrow(partial(_beside, self.folder, check), CHECKED.plain_ddl())
+        # Several actions follow, and each would read the relays again.
+        checked = admitted(checked, self.barred, int(time.time() * 1000)).persist()
         try:
-            if not holds_any(self.folder, raw):
-                return self._append(by_slot(raw), now_ms, None)
-            return merge_batch(
-                self.folder, raw, check=self.check, barred=self.barred, now_ms=now_ms
-            )
+            groups = [tuple(row) for row in checked.groupBy("relay", "code").count().collect()]
+            codes = {code for _, code, _ in groups}
+            good = sum(number for _, code, number in groups if code == 0)
+            messages = good
+            if good > 1:
+                messages = checked.where("code = 0").select("content_id").distinct().count()
+            if max(codes, default=-1) >= 0:
+                self._add(served_of(checked), SERVED, batch, checked)
+            if good:
+                self._add(messages_of(checked, copies=messages < good), MESSAGES, batch, checked)
+            if max(codes, default=0) > 0:
+                self._add(rejects_of(checked), REJECTS, batch, checked)
+            if codes.intersection(PASSED_CODES):
+                self._add(passed_of(checked), PASSED, batch, checked)
         finally:
-            raw.unpersist()
+            checked.unpersist()
+        return groups, messages
 
-    def _append(self, raw: DataFrame, now_ms: int, batch: int | None) -> _Counted:
-        """Let executors write files, and commit them where the batch is not in the log."""
-        mark = None if batch is None else (self.folder.marker.checkpoint, batch)
-        write = PartWriter(
-            folder=self.folder.path.resolve(),
-            check=ReadingCheck(self.check) if delivers_tasks(raw) else self.check,
-            now_ms=now_ms,
-            barred=self.barred,
-            distinct=mark is None,
-            written=frozenset(
-                table.name for table in WRITTEN if mark and has_batch(self.folder, table, *mark)
-            ),
+    def _add(self, rows: DataFrame, table: Table, batch: int, checked: DataFrame) -> None:
+        marker = self.folder.marker
+        if not self.again and marker.checkpoints == 1:
+            append(rows, self.folder, table, Txn(marker.checkpoint, batch))
+            return
+        # Needs no number in a log: a batch that runs again is one that has been seen.
+        clauses = f"WHEN NOT MATCHED THEN {inserting(table)}"
+        if table is MESSAGES:
+            clauses = f"{ANOTHER_COPY} {clauses}"
+        else:
+            rows = rows.dropDuplicates(list(table.key))
+        merge(rows, self.folder, table, _bounds(checked, table), clauses)
+
+
+def _beside(
+    folder: ArchiveFolder, check: Check, batches: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    """Check rows on an executor that sees the archive: Spark would write to any folder's name."""
+    if isinstance(folder.checkpoint, Path) and not folder.checkpoint.is_dir():
+        raise carry(
+            ArchiveError(
+                "an executor does not see the archive's folder",
+                where=str(folder.path),
+                hint="name a folder that the driver and every executor share, or an s3:// root",
+                code="archive.failed",
+            )
         )
-        parts = raw.mapInArrow(write, PARTS_DDL).collect()
-        made = PartReport.total(PartReport.decode(part) for (part,) in parts)
-        for table in WRITTEN:
-            files = [file for file in made.files if file.table == table.name]
-            if files:
-                append_files(self.folder, table, files, mark)
-        return list(made.counts), made.messages
+    return check(batches)
 
 
-_Counted = tuple[list[tuple[str, int, int]], int]
-"""Rows by relay and code, and how many messages there are."""
+def _bounds(checked: DataFrame, table: Table) -> list[str]:
+    """Return conditions that the known rows of a batch fulfil, so that Delta opens few files."""
+    if table is MESSAGES:
+        sums = ("min(seq)", "max(seq)", "collect_set(date)")
+        ((low, high, days),) = checked.where("code = 0").selectExpr(*sums).collect()
+        return [f"t.seq BETWEEN {low} AND {high}", on_days(days, "t.date")]
+    if table is SERVED:
+        ((low, high),) = checked.selectExpr("min(served_seq)", "max(served_seq)").collect()
+        return [f"(t.seq IS NULL OR t.seq BETWEEN {low or 0} AND {high or 0})"]
+    return []
 
 
 def count_rows(

@@ -11,25 +11,25 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from luxrelay.archive.commits import read_table, spark_errors
 from luxrelay.archive.derived import gap_rows
 from luxrelay.archive.folder import ArchiveFolder, open_folder
 from luxrelay.archive.gaps import above, beside, reached, rejected_heads
-from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.missing_reasons import passed_spans, rejected_codes, rejected_tops
 from luxrelay.archive.offsets import Span
 from luxrelay.archive.options import SourceOptions
 from luxrelay.archive.relays import list_heads
+from luxrelay.archive.root import Root
 from luxrelay.archive.rules import ArchiveRules
-from luxrelay.archive.schema import GAPS, MESSAGES, REJECTS, Table
+from luxrelay.archive.schema import GAPS, MESSAGES, REJECTS
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.tables import retired
 from luxrelay.sync.heads import PeerHead
 
 if TYPE_CHECKING:
-    from pyspark.sql import DataFrame, SparkSession
+    from pyspark.sql import SparkSession
 
 NAMESPACES_MAX: Final = 100_000
 """Namespaces listed one by one; beyond, the report says that it is cut."""
@@ -149,7 +149,7 @@ class AuditReport:
 def audit(
     session: ArchiveSession,
     *,
-    out: Path,
+    out: Root,
     relays: Sequence[str] = (),
     tls: Mapping[str, str] | None = None,
     rules: ArchiveRules | None = None,
@@ -169,16 +169,12 @@ def audit(
         SyncUnreachableError: relays were given and none of them answers.
 
     """
-    from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
-
     folder = open_folder(out)
     heads, unreachable = _heads(relays, tls or {})
-    try:
+    with spark_errors("audit"):
         namespaces, found, cut = _sequences(session.spark, folder)
         by_relays = _by_relays(session.spark, folder)
         rejected = _rejected(session.spark, folder)
-    except PySparkException as error:
-        raise failure(error, "audit") from None
     absent = _absences(folder, namespaces, found)
     behind = _behind(namespaces, heads, retired(folder), rules or ArchiveRules(), absent.read)
     gaps = _located(absent.gaps, heads)
@@ -200,10 +196,6 @@ def audit(
     )
 
 
-def _table(spark: SparkSession, folder: ArchiveFolder, table: Table) -> DataFrame:
-    return spark.read.format("delta").load(str(folder.table(table)))
-
-
 def _holes_max(folder: ArchiveFolder) -> int:
     """Return how many holes of a namespace are looked at; those made on purpose come on top."""
     passed = Counter(span.namespace for span in passed_spans(folder))
@@ -219,7 +211,7 @@ def _sequences(
 
     if not folder.has_table(MESSAGES):
         return [], [], False
-    rows = _table(spark, folder, MESSAGES).select("namespace_id", "seq", "content_id")
+    rows = read_table(spark, folder, MESSAGES).select("namespace_id", "seq", "content_id")
     slots = (
         rows.repartition("namespace_id")
         .groupBy("namespace_id", "seq")
@@ -306,14 +298,14 @@ def _absences(
 def _by_relays(spark: SparkSession, folder: ArchiveFolder) -> list[tuple[tuple[str, ...], int]]:
     if not folder.has_table(MESSAGES):
         return []
-    counted = _table(spark, folder, MESSAGES).groupBy("relays").count().collect()
+    counted = read_table(spark, folder, MESSAGES).groupBy("relays").count().collect()
     return [(tuple(names), count) for names, count in counted]
 
 
 def _rejected(spark: SparkSession, folder: ArchiveFolder) -> dict[int, int]:
     if not folder.has_table(REJECTS):
         return {}
-    counted = _table(spark, folder, REJECTS).groupBy("code").count().collect()
+    counted = read_table(spark, folder, REJECTS).groupBy("code").count().collect()
     return dict(sorted((code, count) for code, count in counted))
 
 

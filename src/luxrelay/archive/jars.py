@@ -1,10 +1,12 @@
-"""The Delta jars that Spark needs: where they lie, and how they get there.
+"""The jars that Spark needs: where they lie, and how they get there.
 
 `python -m luxrelay.archive.jars` fills the folder once, by Maven when it is installed, else by
 the Ivy that Spark carries; a second run finds everything in place and returns at once.
 
 Only jars of the group ``io.delta`` are taken: Spark brings everything else they need, and its own
 resolver fails on the whole when one foreign jar of a half-filled local repository is missing.
+With ``--s3`` the folder ``s3`` beside them gets Hadoop's S3A with the few modules of the AWS SDK
+that it calls: 16 MB, where the SDK's bundle has 654 MiB.
 """
 
 from __future__ import annotations
@@ -15,9 +17,10 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from luxrelay.archive.java import find_java
 from luxrelay.errors import ArchiveError
@@ -43,16 +46,29 @@ FOLDER_VARIABLE: Final = "LUXRELAY_JARS"
 FETCH_S: Final = 600
 """Longest that Maven may take, seconds."""
 _LOG_TAIL: Final = 400
-_POM: Final = f"""<project>
-  <modelVersion>4.0.0</modelVersion>
-  <groupId>luxrelay</groupId><artifactId>jars</artifactId><version>1</version>
-  <dependencies><dependency>
-    <groupId>io.delta</groupId>
-    <artifactId>{ARTIFACT}</artifactId>
-    <version>{DELTA_VERSION}</version>
-  </dependency></dependencies>
-</project>
-"""
+_AWS: Final = ("s3-transfer-manager", "sts", "kms", "apache-client", "netty-nio-client")
+S3_JAR: Final = "hadoop-aws-3.5.0.jar"
+"""Of the Hadoop that Spark 4.2 carries."""
+
+
+class _Packages(NamedTuple):
+    """What is asked of a Maven repository."""
+
+    coordinates: tuple[str, ...]
+    groups: str
+    """Beginnings of the groups whose jars are taken; Spark has the others."""
+    excludes: str
+    """What is not resolved, as Ivy's globs; Maven heeds those without a star."""
+
+
+_DELTA: Final = _Packages((COORDINATE,), "io.delta", EXCLUDES)
+_S3: Final = _Packages(
+    ("org.apache.hadoop:hadoop-aws:3.5.0", *(f"software.amazon.awssdk:{x}:2.59.7" for x in _AWS)),
+    "org.apache.hadoop,software.amazon,org.reactivestreams",
+    "software.amazon.awssdk:bundle,software.amazon.awssdk:apache5-client,"
+    "org.wildfly.openssl:wildfly-openssl,io.netty:*,org.slf4j:*,org.apache.httpcomponents:*,"
+    "commons-*:*",
+)
 
 
 def jar_folders(environ: Mapping[str, str] | None = None) -> list[Path]:
@@ -84,34 +100,70 @@ def fill_folder(folder: Path, *, maven: str | None = None, ivy: bool = True) -> 
         ArchiveError: neither way brought the jars.
 
     """
-    present = find_jars([folder])
-    if present:
+    if present := find_jars([folder]):
         return present
+    with _fetched(_DELTA, JAR_NAMES, folder, maven, ivy=ivy) as work:
+        # One rename a jar: a reader sees a whole jar or none.
+        return [(work / name).replace(folder / name) for name in JAR_NAMES]
+
+
+def find_s3_jars(folders: Sequence[Path]) -> list[Path]:
+    """Return the jars for ``s3://`` of the first folder that has them; an empty list without."""
+    whole = (folder / "s3" for folder in folders if (folder / "s3" / S3_JAR).is_file())
+    return next((sorted(folder.glob("*.jar")) for folder in whole), [])
+
+
+def fill_s3_folder(folder: Path, *, maven: str | None = None, ivy: bool = True) -> list[Path]:
+    """Return the jars for ``s3://`` below ``folder``; arguments and errors of `fill_folder`."""
+    if not find_s3_jars([folder]):
+        with _fetched(_S3, [S3_JAR], folder / "s3", maven, ivy=ivy) as work:
+            # The one that is looked for comes last.
+            for jar in sorted(work.glob("*.jar"), key=lambda jar: jar.name == S3_JAR):
+                jar.replace(folder / "s3" / jar.name)
+    return find_s3_jars([folder])
+
+
+@contextmanager
+def _fetched(
+    packages: _Packages, names: Sequence[str], folder: Path, maven: str | None, *, ivy: bool
+) -> Iterator[Path]:
+    """Yield a temporary folder in ``folder`` that has the jars of some packages."""
     folder.mkdir(parents=True, exist_ok=True)
     failures: list[str] = []
-    with tempfile.TemporaryDirectory(prefix=".jars-", dir=folder) as name:
-        work = Path(name)
-        for fetch, wanted in ((_by_maven, bool(maven)), (_by_ivy, ivy)):
-            if not wanted:
-                continue
-            failure = fetch(work, maven or "")
-            jars = [work / jar for jar in JAR_NAMES]
-            if all(jar.is_file() for jar in jars):
-                # One rename a jar: a reader sees a whole jar or none.
-                return [jar.replace(folder / jar.name) for jar in jars]
-            failures.append(failure)
+    for fetch, wanted in ((_by_maven, bool(maven)), (_by_ivy, ivy)):
+        if wanted:
+            with tempfile.TemporaryDirectory(prefix=".jars-", dir=folder) as work:
+                failures.append(fetch(packages, Path(work), maven or ""))
+                if all(Path(work, name).is_file() for name in names):
+                    yield Path(work)
+                    return
     raise ArchiveError(
-        "the Delta jars cannot be fetched: " + "; ".join(failures or ["no way to fetch them"]),
-        where=COORDINATE,
+        "the jars cannot be fetched: " + "; ".join(failures or ["no way to fetch them"]),
+        where=packages.coordinates[0],
         hint=f"connect to a Maven repository, or put the jars into {folder}",
     )
 
 
-def _by_maven(work: Path, maven: str) -> str:
+def _pom(packages: _Packages) -> str:
+    def named(coordinate: str) -> str:
+        tags = zip(("groupId", "artifactId", "version"), coordinate.split(":"), strict=False)
+        return "".join(f"<{tag}>{value}</{tag}>" for tag, value in tags)
+
+    plain = (each for each in packages.excludes.split(",") if "*" not in each)
+    left_out = "".join(f"<exclusion>{named(each)}</exclusion>" for each in plain)
+    wanted = "".join(
+        f"<dependency>{named(each)}<exclusions>{left_out}</exclusions></dependency>"
+        for each in packages.coordinates
+    )
+    head = f"<modelVersion>4.0.0</modelVersion>{named('luxrelay:jars:1')}"
+    return f"<project>{head}<dependencies>{wanted}</dependencies></project>"
+
+
+def _by_maven(packages: _Packages, work: Path, maven: str) -> str:
     pom = work / "pom.xml"
-    pom.write_text(_POM, encoding="utf-8")
-    goal = "dependency:copy-dependencies"
-    options = ["-DincludeScope=runtime", "-DincludeGroupIds=io.delta", f"-DoutputDirectory={work}"]
+    pom.write_text(_pom(packages), encoding="utf-8")
+    goal, groups = "dependency:copy-dependencies", f"-DincludeGroupIds={packages.groups}"
+    options = ["-DincludeScope=runtime", groups, f"-DoutputDirectory={work}"]
     try:
         done = subprocess.run(  # noqa: S603  # mvn from PATH; nothing of the command is foreign
             [maven, "-q", "-B", "-f", str(pom), goal, *options],
@@ -125,7 +177,7 @@ def _by_maven(work: Path, maven: str) -> str:
     return f"Maven: {(done.stdout + done.stderr).strip()[-_LOG_TAIL:]}"
 
 
-def _by_ivy(work: Path, _maven: str) -> str:
+def _by_ivy(packages: _Packages, work: Path, _maven: str) -> str:
     """Let spark-submit resolve the packages while it starts, and end it before a session."""
     try:
         find_java()
@@ -138,8 +190,9 @@ def _by_ivy(work: Path, _maven: str) -> str:
         return f"Ivy: {error}"
     log = work / "ivy.log"
     conf = SparkConf(loadDefaults=False)
-    conf.set("spark.jars.ivy", str(work / "ivy")).set("spark.jars.packages", COORDINATE)
-    conf.set("spark.jars.excludes", EXCLUDES)
+    conf.set("spark.jars.ivy", str(work / "ivy"))
+    conf.set("spark.jars.packages", ",".join(packages.coordinates))
+    conf.set("spark.jars.excludes", packages.excludes)
     with log.open("wb") as sink:
         try:
             gateway = launch_gateway(  # type: ignore[no-untyped-call]  # PySpark's
@@ -150,8 +203,9 @@ def _by_ivy(work: Path, _maven: str) -> str:
         gateway.shutdown()
         gateway.proc.stdin.close()
         gateway.proc.wait(timeout=FETCH_S)
-    for jar in (work / "ivy" / "jars").glob("io.delta_*.jar"):
-        shutil.move(jar, work / jar.name.removeprefix("io.delta_"))
+    for jar in (work / "ivy" / "jars").glob("*.jar"):
+        if jar.name.startswith(tuple(packages.groups.split(","))):
+            shutil.move(jar, work / jar.name.partition("_")[2])
     return "Ivy: a jar is missing from what it resolved"
 
 
@@ -163,14 +217,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--folder", type=Path, default=jar_folders()[0], help="where they go")
     parser.add_argument("--without-maven", action="store_true", help="use Spark's resolver")
+    parser.add_argument("--s3", action="store_true", help="also those for archives at s3://")
     given = parser.parse_args(arguments)
     maven = None if given.without_maven else shutil.which("mvn")
     try:
         jars = fill_folder(given.folder, maven=maven)
+        more = f" and {len(fill_s3_folder(given.folder, maven=maven))} for S3" if given.s3 else ""
     except ArchiveError as error:
         sys.stderr.write(f"{error}\n")
         return 1
-    sys.stdout.write(f"{len(jars)} jars of Delta {DELTA_VERSION} in {given.folder}\n")
+    sys.stdout.write(f"{len(jars)} jars of Delta {DELTA_VERSION}{more} in {given.folder}\n")
     return 0
 
 

@@ -17,6 +17,17 @@ from luxrelay.errors import ArchiveError, LuxRelayError
 _MARK: Final = "luxrelay-error "
 _NOTE: Final = re.compile(re.escape(_MARK) + r"(\{.*\})")
 _FAILED_HINT: Final = "run it again: what was written stays and is not written twice"
+_DELTA: Final = re.compile(r"\[DELTA_[A-Z_.]+\] .*")
+_HINTS: Final = (
+    (
+        "DELTA_VIOLATE_CONSTRAINT|DELTA_CANNOT_MODIFY_APPEND_ONLY",
+        "a rule that was set on the table forbids it; change the rule, then run it again",
+    ),
+    (
+        r"S3AFileSystem not found",
+        "Spark needs hadoop-aws for s3://: python -m luxrelay.archive.jars --s3",
+    ),
+)
 _CAUSE_CHARS: Final = 400
 _TEXT_MAX: Final = 1_000
 """Characters of each part that travel."""
@@ -58,8 +69,13 @@ def failure(error: Exception, what: str) -> LuxRelayError:
     """
     text = str(error)
     lines = [line.strip() for line in text.splitlines() if line.strip()]
+    # Delta's own words, else the first line that is more than py4j's "An error occurred".
+    said = _DELTA.search(text)
+    causes = [line for line in lines if not line.startswith("An error occurred while calling")]
+    cause = said[0] if said else causes[0].lstrip(": ") if causes else type(error).__name__
+    hint = next((hint for words, hint in _HINTS if re.search(words, text)), _FAILED_HINT)
     return recover(text) or ArchiveError(
-        f"Spark ended {what} with an error: {lines[0][:_CAUSE_CHARS] if lines else type(error)}",
-        hint=_FAILED_HINT,
+        f"Spark ended {what} with an error: {cause[:_CAUSE_CHARS]}",
+        hint=hint,
         code="archive.failed",
     )

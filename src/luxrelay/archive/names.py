@@ -11,12 +11,15 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay.archive.folder import open_folder, writing
-from luxrelay.archive.schema import PEOPLE, TABLES, TOPICS
-from luxrelay.archive.tables import all_rows, erased_senders, prepare_tables, upsert_rows
+import pyarrow as pa
+
+from luxrelay.archive.commits import read_table
+from luxrelay.archive.folder import ArchiveFolder, open_folder, writing
+from luxrelay.archive.root import Root
+from luxrelay.archive.schema import PEOPLE, TABLES, TOPICS, Row, Table
+from luxrelay.archive.tables import all_rows, changing, erased_senders, open_table, prepare_tables
 from luxrelay.bus import VerifyKey, sender_address, topic_namespace
 from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.errors import ArchiveArgumentError, KeyFormatError
@@ -51,7 +54,7 @@ CHAT_IN_DELTA_RS: Final = _CHAT.format(
 
 
 def add_names(
-    out: Path, *, topics: Iterable[str] = (), people: Mapping[bytes, str] | None = None
+    out: Root, *, topics: Iterable[str] = (), people: Mapping[bytes, str] | None = None
 ) -> None:
     """Note names in the archive at ``out``; a sender's new name replaces the old. Needs no Java.
 
@@ -85,9 +88,20 @@ def add_names(
                 "the sender was erased", where=min(gone).hex(), hint="take it off the list"
             )
         prepare_tables(folder)
-        upsert_rows(folder, TOPICS, rooms)
+        _upsert(folder, TOPICS, rooms)
         rows = [{"sender_address": key, "name": name, **stamp} for key, name in people.items()]
-        upsert_rows(folder, PEOPLE, rows)
+        _upsert(folder, PEOPLE, rows)
+
+
+def _upsert(folder: ArchiveFolder, table: Table, rows: list[Row]) -> None:
+    """Merge rows by delta-rs's own writer, which keeps to a table's rules or refuses it."""
+    if rows:
+        (key,) = table.key
+        source = pa.Table.from_pylist([*{x[key]: x for x in rows}.values()], schema=table.arrow())
+        folder.require_lease()
+        with changing(folder, table):
+            merging = open_table(folder, table).merge(source, f"t.{key} = s.{key}", "s", "t")
+            merging.when_matched_update_all().when_not_matched_insert_all().execute()
 
 
 def address_of(text: str) -> bytes:
@@ -111,7 +125,7 @@ def address_of(text: str) -> bytes:
     return sender_address(value)
 
 
-def addresses_of(out: Path, senders: Iterable[str]) -> list[bytes]:
+def addresses_of(out: Root, senders: Iterable[str]) -> list[bytes]:
     """Return the addresses of senders who are given in hex or by name, ascending.
 
     Raises:
@@ -134,21 +148,21 @@ def addresses_of(out: Path, senders: Iterable[str]) -> list[bytes]:
     return sorted(found)
 
 
-def create_views(spark: SparkSession, out: Path | str) -> None:
+def create_views(spark: SparkSession, out: Root) -> None:
     """Make each table of an archive, and ``chat``, a temporary view of a Spark with Delta.
 
     ``chat`` has ``sent_at`` (TIMESTAMP), ``room``, ``sender``, ``text``, ``date``, ``seq`` and
     ``content_id``. What has no name is shown in hex; ``text`` is null unless the payload is UTF-8.
 
     Raises:
-        ArchiveArgumentError: ``out`` is a URI.
+        ArchiveArgumentError: ``out`` is a URI of another scheme than ``s3``.
         ArchiveError: ``archive.foreign``: there is no archive.
 
     """
-    folder = open_folder(Path(out))
+    folder = open_folder(out)
     for table in TABLES:
         if folder.has_table(table):
-            frame = spark.read.format("delta").load(str(folder.table(table).resolve()))
+            frame = read_table(spark, folder, table)
         else:  # an older archive, and a reader changes nothing
             frame = spark.createDataFrame([], table.plain_ddl())
         frame.createOrReplaceTempView(table.name)

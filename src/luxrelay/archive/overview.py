@@ -20,8 +20,9 @@ from luxrelay.archive.completeness import AuditReport
 from luxrelay.archive.derived import gap_rows
 from luxrelay.archive.folder import ArchiveFolder, open_folder
 from luxrelay.archive.reporting import ReportTable, RunReport, Tile
+from luxrelay.archive.root import Root
 from luxrelay.archive.schema import MESSAGES, MINUTES, NAMESPACES, SENDERS, Table
-from luxrelay.archive.tables import file_counts, open_table
+from luxrelay.archive.tables import file_counts, table_rows
 from luxrelay.archive.upkeep import KEEP_DAYS
 from luxrelay.bus.policy import RetentionClass
 
@@ -32,7 +33,7 @@ POINTS_MAX: Final = 600
 FORECAST_DAYS: Final = (1, 7, 30, 90)
 
 
-def overview(out: Path, audit: AuditReport | None = None, now_ms: int | None = None) -> RunReport:
+def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = None) -> RunReport:
     """Return the page about the archive at ``out``.
 
     Args:
@@ -71,10 +72,11 @@ def overview(out: Path, audit: AuditReport | None = None, now_ms: int | None = N
         ),
         Tile(label="Files", value=f"{sum(file_counts(folder, MESSAGES).values()):,}"),
     )
+    name = folder.path.resolve().name if isinstance(folder.path, Path) else folder.path
     when = f"{datetime.fromtimestamp(now / 1000, UTC):%Y-%m-%d at %H:%M:%S}"
     return RunReport(
         title="LuxRelay archive",
-        summary=f"The folder {out.resolve().name} as it was on {when} UTC.",
+        summary=f"The folder {name} as it was on {when} UTC.",
         tiles=tiles,
         throughput=_lines(minutes),
         audit=audit,
@@ -162,8 +164,7 @@ def _top(
 def _forecast(folder: ArchiveFolder, now_ms: int) -> ReportTable:
     """Return what will be past its class in some days, when nothing new comes."""
     columns = ["date", "retention", "blob_len"]
-    dataset = open_table(folder, MESSAGES).to_pyarrow_dataset()
-    held = pa.TableGroupBy(dataset.to_table(columns=columns), ["date", "retention"]).aggregate(
+    held = pa.TableGroupBy(table_rows(folder, MESSAGES, columns), ["date", "retention"]).aggregate(
         [("blob_len", "sum"), ("blob_len", "count")]
     )
     today = datetime.fromtimestamp(now_ms / 1000, UTC).date()
@@ -213,7 +214,7 @@ def _lines(minutes: pa.Table) -> tuple[Series, ...]:
 
 
 def _read(folder: ArchiveFolder, table: Table) -> pa.Table:
-    return open_table(folder, table).to_pyarrow_table(columns=list(table.names))
+    return table_rows(folder, table, table.names)
 
 
 def _sum(rows: pa.Table, column: str) -> int:

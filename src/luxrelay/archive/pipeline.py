@@ -6,8 +6,8 @@ Theory of operation
 *Does not know* how relays are read (`source`), bytes are checked (`decode`), rows are written
 (`batches`), other tables are made (`derived`).
 One streaming query with ``Trigger.AvailableNow`` reads up to the heads of its start and ends. Each
-micro-batch goes once through Python on the executors, which parse, hash, verify and write, and is
-then committed (`batches`). After the last one the tables that are made from others are brought up
+micro-batch goes once through Python on the executors, which parse, hash and verify, and is then
+written by Spark (`batches`). After the last one the tables that are made from others are brought up
 to date (`derived`).
 *Exactly once*: a stream's batch has a number, and its range of sequences is on disk before it is
 read; the tables remember the numbers they have (`batches`).
@@ -33,50 +33,45 @@ Source: 21-52; 21-51; decisions J8, J11, P42.
 
 from __future__ import annotations
 
+import json
+import os
+import shutil
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Self
 
-from luxrelay.archive.batches import BatchReport, BatchWriter
+from luxrelay.archive.batches import BatchCounts, BatchReport, BatchTables, BatchWriter
+from luxrelay.archive.commits import Run, running
 from luxrelay.archive.derived import RefreshReport, refresh
-from luxrelay.archive.folder import (
-    ArchiveFolder,
-    committed_offsets,
-    open_folder,
-    require_local,
-    writing,
-)
+from luxrelay.archive.folder import ArchiveFolder, committed_offsets, reaching
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.offsets import RelayStanding
 from luxrelay.archive.options import HeadMode, ReadMode, SourceOptions
+from luxrelay.archive.relays import connect, relay_standings
+from luxrelay.archive.root import (
+    Location,
+    Root,
+    S3Path,
+    names_in,
+    require_local,
+    spark_path,
+    write_whole,
+)
 from luxrelay.archive.rules import ArchiveRules
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.statements import Statements, settle_finality
-from luxrelay.archive.tables import erased, prepare_tables, require_checkpoint
+from luxrelay.archive.tables import erased, require_checkpoint
 from luxrelay.bus import NamespaceId
-from luxrelay.errors import ArchiveError
-
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame, SparkSession
-    from pyspark.sql.streaming.readwriter import DataStreamReader
-import json
-import shutil
-from dataclasses import asdict
-from typing import TYPE_CHECKING, Self
-
-from luxrelay.archive.batches import BatchCounts, BatchTables
-from luxrelay.archive.folder import write_whole
+from luxrelay.errors import ArchiveError, SyncRemoteError, SyncUnreachableError
+from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.messages import Watermark
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
-
-from luxrelay.archive.relays import connect, relay_standings
-from luxrelay.errors import SyncRemoteError, SyncUnreachableError
-from luxrelay.sync.heads import PeerHead
-from luxrelay.sync.messages import Watermark
+    from pyspark.sql.streaming.readwriter import DataStreamReader
 
 BATCH: Final = 1_000
 """Watermarks told in one call."""
@@ -187,21 +182,30 @@ class BatchReports:
         self._writer = writer
 
     def __enter__(self) -> Self:
-        shutil.rmtree(self._path, ignore_errors=True)  # of a run that was killed
-        self._path.mkdir()
+        self._clear()  # of a run that was killed
         return self
 
     def __exit__(self, *_: object) -> None:
-        shutil.rmtree(self._path, ignore_errors=True)
+        self._clear()
+
+    def _clear(self) -> None:
+        if isinstance(self._path, S3Path):
+            with reaching(self._path):
+                for name in names_in(self._path):
+                    (self._path / name).unlink()
+        else:
+            shutil.rmtree(self._path, ignore_errors=True)
 
     def take(self) -> None:
         """Hand every report that is new to the writer, in order; each once."""
-        for path in sorted(self._path.glob("[0-9]*.json")):
-            self._writer.take(read_counts(path))
-            path.unlink()
+        with reaching(self._path):
+            for name in sorted(names_in(self._path)):
+                if name.removesuffix(".json").isdecimal():
+                    self._writer.take(read_counts(self._path / name))
+                    (self._path / name).unlink()
 
 
-def read_counts(path: Path) -> BatchCounts:
+def read_counts(path: Location) -> BatchCounts:
     """Return a report.
 
     Raises:
@@ -209,7 +213,7 @@ def read_counts(path: Path) -> BatchCounts:
 
     """
     try:
-        value = json.loads(path.read_text(encoding="utf-8"))
+        value = json.loads(path.read_bytes())
         codes = {int(code): number for code, number in value.pop("rejected_by_code").items()}
         report = BatchReport(**value.pop("report"))
         return BatchCounts(report=report, rejected_by_code=codes, **value)
@@ -254,7 +258,9 @@ class IngestReport:
     handoff: HandoffReport | None = None
     """What the relays were told; None when that was not wanted."""
     rejected_by_relay: dict[str, int] = field(default_factory=dict)
-    """Rejected rows by the relay that served them."""
+    """Rejected rows that each relay served."""
+    run_id: str = ""
+    """Its receipt in the table ``runs``, if it has changed a table."""
     standings: dict[str, RelayStanding] = field(default_factory=dict)
     """Where each relay that answered at the end of the run stands against the checkpoint."""
 
@@ -278,7 +284,7 @@ def ingest(
     session: ArchiveSession,
     *,
     relays: Sequence[str],
-    out: Path,
+    out: Root,
     namespaces: str = "all",
     read_mode: ReadMode = "all",
     heads: HeadMode = "contiguous",
@@ -301,7 +307,7 @@ def ingest(
     Args:
         session: A running Spark.
         relays: Addresses ``host:port`` of RelaySync services, 1 to 64.
-        out: The archive folder; made when absent.
+        out: The archive, a folder or ``s3://bucket/prefix``; made when absent.
         namespaces: ``all``, ids as hex with commas, or ``parent:<hex>``.
         read_mode: ``all`` reads each relay and counts copies, ``any`` reads one of them a range.
         heads: Read to the first hole (``contiguous``) or to the newest message (``latest``).
@@ -344,8 +350,8 @@ def ingest(
     } | dict(tls or {})
     checked = SourceOptions.parse(options)  # every mistake before anything is touched
     began, told = time.monotonic(), None
-    with writing(out) as folder:
-        prepare_tables(folder)
+    with running(session.spark, out, "ingest", create=True) as run:
+        folder = run.folder
         require_checkpoint(folder)
         barred = erased(folder)
         writer = BatchWriter(
@@ -359,11 +365,17 @@ def ingest(
         if handoff:
             announce(checked)  # before the first read, so that nothing goes meanwhile
         stream = session.spark.readStream.format("luxrelay").options(**options)
+        before = committed_offsets(folder.checkpoint)
         _run(stream, folder.checkpoint, writer)
+        offsets = committed_offsets(folder.checkpoint)
         if handoff:
-            told = hand_off(checked, committed_offsets(folder.checkpoint))
-        made = _derive(session.spark, folder, statements) if derived else None
-        standings = relay_standings(checked, committed_offsets(folder.checkpoint))
+            if writer.batches and isinstance(folder.path, Path):
+                os.sync()  # relays will delete, and Spark syncs no local file
+            told = hand_off(checked, offsets)
+        moved = {x: [before.get(x, 0), seq] for x, seq in offsets.items() if seq != before.get(x)}
+        run.details |= {"relays": checked.relays, "offsets": moved}
+        made = _finish(run, writer, statements, derived=derived)
+    standings = relay_standings(checked, offsets)
     return replace(_report(writer, time.monotonic() - began, made, told), standings=standings)
 
 
@@ -371,7 +383,7 @@ def ingest_segments(
     session: ArchiveSession,
     *,
     segments: Path,
-    out: Path,
+    out: Root,
     progress: Callable[[BatchReport], None] | None = None,
     rules: ArchiveRules | None = None,
     derived: bool = True,
@@ -386,7 +398,7 @@ def ingest_segments(
     Args:
         session: A running Spark.
         segments: A folder of segments (`segment_files`).
-        out: The archive folder; made when absent.
+        out: The archive, a folder or ``s3://bucket/prefix``; made when absent.
         progress: As in `ingest`.
         rules: As in `ingest`.
         derived: As in `ingest`.
@@ -399,21 +411,21 @@ def ingest_segments(
     """
     require_local(segments)
     began = time.monotonic()
-    with writing(out) as folder:
-        prepare_tables(folder)
+    with running(session.spark, out, "ingest", create=True) as run:
+        folder = run.folder
         writer = BatchWriter(
             folder,
             progress,
             barred=erased(folder),
             again=True,
-            rereads=True,
             stop=stop,
             rules=rules or ArchiveRules(),
         )
         stream = session.spark.readStream.format("luxrelay-segments")
         stream = stream.option("path", str(segments.resolve())).option("deliver", "tasks")
         _run(stream, folder.segments_checkpoint, writer)
-        made = _derive(session.spark, folder, statements) if derived else None
+        run.details["segments"] = str(segments.resolve())
+        made = _finish(run, writer, statements, derived=derived)
     return _report(writer, time.monotonic() - began, made, None)
 
 
@@ -430,10 +442,12 @@ def _report(
         erased=writer.erased,
         derived=made,
         handoff=told,
+        rejected_by_relay=dict(sorted(writer.rejected_by_relay.items())),
+        run_id=writer.folder.run_id,
     )
 
 
-def derive(session: ArchiveSession, *, out: Path) -> RefreshReport:
+def derive(session: ArchiveSession, *, out: Root) -> RefreshReport:
     """Bring the derived tables of an archive up to date, after runs that did not.
 
     Args:
@@ -444,26 +458,34 @@ def derive(session: ArchiveSession, *, out: Path) -> RefreshReport:
         ArchiveError: ``archive.foreign``, ``archive.busy`` or ``archive.failed``.
 
     """
-    open_folder(out)
-    with writing(out) as folder:
-        prepare_tables(folder)
-        return _derive(session.spark, folder)
+    with running(session.spark, out, "derive") as run:
+        return refresh(run)
 
 
-def _derive(
-    spark: SparkSession, folder: ArchiveFolder, statements: Statements | None = None
-) -> RefreshReport:
-    from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
+def _finish(
+    run: Run, writer: BatchWriter, statements: Statements | None, *, derived: bool
+) -> RefreshReport | None:
+    """Note what was read in the receipt, and bring the other tables up to date."""
+    run.details |= {
+        "batches": [batch.batch for batch in writer.batches],
+        "messages": sum(batch.messages for batch in writer.batches),
+        "rows": writer.rows_by_relay,
+        "rejected": writer.rejected_by_code,
+        "unread": writer.unread,
+        "rules": {
+            "bound_network": writer.rules.network,
+            "policies_of": [name.hex() for name in writer.rules.parents],
+        },
+    }
+    if not derived:
+        return None
+    made = refresh(run)
+    if statements is not None:
+        settle_finality(run, statements)
+    return made
 
-    try:
-        if statements is not None:
-            settle_finality(spark, folder, statements)
-        return refresh(spark, folder, int(time.time() * 1000))
-    except PySparkException as error:
-        raise failure(error, "ingest") from None
 
-
-def _run(reader: DataStreamReader, checkpoint: Path, writer: BatchWriter) -> None:
+def _run(reader: DataStreamReader, checkpoint: Location, writer: BatchWriter) -> None:
     from pyspark.sql.utils import is_remote  # noqa: PLC0415  # heavy; a session is here
 
     if not is_remote():
@@ -509,7 +531,7 @@ def run_when_started(run: Callable[[], None], begun: Callable[[], bool]) -> None
 
 def _stream(
     reader: DataStreamReader,
-    checkpoint: Path,
+    checkpoint: Location,
     write: Callable[[DataFrame, int], None],
     stopped: Callable[[], bool],
 ) -> None:
@@ -520,7 +542,8 @@ def _stream(
         query = (
             reader.load()
             .writeStream.foreachBatch(write)
-            .option("checkpointLocation", str(checkpoint))
+            .option("checkpointLocation", spark_path(checkpoint))
+            .queryName(f"luxrelay-ingest-{checkpoint.name}")
             .trigger(availableNow=True)
             .start()
         )

@@ -29,7 +29,6 @@ from dataclasses import dataclass, field, replace
 from datetime import date, timedelta
 from itertools import accumulate, pairwise
 from operator import gt, lt
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import pyarrow as pa
@@ -40,6 +39,7 @@ from luxrelay.archive.folder import ArchiveFolder, committed_offsets, open_folde
 from luxrelay.archive.missing_reasons import passed_spans
 from luxrelay.archive.names import CHAT_IN_DELTA_RS
 from luxrelay.archive.proofs import prove
+from luxrelay.archive.root import Root
 from luxrelay.archive.schema import (
     MAX_I64,
     MAX_TIMESTAMP_MS,
@@ -52,8 +52,8 @@ from luxrelay.archive.schema import (
     Table,
     prune_key,
 )
-from luxrelay.archive.snapshot import Snapshot, table_rows
-from luxrelay.archive.tables import all_rows, erased_senders, open_table, retired
+from luxrelay.archive.snapshot import Snapshot
+from luxrelay.archive.tables import all_rows, erased_senders, open_table, retired, table_rows
 from luxrelay.bus.header import ContentId, MsgHeader
 from luxrelay.bus.inclusion import InclusionProof, MessageProof, ServedCopy
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, ProofError
@@ -209,7 +209,7 @@ class ArchiveReader:
 
     """
 
-    def __init__(self, path: Path, *, page_bytes_max: int = 0) -> None:
+    def __init__(self, path: Root, *, page_bytes_max: int = 0) -> None:
         self._folder = open_folder(path)
         self._bytes_max = page_bytes_max
         self._table = Snapshot(self._folder)

@@ -9,26 +9,24 @@ Source: decisions P25, J8.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
 
 from luxrelay.archive.batches import BatchWriter
+from luxrelay.archive.commits import running
 from luxrelay.archive.derived import gap_rows, refresh
-from luxrelay.archive.folder import open_folder, writing
 from luxrelay.archive.gaps import GapRow, beside
-from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.offsets import Span, lost_spans, union_reach
 from luxrelay.archive.options import SourceOptions
 from luxrelay.archive.relays import list_heads, read_spans
+from luxrelay.archive.root import Root
 from luxrelay.archive.rules import ArchiveRules
 from luxrelay.archive.schema import RAW
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.tables import erased, prepare_tables
+from luxrelay.archive.tables import erased
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -58,7 +56,7 @@ class RefetchReport:
 def refetch(
     session: ArchiveSession,
     *,
-    out: Path,
+    out: Root,
     relays: Sequence[str],
     rules: ArchiveRules | None = None,
     tls: Mapping[str, str] | None = None,
@@ -81,23 +79,18 @@ def refetch(
         SyncUnreachableError: no relay answers.
 
     """
-    from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
-
     options = SourceOptions.parse(
         {"relays": ",".join(relays), "failOnDataLoss": "false"} | dict(tls or {})
     )
-    open_folder(out)
-    with writing(out) as folder:
-        prepare_tables(folder)
+    with running(session.spark, out, "refetch") as run:
+        folder = run.folder
         missing = _missing(gap_rows(folder), also)
         writer = BatchWriter(
             folder, None, barred=erased(folder), again=True, rules=rules or ArchiveRules()
         )
-        try:
-            _read(session.spark, options, missing, writer)
-            made = refresh(session.spark, folder, int(time.time() * 1000))
-        except PySparkException as error:
-            raise failure(error, "refetch") from None
+        _read(session.spark, options, missing, writer)
+        run.details |= {"relays": options.relays, "rows": writer.rows_by_relay}
+        made = refresh(run)
     return RefetchReport(
         asked=sum(span.size for span in missing),
         messages=sum(batch.messages for batch in writer.batches),

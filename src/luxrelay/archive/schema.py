@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final
+from typing import Any, Final
 
 import pyarrow as pa
 
@@ -26,6 +26,9 @@ MAX_I64: Final = 2**63 - 1
 """A BIGINT ends here; sequence numbers of the wire are u64."""
 MAX_TIMESTAMP_MS: Final = 253_402_300_799_999
 """The last millisecond of the year 9999, where the DATE type ends."""
+
+Row = dict[str, Any]
+"""One row of a table, by the names of its columns."""
 
 
 def prune_key(value: bytes | None) -> int | None:
@@ -45,6 +48,23 @@ class ColumnKind(Enum):
     FLAG = ("BOOLEAN", pa.bool_())
     REAL = ("DOUBLE", pa.float64())
     NAMES = ("ARRAY<STRING>", pa.list_(pa.string()))
+    LONGS = ("ARRAY<BIGINT>", pa.list_(pa.int64()))
+    RANGES = (
+        "ARRAY<STRUCT<first: BIGINT, last: BIGINT>>",
+        pa.list_(pa.struct({"first": pa.int64(), "last": pa.int64()})),
+    )
+    SUMS = (
+        (
+            "ARRAY<STRUCT<sender_pub_key: BINARY, sender_address: BINARY, messages: BIGINT,"
+            " blob_bytes: BIGINT, first_at: BIGINT, last_at: BIGINT>>"
+        ),
+        pa.list_(
+            pa.struct(
+                dict.fromkeys(("sender_pub_key", "sender_address"), pa.binary())
+                | dict.fromkeys(("messages", "blob_bytes", "first_at", "last_at"), pa.int64())
+            )
+        ),
+    )
 
     @property
     def ddl(self) -> str:
@@ -170,11 +190,7 @@ _HEADER_COLUMNS: Final = (
     ),
     Column("received_at", ColumnKind.LONG, "when the first relay received it, ms", required=True),
     Column("expires_at", ColumnKind.LONG, "when the last relay forgets it, ms", required=True),
-    Column(
-        "finality",
-        ColumnKind.INT,
-        "0 pending, 2 preconfirmed, 3 finalized, 4 rejected, 5 reorged; by statements alone",
-    ),
+    Column("finality", ColumnKind.INT, "0; a row of the table finality takes its place"),
     Column(
         "parent_id", ColumnKind.BINARY, "namespace it is a lane of, its own, or null when unsaid"
     ),
@@ -323,7 +339,11 @@ NAMESPACES: Final = Table(
             "blob_bytes", ColumnKind.LONG, "bytes of the payloads, by the headers", required=True
         ),
         Column("copies", ColumnKind.LONG, "copies that relays served", required=True),
+        Column("held", ColumnKind.RANGES, "its sequence numbers, as ascending ranges"),
+        Column("by_sender", ColumnKind.SUMS, "sums of each key, as in senders"),
+        Column("peaks", ColumnKind.BINARY, "full subtrees of its Merkle tree, 32 bytes each"),
     ),
+    bounds=("messages",),
     partition_by=("date",),
     key=("date", "namespace_id"),
 )
@@ -385,6 +405,24 @@ ROOTS: Final = Table(
     key=("date", "namespace_id"),
 )
 
+FINALITY: Final = Table(
+    "finality",
+    "The state that signed statements give a message; one without a row is pending.",
+    (
+        Column("namespace_id", ColumnKind.BINARY, "namespace, 20 bytes", required=True),
+        Column("seq", ColumnKind.LONG, "sequence number", required=True),
+        Column("header_hash", ColumnKind.BINARY, "what the statement names", required=True),
+        Column("content_id", ColumnKind.BINARY, "which message, as in messages", required=True),
+        Column(
+            "finality",
+            ColumnKind.INT,
+            "0 pending, 2 preconfirmed, 3 finalized, 4 rejected, 5 reorged",
+            required=True,
+        ),
+    ),
+    key=("content_id",),
+)
+
 ERASED: Final = "erased"
 """``retired.cause`` of a namespace that was deleted by law and is never archived again."""
 
@@ -414,10 +452,10 @@ ERASED_SENDERS: Final = Table(
 
 RUNS: Final = Table(
     "runs",
-    "The receipt of one erasure.",
+    "The receipt of one command that changed a table; its commits carry its id.",
     (
         Column("run_id", ColumnKind.STRING, "32 hex digits", required=True),
-        Column("kind", ColumnKind.STRING, "erase", required=True),
+        Column("kind", ColumnKind.STRING, "ingest, erase, retain and so on", required=True),
         Column("began_at", ColumnKind.LONG, "when it began, ms", required=True),
         Column("ended_at", ColumnKind.LONG, "when it ended, ms; null when it was cut off"),
         Column("code_version", ColumnKind.STRING, "version of LuxRelay", required=True),
@@ -455,5 +493,5 @@ WRITTEN: Final = (SERVED, MESSAGES, REJECTS, PASSED)
 """Tables that micro-batches are written to."""
 DERIVED: Final = (CONTENTION, GAPS, NAMESPACES, SENDERS, MINUTES, ROOTS)
 """Tables that are made from those."""
-TABLES: Final = (*WRITTEN, *DERIVED, RETIRED, ERASED_SENDERS, RUNS, TOPICS, PEOPLE)
+TABLES: Final = (*WRITTEN, *DERIVED, FINALITY, RETIRED, ERASED_SENDERS, RUNS, TOPICS, PEOPLE)
 """The Delta tables of an archive folder."""

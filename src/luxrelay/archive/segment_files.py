@@ -10,19 +10,18 @@ Source: decisions J8, P42; LP-6440.
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.ipc
 import pyarrow.parquet as pq
 
-from luxrelay.archive.folder import require_local
+from luxrelay.archive.root import require_local
 from luxrelay.archive.schema import RAW
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
@@ -65,49 +64,18 @@ def write_segments(
     return paths
 
 
-class SegmentStamp(NamedTuple):
-    """Which file it was: a segment is whole when it appears and never changes."""
-
-    inode: int
-    modified_ns: int
-    size: int
-
-    @classmethod
-    def of(cls, found: os.stat_result) -> SegmentStamp:
-        """Return the stamp that the disk's word makes."""
-        return cls(found.st_ino, found.st_mtime_ns, found.st_size)
-
-
-def stamp_of(path: Path) -> SegmentStamp:
-    """Return the stamp of a segment.
-
-    Raises:
-        ArchiveError: ``archive.data_loss`` when it is gone, ``archive.segment`` when the disk does
-            not tell.
-
-    """
-    with _named(path):
-        return SegmentStamp.of(path.stat())
-
-
-def read_segment(path: Path, stamp: SegmentStamp | None = None) -> Iterator[pa.RecordBatch]:
+def read_segment(path: Path) -> Iterator[pa.RecordBatch]:
     """Yield the rows of a segment in batches.
 
     They are copies: what has been checked stays as it was, whoever writes into the file.
 
-    Args:
-        path: The file.
-        stamp: What it was when somebody looked at it before; unknown when not given.
-
     Raises:
         ArchiveError: ``archive.data_loss`` when it is gone, ``archive.segment`` when it cannot be
-            read, is another one than before, has other columns, or lacks a value that every row
+            read, has other columns, or lacks a value that every row
             has.
 
     """
     with _named(path), path.open("rb") as file:
-        if stamp not in {None, SegmentStamp.of(os.fstat(file.fileno()))}:
-            raise unreadable(path, "it has changed since it was first looked at")
         if path.suffix == ".arrow":
             with pa.ipc.open_file(pa.PythonFile(file, mode="r")) as source:
                 for number in range(source.num_record_batches):

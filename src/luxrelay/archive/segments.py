@@ -28,15 +28,13 @@ from pyspark.sql.streaming.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from luxrelay.archive.folder import require_local
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.options import DELIVERIES, Delivery
+from luxrelay.archive.root import require_local
 from luxrelay.archive.schema import RAW
 from luxrelay.archive.segment_files import (
     SUFFIXES,
-    SegmentStamp,
     read_segment,
-    stamp_of,
     unreadable,
 )
 from luxrelay.archive.task_source import TASKS_DDL, deliver
@@ -218,13 +216,11 @@ class SegmentTask:
 
     path: Path
     """The file."""
-    stamp: SegmentStamp | None = None
-    """What it was when the task was made."""
 
     def rows(self) -> Generator[pa.RecordBatch]:
         """Yield its rows as Arrow batches."""
         try:
-            yield from read_segment(self.path, self.stamp)
+            yield from read_segment(self.path)
         except ArchiveError as error:
             raise carry(error) from None
 
@@ -232,12 +228,5 @@ class SegmentTask:
 def _read(options: SegmentOptions, partition: InputPartition) -> Iterator[pa.RecordBatch]:
     if not isinstance(partition, SegmentPartition):
         return iter(())  # Spark plans one empty task when there are no partitions at all
-    path = options.path / partition.name
-    return _delivered(path) if options.deliver == "tasks" else SegmentTask(path).rows()
-
-
-def _delivered(path: Path) -> Iterator[pa.RecordBatch]:
-    try:
-        yield from deliver(SegmentTask(path, stamp_of(path)))
-    except ArchiveError as error:
-        raise carry(error) from None
+    task = SegmentTask(options.path / partition.name)
+    return deliver(task) if options.deliver == "tasks" else task.rows()

@@ -14,11 +14,11 @@ import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from pathlib import Path
 from typing import Final, NoReturn
 
 from luxrelay.archive.answers import AnswerPlace, ArchivedMessage, ArchivePage, NamespaceReach
 from luxrelay.archive.query import ArchiveReader
+from luxrelay.archive.root import Root
 from luxrelay.archive.schema import MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.header import ContentId, MessageId
@@ -81,7 +81,7 @@ class ArchiveStore:
     cursor_key = b""
     """None: a gateway joins these pages with its store's by positions that it makes (P54)."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Root) -> None:
         self._lock, self._search_lock = threading.Lock(), threading.Lock()
         self._reader = ArchiveReader(path)
         self._searcher = ArchiveReader(path)  # what looks at many files holds no page up

@@ -22,8 +22,9 @@ from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
-from luxrelay.archive.jars import COORDINATE, EXCLUDES, find_jars, jar_folders
+from luxrelay.archive.jars import COORDINATE, EXCLUDES, find_jars, find_s3_jars, jar_folders
 from luxrelay.archive.java import find_java
+from luxrelay.archive.root import s3a_settings
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ appender.stderr.layout.type = PatternLayout
 appender.stderr.layout.pattern = %d{yyyy-MM-dd'T'HH:mm:ss} %p %c{1} %m%n%throwable{short.message}
 """
 _QUICK_JVM: Final = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
+_ROOMY_JVM: Final = "-XX:ReservedCodeCacheSize=240m -XX:MetaspaceSize=256m"
+"""With one compiler Java leaves 48 MiB for code, and compiles Spark again and again."""
 ARROW_BYTES_MAX: Final = 32 * 1024 * 1024
 """Bytes of one batch that Spark hands to Python."""
 CONNECT: Final = "sc://"
@@ -245,8 +248,9 @@ class ArchiveSession:
         conf.setMaster(self.config.master).setAppName("luxrelay")
         for key, value in spark_settings(self.config, work):
             conf.set(key, value)
-        folders = self.config.jar_folders
-        jars = find_jars(jar_folders() if folders is None else folders)
+        folders = jar_folders() if self.config.jar_folders is None else self.config.jar_folders
+        if jars := find_jars(folders):
+            jars += find_s3_jars(folders)
         for key, value in jar_settings(jars, local=self.config.master.startswith("local")):
             conf.set(key, value)
         for key, value in self.config.options:
@@ -342,7 +346,7 @@ def session_settings(config: SessionConfig) -> list[tuple[str, str]]:
         ("spark.sql.session.timeZone", "UTC"),
         ("spark.sql.shuffle.partitions", str(config.tasks)),
         # The default of 50 tasks to read a table's log costs more than the log of a small table.
-        ("spark.databricks.delta.snapshotPartitions", "2"),
+        ("spark.databricks.delta.snapshotPartitions", "1"),
         # What Python is handed at once is bounded by rows and by bytes: payloads reach 2 MiB.
         ("spark.sql.execution.arrow.maxRecordsPerBatch", "8192"),
         ("spark.sql.execution.arrow.maxBytesPerBatch", str(ARROW_BYTES_MAX)),
@@ -352,7 +356,7 @@ def session_settings(config: SessionConfig) -> list[tuple[str, str]]:
 def register_source(spark: SparkSession) -> None:
     """Make the formats ``luxrelay`` and ``luxrelay-segments`` known; again is harmless.
 
-    Batch reads take filters over, for which Spark's push-down into Python sources is switched on.
+    Spark's push-down into Python sources is switched on, for reads with ``pushFilters=true``.
     """
     from luxrelay.archive.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
     from luxrelay.archive.source import LuxRelaySource  # noqa: PLC0415  # as above
@@ -366,7 +370,7 @@ def spark_settings(config: SessionConfig, work: Path) -> list[tuple[str, str]]:
     """Return the settings of a session whose temporary files lie in ``work``."""
     log4j = work / "log4j2.properties"
     log4j.write_text(_LOG4J, encoding="utf-8")
-    jvm = f'-Dlog4j2.configurationFile="{log4j.as_uri()}"'
+    jvm = f'-Dlog4j2.configurationFile="{log4j.as_uri()}" {_ROOMY_JVM}'
     settings = {
         "spark.driver.memory": f"{config.driver_memory_mb}m",
         "spark.driver.extraJavaOptions": f"{jvm} {_QUICK_JVM}" if config.quick else jvm,
@@ -376,6 +380,7 @@ def spark_settings(config: SessionConfig, work: Path) -> list[tuple[str, str]]:
         "spark.sql.warehouse.dir": str(work / "warehouse"),
         "spark.sql.extensions": _DELTA,
         "spark.sql.catalog.spark_catalog": _CATALOG,
+        **dict(s3a_settings(os.environ)),
         **dict(session_settings(config)),
     }
     if config.master.startswith(("local", "spark://127.0.0.1:", "spark://localhost:")):

@@ -1,4 +1,4 @@
-"""The table ``messages`` as it was at the last look, read by delta-rs.
+"""The table ``messages`` with its finality, as it was at the last look, read by delta-rs.
 
 Files that no version needs any more are removed from under a reader: by `compact` and `retain`
 after a week, by `erase` at once. A read that finds one gone looks at the table as it is now and
@@ -8,22 +8,20 @@ says so.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import date
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from luxrelay.archive.folder import ArchiveFolder
-from luxrelay.archive.schema import MAX_I64, MESSAGES, Table
-from luxrelay.archive.tables import open_table
+from luxrelay.archive.schema import FINALITY, MAX_I64, MESSAGES
+from luxrelay.archive.tables import TableScan, is_in, open_table, reading
 from luxrelay.errors import ArchiveError
 
 if TYPE_CHECKING:
-    from pyarrow.dataset import Dataset, Expression
-
-_ERROR_CHARS: Final = 200
-_BATCH_ROWS: Final = 4_096
+    from pyarrow.dataset import Expression
 
 
 class Snapshot:
@@ -42,14 +40,19 @@ class Snapshot:
         self._folder = folder
         self.version = -1
         """The version of the table that is read."""
+        self._said: tuple[int, TableScan | None] = (-1, None)
         self.refresh()
 
     def refresh(self) -> bool:
         """Look at the table as it is now; return whether it has changed."""
         table = open_table(self._folder, MESSAGES)
+        said = self._said[0]
+        if self._folder.has_table(FINALITY):
+            states = open_table(self._folder, FINALITY)
+            self._said = states.version(), TableScan(states) if states.file_uris() else None
         if table.version() == self.version:
-            return False
-        messages: Dataset = table.to_pyarrow_dataset()
+            return said != self._said[0]
+        messages = TableScan(table)
         lacking = [name for name in MESSAGES.names if name not in messages.schema.names]
         if lacking:
             raise ArchiveError(
@@ -60,7 +63,8 @@ class Snapshot:
             )
         actions = pa.table(table.get_add_actions(flatten=True))
         days = actions.column("partition.date").cast(pa.date32())
-        highest = actions.column("max.seq").to_pylist() if len(actions) else []
+        bounded = "max.seq" in actions.column_names  # a team may have chosen other columns
+        highest = actions.column("max.seq").to_pylist() if bounded else [None] * len(actions)
         known = all(seq is not None for seq in highest)
         self._messages, self.version = messages, table.version()
         self.days: list[date] = sorted(set(days.to_pylist()))
@@ -78,72 +82,36 @@ class Snapshot:
             ArchiveError: ``archive.failed``: a file of the newest version is gone or broken.
 
         """
-        try:
+        with reading(self._folder, MESSAGES):
+            try:
+                return self._read(columns, condition)
+            except FileNotFoundError:
+                self.refresh()
             return self._read(columns, condition)
-        except FileNotFoundError:
-            self.refresh()
-        except (OSError, pa.ArrowException) as error:
-            raise _damaged(self._folder, MESSAGES, error) from None
-        try:
-            return self._read(columns, condition)
-        except (OSError, pa.ArrowException) as error:
-            raise _damaged(self._folder, MESSAGES, error) from None
 
     def _read(self, columns: Sequence[str], condition: Expression | None) -> pa.Table:
         """Return the rows; a column that an older archive has not got yet is null."""
-        there = set(self._messages.schema.names)
-        known = [name for name in columns if name in there]
-        table = self._messages.to_table(columns=known, filter=condition)
-        for place, name in enumerate(columns):
-            if name not in there:
-                kind = MESSAGES.arrow().field(name).type
-                table = table.add_column(place, name, pa.nulls(table.num_rows, kind))
-        return table
+        states = self._said[1] if "finality" in columns else None
+        wanted = {*columns, *(("seq", "content_id") if states else ())}
+        known = [name for name in self._messages.schema.names if name in wanted]
+        table = self._messages.scanner(known, condition).to_table()
+        for name in wanted.difference(known):
+            kind = MESSAGES.arrow().field(name).type
+            table = table.append_column(name, pa.nulls(table.num_rows, kind))
+        if states and table.num_rows:
+            table = table.drop_columns("finality").append_column("finality", _said(table, states))
+        return table.select(list(columns))
 
     def files_of(self, condition: Expression) -> int:
         """Return how many files bounds do not rule out."""
-        return sum(1 for _ in self._messages.get_fragments(filter=condition))
+        return self._messages.files_of(condition)
 
 
-def table_rows(
-    folder: ArchiveFolder, table: Table, columns: Sequence[str], condition: Expression
-) -> pa.Table:
-    """Return columns of the rows of any table as it is now that fit.
-
-    Raises:
-        ArchiveError: as `Snapshot.rows`.
-
-    """
-    dataset = open_table(folder, table).to_pyarrow_dataset()
-    try:
-        return dataset.to_table(columns=list(columns), filter=condition)
-    except (OSError, pa.ArrowException) as error:
-        raise _damaged(folder, table, error) from None
-
-
-def table_batches(
-    folder: ArchiveFolder, table: Table, columns: Sequence[str]
-) -> Iterator[pa.RecordBatch]:
-    """Yield columns of every row of a table as it is now, a few thousand rows at a time.
-
-    Raises:
-        ArchiveError: as `Snapshot.rows`.
-
-    """
-    dataset = open_table(folder, table).to_pyarrow_dataset()
-    try:
-        yield from dataset.to_batches(
-            columns=list(columns), batch_size=_BATCH_ROWS, batch_readahead=2, fragment_readahead=1
-        )
-    except (OSError, pa.ArrowException) as error:
-        raise _damaged(folder, table, error) from None
-
-
-def _damaged(folder: ArchiveFolder, table: Table, error: Exception) -> ArchiveError:
-    lines = str(error).splitlines() or [type(error).__name__]
-    return ArchiveError(
-        f"a file of the table cannot be read: {lines[0][:_ERROR_CHARS]}",
-        where=str(folder.table(table)),
-        hint="put the file back, or ingest into a new folder what relays and segments still hold",
-        code="archive.failed",
-    )
+def _said(messages: pa.Table, states: TableScan) -> pa.ChunkedArray:
+    """Return the finality of messages; an archive of version 1 has it in their own column."""
+    ids, seqs = messages.column("content_id"), pc.min_max(messages.column("seq"))
+    within = (pc.field("seq") >= seqs["min"]) & (pc.field("seq") <= seqs["max"])
+    named = within & is_in(FINALITY, "content_id", ids.to_pylist())
+    found = states.scanner(["content_id", "finality"], named).to_table()
+    places = pc.index_in(ids, found.column("content_id").combine_chunks())
+    return pc.coalesce(found.column("finality").take(places), messages.column("finality"))

@@ -3,55 +3,46 @@
 A message is archived as pending, whatever its relay claims of it: a claim is not signed, and
 stands in ``raw`` alone. The statements that a node reads (`bus.finality`) are read here as well,
 whole and in order, checked the same way, and joined to the table ``messages`` by namespace,
-sequence and header hash.
+sequence and header hash. The states go to the table ``finality``, so no file of messages is
+rewritten, and only statements that this table does not have yet are joined.
 A message that comes later gets its state with the run that brings it.
 
 A statement that does not check is counted and changes nothing; the others hold.
 
-Source: LP-6413; decisions J9, P40.
+Source: LP-6413; decisions J9, P40, P92.
 """
 
 from __future__ import annotations
 
 import hashlib
-import json
-import time
-from collections.abc import Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pyarrow as pa
 
-from luxrelay.archive.derived import read_table, refresh
-from luxrelay.archive.folder import ArchiveFolder, open_folder, write_whole, writing
-from luxrelay.archive.jvm_errors import failure
-from luxrelay.archive.schema import MAX_I64, MESSAGES
+from luxrelay.archive.commits import Run, change_rows, on_days, read_table, running
+from luxrelay.archive.derived import refresh, settle_contention
+from luxrelay.archive.root import Root
+from luxrelay.archive.schema import CONTENTION, FINALITY, MAX_I64, MESSAGES, NAMESPACES, Row, Table
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.tables import prepare_tables, target_name, version_of
+from luxrelay.archive.tables import is_in, table_rows
 from luxrelay.bus.finality import FinalityState, FinalityStatement, StatementOracle
 from luxrelay.errors import ArchiveArgumentError, FinalityError
 from luxrelay.wire import from_hex
-
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame, SparkSession
 
 FILE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Largest file of statements that is read, bytes; a node reads as much."""
 _ROWS_MAX: Final = FILE_BYTES_MAX // 122 + 1
 """More messages than such a file can name."""
-_STATE: Final = "finality.json"
-_SCHEMA: Final = pa.schema(
-    [
-        ("namespace_id", pa.binary()),
-        ("seq", pa.int64()),
-        ("header_hash", pa.binary()),
-        ("state", pa.int32()),
-    ]
-)
+_KEY: Final = ("namespace_id", "seq", "header_hash")
 
-Said = dict[tuple[bytes, int, bytes], FinalityState]
-"""(namespace, sequence, header hash) → the state said last."""
+Named = tuple[bytes, int, bytes]
+"""How a statement names a message: namespace, sequence, header hash."""
+Said = dict[Named, FinalityState]
+"""The state said last of each."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +70,7 @@ class FinalityReport:
 
 
 def apply_finality(
-    session: ArchiveSession, *, out: Path, statements: Statements, now_ms: int | None = None
+    session: ArchiveSession, *, out: Root, statements: Statements, now_ms: int | None = None
 ) -> FinalityReport:
     """Give the archived messages the states that signed statements say; return what changed.
 
@@ -94,44 +85,67 @@ def apply_finality(
         ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
 
     """
-    from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
-
-    open_folder(out)
-    with writing(out) as folder:
-        prepare_tables(folder)
-        try:
-            done = settle_finality(session.spark, folder, statements)
-            refresh(session.spark, folder, int(time.time() * 1000) if now_ms is None else now_ms)
-        except PySparkException as error:
-            raise failure(error, "finality") from None
-    return done
+    with running(session.spark, out, "finality", now_ms=now_ms) as run:
+        refresh(run)
+        return settle_finality(run, statements)
 
 
-def settle_finality(
-    spark: SparkSession, folder: ArchiveFolder, statements: Statements
-) -> FinalityReport:
-    """Join the statements to ``messages``; nothing when neither has changed since.
-
-    Args:
-        spark: A running Spark with Delta.
-        folder: The archive, held for writing.
-        statements: The file, its network and its signers.
-
-    """
+def settle_finality(run: Run, statements: Statements) -> FinalityReport:
+    """Bring ``finality`` and ``contention`` in line with the statements, after `refresh`."""
     digest, said, applied, refused = read_statements(statements)
-    mark: dict[str, object] = {
-        # Of what was read: the file may have grown since.
-        "digest": digest,
-        "network": statements.network,
-        "signers": _signers(statements),
-    }
-    before = _state(folder)
-    if before == mark | {"version": version_of(folder, MESSAGES)}:
-        return FinalityReport(applied=applied, refused=refused)
-    changed = _merge(spark, folder, said) if said else 0
-    mark["version"] = version_of(folder, MESSAGES)
-    write_whole(folder.path / _STATE, json.dumps(mark))  # last: a killed run joins again
-    return FinalityReport(applied=applied, refused=refused, messages=changed)
+    run.details["statements"] = {"digest": digest, "applied": applied, "refused": refused}
+    names = {name for name, _, _ in said}
+
+    def rows(table: Table, columns: Sequence[str]) -> list[Row]:
+        ours = is_in(table, "namespace_id", names)
+        found: list[Row] = table_rows(run.folder, table, columns, ours).to_pylist()
+        return found
+
+    before = {row["content_id"]: row for row in rows(FINALITY, FINALITY.names)}
+    known = {_named(row): row["finality"] for row in before.values()}
+    contested = {_named(row)[:2] for row in rows(CONTENTION, _KEY)}
+    # A rival that came later may be the one that a known statement means.
+    new = {key for key, state in said.items() if known.get(key) != state or key[:2] in contested}
+    summaries = rows(NAMESPACES, ("date", "namespace_id", "first_seq", "last_seq"))
+    after = [row | {"finality": int(said[_named(row)])} for row in _meant(run, new, summaries)]
+    changed = [row for row in after if before.get(row["content_id"]) != row]
+    states = {row["content_id"]: row["finality"] for row in changed}
+    # First: after a crash these statements are new again.
+    settle_contention(run, contested.intersection(_named(row)[:2] for row in changed), states)
+    change_rows(run, FINALITY, (before[name] for name in states if name in before), changed)
+    moved = sum(before.get(x, {}).get("finality", 0) != state for x, state in states.items())
+    return FinalityReport(applied=applied, refused=refused, messages=moved)
+
+
+def _named(row: Row) -> Named:
+    return row["namespace_id"], row["seq"], row["header_hash"]
+
+
+def _meant(run: Run, named: Collection[Named], summaries: Iterable[Row]) -> list[Row]:
+    """Return the archived message that each name means, with its content id.
+
+    Senders of equal headers share a header hash: the lowest content id counts, as in a store.
+    """
+    from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
+
+    seqs: dict[bytes, list[int]] = {}
+    for name, seq, _ in sorted(named):
+        seqs.setdefault(name, []).append(seq)
+    days = set()
+    for row in summaries:
+        own = seqs.get(row["namespace_id"], [])
+        if bisect_left(own, row["first_seq"]) < bisect_right(own, row["last_seq"]):
+            days.add(row["date"])
+    if not days:
+        return []
+    wanted = pa.table(dict(zip(_KEY, zip(*named, strict=True), strict=True)))
+    low, high = min(own[0] for own in seqs.values()), max(own[-1] for own in seqs.values())
+    archived = read_table(run.spark, run.folder, MESSAGES)
+    archived = archived.where(f"{on_days(days)} AND seq BETWEEN {low} AND {high}")
+    joined = archived.join(run.spark.createDataFrame(wanted), list(_KEY))
+    found = joined.groupBy(*_KEY).agg(f.min("content_id").alias("content_id"))
+    rows: list[Row] = found.toArrow().to_pylist()
+    return rows
 
 
 def read_statements(statements: Statements) -> tuple[str, Said, int, int]:
@@ -181,56 +195,3 @@ def _read(path: Path) -> str:
 def _lines(text: str) -> Sequence[str]:
     lines = (line.strip() for line in text.splitlines())
     return [line for line in lines if line and not line.startswith("#")]
-
-
-def _signers(statements: Statements) -> list[str]:
-    return sorted(signer.hex() for signer in statements.signers)
-
-
-def _state(folder: ArchiveFolder) -> object:
-    try:
-        return json.loads((folder.path / _STATE).read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return None
-
-
-def _merge(spark: SparkSession, folder: ArchiveFolder, said: Said) -> int:
-    namespaces, seqs, hashes = zip(*said, strict=True)
-    states = [int(state) for state in said.values()]
-    columns = dict(zip(_SCHEMA.names, (namespaces, seqs, hashes, states), strict=True))
-    rows = pa.Table.from_pydict(columns, schema=_SCHEMA)
-    keys = [int.from_bytes(name[:8], "big", signed=True) for name in namespaces]
-    # Bounds of files rule most of them out before the join looks into any.
-    bounds = f"seq BETWEEN {min(seqs)} AND {max(seqs)}"
-    within = f"namespace_key BETWEEN {min(keys)} AND {max(keys)}"
-    archived = read_table(spark, folder, MESSAGES).where(bounds)
-    archived = archived.where(f"namespace_key IS NULL OR {within}")
-    changed = _changes(archived, spark.createDataFrame(rows)).persist()
-    try:
-        count = changed.count()
-        if count:
-            target = target_name(folder, MESSAGES)
-            spark.sql(
-                f"MERGE INTO {target} AS t USING {{said}} AS s"
-                f" ON t.{bounds} AND t.date = s.date AND t.content_id = s.content_id"
-                " WHEN MATCHED THEN UPDATE SET finality = s.state",
-                said=changed,
-            )
-    finally:
-        changed.unpersist()
-    return count
-
-
-def _changes(archived: DataFrame, said: DataFrame) -> DataFrame:
-    """Return content id and new state of each message whose state changes.
-
-    Senders of equal headers share a header hash: the lowest content id counts, as in a store.
-    """
-    from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
-
-    key = ["namespace_id", "seq", "header_hash"]
-    first = f.min(f.struct("content_id", "date", "finality")).alias("first")
-    named = archived.join(said, key).groupBy(*key).agg(first, f.max("state").alias("state"))
-    return named.where("coalesce(first.finality, 0) <> state").select(
-        "first.content_id", "first.date", "state"
-    )

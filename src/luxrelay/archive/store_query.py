@@ -21,13 +21,13 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
 from luxrelay.archive.answers import ArchivedMessage, ArchivePage
 from luxrelay.archive.loopback import LoopbackServer
 from luxrelay.archive.query import ArchiveReader
+from luxrelay.archive.root import Root
 from luxrelay.archive.schema import MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.errors import ArchiveArgumentError, LuxRelayError, SyncArgumentError
 from luxrelay.pages import Answer
@@ -58,7 +58,7 @@ class StoreQueryService:
 
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Root) -> None:
         self._lock = threading.Lock()
         self._reader = ArchiveReader(path, page_bytes_max=PAGE_BYTES_MAX)
 

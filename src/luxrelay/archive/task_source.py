@@ -1,4 +1,4 @@
-"""One row a read task: the executor that checks and writes rows also reads them.
+"""One row a read task: the executor that checks rows also reads them.
 
 A data source of Spark hands its rows to the JVM, which hands them to the Python that works on them:
 each way a row is made from columns and back, at a cost of a third of a signature. `ingest` asks its
@@ -14,7 +14,7 @@ Source: decisions J8, J11, P42.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
@@ -27,13 +27,15 @@ if TYPE_CHECKING:
 
     from pyspark.sql import DataFrame
 
-    from luxrelay.archive.part_files import Check
 
 TASK: Final = "task"
 """The column of tasks."""
 TASKS_DDL: Final = f"{TASK} BINARY"
 """What a source delivers instead of rows."""
 _TASKS: Final = pa.schema([pa.field(TASK, pa.binary())])
+
+Check = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
+"""Raw batches in, checked batches out (`decode.checker`)."""
 
 
 class ReadTask(Protocol):
@@ -52,15 +54,6 @@ def deliver(task: ReadTask) -> Iterator[pa.RecordBatch]:
 def delivers_tasks(frame: DataFrame) -> bool:
     """Return True when the rows of a frame are tasks, and not what tasks read."""
     return frame.columns == [TASK]
-
-
-def held_tasks(frame: DataFrame) -> DataFrame:
-    """Return the tasks of a frame as one that has them: each look at it finds the same tasks.
-
-    A source is asked again whenever Spark works on what it delivers.
-    """
-    rows = [(bytearray(task),) for (task,) in frame.collect()]
-    return frame.sparkSession.createDataFrame(rows, TASKS_DDL)
 
 
 def read_tasks(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

@@ -20,61 +20,56 @@ Source: LP-6400 retention classes; decisions J1, J2, P42.
 
 from __future__ import annotations
 
-import json
+import re
 import time
-import uuid
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote
 
 import pyarrow as pa
 
-from luxrelay import __version__
+from luxrelay.archive.commits import (
+    Run,
+    change_rows,
+    configured,
+    execute,
+    inserting,
+    merge,
+    on_days,
+    read_table,
+    running,
+    table_name,
+)
 from luxrelay.archive.decode import KEY_BYTES_MAX, key_address
-from luxrelay.archive.derived import read_table, refresh
-from luxrelay.archive.ephemeral_ranges import PassedRow, merged
-from luxrelay.archive.folder import ArchiveFolder, open_folder, writing
-from luxrelay.archive.jvm_errors import failure
-from luxrelay.archive.missing_reasons import gather_passed
+from luxrelay.archive.derived import refresh
+from luxrelay.archive.finished_rows import NAMED
+from luxrelay.archive.folder import reaching
+from luxrelay.archive.missing_reasons import PassedRow, merged, passed_rows
+from luxrelay.archive.root import Root, files_below
 from luxrelay.archive.schema import (
-    CONTENTION,
     ERASED,
     ERASED_SENDERS,
+    FINALITY,
     GAPS,
     MAX_I64,
     MESSAGES,
     MS_PER_DAY,
-    NAMESPACES,
     PASSED,
     PEOPLE,
     REJECTS,
     RETIRED,
-    ROOTS,
-    RUNS,
     SERVED,
     TABLES,
     Table,
 )
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.tables import (
-    all_rows,
-    erased,
-    erased_senders,
-    file_counts,
-    prepare_tables,
-    replace_rows,
-    table_name,
-    target_name,
-    upsert_rows,
-    vacuum,
-)
+from luxrelay.archive.tables import all_rows, among, erased, erased_senders, file_counts, open_table
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.errors import ArchiveArgumentError
 
 if TYPE_CHECKING:
-    from pyspark.sql import DataFrame, SparkSession
+    from pyspark.sql import DataFrame
 
 FILES_MIN: Final = 4
 """A day of a table with this many files is compacted."""
@@ -155,7 +150,7 @@ class RetentionConfig:
 def compact(
     session: ArchiveSession,
     *,
-    out: Path,
+    out: Root,
     files_min: int = FILES_MIN,
     vacuum_hours: int = VACUUM_HOURS,
 ) -> CompactReport:
@@ -178,19 +173,20 @@ def compact(
     if files_min < 2 or vacuum_hours < 24:
         raise ArchiveArgumentError("files_min is 2 or more, vacuum_hours 24", where="compact")
     began = time.monotonic()
-    with _at_work(session, out) as folder:
-        before, compacted = 0, 0
+    size = {"spark.databricks.delta.optimize.maxFileSize": str(FILE_BYTES)}
+    with running(session.spark, out, "compact") as run, configured(run.spark, size):
+        folder, before, compacted = run.folder, 0, 0
         for table in TABLES:
             counts = file_counts(folder, table)
             before += sum(counts.values())
             crowded = [day for day, files in counts.items() if files >= files_min]
-            for day in sorted(crowded, key=str):
-                where = "" if day is None else f" WHERE date = DATE'{day}'"
-                order = f" ZORDER BY ({', '.join(table.cluster_by)})" if table.cluster_by else ""
-                session.spark.sql(f"OPTIMIZE {table_name(folder, table)}{where}{order}")
-            compacted += len(crowded)
             if crowded:
-                vacuum(folder, table, vacuum_hours)
+                days = [day for day in crowded if day is not None]
+                where = f" WHERE {on_days(days)}" if days else ""
+                order = f" ZORDER BY ({', '.join(table.cluster_by)})" if table.cluster_by else ""
+                execute(run.spark, folder, f"OPTIMIZE {table_name(folder, table)}{where}{order}")
+                _vacuum(run, table, vacuum_hours)
+            compacted += len(crowded)
         after = sum(sum(file_counts(folder, table).values()) for table in TABLES)
     return CompactReport(
         files_before=before,
@@ -203,7 +199,7 @@ def compact(
 def retain(
     session: ArchiveSession,
     *,
-    out: Path,
+    out: Root,
     now_ms: int | None = None,
     config: RetentionConfig | None = None,
     vacuum_hours: int = VACUUM_HOURS,
@@ -224,23 +220,22 @@ def retain(
     """
     if vacuum_hours < 24:
         raise ArchiveArgumentError("vacuum_hours is 24 or more", where="retain")
-    now = int(time.time() * 1000) if now_ms is None else now_ms
     given = config or RetentionConfig()
     began = time.monotonic()
-    with _at_work(session, out) as folder:
-        spark = session.spark
-        past = past_condition(given, now)
-        if past:
-            _retire(spark, folder, past, now)
-        namespaces, messages = _delete(spark, folder, MESSAGES, past) if past else (0, 0)
-        edge = now - given.served_days * MS_PER_DAY
-        others = 0
-        for table in (SERVED, REJECTS):
-            others += _delete(spark, folder, table, f"ingested_at < {edge}")[1]
-        gather_passed(folder)
-        refresh(spark, folder, now)
+    with running(session.spark, out, "retain", now_ms=now_ms) as run:
+        past = past_condition(given, run.now_ms) or "false"
+        namespaces, messages = _count(run, MESSAGES, past)
+        if messages:
+            _retire(run, past)
+            _delete_messages(run, past)
+        edge = run.now_ms - given.served_days * MS_PER_DAY
+        others = sum(_delete(run, table, f"ingested_at < {edge}") for table in (SERVED, REJECTS))
+        passed = passed_rows(run.folder)
+        change_rows(run, PASSED, map(asdict, passed), map(asdict, merged(passed)))
+        refresh(run)
+        run.details |= {"messages": messages, "others": others, "keep_days": dict(given.keep_days)}
         for table in (MESSAGES, SERVED, REJECTS, PASSED):
-            vacuum(folder, table, vacuum_hours)
+            _vacuum(run, table, vacuum_hours)
     return RetainReport(
         messages=messages,
         others=others,
@@ -252,7 +247,7 @@ def retain(
 def erase(
     session: ArchiveSession,
     *,
-    out: Path,
+    out: Root,
     namespace_id: bytes | None = None,
     senders: Collection[bytes] = (),
     dry_run: bool = False,
@@ -282,51 +277,40 @@ def erase(
         raise ArchiveArgumentError(
             f"name a namespace or 1 to {SENDERS_MAX:,} addresses, of 20 bytes each", where="erase"
         )
-    now, began = int(time.time() * 1000) if now_ms is None else now_ms, time.monotonic()
-    with _at_work(session, out) as folder:
-        erasure = _Erasure(session.spark, folder, named, frozenset(senders))
-        found, run_id = erasure.count(), "" if dry_run else uuid.uuid4().hex
+    began = time.monotonic()
+    with running(session.spark, out, "erase", now_ms=now_ms) as run:
+        erasure = _Erasure(run, named, frozenset(senders))
+        found = erasure.count()
         if not dry_run:
-            asked = {
+            run.details |= found | {
                 "namespace_id": None if namespace_id is None else namespace_id.hex(),
                 "senders": sorted(each.hex() for each in senders),
             }
-            receipt = {"run_id": run_id, "kind": "erase", "code_version": __version__}
-            begun = {**receipt, "began_at": now, "details": json.dumps(asked | found)}
-            upsert_rows(
-                folder, RUNS, [begun]
-            )  # first: after a crash the rows are not to be counted
-            erasure.bar(now)
-            erasure.delete(now)
-            ended_at = now + round(1000 * (time.monotonic() - began))
-            upsert_rows(folder, RUNS, [{**begun, "ended_at": ended_at}])
+            run.announce()  # first: after a crash the rows are not to be counted
+            erasure.bar()
+            erasure.delete()
+    run_id = "" if dry_run else run.folder.run_id
     return RetainReport(**found, run_id=run_id, seconds=time.monotonic() - began)
 
 
 class _Erasure:
     """The rows of some namespaces and senders, in all tables."""
 
-    def __init__(
-        self,
-        spark: SparkSession,
-        folder: ArchiveFolder,
-        namespaces: list[bytes],
-        senders: frozenset[bytes],
-    ) -> None:
-        self._spark, self._folder, self._senders = spark, folder, senders
-        self._theirs = _among("sender_address", senders)
+    def __init__(self, run: Run, namespaces: list[bytes], senders: frozenset[bytes]) -> None:
+        self._run, self._senders = run, senders
+        self._theirs = among("sender_address", senders)
         self._whole = [*namespaces, *(self._lanes() if senders else ())]
-        self._inside = _among("namespace_id", self._whole)
+        self._inside = among("namespace_id", self._whole)
         served = (
-            _among("namespace", self._whole),
-            _among("substring(header, 3, 20)", self._whole),  # a broken row may name it here alone
-            _among(_KEY_IN_HEADER, self._keys() if senders else ()),
+            among("namespace", self._whole),
+            among(NAMED, self._whole),  # a broken row may name it here alone
+            among(_KEY_IN_HEADER, self._keys() if senders else ()),
         )
         self._served = " OR ".join(served)
         self._messages = f"{self._inside} OR {self._theirs}"
 
     def _rows(self, table: Table) -> DataFrame:
-        return read_table(self._spark, self._folder, table)
+        return read_table(self._run.spark, self._run.folder, table)
 
     def _lanes(self) -> list[bytes]:
         """Return the lanes of the senders, without those that hold a message of anybody else."""
@@ -346,47 +330,42 @@ class _Erasure:
 
     def count(self) -> dict[str, int]:
         """Return how much there is, by the names of `RetainReport`."""
-        namespaces, messages = _count(self._spark, self._folder, MESSAGES, self._messages)
-        others = sum(self._rows(each).where(self._served).count() for each in (SERVED, REJECTS))
+        namespaces, messages = _count(self._run, MESSAGES, self._messages)
+        others = sum(_count(self._run, each, self._served)[1] for each in (SERVED, REJECTS))
         return {"messages": messages, "others": others, "namespaces": namespaces}
 
-    def bar(self, now_ms: int) -> None:
+    def bar(self) -> None:
         """Note what is never taken up again, and which sequences are no gaps; before rows go."""
-        folder = self._folder
-        new = sorted(self._senders - erased_senders(folder))
-        upsert_rows(
-            folder, ERASED_SENDERS, [{"sender_address": x, "erased_at": now_ms} for x in new]
-        )
-        whole = {"up_to": MAX_I64, "retired_at": now_ms, "cause": ERASED}
-        upsert_rows(folder, RETIRED, [{"namespace_id": name, **whole} for name in self._whole])
-        shared = self._rows(MESSAGES).where(f"{self._theirs} AND NOT {self._inside}")
-        slots = shared.select("namespace_id", "seq").collect()
-        ranges = merged(PassedRow(bytes(name), seq, seq, now_ms) for name, seq in slots)
-        upsert_rows(folder, PASSED, [asdict(each) for each in ranges])
+        run, now = self._run, self._run.now_ms
+        new = sorted(self._senders - erased_senders(run.folder))
+        change_rows(run, ERASED_SENDERS, (), ({"sender_address": x, "erased_at": now} for x in new))
+        known, whole = all_rows(run.folder, RETIRED), {"up_to": MAX_I64, "cause": ERASED}
+        rows = ({"namespace_id": name, "retired_at": now, **whole} for name in self._whole)
+        change_rows(run, RETIRED, known, [*known, *rows])
+        if self._senders:
+            shared = self._rows(MESSAGES).where(f"{self._theirs} AND NOT {self._inside}")
+            slots = shared.select("namespace_id", "seq").collect()
+            ranges = merged(PassedRow(bytes(name), seq, seq, now) for name, seq in slots)
+            change_rows(run, PASSED, (), map(asdict, ranges))
 
-    def delete(self, now_ms: int) -> None:
+    def delete(self) -> None:
         """Delete the rows, and every file that held them."""
-        spark, folder = self._spark, self._folder
-        _delete(spark, folder, MESSAGES, self._messages)
+        run = self._run
+        _delete_messages(run, self._messages)
         for table in (SERVED, REJECTS):
-            _delete(spark, folder, table, self._served)
+            _delete(run, table, self._served)
         # By all erased namespaces: after a crash no message is left to name the lanes.
-        gone = erased(folder)
-        for table in (GAPS, CONTENTION, NAMESPACES, ROOTS, PASSED):
-            _delete(spark, folder, table, _among("namespace_id", gone))
-        refresh(spark, folder, now_ms)
+        gone = set(erased(run.folder))
+        for table in (GAPS, PASSED):
+            rows = all_rows(run.folder, table)
+            change_rows(run, table, (row for row in rows if row["namespace_id"] in gone), ())
+        refresh(run)
         for table in TABLES:
-            vacuum(folder, table, 0)
+            _purge(run, table)
         # Last, so that a command that was cut off can be given again by the same name.
-        kept = [x for x in all_rows(folder, PEOPLE) if x["sender_address"] not in self._senders]
-        replace_rows(folder, PEOPLE, pa.Table.from_pylist(kept, schema=PEOPLE.arrow()))
-        vacuum(folder, PEOPLE, 0)
-
-
-def _among(column: str, values: Collection[bytes]) -> str:
-    """Return the SQL condition that a column has one of some values."""
-    listed = ", ".join(f"X'{each.hex()}'" for each in sorted(values))
-    return f"{column} IN ({listed})" if values else "false"
+        people = all_rows(run.folder, PEOPLE)
+        change_rows(run, PEOPLE, (x for x in people if x["sender_address"] in self._senders), ())
+        _purge(run, PEOPLE)
 
 
 def past_condition(config: RetentionConfig, now_ms: int) -> str:
@@ -403,62 +382,77 @@ def past_condition(config: RetentionConfig, now_ms: int) -> str:
     return " OR ".join(parts)
 
 
-@contextmanager
-def _at_work(session: ArchiveSession, out: Path) -> Iterator[ArchiveFolder]:
-    """Hold an archive that exists; Spark's errors leave as ours."""
-    from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
-
-    open_folder(out)
-    with writing(out) as folder:
-        prepare_tables(folder)
-        settings = {"spark.databricks.delta.optimize.maxFileSize": str(FILE_BYTES)}
-        kept = {name: session.spark.conf.get(name, None) for name in settings}
-        for name, value in settings.items():
-            session.spark.conf.set(name, value)
-        try:
-            yield folder
-        except PySparkException as error:
-            raise failure(error, "upkeep") from None
-        finally:
-            for name, before in kept.items():
-                if before is None:
-                    session.spark.conf.unset(name)
-                else:
-                    session.spark.conf.set(name, before)
-
-
-def _retire(spark: SparkSession, folder: ArchiveFolder, past: str, now_ms: int) -> None:
+def _retire(run: Run, past: str) -> None:
     """Note how far each namespace is about to be retired: before the rows go."""
-    from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
-
-    rows = read_table(spark, folder, MESSAGES).where(past)
-    highest = rows.groupBy("namespace_id").agg(f.max("seq").alias("up_to"))
-    rows = highest.withColumn("retired_at", f.lit(now_ms).cast("bigint"))
-    target = target_name(folder, RETIRED)
-    # In SQL: Delta's own Python table needs a plugin on a Spark Connect server.
-    spark.sql(
-        f"MERGE INTO {target} AS t USING {{noted}} AS s ON t.namespace_id = s.namespace_id"
-        " WHEN MATCHED AND s.up_to > t.up_to THEN UPDATE SET *"
-        " WHEN NOT MATCHED THEN INSERT *",
-        noted=rows.withColumn("cause", f.lit("retention")),
+    highest = read_table(run.spark, run.folder, MESSAGES).where(past).groupBy("namespace_id")
+    rows = highest.agg({"seq": "max"}).toDF("namespace_id", "up_to")
+    rows = rows.selectExpr("*", f"{run.now_ms}L AS retired_at", "'retention' AS cause")
+    clauses = (
+        "WHEN MATCHED AND s.up_to > t.up_to THEN UPDATE SET up_to = s.up_to,"
+        f" retired_at = s.retired_at WHEN NOT MATCHED THEN {inserting(RETIRED)}"
     )
+    merge(rows, run.folder, RETIRED, (), clauses)
 
 
-def _count(
-    spark: SparkSession, folder: ArchiveFolder, table: Table, condition: str
-) -> tuple[int, int]:
+def _count(run: Run, table: Table, condition: str) -> tuple[int, int]:
     """Return how many namespaces and rows fit."""
+    if not file_counts(run.folder, table):
+        return 0, 0
     name = "namespace" if "namespace" in table.names else "namespace_id"
-    rows = read_table(spark, folder, table).where(condition)
+    rows = read_table(run.spark, run.folder, table).where(condition)
     namespaces, count = rows.selectExpr(f"count(DISTINCT {name})", "count(*)").collect()[0]
     return namespaces, count
 
 
-def _delete(
-    spark: SparkSession, folder: ArchiveFolder, table: Table, condition: str
-) -> tuple[int, int]:
-    """Delete rows; return how many namespaces and rows they were."""
-    namespaces, count = _count(spark, folder, table, condition)
+def _delete(run: Run, table: Table, condition: str) -> int:
+    """Delete rows; return how many they were."""
+    count = _count(run, table, condition)[1]
     if count:
-        spark.sql(f"DELETE FROM {table_name(folder, table)} WHERE {condition}")  # noqa: S608
-    return namespaces, count
+        statement = f"DELETE FROM {table_name(run.folder, table)} WHERE {condition}"  # noqa: S608
+        execute(run.spark, run.folder, statement)
+    return count
+
+
+def _delete_messages(run: Run, condition: str) -> None:
+    if file_counts(run.folder, FINALITY):
+        going = read_table(run.spark, run.folder, MESSAGES).where(condition).select("content_id")
+        merge(going.distinct(), run.folder, FINALITY, (), "WHEN MATCHED THEN DELETE")
+    _delete(run, MESSAGES, condition)
+
+
+def _unnamed(run: Run, table: Table) -> list[str]:
+    """Return the files of a table, beside its log, that its newest version does not name."""
+    actions = pa.table(open_table(run.folder, table).get_add_actions(flatten=True))
+    named = {unquote(path) for path in actions.column("path").to_pylist()}
+    with reaching(run.folder.table(table)):
+        found = [x for x in files_below(run.folder.table(table)) if not x.startswith("_delta_log/")]
+    # Hadoop keeps the checksum of a local file in a hidden one beside it.
+    return [x for x in found if re.sub(r"(^|/)\.([^/]+)\.crc$", r"\1\2", x) not in named]
+
+
+def _vacuum(run: Run, table: Table, hours: int) -> None:
+    """Remove the files that no version of the last hours needs."""
+    if _unnamed(run, table):
+        tasks = run.spark.conf.get("spark.sql.shuffle.partitions") or "2"
+        settings = {
+            "spark.databricks.delta.retentionDurationCheck.enabled": "false",  # ours is a day
+            "spark.sql.sources.parallelPartitionDiscovery.parallelism": tasks,  # else 10,000
+        }
+        with configured(run.spark, settings):
+            statement = f"VACUUM {table_name(run.folder, table)} RETAIN {hours} HOURS"
+            execute(run.spark, run.folder, statement)
+
+
+def _purge(run: Run, table: Table) -> None:
+    """Leave the files of the newest version alone: no older ones, none of the change feed.
+
+    Not by VACUUM, which goes by the times of files: the clock of an object store may be ahead.
+    """
+    if "deletionVectors" in (open_table(run.folder, table).protocol().reader_features or ()):
+        # A deleted row is only marked there, and is still in its file.
+        execute(run.spark, run.folder, f"REORG TABLE {table_name(run.folder, table)} APPLY (PURGE)")
+    paths = _unnamed(run, table)
+    run.folder.require_lease()  # after the listing: a later writer's files are not among them
+    with reaching(run.folder.table(table), "written to"):
+        for path in paths:
+            (run.folder.table(table) / path).unlink()

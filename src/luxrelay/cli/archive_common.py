@@ -76,11 +76,21 @@ def add_out(parser: argparse.ArgumentParser) -> None:
     """Add --out."""
     parser.add_argument(
         "--out",
-        type=local_path,
+        type=archive_root,
         default=Path("archive"),
         metavar="FOLDER",
-        help="the archive folder",
+        help="the archive: a folder, or s3://bucket/prefix",
     )
+
+
+def archive_root(text: str) -> Path | str:
+    """Return a folder, or the text of an S3 root; other URIs are refused."""
+    if text.startswith(("s3://", "s3a://")):
+        return text
+    try:
+        return local_path(text)
+    except argparse.ArgumentTypeError as error:
+        raise argparse.ArgumentTypeError(f"{error}, or s3://bucket/prefix") from None
 
 
 def add_relays(parser: argparse.ArgumentParser, *, required: bool) -> None:
@@ -171,8 +181,10 @@ def statements_of(arguments: argparse.Namespace) -> Statements | None:
 def open_session(arguments: argparse.Namespace) -> ArchiveSession:
     """Start Spark as the options say."""
     from luxrelay.archive import ArchiveSession  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.root import locate  # noqa: PLC0415  as above
     from luxrelay.archive.session import SessionConfig  # noqa: PLC0415  as above
 
+    locate(arguments.out)  # a mistake is told before Spark has started
     options = [tuple(each.partition("=")[::2]) for each in arguments.spark]
     if not all(key and value for key, value in options):
         raise UsageError("write KEY=VALUE", where="--spark")

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 
 import pytest
+from object_store import PROGRAM, ObjectStore, object_store
 
 from luxrelay.archive import ArchiveSession
 from luxrelay.archive.session import SessionConfig
@@ -28,7 +29,18 @@ CONFIG = (
 
 
 @pytest.fixture(scope="session")
-def spark() -> Iterator[ArchiveSession]:
+def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStore]:
+    """An S3 server, which the environment of this process names."""
+    with object_store(tmp_path_factory.mktemp("s3")) as server, pytest.MonkeyPatch.context() as own:
+        for name, value in server.environ.items():
+            own.setenv(name, value)
+        yield server
+
+
+@pytest.fixture(scope="session")
+def spark(request: pytest.FixtureRequest) -> Iterator[ArchiveSession]:
     """Spark with two tasks; ask for it before any gRPC server, because starting it forks."""
+    if PROGRAM.exists():  # else the tests that ask for it fail, and say how it is built
+        request.getfixturevalue("s3")  # a JVM gets its environment when it starts
     with ArchiveSession(CONFIG) as session:
         yield session

@@ -13,11 +13,8 @@ import pytest
 
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive import ingest as ingest_and_derive
-from luxrelay.archive.batches import BatchTables
 from luxrelay.archive.completeness import ArchiveGap
-from luxrelay.archive.folder import open_folder, writing
-from luxrelay.archive.schema import WRITTEN
-from luxrelay.archive.tables import open_table, prepare_tables
+from luxrelay.archive.folder import open_folder
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.errors import ArchiveError, SyncUnreachableError
 from luxrelay.store import IncomingMessage, RelayStore
@@ -342,29 +339,3 @@ def test_the_format_serves_plain_spark_reads(
 
     assert sorted(row.seq for row in rows.collect()) == [1, 2, 3, 4]
     assert either.load().count() == 6
-
-
-def test_a_batch_that_is_appended_makes_the_rows_of_one_that_is_merged(
-    spark: ArchiveSession, pair: tuple[Relay, Relay], tmp_path: Path
-) -> None:
-    """Executors that write files and Spark that joins by key come to the same tables."""
-    first, second = pair
-    first.put(_message(first.now - 9, B, 3, forged=True), _message(first.now, B, 4, blob=b"jello"))
-    second.put(_message(first.now - 7, B, 5))
-    relays = ",".join(relay.address for relay in pair)
-    raw = spark.spark.read.format("luxrelay").options(relays=relays, heads="latest").load()
-    found = []
-
-    for name, again in (("appended", False), ("merged", True)):
-        with writing(tmp_path / name) as folder:
-            prepare_tables(folder)
-            counts = BatchTables(folder=folder, again=again).write(raw, 0)
-            tables = [
-                open_table(folder, table).to_pyarrow_table().drop_columns("ingested_at").to_pylist()
-                for table in WRITTEN
-            ]
-        told = (counts.report.rows, counts.report.messages, counts.rejected_by_code)
-        found.append((told, [sorted(map(str, rows)) for rows in tables]))
-
-    assert found[0] == found[1]
-    assert found[0][0] == (15, 7, BAD)

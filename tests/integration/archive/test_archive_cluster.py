@@ -23,6 +23,7 @@ from typing import Any
 import psutil
 import pyspark
 import pytest
+from object_store import ObjectStore
 
 from luxrelay.archive.jars import find_jars, jar_folders
 from luxrelay.bus import SignatureScheme, SigningKey
@@ -35,12 +36,11 @@ WAIT_S = 900
 """Longest that a driver may take."""
 CHILD = """
 import sys
-from pathlib import Path
 
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.session import SessionConfig
 
-master, out, relays = sys.argv[1], Path(sys.argv[2]), sys.argv[3].split(",")
+master, out, relays = sys.argv[1], sys.argv[2], sys.argv[3].split(",")
 options = [  # compiling a plan is not worth it for a few rows
     ("spark.sql.codegen.wholeStage", "false"),
     ("spark.sql.codegen.factoryMode", "NO_CODEGEN"),
@@ -83,7 +83,7 @@ with ArchiveSession(SessionConfig(master=master, tasks=2)) as session:
     statements = Statements(path=Path(path), network="main", signers=(bytes.fromhex(signer),))
     final = apply_finality(session, out=out, statements=statements)
     said["finality"] = [final.applied, final.refused, final.messages]
-    messages = session.spark.read.format("delta").load(str(out / "messages"))
+    messages = session.spark.read.format("delta").load(str(out / "finality"))
     said["finalized"] = messages.where("finality = 3").count()
     packed = compact(session, out=out, files_min=2)
     said["compact"] = packed.compacted > 0 and packed.files_after < packed.files_before
@@ -193,7 +193,7 @@ class Relays:
             stack.callback(server.stop, 0)
 
     def archived_by(
-        self, master: str, path: Path, told: Callable[[str], None], **environment: str
+        self, master: str, path: Path, out: str, told: Callable[[str], None], **environment: str
     ) -> list[str]:
         """Archive all of it, twice, in a process of its own; return the two last words."""
         log = path / "driver.log"
@@ -201,7 +201,7 @@ class Relays:
             driver = subprocess.Popen(
                 [
                     sys.executable, "-W", "ignore", "-c", CHILD,
-                    master, str(path / "archive"), ",".join(self.addresses),
+                    master, out, ",".join(self.addresses),
                 ],
                 env=os.environ | environment,
                 stdout=subprocess.PIPE,
@@ -219,12 +219,12 @@ class Relays:
             assert driver.wait(timeout=WAIT_S) == 0, log.read_text(errors="replace")[-3_000:]
         return [line for line in said if line.startswith("done")]
 
-    def typed(self, usual: str, master: str, path: Path) -> Any:
+    def typed(self, usual: str, master: str, out: str) -> Any:
         """Type the line of the documentation for a master of this kind; return what it says."""
         text = PAGE.read_text(encoding="utf-8").replace("\\\n", " ")
         (line,) = re.findall(rf"^ {{4}}luxrelay (.*--master {usual} .*)$", text, re.MULTILINE)
         line = line.replace(usual, master).replace("executor.memory=2g", "executor.memory=512m")
-        line = line.replace("/shared/archive", str(path / "archive"))
+        line = re.sub(r"--out \S+", f"--out {out}", line)
         relays = " ".join(f"--relay {address}" for address in self.addresses)
         line = line.replace("--relay 127.0.0.1:9641", f"{relays} --heads latest --json")
         done = subprocess.run(
@@ -242,9 +242,7 @@ class Relays:
 
     def differences(self, path: Path) -> list[str]:
         """Return where the tables differ from what they must hold."""
-        found: list[str] = self.oracle.differences(
-            path / "archive", self.corpus.expected, self.addresses
-        )
+        found: list[str] = self.oracle.differences(path, self.corpus.expected, self.addresses)
         return found
 
 
@@ -265,9 +263,10 @@ def _executors(worker: Daemon) -> list[Any]:
 
 
 def test_a_cluster_archives_what_one_process_would(
-    daemon: Callable[..., Daemon], relays: Relays, tmp_path: Path
+    daemon: Callable[..., Daemon], relays: Relays, s3: ObjectStore, tmp_path: Path
 ) -> None:
-    """A master and two workers of one core; one executor is killed in the middle (21-52)."""
+    """Two workers share a bucket and no folder; one executor is killed in the middle (21-52)."""
+    out = s3.root()
     host = ("--host", "127.0.0.1", "--port", "0", "--webui-port", "0")
     master = daemon(
         "master", r"Starting Spark master at (spark://\S+)",
@@ -289,12 +288,12 @@ def test_a_cluster_archives_what_one_process_would(
                 executor.kill()
                 killed.append(executor.pid)
 
-    said = relays.archived_by(master, tmp_path, told)
+    said = relays.archived_by(master, tmp_path, out, told)
     assert len(killed) == 1
     assert said == relays.words()
-    assert relays.differences(tmp_path) == []
+    assert relays.differences(s3.on_disk(out)) == []
 
-    again = relays.typed("spark://127.0.0.1:7077", master, tmp_path)
+    again = relays.typed("spark://127.0.0.1:7077", master, out)
 
     assert (again["batches"], again["messages"]) == (0, 0)
 
@@ -339,14 +338,15 @@ def test_a_spark_connect_server_archives_the_same(
     said = relays.archived_by(
         server,
         tmp_path,
+        str(tmp_path / "archive"),
         lambda line: batches.append(line) if line.startswith("batch") else None,
         JAVA_HOME=str(tmp_path),  # a folder without Java
     )
 
     assert len(batches) > 1
     assert said == relays.words()
-    assert relays.differences(tmp_path) == []
-    again = relays.typed("sc://127.0.0.1:15002", server, tmp_path)
+    assert relays.differences(tmp_path / "archive") == []
+    again = relays.typed("sc://127.0.0.1:15002", server, str(tmp_path / "archive"))
     assert (again["batches"], again["messages"]) == (0, 0)
     assert not (tmp_path / "archive" / ".reports").exists()
     _live_on(server, relays, tmp_path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +12,11 @@ from deltalake import DeltaTable
 
 from luxrelay.archive import ArchiveSession
 from luxrelay.archive.pipeline import ingest_segments
+from luxrelay.archive.query import ArchiveReader
 from luxrelay.archive.schema import RAW
 from luxrelay.archive.segment_files import write_segments
 from luxrelay.archive.statements import FinalityReport, Statements, apply_finality
+from luxrelay.archive.upkeep import erase
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 
@@ -73,7 +76,10 @@ def _statements(path: Path) -> Statements:
 
 
 def _rows(out: Path, table: str, *names: str) -> list[tuple[Any, ...]]:
-    read = DeltaTable(str(out / table)).to_pyarrow_table(columns=list(names)).to_pylist()
+    if table == "messages":  # as the reader shows them, with the table finality
+        read = ArchiveReader(out).rows(names).to_pylist()
+    else:
+        read = DeltaTable(str(out / table)).to_pyarrow_table(columns=list(names)).to_pylist()
     return [tuple(row[name] for name in names) for row in read]
 
 
@@ -89,8 +95,10 @@ def test_statements_give_archived_messages_their_state(
     ingest_segments(spark, segments=_segment(tmp_path / "segments"), out=out)
     before = dict(_rows(out, "contention", "sender_pub_key", "kept"))
 
+    wrong = apply_finality(spark, out=out, statements=replace(statements, network="test"))
     done = apply_finality(spark, out=out, statements=statements)
 
+    assert wrong == FinalityReport(refused=2)  # which does not use the file up
     assert done == FinalityReport(applied=1, refused=1, messages=3)
     rows = _rows(out, "messages", "namespace_id", "seq", "sender_pub_key", "finality")
     assert sorted(rows) == [
@@ -109,10 +117,12 @@ def test_statements_give_archived_messages_their_state(
         loser.sender_pub_key: False,
         winner.sender_pub_key: True,
     }
-    version = DeltaTable(str(out / "messages")).version()
+    assert [DeltaTable(out / name).version() for name in ("messages", "finality")] == [1, 1]
     again = apply_finality(spark, out=out, statements=statements)
     assert again == FinalityReport(applied=1, refused=1, messages=0)
-    assert DeltaTable(str(out / "messages")).version() == version
+    assert DeltaTable(out / "finality").version() == 1
+    gone = erase(spark, out=out, namespace_id=A)
+    assert (gone.messages, _rows(out, "finality", "content_id")) == (3, [(winner.content_id,)])
 
 
 def test_segments_are_joined_in_the_run_that_reads_them(

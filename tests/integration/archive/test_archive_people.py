@@ -16,16 +16,18 @@ from typing import Any
 
 import pyarrow.parquet as pq
 import pytest
+from object_store import ObjectStore
 
 from luxrelay.archive import ArchiveSession, audit, completeness, ingest, upkeep
 from luxrelay.archive.query import ArchiveReader
+from luxrelay.archive.serving import ArchiveStore
 from luxrelay.archive.verification import verify
 from luxrelay.bus import Code, MsgHeader, SigningKey, lane, sender_address, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import RelaySyncServer
+from luxrelay.sync import RelaySyncClient, RelaySyncServer
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/ask-the-archive.md").read_text()
@@ -36,6 +38,7 @@ ROOM, SHARED = "/chat/1/room", "/chat/1/shared"
 ROOMS = [f"/chat/1/{number:03}" for number in range(152)]
 ALICE, PHONE, BOB, STRANGER = (SigningKey.generate() for _ in range(4))
 UNNAMED = sender_address(STRANGER.public_field).hex()
+RECEIPTS = shlex.quote("SELECT * FROM runs WHERE kind = 'erase' ORDER BY began_at")
 ANSWERS = [
     [("alice", "private: Release is out"), ("bob", "grüße"), (UNNAMED, None)],
     [(ROOM, 4), (SHARED, 4), *((room, 1) for room in ROOMS[:8])],
@@ -86,8 +89,7 @@ def desk(
     """Alice has two keys, 153 lanes, and messages in a shared namespace."""
     monkeypatch.chdir(tmp_path)
     # A process has one Spark.
-    monkeypatch.setattr("luxrelay.cli.archive_people.open_session", lambda _: nullcontext(spark))
-    monkeypatch.setattr("luxrelay.archive.ArchiveSession", lambda: nullcontext(spark))
+    monkeypatch.setattr("luxrelay.archive.ArchiveSession", lambda *_: nullcontext(spark))
     messages = [
         said(ALICE, ROOM, 1, b"private: Release is out", NOW - 3),
         said(BOB, ROOM, 1, "grüße".encode(), NOW - 2),
@@ -144,7 +146,7 @@ def test_the_page(desk: Desk, spark: ArchiveSession, monkeypatch: pytest.MonkeyP
         assert main(shlex.split(erase)) == 1
     done = desk.run(erase)
 
-    first, second = desk.run("archive query --sql 'SELECT * FROM runs ORDER BY began_at'")
+    first, second = desk.run(f"archive query --sql {RECEIPTS}")
     assert (first["ended_at"], json.loads(first["details"])["messages"]) == (None, 155)
     assert (second["run_id"], bool(second["ended_at"])) == (done["runId"], True)
     assert not on_disk(out, b"private", b"alice")
@@ -199,3 +201,35 @@ def never_again(desk: Desk, spark: ArchiveSession, out: Path) -> None:
     assert not on_disk(out, b"private", b"alice")
     left = desk.run("archive query --sql 'SELECT sender FROM chat'")
     assert sorted(row["sender"] for row in left) == sorted([UNNAMED, *["bob"] * 5])
+
+
+def test_the_whole_life_on_an_object_store(desk: Desk, s3: ObjectStore, tmp_path: Path) -> None:
+    """Every command with ``--out s3://…``; what is left is looked for on the server's own disk."""
+    root = s3.root()
+    disk = s3.on_disk(root)
+
+    def run(line: str) -> Any:
+        return desk.run(f"archive {line} --out {root}")
+
+    done = run(f"ingest --relay {desk.relay} --rows-per-batch 100")
+    assert [done[x] for x in ("batches", "messages", "rejected", "missing")] == [2, 160, 2, 1]
+    run(f"name --topic {ROOM} --person KEY=alice --person {PHONE.public_field.hex()}=alice")
+    assert len(run(f"query --topic {ROOM} --proof")["messages"]) == 4
+
+    with RelayStore.open(tmp_path / "honest", RelayStoreConfig.small(), now_ms=NOW) as store:
+        store.put_many([said(BOB, ROOM, 2, b"true")], NOW)
+        honest = RelaySyncServer(store, clock_ms=lambda: NOW)
+        found = run(f"audit --refetch --relay 127.0.0.1:{honest.start()}")
+        honest.stop(grace_s=0)
+    assert (found["complete"], found["messages"]) == (True, 161)
+
+    assert on_disk(disk, b"private", b"alice") == {"messages", "rejects", "people"}
+    assert run("erase --sender alice --yes")["namespaces"] == 154  # 153 lanes, and the shared one
+    assert not on_disk(disk, b"private", b"alice")
+
+    assert run(f"restore --store {tmp_path / 'restored'} --days 36500")["stored"] == 6
+    served = RelaySyncServer(ArchiveStore(root), clock_ms=lambda: NOW)
+    with RelaySyncClient(f"127.0.0.1:{served.start()}") as client:
+        assert client.get_head(lane(topic_namespace(ROOM), BOB.public_field)).contiguous_seq == 3
+    served.stop(grace_s=0)
+    assert not [each.name for each in tmp_path.iterdir() if each.name.startswith("s3")]

@@ -23,11 +23,11 @@ from typing import Any
 
 import duckdb
 import pytest
+from archives import day_root
 
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.folder import ArchiveFolder, open_folder
 from luxrelay.archive.pipeline import IngestReport
-from luxrelay.archive.proofs import day_root
 from luxrelay.archive.schema import (
     CONTENTION,
     GAPS,
@@ -87,11 +87,15 @@ class Whole:
         return list(zip(*(read.column(name).to_pylist() for name in columns), strict=True))
 
 
-@pytest.fixture(scope="module")
-def whole(spark: ArchiveSession, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Whole]:
+@pytest.fixture(scope="module", params=["path", "s3"])
+def whole(
+    spark: ArchiveSession, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+) -> Iterator[Whole]:
     """Archive the corpus, twice."""
     corpus = _load_oracle().Corpus(COUNT, _texts(), namespaces=max(40, COUNT // 500))
     out = tmp_path_factory.mktemp("whole") / "archive"
+    if request.param == "s3":
+        out = request.getfixturevalue("s3").root()
     with ExitStack() as stack:
         relays = []
         for store in corpus.stores:

@@ -278,10 +278,10 @@ def test_rows_that_share_nothing_keep_their_own(forge: Forge) -> None:
 def test_what_is_kept_of_keys_is_bounded() -> None:
     """KEPT_MAX keys and addresses, however many senders a relay makes up."""
     for number in range(KEPT_MAX + 10):
-        decode._address(b"\x01" + number.to_bytes(32))
+        decode.key_address(b"\x01" + number.to_bytes(32))
         decode._verify_key(b"\x01" + number.to_bytes(32))
 
-    for kept in (decode._address, decode._verify_key):
+    for kept in (decode.key_address, decode._verify_key):
         assert kept.cache_info().currsize == KEPT_MAX
 
 

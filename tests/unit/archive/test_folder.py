@@ -73,7 +73,7 @@ def test_refuse_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "marker",
     [
-        {"format": "luxrelay-archive", "version": 2},
+        {"format": "luxrelay-archive", "version": 3},
         {"format": "something", "version": 1},
         {"colour": "blue"},
         "{",
@@ -158,8 +158,8 @@ def test_refuse_a_path_that_delta_rs_reads_as_another(tmp_path: Path) -> None:
     assert _content(tmp_path) == []
 
     with writing(tmp_path / "über all's #1 {x}") as folder:
-        assert len(prepare_tables(folder)) == len(TABLES)
-        assert prepare_tables(folder) == []
+        for _ in range(2):
+            assert prepare_tables(folder) == {table.name: 0 for table in TABLES}
 
 
 def test_segments_have_been_read_once_their_checkpoint_is_there(tmp_path: Path) -> None:
@@ -185,3 +185,14 @@ def test_a_folder_is_known_by_its_whole_path(
         assert folder.path == tmp_path / "there" / "archive"
         assert prepare_tables(folder)
     assert (tmp_path / "there" / "archive" / "messages").is_dir()
+
+
+def test_an_archive_of_version_1_is_read_and_becomes_2_when_written(tmp_path: Path) -> None:
+    """Its writer would overwrite summaries; it refuses version 2 by name."""
+    (tmp_path / "checkpoints" / "old").mkdir(parents=True)
+    old = {"format": "luxrelay-archive", "version": 1, "checkpoint": "old", "checkpoints": 1}
+    (tmp_path / MARKER).write_text(json.dumps(old))
+    assert open_folder(tmp_path).marker.version == 1
+
+    with writing(tmp_path):
+        assert json.loads((tmp_path / MARKER).read_text()) == old | {"version": 2}

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import pairwise
 from pathlib import Path
 
-import pyarrow as pa
 import pytest
-from deltalake import write_deltalake
+from hypothesis import given
+from hypothesis import strategies as st
 
-from luxrelay.archive.ephemeral_ranges import merged
 from luxrelay.archive.folder import ArchiveFolder, Marker
 from luxrelay.archive.missing_reasons import (
-    gather_passed,
-    last_seqs,
+    PassedRow,
+    merged,
     passed_rows,
     passed_spans,
     rejected_codes,
     rejected_tops,
 )
 from luxrelay.archive.offsets import LEAP_MAX, Span
-from luxrelay.archive.schema import PASSED, REJECTS, RETIRED
+from luxrelay.archive.schema import REJECTS
 from luxrelay.errors import ArchiveError
 
 A, B = b"a" * 20, b"b" * 20
@@ -28,30 +28,12 @@ Absent = Callable[..., ArchiveFolder]
 
 
 def test_ranges_that_were_passed_over(absent_of: Absent) -> None:
-    """Batches that touch are one range, and one row when the table is gathered."""
+    """Batches that touch are one range."""
     folder = absent_of(passed=[(A, 4, 6), (B, 1, 1), (A, 1, 3), (A, 9, 9)])
     spans, rows = passed_spans(folder), passed_rows(folder)
 
-    gathered = gather_passed(folder), gather_passed(folder)
-
     assert (spans, len(rows)) == ([Span(A, 1, 6), Span(A, 9, 9), Span(B, 1, 1)], 4)
-    assert gathered == (True, False)
-    assert sorted(passed_rows(folder)) == merged(rows)
     assert merged(rows)[0].ingested_at == max(row.ingested_at for row in rows if row.last <= 6)
-
-
-def test_a_table_that_cannot_be_gathered_is_an_error_of_ours(absent_of: Absent) -> None:
-    """And stays as it was."""
-    folder = absent_of(passed=[(A, 1, 1), (A, 2, 2)])
-    log = folder.table(PASSED) / "_delta_log"
-    (log / "00000000000000000002.json").mkdir()
-
-    with pytest.raises(ArchiveError, match="log cannot be written") as caught:
-        gather_passed(folder)
-
-    assert caught.value.code == "archive.failed"
-    (log / "00000000000000000002.json").rmdir()
-    assert len(passed_rows(folder)) == 2
 
 
 def test_an_archive_of_a_version_before_passed_nothing_over(tmp_path: Path) -> None:
@@ -60,19 +42,6 @@ def test_an_archive_of_a_version_before_passed_nothing_over(tmp_path: Path) -> N
 
     assert passed_rows(folder) == []
     assert rejected_tops(folder, {A: 1}) == {}
-
-
-def test_last_sequences_are_of_any_day_or_deleted(absent_of: Absent) -> None:
-    """What retention took counts as archived once."""
-    folder = absent_of(lasts=[(A, 7), (A, 9), (B, 3)])
-    retired = [
-        {"namespace_id": name, "up_to": last, "retired_at": 1, "cause": "retention"}
-        for name, last in ((B, 5), (b"c" * 20, 2))
-    ]
-    frame = pa.Table.from_pylist(retired, schema=RETIRED.arrow())
-    write_deltalake(str(folder.table(RETIRED)), frame, mode="append")
-
-    assert last_seqs(folder) == {A: 9, B: 5, b"c" * 20: 2}
 
 
 def test_the_highest_rejected_sequence_above_all_messages(absent_of: Absent) -> None:
@@ -114,3 +83,21 @@ def test_a_file_that_is_gone_is_an_error_of_ours(absent_of: Absent) -> None:
 
     with pytest.raises(ArchiveError, match="cannot be read"):
         rejected_tops(folder, {A: 1})
+
+
+@given(st.lists(st.tuples(st.sampled_from([A, B]), st.integers(1, 20), st.integers(0, 5))))
+def test_merged_rows_are_the_same_sequences(ranges: list[tuple[bytes, int, int]]) -> None:
+    """In order, none touching another, whatever overlapped."""
+    rows = [PassedRow(name, first, first + more, first) for name, first, more in ranges]
+
+    found = merged(rows)
+
+    def seqs(some: Sequence[PassedRow]) -> set[tuple[bytes, int]]:
+        return {(row.namespace_id, seq) for row in some for seq in range(row.first, row.last + 1)}
+
+    assert seqs(found) == seqs(rows)
+    assert sum(row.last - row.first + 1 for row in found) == len(seqs(rows))
+    pairs = pairwise(found)
+    assert all(
+        low.namespace_id < high.namespace_id or low.last + 1 < high.first for low, high in pairs
+    )

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from dataclasses import replace
 
 import pytest
 
-from luxrelay.archive.proofs import day_root, prove
+from luxrelay.archive.proofs import GrowingTree, prove
 from luxrelay.bus.inclusion import leaf, seal
 from luxrelay.errors import ArchiveArgumentError
 
@@ -16,6 +17,15 @@ NS = b"n" * 20
 
 def _day(count: int) -> list[tuple[int, bytes]]:
     return [(seq, hashlib.sha3_256(b"%d" % seq).digest()) for seq in range(1, count + 1)]
+
+
+def day_root(namespace: bytes, day: int, messages: Iterable[tuple[int, bytes]]) -> bytes:
+    """Return the root of a tree that is stored and taken up again after each message."""
+    tree = GrowingTree()
+    for message in sorted(messages):
+        tree = GrowingTree(tree.count, tree.peaks)
+        tree.append(*message)
+    return tree.root(namespace, day)
 
 
 def _slow_top(leaves: list[bytes]) -> bytes:

@@ -14,10 +14,8 @@ from luxrelay.archive.schema import RAW
 from luxrelay.archive.segment_files import (
     BATCH_ROWS,
     read_segment,
-    stamp_of,
     write_segments,
 )
-from luxrelay.archive.slot_lookup import slots_of
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.sync import WireMessage
 
@@ -99,24 +97,6 @@ def test_rows_stay_as_they_were_read(
     assert pa.Table.from_batches(rows).to_pylist() == batch.to_pylist()
 
 
-@pytest.mark.parametrize("kind", ["arrow", "parquet"])
-def test_a_segment_is_the_one_that_was_looked_at(
-    kind: str, forge: Callable[..., WireMessage], tmp_path: Path
-) -> None:
-    """Another file under its name, or one that was written into, is refused."""
-    (path,) = write_segments(tmp_path, [_batch(forge, 1, 3)], prefix="1", kind=kind)
-    stamp = stamp_of(path)
-    assert len(list(read_segment(path, stamp))) == 1
-
-    write_segments(tmp_path, [_batch(forge, 1, 3)], prefix="1", kind=kind)
-    with pytest.raises(ArchiveError, match="has changed") as caught:
-        list(read_segment(path, stamp))
-    assert caught.value.code == "archive.segment"
-    path.unlink()
-    with pytest.raises(ArchiveError, match="gone"):
-        stamp_of(path)
-
-
 def _flipped(data: bytes, rng: random.Random) -> bytes:
     flipped = bytearray(data)
     for _ in range(rng.choice([1, 1, 2, 8])):
@@ -134,7 +114,6 @@ def test_a_damaged_segment_is_an_error_or_rows(
         path.write_bytes(_flipped(whole, rng))
         try:
             for rows in read_segment(path):
-                assert slots_of(rows, 1).num_rows >= rows.num_rows
                 rows.to_pylist()
         except ArchiveError as error:
             refused.append(error.code)

@@ -2,30 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from dataclasses import replace
-from datetime import date
 from pathlib import Path
 
 import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
-from deltalake import DeltaTable, write_deltalake
+from deltalake import CommitProperties, DeltaTable, Transaction, write_deltalake
 
 from luxrelay.archive import tables
+from luxrelay.archive.commits import table_name
 from luxrelay.archive.folder import ArchiveFolder, Marker
-from luxrelay.archive.part_files import PartFile
-from luxrelay.archive.schema import GAPS, MESSAGES, NAMESPACES, TABLES, Column, ColumnKind
-from luxrelay.archive.tables import (
-    append_files,
-    days_since,
-    has_batch,
-    open_table,
-    prepare_tables,
-    table_name,
-    version_of,
-)
+from luxrelay.archive.schema import GAPS, MESSAGES, PASSED, TABLES, Column, ColumnKind
+from luxrelay.archive.tables import open_table, prepare_tables, require_checkpoint, version_of
 from luxrelay.errors import ArchiveError
 
 
@@ -33,16 +22,8 @@ from luxrelay.errors import ArchiveError
 def folder(tmp_path: Path) -> ArchiveFolder:
     """A folder with every table, all empty."""
     folder = ArchiveFolder(tmp_path, Marker())
-    assert prepare_tables(folder) == [f"{table.name} made" for table in TABLES]
+    assert prepare_tables(folder) == {table.name: 0 for table in TABLES}
     return folder
-
-
-def _day(day: date, namespace: bytes) -> pa.Table:
-    row = {
-        "date": day, "namespace_id": namespace, "messages": 1, "slots": 1, "senders": 1,
-        "first_seq": 1, "last_seq": 1, "blob_bytes": 1, "copies": 1,
-    }  # fmt: skip
-    return pa.Table.from_pylist([row], schema=NAMESPACES.arrow())
 
 
 def test_tables_say_what_they_hold(folder: ArchiveFolder) -> None:
@@ -57,45 +38,9 @@ def test_tables_say_what_they_hold(folder: ArchiveFolder) -> None:
             assert fields[column.name].nullable is not column.required
 
 
-def _file(folder: ArchiveFolder, name: str, stats: dict[str, object]) -> PartFile:
-    day = date(1970, 1, 2)
-    path = f"date={day.isoformat()}/{name}"
-    target = folder.table(MESSAGES) / path
-    target.parent.mkdir(exist_ok=True)
-    target.write_bytes(b"x")
-    return PartFile(
-        table=MESSAGES.name, path=path, day=day.isoformat(), rows=1, size=1, stats=json.dumps(stats)
-    )
-
-
-def test_files_with_values_within_bounds(folder: ArchiveFolder) -> None:
-    """By what the log knows; a file of which it knows nothing may have anything."""
-    assert tables.files_with(folder, MESSAGES, "seq", 0, 9) == []
-    known = {
-        "low": {"minValues": {"seq": 1}, "maxValues": {"seq": 4}, "nullCount": {"seq": 0}},
-        "high": {"minValues": {"seq": 5}, "maxValues": {"seq": 9}, "nullCount": {"seq": 0}},
-        "nulls": {"minValues": {"seq": 5}, "maxValues": {"seq": 9}, "nullCount": {"seq": 2}},
-        "all-null": {"minValues": {}, "maxValues": {}, "nullCount": {"seq": 1}},
-        "unknown": {},
-    }
-    files = [_file(folder, name, {"numRecords": 9} | bounds) for name, bounds in known.items()]
-    append_files(folder, MESSAGES, files, None)
-
-    def found(low: int | None, high: int | None) -> set[str]:
-        paths = tables.files_with(folder, MESSAGES, "seq", low, high)
-        return {path.rpartition("/")[2] for path in paths}
-
-    always = {"nulls", "all-null", "unknown"}
-    assert found(None, None) == always
-    assert found(10, 12) == always
-    assert found(4, 4) == always | {"low"}
-    assert found(9, 30) == always | {"high"}
-    assert found(0, 5) == always | {"low", "high"}
-
-
 def test_preparing_again_does_nothing(folder: ArchiveFolder) -> None:
     """What is up to date gets no new version."""
-    assert prepare_tables(folder) == []
+    prepare_tables(folder)
     assert {version_of(folder, table) for table in TABLES} == {0}
 
 
@@ -107,7 +52,7 @@ def test_a_new_column_is_added_to_an_old_table(
     newer = replace(GAPS, columns=(*GAPS.columns, Column("cause", ColumnKind.STRING, "why")))
     monkeypatch.setattr(tables, "TABLES", (newer,))
 
-    assert prepare_tables(folder) == ["gaps.cause added"]
+    assert prepare_tables(folder) == {"gaps": 2}
     write_deltalake(str(folder.table(GAPS)), _gap({"cause": "thinned"}), mode="append")
 
     rows = DeltaTable(str(folder.table(GAPS))).to_pyarrow_table().to_pylist()
@@ -162,109 +107,12 @@ def test_refuse_a_table_of_another_shape(
     assert version_of(folder, GAPS) == 0
 
 
-def test_days_that_changed_are_those_whose_files_differ(folder: ArchiveFolder) -> None:
-    """Added, removed and rewritten days count; the rest is left alone."""
-    path = str(folder.table(NAMESPACES))
-    first, second, third = date(2026, 1, 1), date(2026, 1, 2), date(2026, 1, 3)
-    for day in (first, second):
-        write_deltalake(path, _day(day, b"a" * 20), mode="append")
-    before = version_of(folder, NAMESPACES)
-
-    assert days_since(folder, NAMESPACES, before) == []
-    write_deltalake(path, _day(third, b"a" * 20), mode="append")
-    DeltaTable(path).delete("date = '2026-01-01'")
-
-    assert days_since(folder, NAMESPACES, before) == [first, third]
-    assert days_since(folder, NAMESPACES, None) is None
-    assert days_since(folder, NAMESPACES, 99) is None
-
-
-def test_removing_files_keeps_what_recent_versions_need(folder: ArchiveFolder) -> None:
-    """Files of older versions stay for their hours; with none, and what no log names, they go."""
-    path, day = folder.table(NAMESPACES), date(2026, 1, 1)
-    for name in (b"a", b"b"):
-        write_deltalake(path, _day(day, name * 20), mode="overwrite")
-    (path / "killed.parquet").write_bytes(b"of a write that was killed")
-
-    kept = tables.vacuum(folder, NAMESPACES, 24)
-    gone = tables.vacuum(folder, NAMESPACES, 0)
-
-    assert (kept, gone) == (0, 2)
-    assert len(list(path.rglob("[!.]*.parquet"))) == 1
-    held = DeltaTable(str(path)).to_pyarrow_table()
-    assert held.column("namespace_id").to_pylist() == [b"b" * 20]
-
-
-def _part(folder: ArchiveFolder, name: str) -> PartFile:
-    """Write a file of the table ``gaps``, of one row, that no log names yet."""
-    path = folder.table(GAPS) / name
-    pq.write_table(_gap({}), path)
-    stats = json.dumps({"numRecords": 1})
-    size = path.stat().st_size
-    return PartFile(table=GAPS.name, path=name, day=None, rows=1, size=size, stats=stats)
-
-
-def _count(folder: ArchiveFolder) -> int:
-    return open_table(folder, GAPS).to_pyarrow_table().num_rows
-
-
-def test_a_batch_is_committed_once(folder: ArchiveFolder) -> None:
-    """Also when two ask at the same time: the second finds it, and of two commits one fails."""
-    before = open_table(folder, GAPS)
-    append_files(folder, GAPS, [_part(folder, "a.parquet")], ("check", 4))
-    append_files(folder, GAPS, [_part(folder, "b.parquet")], ("check", 4))
-    append_files(folder, GAPS, [_part(folder, "c.parquet")], ("check", 3))
-    assert (_count(folder), version_of(folder, GAPS)) == (1, 1)
-    log = (folder.table(GAPS) / "_delta_log" / f"{1:020}.json").read_text().splitlines()
-    (added,) = (json.loads(line)["add"] for line in log if '"add"' in line)
-    written = (folder.table(GAPS) / "a.parquet").stat().st_mtime
-    assert (added["path"], added["dataChange"]) == ("a.parquet", True)
-    assert added["modificationTime"] == int(written * 1000)
-
-    with pytest.MonkeyPatch.context() as at_once:
-        at_once.setattr(tables, "open_table", lambda *_: before)
-        with pytest.raises(ArchiveError, match="log cannot be written"):
-            append_files(folder, GAPS, [_part(folder, "d.parquet")], ("check", 5))
-
-    assert (_count(folder), has_batch(folder, GAPS, "check", 5)) == (1, False)
-    append_files(folder, GAPS, [_part(folder, "e.parquet")], ("check", 5))
-    append_files(folder, GAPS, [_part(folder, "f.parquet")], ("other", 0))
-    append_files(folder, GAPS, [_part(folder, "g.parquet")])
-    assert _count(folder) == 4
-
-
-def test_batches_are_known_when_their_log_is_gone(folder: ArchiveFolder) -> None:
-    """A checkpoint of the table's log carries them, and the files, on."""
-    append_files(folder, GAPS, [_part(folder, "a.parquet")], ("check", 4))
-    open_table(folder, GAPS).create_checkpoint()
-    for path in (folder.table(GAPS) / "_delta_log").glob("*.json"):
-        path.unlink()
-
-    assert [has_batch(folder, GAPS, "check", batch) for batch in (4, 5)] == [True, False]
-    assert _count(folder) == 1
-
-
-def test_files_that_no_log_names_go_from_every_day(folder: ArchiveFolder) -> None:
-    """A task that was killed may leave rows of a namespace that is erased later."""
-    left = [
-        folder.table(MESSAGES) / f"date={day}" / "part-killed.snappy.parquet"
-        for day in ("1970-01-01", "2026-01-01", "9999-12-31")
-    ]
-    for path in left:
-        path.parent.mkdir()
-        path.write_bytes(b"of a task that was killed")
-
-    assert tables.vacuum(folder, MESSAGES, 0) == 3
-    assert not any(path.exists() for path in left)
-
-
 def test_say_what_is_missing(tmp_path: Path) -> None:
     """A folder without the table is named with what to do."""
-    for call in (open_table, lambda folder, table: tables.vacuum(folder, table, 0)):
-        with pytest.raises(ArchiveError, match="archive ingest") as caught:
-            call(ArchiveFolder(tmp_path, Marker()), GAPS)
+    with pytest.raises(ArchiveError, match="archive ingest") as caught:
+        open_table(ArchiveFolder(tmp_path, Marker()), GAPS)
 
-        assert caught.value.code == "archive.foreign"
+    assert caught.value.code == "archive.foreign"
 
 
 def test_table_names_quote_paths(tmp_path: Path) -> None:
@@ -281,7 +129,7 @@ def test_a_table_that_was_half_made_is_made(folder: ArchiveFolder) -> None:
         path.unlink()
 
     assert not folder.has_table(GAPS)
-    assert prepare_tables(folder) == ["gaps made"]
+    prepare_tables(folder)
     assert version_of(folder, GAPS) == 0
 
 
@@ -295,3 +143,35 @@ def test_a_disk_that_refuses_is_our_error(folder: ArchiveFolder) -> None:
 
     assert caught.value.code == "archive.failed"
     assert caught.value.where == str(folder.table(GAPS))
+
+
+def test_what_a_team_has_set_stays(folder: ArchiveFolder) -> None:
+    """The change feed is on unless somebody has said otherwise."""
+    key = "delta.enableChangeDataFeed"
+    open_table(folder, GAPS).alter.set_table_properties({key: "false"})
+
+    prepare_tables(folder)
+
+    found = {each.name: open_table(folder, each).metadata().configuration[key] for each in TABLES}
+    assert found == dict.fromkeys(found, "true") | {"gaps": "false"}
+
+
+def test_a_checkpoint_that_was_emptied_is_refused(folder: ArchiveFolder) -> None:
+    """Its batches would begin at 0 again, be taken for written, and be lost."""
+    folder = replace(folder, marker=Marker(checkpoint="first", checkpoints=1))
+    folder.checkpoint.mkdir(parents=True)
+    require_checkpoint(folder)  # new, nothing written
+    row = {"namespace_id": b"n" * 20, "first": 1, "last": 1, "ingested_at": 1}
+    write_deltalake(
+        folder.table(PASSED),
+        pa.Table.from_pylist([row]),
+        mode="append",
+        commit_properties=CommitProperties(app_transactions=[Transaction("first", 0)]),
+    )
+
+    with pytest.raises(ArchiveError, match="the checkpoint is empty") as caught:
+        require_checkpoint(folder)
+
+    assert (caught.value.code, caught.value.where) == ("archive.foreign", str(folder.checkpoint))
+    (folder.checkpoint / "metadata").write_text("{}")
+    require_checkpoint(folder)

@@ -1,0 +1,230 @@
+"""The root of an archive: a local path or ``s3://bucket/prefix``, and the few small files below it.
+
+Three programs reach a bucket: Spark writes the tables, delta-rs reads them, and obstore handles
+marker and lease. Each takes endpoint and credentials from the environment of its own process
+(``AWS_ENDPOINT_URL``, ``AWS_REGION``, ``AWS_ACCESS_KEY_ID``, …), so an `S3Path` holds no secret and
+may be pickled. Failures of the object store are raised as `OSError`, like those of a disk.
+
+Source: decision P90.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from luxrelay import files
+from luxrelay.errors import ArchiveArgumentError, ArchiveError
+
+if TYPE_CHECKING:
+    from obstore.store import S3Store
+
+REQUEST_S: Final = 10
+"""Longest request for a small object or a listing, seconds; it is tried three times."""
+_TEAM_MODE: Final = 0o644
+"""Tables are meant for teams, and so is what says which they are."""
+_S3: Final = re.compile(r"s3a?://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])((?:/\w[\w.=-]*)*)/?", re.ASCII)
+_ERROR_CHARS: Final = 300
+
+
+@dataclass(frozen=True, slots=True)
+class S3Path:
+    """An object, or a prefix of objects, in a bucket."""
+
+    bucket: str
+    """Name of the bucket."""
+    key: str = ""
+    """Without a slash at either end; empty for the whole bucket."""
+
+    def __truediv__(self, name: str) -> S3Path:
+        return S3Path(self.bucket, f"{self.key}/{name}".lstrip("/"))
+
+    def __str__(self) -> str:
+        return f"s3://{self.bucket}/{self.key}".rstrip("/")
+
+    @property
+    def name(self) -> str:
+        """The last part."""
+        return str(self).rpartition("/")[2]
+
+    def get(self) -> tuple[bytes, str]:
+        """Return the object and its entity tag.
+
+        Raises:
+            FileNotFoundError: there is none.
+
+        """
+        with _bucket(self) as store:
+            found = store.get(self.key)
+            tag = found.meta["e_tag"] or ""
+            return bytes(found.bytes()), tag
+
+    def put_if(self, data: bytes, tag: str | None) -> str:
+        """Write the object if it still has ``tag``, or for None is absent; return its new tag.
+
+        Raises:
+            FileExistsError: somebody else has written it.
+
+        """
+        with _bucket(self) as store:
+            done = store.put(self.key, data, mode="create" if tag is None else {"e_tag": tag})
+            return done["e_tag"] or ""
+
+    def read_bytes(self) -> bytes:
+        """Return the object, as `get` does."""
+        return self.get()[0]
+
+    def unlink(self) -> None:
+        """Remove the object."""
+        with _bucket(self) as store:
+            store.delete(self.key)
+
+
+Location = Path | S3Path
+"""A file or folder of an archive."""
+Root = Path | S3Path | str
+"""How a caller names an archive: a path, or ``s3://bucket/prefix`` as text."""
+
+
+def locate(root: Root) -> Location:
+    """Return where an archive lies; ``s3a://`` is taken for ``s3://``.
+
+    Raises:
+        ArchiveArgumentError: it is a URI of another scheme, or names no bucket.
+
+    """
+    if isinstance(root, S3Path):
+        return root
+    if isinstance(root, str) and root.startswith(("s3://", "s3a://")):
+        if found := _S3.fullmatch(root):
+            return S3Path(found[1], found[2].lstrip("/"))
+        raise ArchiveArgumentError(
+            "this is no bucket with a prefix",
+            where=root,
+            hint="write s3://bucket/prefix, with letters, digits and _ . = - in the prefix",
+        )
+    if fault := files.uri_fault(root):
+        hint = "an archive may also lie at s3://bucket/prefix, given as text and not as a Path"
+        raise ArchiveArgumentError(fault, where=str(root), hint=hint)
+    return Path(root)
+
+
+def require_local(path: Path | str) -> Path:
+    """Return the path of segments or a report.
+
+    Raises:
+        ArchiveArgumentError: it is a URI.
+
+    """
+    if fault := files.uri_fault(path):
+        raise ArchiveArgumentError(fault, where=str(path))
+    return Path(path)
+
+
+def names_in(folder: Location) -> set[str]:
+    """Return the names of the files and folders in a folder; none when it is absent."""
+    if isinstance(folder, Path):
+        return {entry.name for entry in folder.iterdir()} if folder.is_dir() else set()
+    with _bucket(folder) as store:
+        found = store.list_with_delimiter(folder.key or None)
+    paths = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
+    return {path.rpartition("/")[2] for path in paths if path != folder.key}
+
+
+def files_below(folder: Location) -> Iterator[str]:
+    """Yield the paths of all files below a folder, relative to it; lists as far as is asked."""
+    if isinstance(folder, Path):
+        for inner, _, names in os.walk(folder):
+            yield from (Path(inner, name).relative_to(folder).as_posix() for name in names)
+        return
+    with _bucket(folder) as store:
+        for page in store.list(folder.key):
+            paths = (each["path"].removeprefix(folder.key).lstrip("/") for each in page)
+            yield from filter(None, paths)
+
+
+def write_whole(file: Location, text: str) -> None:
+    """Write a file that is there whole, durably, or as it was before; makes its folder."""
+    if isinstance(file, Path):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        files.write_whole(file, text.encode(), mode=_TEAM_MODE)
+        return
+    with _bucket(file) as store:
+        store.put(file.key, text.encode())
+
+
+def spark_path(place: Location) -> str:
+    """Return a location as Spark names it."""
+    return str(place.resolve()) if isinstance(place, Path) else "s3a" + str(place)[2:]
+
+
+def delta_options(place: Location) -> dict[str, str] | None:
+    """Return the storage options of delta-rs for a location."""
+    if isinstance(place, Path):
+        return None
+    return {"aws_conditional_put": "etag", "allow_http": str(_in_clear(os.environ)).lower()}
+
+
+def s3a_settings(environ: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return the settings by which a Spark of ours reaches the same server as this process."""
+    settings = {
+        # Each JVM asks its own environment. Spark would copy the driver's keys into every job.
+        "aws.credentials.provider": "software.amazon.awssdk.auth.credentials"
+        ".DefaultCredentialsProvider",
+        "access.key": "",
+        "secret.key": "",
+        "session.token": "",
+        "input.stream.type": "classic",  # the other kind wants the SDK's native client
+        "fast.upload.buffer": "bytebuffer",
+        "endpoint.region": environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION"),
+    }
+    if endpoint := environ.get("AWS_ENDPOINT_URL"):
+        settings |= {"endpoint": endpoint, "path.style.access": "true"}
+        settings["endpoint.region"] = settings["endpoint.region"] or "us-east-1"
+    return [(f"spark.hadoop.fs.s3a.{k}", v) for k, v in settings.items() if v is not None]
+
+
+def _in_clear(environ: Mapping[str, str]) -> bool:
+    return environ.get("AWS_ENDPOINT_URL", "").startswith("http://")
+
+
+@contextmanager
+def _bucket(path: S3Path) -> Iterator[S3Store]:
+    try:
+        from obstore import exceptions  # noqa: PLC0415  # with the extra only
+    except ImportError:
+        raise ArchiveError(
+            "Python package obstore is not installed", hint="pip install 'luxrelay-node[archive]'"
+        ) from None
+    own = frozenset(each for each in os.environ.items() if each[0].startswith("AWS_"))
+    try:
+        yield _client(path.bucket, own)
+    except (exceptions.AlreadyExistsError, exceptions.PreconditionError):
+        raise FileExistsError(0, "somebody else has written it", str(path)) from None
+    except (FileNotFoundError, exceptions.BaseError) as error:
+        text = " ".join(str(error).partition("\n\nDebug source")[0].split())
+        if code := re.search(r"<Code>(\w+)</Code>", text):
+            text = f"the object store answers {code[1]}"
+        absent = isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text
+        raise (FileNotFoundError if absent else OSError)(
+            0, text[:_ERROR_CHARS], str(path)
+        ) from None
+
+
+@lru_cache(maxsize=8)
+def _client(bucket: str, environ: frozenset[tuple[str, str]]) -> S3Store:
+    from obstore.store import S3Store  # noqa: PLC0415  # with the extra only
+
+    patience = timedelta(seconds=REQUEST_S)
+    return S3Store(
+        bucket,
+        client_options={"allow_http": _in_clear(dict(environ)), "timeout": patience},
+        retry_config={"max_retries": 2, "retry_timeout": 3 * patience},
+    )

@@ -1,0 +1,149 @@
+"""One writer at a time on a real S3 server, and what is said when the server fails (P90)."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from object_store import ObjectStore, object_store
+
+from luxrelay.archive import ArchiveSession, root
+from luxrelay.archive.commits import append
+from luxrelay.archive.folder import LOCK, open_folder, writing
+from luxrelay.archive.root import S3Path, locate, write_whole
+from luxrelay.archive.schema import TOPICS
+from luxrelay.archive.tables import all_rows, prepare_tables
+from luxrelay.cli.main import main
+from luxrelay.errors import ArchiveError
+
+pytestmark = [pytest.mark.spark, pytest.mark.trial]
+HOLDER = """
+import pickle, sys
+from luxrelay.archive.folder import writing
+with writing(sys.argv[1]) as folder:
+    print(pickle.dumps(folder).hex(), flush=True)
+    sys.stdin.read()
+"""
+
+
+@contextmanager
+def holder(out: str, term_s: int) -> Iterator[tuple[subprocess.Popen[str], bytes]]:
+    """Yield a process that holds an archive, and its folder as it would go to another process."""
+    with subprocess.Popen(
+        [sys.executable, "-c", HOLDER, out],
+        env=os.environ | {"LUXRELAY_LEASE_S": str(term_s)},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
+        try:
+            assert process.stdout is not None
+            yield process, bytes.fromhex(process.stdout.readline())
+        finally:
+            process.kill()
+
+
+def test_a_second_writer_is_told_who_writes(
+    s3: ObjectStore, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It learns from a renewal that the first lives; readers need no lease."""
+    out = s3.root()
+    with holder(out, 12) as (process, pickled):
+        assert main(["archive", "name", "--topic", "/a/1/b", "--out", out]) == 1
+        assert f"process {process.pid}," in capsys.readouterr().err
+        assert open_folder(out.replace("s3:", "s3a:")).marker.checkpoints == 1
+    assert not [x for x in s3.environ.values() if len(x) > 12 and x.encode() in pickled]
+
+
+def test_of_writers_that_start_together_one_writes(
+    s3: ObjectStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Twelve of them, on a prefix that is no archive yet."""
+    monkeypatch.setenv("LUXRELAY_LEASE_S", "12")
+    out, start, end = s3.root(), threading.Barrier(12), threading.Barrier(12, timeout=60)
+
+    def attempt(_: int) -> str:
+        start.wait()
+        try:
+            with writing(out):
+                end.wait()
+        except ArchiveError as error:
+            end.wait()
+            return error.code
+        return "held"
+
+    with ThreadPoolExecutor(12) as pool:
+        assert sorted(pool.map(attempt, range(12))) == [*["archive.busy"] * 11, "held"]
+    with writing(out) as folder:  # it was given back
+        assert (folder.epoch, folder.marker.checkpoints) == (2, 1)
+
+
+def test_a_writer_that_was_paused_commits_nothing(spark: ArchiveSession, s3: ObjectStore) -> None:
+    """Its lease is taken over after a term."""
+    out = s3.root()
+    rows = spark.spark.createDataFrame([(b"n", "/a/1/b", 1)], TOPICS.plain_ddl())
+    with holder(out, 1) as (process, pickled):
+        process.send_signal(signal.SIGSTOP)
+        paused = pickle.loads(pickled)  # noqa: S301  our own bytes
+        with writing(out) as folder:
+            prepare_tables(folder)
+            process.send_signal(signal.SIGCONT)
+            with pytest.raises(ArchiveError, match="epoch 1 is lost; it is at epoch 2"):
+                append(rows, paused, TOPICS)
+            append(rows, folder, TOPICS)
+    assert len(all_rows(folder, TOPICS)) == 1
+
+
+def test_a_server_that_ignores_conditions_is_refused(
+    s3: ObjectStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every writer would win on it."""
+    monkeypatch.setattr(S3Path, "put_if", lambda at, data, _: write_whole(at, data.decode()) or "t")
+
+    with pytest.raises(ArchiveError, match="ignores the conditions"), writing(s3.root()):
+        pass
+
+
+@pytest.mark.parametrize("name", ["photo.jpg", LOCK])
+def test_a_prefix_with_other_objects_is_left_alone(s3: ObjectStore, name: str) -> None:
+    """And so is a lease that is none."""
+    out = s3.root()
+    write_whole(locate(out) / name, "[]")
+
+    with pytest.raises(ArchiveError) as caught, writing(out):
+        pass
+
+    assert caught.value.code == "archive.foreign"
+    assert [each.name for each in s3.on_disk(out).iterdir()] == [name]
+
+
+def test_what_fails_at_the_server_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No bucket, a wrong secret, a server that hangs."""
+    monkeypatch.setattr(root, "REQUEST_S", 1)
+
+    def told(out: Path | S3Path, **changed: str) -> str:
+        for name, value in (server.environ | changed).items():
+            monkeypatch.setenv(name, value)
+        with pytest.raises(ArchiveError, match="AWS_ENDPOINT_URL") as caught, writing(out):
+            pass
+        return caught.value.what
+
+    with object_store(tmp_path) as server:
+        out = locate(server.root())
+        assert isinstance(out, S3Path)
+        os.kill(server.pid, signal.SIGSTOP)
+        assert "cannot be written to" in told(out)
+        os.kill(server.pid, signal.SIGCONT)
+        monkeypatch.setattr(root, "REQUEST_S", 60)
+        assert "NoSuchBucket" in told(replace(out, bucket="absent"), AWS_DEFAULT_REGION="us-east-1")
+        assert "SignatureDoesNotMatch" in told(out, AWS_SECRET_ACCESS_KEY="wrong")  # noqa: S106

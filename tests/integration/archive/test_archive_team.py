@@ -1,0 +1,218 @@
+"""An archive among a data team: tables that are followed, rules that are set, runs that are cut."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pyarrow.parquet as pq
+import pytest
+from archives import derived_differences
+from deltalake import DeltaTable
+from object_store import ObjectStore
+from pyspark.sql.readwriter import DataFrameWriter
+
+from luxrelay.archive import ArchiveSession, compact, ingest, retain
+from luxrelay.archive.derived import gap_rows
+from luxrelay.archive.folder import open_folder
+from luxrelay.archive.pipeline import IngestReport, derive
+from luxrelay.archive.query import ArchiveReader
+from luxrelay.archive.refetching import refetch
+from luxrelay.archive.root import Root
+from luxrelay.archive.schema import DERIVED, MESSAGES, MS_PER_DAY
+from luxrelay.archive.tables import file_counts
+from luxrelay.archive.upkeep import erase
+from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, sender_address, sha3_commitment
+from luxrelay.errors import ArchiveError
+from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.sync import RelaySyncServer
+
+pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.trial]
+NOW = 1_798_156_800_000
+"""A midnight."""
+A, B = NamespaceId(b"\x0a" * 20), NamespaceId(b"\x0b" * 20)
+ANN, BEN = SigningKey.generate(), SigningKey.generate()
+
+
+@dataclass
+class Team:
+    """A relay and its archive."""
+
+    session: ArchiveSession
+    store: RelayStore
+    relay: str
+    out: Root
+
+    def say(self, name: NamespaceId, *seqs: int, key: SigningKey = ANN, at: int = NOW) -> None:
+        """Let the relay have messages."""
+        blob = b"of ann" if key is ANN else b"of ben"
+        header = MsgHeader(
+            namespace_id=name,
+            seq=1,
+            timestamp=at,
+            blob_commitment=sha3_commitment(blob),
+            blob_len=len(blob),
+            policy_hash=b"p" * 32,
+        )
+        signed = (key.sign_header(replace(header, seq=seq)) for seq in seqs)
+        messages = [
+            IncomingMessage(header=x, blob=blob, parent=name, received_at=at) for x in signed
+        ]
+        self.store.put_many(messages, NOW)
+
+    def ingest(self, **more: Any) -> IngestReport:
+        """Archive what it has."""
+        return ingest(self.session, relays=[self.relay], out=self.out, heads="latest", **more)
+
+    def alter(self, change: str) -> None:
+        """Change the table of messages, as its owner may."""
+        self.session.spark.sql(f"ALTER TABLE delta.`{self.out}/messages` {change}")
+
+    def open_gaps(self) -> list[tuple[int, int]]:
+        """Return what is missing."""
+        rows = gap_rows(open_folder(self.out))
+        return [(row.first, row.last) for row in rows if row.filled_at is None]
+
+
+@pytest.fixture
+def team(spark: ArchiveSession, tmp_path: Path) -> Iterator[Team]:
+    """Nothing is said or archived yet."""
+    with ExitStack() as stack:
+        store = stack.enter_context(RelayStore.open(tmp_path / "store", now_ms=NOW))
+        server = RelaySyncServer(store, clock_ms=lambda: NOW)
+        stack.callback(server.stop, 0)
+        yield Team(spark, store, f"127.0.0.1:{server.start()}", tmp_path / "archive")
+
+
+def test_a_run_reads_what_is_new_and_its_changes_can_be_followed(team: Team) -> None:
+    """A follower of the change feed has the table; each commit names its run (P91, P92)."""
+    out, spark, copy = Path(str(team.out)), team.session.spark, Counter[Any]()
+
+    def take(changes: Any, _: int) -> None:
+        for kind, *row in changes.select("_change_type", "date", "root").collect():
+            copy[tuple(row)] += 1 if kind in {"insert", "update_postimage"} else -1
+
+    def follow() -> None:
+        feed = spark.readStream.format("delta").option("readChangeFeed", "true")
+        writer = feed.load(str(out / "roots")).writeStream.foreachBatch(take)
+        writer = writer.option("checkpointLocation", str(out.with_name("follower")))
+        writer.trigger(availableNow=True).start().awaitTermination()
+        roots = DeltaTable(out / "roots").to_pyarrow_table().to_pylist()
+        assert +copy == Counter((row["date"], row["root"]) for row in roots)
+
+    team.say(A, 1, 2, 4, at=NOW - 1)
+    team.say(A, 5)
+    team.say(B, 1, key=BEN)
+    team.ingest()
+    follow()
+    # The next run has no use for the older messages: it gets by without their files' rows.
+    team.say(A, 6, 8, key=BEN, at=NOW + 60_000)
+    files = {file: file.read_bytes() for file in (out / "messages").rglob("part-*.parquet")}
+    for file in files:
+        file.write_bytes(b"")
+    done = team.ingest()
+    for file, data in files.items():
+        file.write_bytes(data)
+
+    assert done.derived is not None
+    assert (done.derived.days, done.derived.remade, team.open_gaps()) == (1, 0, [(3, 3), (7, 7)])
+    assert derived_differences(out) == []
+    last = DeltaTable(out / "roots").history(1)[0]
+    assert (last["operation"], json.loads(last["userMetadata"])["run_id"]) == ("MERGE", done.run_id)
+    (receipt,) = ArchiveReader(out).sql(f"SELECT * FROM runs WHERE run_id = '{done.run_id}'")[5]  # noqa: S608
+    assert json.loads(receipt.as_py())["offsets"] == {A.hex(): [5, 8]}
+
+    team.say(A, 3, at=NOW - 1)
+    team.say(A, 3, key=BEN)  # a rival on another day
+    refetch(team.session, out=out, relays=[team.relay])
+    assert (derived_differences(out), team.open_gaps()) == ([], [(7, 7)])
+    assert DeltaTable(out / "contention").count() == 2
+    follow()
+
+
+def test_what_a_team_sets_on_a_table_holds(team: Team) -> None:
+    """A constraint, appendOnly, a column of its own, deletion vectors (P91)."""
+    out = Path(str(team.out))
+    team.say(A, 1)
+    team.say(A, 2, key=BEN)
+    team.ingest(derived=False)
+    team.alter("ADD CONSTRAINT few CHECK (seq < 3)")
+    team.say(A, 3)
+    with pytest.raises(ArchiveError, match=r"CHECK constraint few.*a rule that was set"):
+        team.ingest()
+    team.alter("DROP CONSTRAINT few")
+    team.alter("ADD COLUMN note STRING")
+    team.alter("SET TBLPROPERTIES (delta.appendOnly = true, delta.enableDeletionVectors = true)")
+    assert team.ingest().messages == 1
+    with pytest.raises(ArchiveError, match=r"only allow appends.*a rule that was set"):
+        retain(team.session, out=out, now_ms=NOW + 99 * MS_PER_DAY)
+    team.alter("SET TBLPROPERTIES (delta.appendOnly = false)")
+
+    team.session.spark.sql(f"DELETE FROM delta.`{out}/messages` WHERE seq = 1")  # noqa: S608
+    assert list((out / "messages").rglob("deletion_vector*"))
+    assert [each.place.seq for each in ArchiveReader(out).by_namespace(A).messages] == [2, 3]
+    erase(team.session, out=out, senders=[sender_address(ANN.public_field)])
+
+    files = [x for x in (out / "messages").rglob("*.parquet") if x.parent.name != "_delta_log"]
+    blobs = [blob for file in files for blob in pq.ParquetFile(file).read()["blob"]]
+    assert [blob.as_py() for blob in blobs] == [b"of ben"]
+    assert derived_differences(out) == []
+
+
+def test_a_run_that_is_cut_off_at_any_commit_is_made_good(
+    team: Team, s3: ObjectStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On an object store, and on through compaction and retention; test_kill_driver.py kills."""
+    team.out = s3.root()
+    disk, save = s3.on_disk(team.out), DataFrameWriter.save
+    places = ["raw", "messages", "namespaces", "senders", "roots", "contention", "gaps", "minutes"]
+    places.append("runs")
+
+    def saving(writer: DataFrameWriter, path: str, **more: Any) -> None:
+        if places and path.endswith(places[0]):
+            raise ArchiveError(f"cut off before {places.pop(0)}")
+        save(writer, path, **more)
+
+    monkeypatch.setattr(DataFrameWriter, "save", saving)
+    team.say(A, 1, 3)
+    team.say(A, 3, key=BEN)
+    while places:
+        run = team.ingest if len(places) > 6 else lambda: derive(team.session, out=team.out)
+        with pytest.raises(ArchiveError, match=f"cut off before {places[0]}"):
+            run()
+    team.say(B, 1)
+    team.ingest()
+
+    assert [DeltaTable(disk / name).count() for name in ("raw", "messages")] == [4, 4]
+    assert (derived_differences(disk), team.open_gaps()) == ([], [(2, 2)])
+    assert compact(team.session, out=team.out, files_min=2).compacted
+    assert sum(file_counts(open_folder(team.out), MESSAGES).values()) == 1
+    assert retain(team.session, out=team.out, now_ms=NOW + 99 * MS_PER_DAY).messages == 4
+    assert (derived_differences(disk), team.open_gaps()) == ([], [])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loss", ["feed", "table"])
+def test_everything_is_made_anew_without_a_feed_or_a_table(team: Team, loss: str) -> None:
+    """A team may switch the change feed off, or drop a derived table."""
+    out = Path(str(team.out))
+    team.say(A, 1)
+    team.say(B, 1)
+    team.ingest()
+    if loss == "feed":
+        team.alter("SET TBLPROPERTIES (delta.enableChangeDataFeed = false)")
+    else:
+        for table in DERIVED[3:]:
+            shutil.rmtree(out / table.name)
+    team.say(A, 2)
+
+    done = team.ingest().derived
+
+    assert done is not None
+    assert (done.days, done.remade, derived_differences(out)) == (None, 2, [])
