@@ -29,14 +29,14 @@ from deltalake import write_deltalake
 from nacl import bindings
 from numpy.typing import NDArray
 
-from luxrelay.archive import decode
-from luxrelay.archive.answers import ArchivePage
-from luxrelay.archive.decode import check_batch
-from luxrelay.archive.folder import MARKER, ArchiveFolder, Marker
-from luxrelay.archive.query import ArchiveReader
-from luxrelay.archive.rules import GOOD
-from luxrelay.archive.schema import MESSAGES, MS_PER_DAY, RAW, prune_key
-from luxrelay.archive.tables import prepare_tables
+from luxrelay.archive.query.answers import ArchivePage
+from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.rows import decode
+from luxrelay.archive.rows.decode import check_batch
+from luxrelay.archive.rows.rules import GOOD
+from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY, RAW, prune_key
+from luxrelay.archive.tables.delta import prepare_tables
+from luxrelay.archive.tables.folder import MARKER, ArchiveFolder, Marker
 from luxrelay.testing import message_line, signing_key
 
 VERIFIED = 4_000

@@ -27,12 +27,12 @@ import pyarrow as pa
 from archive_spark import BLOB_BYTES, KEYS, ROUNDS, STAMP, Unsigned
 
 from luxrelay.archive import ArchiveSession, ingest
-from luxrelay.archive.batches import BatchTables
-from luxrelay.archive.folder import open_folder
 from luxrelay.archive.pipeline import derive, ingest_segments
-from luxrelay.archive.schema import MS_PER_DAY, RAW
-from luxrelay.archive.segment_files import write_segments
+from luxrelay.archive.rows.schema import MS_PER_DAY, RAW
 from luxrelay.archive.session import SessionConfig
+from luxrelay.archive.source.segment_files import write_segments
+from luxrelay.archive.tables.batches import BatchTables
+from luxrelay.archive.tables.folder import open_folder
 from luxrelay.bus import MsgHeader, NamespaceId, sha3_commitment
 from luxrelay.bus.constants import OFFSET_SEQ
 from luxrelay.store import IncomingMessage, RelayStore

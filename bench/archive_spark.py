@@ -42,18 +42,19 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
 from pyspark.sql.types import StructType
 
-from luxrelay.archive import ArchiveSession, decode
-from luxrelay.archive import rules as archive_rules
-from luxrelay.archive.batches import BatchTables
-from luxrelay.archive.decode import check_batch
-from luxrelay.archive.folder import writing
-from luxrelay.archive.root import Root
-from luxrelay.archive.rules import ArchiveRules
-from luxrelay.archive.schema import RAW
-from luxrelay.archive.segments import SegmentTask
+from luxrelay.archive import ArchiveSession
+from luxrelay.archive.rows import decode
+from luxrelay.archive.rows import rules as archive_rules
+from luxrelay.archive.rows.decode import check_batch
+from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.session import SessionConfig
-from luxrelay.archive.tables import prepare_tables
-from luxrelay.archive.task_source import TASKS_DDL, Check
+from luxrelay.archive.source.segments import SegmentTask
+from luxrelay.archive.source.task_source import TASKS_DDL, Check
+from luxrelay.archive.tables.batches import BatchTables
+from luxrelay.archive.tables.delta import prepare_tables
+from luxrelay.archive.tables.folder import writing
+from luxrelay.archive.tables.root import Root
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.sync import FairnessConfig, RelaySyncServer, SyncServerConfig

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from prometheus_client import Metric
 
-from luxrelay.archive.schema import RAW, TABLES
+from luxrelay.archive.rows.schema import RAW, TABLES
 from luxrelay.bus import structure
 from luxrelay.bus.semantics import LIVE_RULES, PROVEN_RULES, SYNC_RULES, VALIDATOR_RULES
 from luxrelay.cli.main import build_parser

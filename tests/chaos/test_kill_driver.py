@@ -29,7 +29,7 @@ import pytest
 from archives import derived_differences
 from object_store import object_store
 
-from luxrelay.archive.folder import LOCK
+from luxrelay.archive.tables.folder import LOCK
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.chaos, pytest.mark.slow, pytest.mark.long]

@@ -13,11 +13,11 @@ from typing import Any
 import pyarrow as pa
 from deltalake import DeltaTable, write_deltalake
 
-from luxrelay.archive.decode import check_batch
-from luxrelay.archive.folder import MARKER, ArchiveFolder, Marker
-from luxrelay.archive.rules import ArchiveRules
-from luxrelay.archive.schema import MESSAGES, RAW, ROOTS
-from luxrelay.archive.tables import prepare_tables
+from luxrelay.archive.rows.decode import check_batch
+from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.rows.schema import MESSAGES, RAW, ROOTS
+from luxrelay.archive.tables.delta import prepare_tables
+from luxrelay.archive.tables.folder import MARKER, ArchiveFolder, Marker
 from luxrelay.bus.inclusion import join, leaf, seal
 from luxrelay.sync import WireMessage
 

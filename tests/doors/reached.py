@@ -95,7 +95,7 @@ WATCHED: Final[dict[tuple[str, str], Callable[[Any], Reading]]] = {
     ("luxrelay.node.gateway.server", "ServerCounters"): _of_answers,
     ("luxrelay.net.transport", "TrafficCounters"): lambda made: Counter({GOSSIP: made.bytes_in}),
     ("luxrelay.client.waiting", "Patience"): lambda made: Counter({CLIENT: made._moved}),
-    ("luxrelay.archive.batches", "BatchWriter"): lambda made: Counter(
+    ("luxrelay.archive.tables.batches", "BatchWriter"): lambda made: Counter(
         {ARCHIVE: sum(batch.messages for batch in made.batches)}
     ),
     ("forked", "ForkedCommand"): lambda made: of_process(getattr(made, "args", ())),

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.trial
 SRC = Path(__file__).resolve().parents[2] / "src"
 ROOMS_OF_TESTS = ("testing", "sim")
 REASONS = {
-    "archive/names.py:create_views": "public: docs/how-to/ask-the-archive.md has a job call it",
+    "archive/query/names.py:create_views": "public: a job of docs/how-to/ask-the-archive.md",
     "bus/fee_verifiers.py:OnChainVerifier": "a chain's receipts: for who has the chain (S7)",
     "bus/fee_verifiers.py:StakeVerifier": "a chain's stake: for who has the chain (S7)",
     "bus/fee_verifiers.py:StateChannelVerifier": "channels with a relay: for who settles them (S7)",

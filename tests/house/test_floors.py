@@ -47,11 +47,12 @@ def test_every_module_of_a_mixed_room_is_in_one_list() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     cores = next(c for c in settings["contracts"] if c["name"] == "Cores do no I/O")
     pure, impure = set(cores["source_modules"]), set(cores["forbidden_modules"])
-    for room in ("store", "sync", "archive", "channel"):
-        folder = ROOT / "src" / "luxrelay" / room
+    groups = [f"archive.{name}" for name in ("source", "rows", "tables", "query", "upkeep")]
+    for room in ("store", "sync", "archive", "channel", *groups):
+        folder = ROOT.joinpath("src", "luxrelay", *room.split("."))
         modules = {f"luxrelay.{room}.{p.stem}" for p in folder.glob("*.py") if p.stem != "__init__"}
         modules |= {
             f"luxrelay.{room}.{p.name}" for p in folder.iterdir() if (p / "__init__.py").exists()
         }
-        assert not modules - pure - impure
+        assert not modules - pure - impure - {f"luxrelay.{group}" for group in groups}
         assert not modules & pure & impure

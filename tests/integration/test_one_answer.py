@@ -22,11 +22,11 @@ import pytest
 from archives import archive_of
 from deltalake import write_deltalake
 
-from luxrelay.archive.folder import open_folder
-from luxrelay.archive.offsets import end_offsets, union_reach
-from luxrelay.archive.schema import ERASED, MAX_I64, PASSED, RETIRED
-from luxrelay.archive.serving import ArchiveStore
-from luxrelay.archive.store_query import StoreQueryServer, StoreQueryService
+from luxrelay.archive.query.serving import ArchiveStore
+from luxrelay.archive.query.store_query import StoreQueryServer, StoreQueryService
+from luxrelay.archive.rows.schema import ERASED, MAX_I64, PASSED, RETIRED
+from luxrelay.archive.source.offsets import end_offsets, union_reach
+from luxrelay.archive.tables.folder import open_folder
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main

@@ -13,8 +13,8 @@ import grpc
 import pytest
 from archives import archive_of
 
-from luxrelay.archive.options import SourceOptions
 from luxrelay.archive.pipeline import announce
+from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient

@@ -17,7 +17,7 @@ from deltalake import DeltaTable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay.archive.rules import ArchiveRules
+from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.bus.inclusion import MessageProof
 from luxrelay.cli.main import main

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.folder import open_folder, writing
-from luxrelay.archive.segment_files import write_segments
-from luxrelay.archive.segments import SegmentOptions
+from luxrelay.archive.source.segment_files import write_segments
+from luxrelay.archive.source.segments import SegmentOptions
+from luxrelay.archive.tables.folder import open_folder, writing
 from luxrelay.channel.runtime.sqlite import SqlitePersistence
 from luxrelay.cli.archive_common import archive_root
 from luxrelay.cli.arguments import local_path

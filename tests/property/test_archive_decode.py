@@ -13,9 +13,9 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay.archive.decode import check_batch
-from luxrelay.archive.rules import ArchiveRules
-from luxrelay.archive.schema import CHECKED, RAW
+from luxrelay.archive.rows.decode import check_batch
+from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.rows.schema import CHECKED, RAW
 from luxrelay.bus import (
     Code,
     MsgHeader,

@@ -7,14 +7,14 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from luxrelay.archive.completeness import audit
-    from luxrelay.archive.names import create_views
     from luxrelay.archive.pipeline import ingest
-    from luxrelay.archive.query import ArchiveReader
-    from luxrelay.archive.recovery import restore
-    from luxrelay.archive.reporting import report
+    from luxrelay.archive.query.names import create_views
+    from luxrelay.archive.query.reader import ArchiveReader
+    from luxrelay.archive.query.reporting import report
     from luxrelay.archive.session import ArchiveSession, register_source
-    from luxrelay.archive.upkeep import compact, erase, retain
+    from luxrelay.archive.upkeep.completeness import audit
+    from luxrelay.archive.upkeep.maintenance import compact, erase, retain
+    from luxrelay.archive.upkeep.recovery import restore
 
 __all__ = [
     "ArchiveReader",
@@ -31,17 +31,17 @@ __all__ = [
 ]
 
 _HOMES = {
-    "ArchiveReader": "query",
+    "ArchiveReader": "query.reader",
     "ArchiveSession": "session",
-    "audit": "completeness",
-    "compact": "upkeep",
-    "create_views": "names",
-    "erase": "upkeep",
+    "audit": "upkeep.completeness",
+    "compact": "upkeep.maintenance",
+    "create_views": "query.names",
+    "erase": "upkeep.maintenance",
     "ingest": "pipeline",
     "register_source": "session",
-    "report": "reporting",
-    "restore": "recovery",
-    "retain": "upkeep",
+    "report": "query.reporting",
+    "restore": "upkeep.recovery",
+    "retain": "upkeep.maintenance",
 }
 
 

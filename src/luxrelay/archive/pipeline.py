@@ -3,7 +3,7 @@
 Theory of operation
 -------------------
 *Decides* how far a run goes and what it leaves behind for the next one.
-*Does not know* how relays are read (`source`), bytes are checked (`decode`), rows are written
+*Does not know* how relays are read (`data_source`), bytes are checked (`decode`), rows are written
 (`batches`), other tables are made (`derived`).
 One streaming query with ``Trigger.AvailableNow`` reads up to the heads of its start and ends. Each
 micro-batch goes once through Python on the executors, which parse, hash and verify, and is then
@@ -43,15 +43,18 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
-from luxrelay.archive.batches import BatchCounts, BatchReport, BatchTables, BatchWriter
-from luxrelay.archive.commits import Run, running
-from luxrelay.archive.derived import RefreshReport, refresh
-from luxrelay.archive.folder import ArchiveFolder, committed_offsets, reaching
 from luxrelay.archive.jvm_errors import failure
-from luxrelay.archive.offsets import RelayStanding
-from luxrelay.archive.options import HeadMode, ReadMode, SourceOptions
-from luxrelay.archive.relays import connect, relay_standings
-from luxrelay.archive.root import (
+from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.session import ArchiveSession
+from luxrelay.archive.source.offsets import RelayStanding
+from luxrelay.archive.source.options import HeadMode, ReadMode, SourceOptions
+from luxrelay.archive.source.relays import connect, relay_standings
+from luxrelay.archive.tables.batches import BatchCounts, BatchReport, BatchTables, BatchWriter
+from luxrelay.archive.tables.commits import Run, running
+from luxrelay.archive.tables.delta import erased, require_checkpoint
+from luxrelay.archive.tables.derived import RefreshReport, refresh
+from luxrelay.archive.tables.folder import ArchiveFolder, committed_offsets, reaching
+from luxrelay.archive.tables.root import (
     Location,
     Root,
     S3Path,
@@ -60,10 +63,7 @@ from luxrelay.archive.root import (
     spark_path,
     write_whole,
 )
-from luxrelay.archive.rules import ArchiveRules
-from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.statements import Statements, settle_finality
-from luxrelay.archive.tables import erased, require_checkpoint
+from luxrelay.archive.upkeep.statements import Statements, settle_finality
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import ArchiveError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.heads import PeerHead

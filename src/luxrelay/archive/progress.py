@@ -13,11 +13,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
-from luxrelay.archive.batches import BatchReport
 from luxrelay.archive.loopback import LoopbackServer
-from luxrelay.archive.offsets import RelayStanding
-from luxrelay.archive.options import RELAYS_MAX
 from luxrelay.archive.pipeline import IngestReport
+from luxrelay.archive.source.offsets import RelayStanding
+from luxrelay.archive.source.options import RELAYS_MAX
+from luxrelay.archive.tables.batches import BatchReport
 from luxrelay.pages import Answer
 
 READERS_MAX: Final = 16

@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 
 from luxrelay.archive.jars import COORDINATE, EXCLUDES, find_jars, find_s3_jars, jar_folders
 from luxrelay.archive.java import find_java
-from luxrelay.archive.root import s3a_settings
+from luxrelay.archive.tables.root import s3a_settings
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 if TYPE_CHECKING:
@@ -358,8 +358,8 @@ def register_source(spark: SparkSession) -> None:
 
     Spark's push-down into Python sources is switched on, for reads with ``pushFilters=true``.
     """
-    from luxrelay.archive.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
-    from luxrelay.archive.source import LuxRelaySource  # noqa: PLC0415  # as above
+    from luxrelay.archive.source.data_source import LuxRelaySource  # noqa: PLC0415  # as above
+    from luxrelay.archive.source.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
 
     spark.conf.set("spark.sql.python.filterPushdown.enabled", "true")
     spark.dataSource.register(LuxRelaySource)

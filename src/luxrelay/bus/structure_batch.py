@@ -9,7 +9,7 @@ blocks, so that what is computed in between stays in the processor's cache; each
 columns that were made for the whole buffer. Variable fields are copied by length: as there are
 five schemes, keys and signatures of a buffer have five lengths at most.
 *Bounds*: a buffer has at most `BUFFER_BYTES_MAX` bytes; memory is about twice the buffer.
-*What else to change when you change this*: `luxrelay.archive.decode`, which reads the columns.
+*What else to change when you change this*: `luxrelay.archive.rows.decode`, which reads the columns.
 
 Needs pyarrow (``luxrelay-node[archive]``); no other module of this room imports this one.
 

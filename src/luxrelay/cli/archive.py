@@ -73,8 +73,8 @@ def register(commands: SubParsers) -> None:
 
 def _report(arguments: argparse.Namespace) -> int:
     from luxrelay.archive import audit, report  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.overview import overview  # noqa: PLC0415  as above
     from luxrelay.archive.pipeline import derive  # noqa: PLC0415  as above
+    from luxrelay.archive.query.overview import overview  # noqa: PLC0415  as above
 
     with open_session(arguments) as session:
         derive(session, out=arguments.out)
@@ -102,7 +102,7 @@ def _compact(arguments: argparse.Namespace) -> int:
 
 def _retain(arguments: argparse.Namespace) -> int:
     from luxrelay.archive import retain  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.upkeep import RetentionConfig  # noqa: PLC0415  as above
+    from luxrelay.archive.upkeep.maintenance import RetentionConfig  # noqa: PLC0415  as above
 
     config = RetentionConfig(
         keep_days={
@@ -118,7 +118,7 @@ def _retain(arguments: argparse.Namespace) -> int:
 
 
 def _finality(arguments: argparse.Namespace) -> int:
-    from luxrelay.archive.statements import apply_finality  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.upkeep.statements import apply_finality  # noqa: PLC0415  with the extra only
 
     statements = statements_of(arguments)
     if statements is None:

@@ -20,9 +20,9 @@ from luxrelay.cli.arguments import SubParsers, whole_number
 from luxrelay.cli.output import print_json, printable, table
 
 if TYPE_CHECKING:
-    from luxrelay.archive.completeness import AuditReport
-    from luxrelay.archive.rules import ArchiveRules
-    from luxrelay.archive.verification import VerifyReport
+    from luxrelay.archive.rows.rules import ArchiveRules
+    from luxrelay.archive.upkeep.completeness import AuditReport
+    from luxrelay.archive.upkeep.verification import VerifyReport
 
 _GAPS_SHOWN: Final = 20
 
@@ -51,7 +51,7 @@ def _audit(arguments: argparse.Namespace) -> int:
     rules, tls = rules_of(arguments), tls_of(arguments)
     with open_session(arguments) as session:
         if arguments.refetch:
-            from luxrelay.archive.refetching import refetch  # noqa: PLC0415  as above
+            from luxrelay.archive.upkeep.refetching import refetch  # noqa: PLC0415  as above
 
             before = _verified(arguments, rules, tls) if arguments.verify else None
             again = refetch(
@@ -70,7 +70,7 @@ def _audit(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json(_audit_json(found) | (_verify_json(done) if done else {}))
     else:
-        from luxrelay.archive.reporting import audit_tables  # noqa: PLC0415  as above
+        from luxrelay.archive.query.reporting import audit_tables  # noqa: PLC0415  as above
 
         for part in audit_tables(found):
             rows = part.rows[:_GAPS_SHOWN]
@@ -83,8 +83,8 @@ def _audit(arguments: argparse.Namespace) -> int:
 def _verified(
     arguments: argparse.Namespace, rules: ArchiveRules, tls: dict[str, str]
 ) -> VerifyReport:
-    from luxrelay.archive.query import ArchiveReader  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.verification import verify  # noqa: PLC0415  as above
+    from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.upkeep.verification import verify  # noqa: PLC0415  as above
 
     return verify(
         ArchiveReader(arguments.out),

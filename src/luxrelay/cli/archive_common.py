@@ -16,9 +16,9 @@ from luxrelay.wire import from_hex
 
 if TYPE_CHECKING:
     from luxrelay.archive import ArchiveSession
-    from luxrelay.archive.rules import ArchiveRules
-    from luxrelay.archive.statements import Statements
-    from luxrelay.archive.upkeep import RetainReport
+    from luxrelay.archive.rows.rules import ArchiveRules
+    from luxrelay.archive.upkeep.maintenance import RetainReport
+    from luxrelay.archive.upkeep.statements import Statements
 
 _SESSION: Final = argparse.ArgumentParser(add_help=False)
 _SESSION.add_argument(
@@ -139,7 +139,7 @@ def add_rules(parser: argparse.ArgumentParser) -> None:
 
 def rules_of(arguments: argparse.Namespace) -> ArchiveRules:
     """Return the rules that the options name."""
-    from luxrelay.archive.rules import ArchiveRules  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.rows.rules import ArchiveRules  # noqa: PLC0415  with the extra only
 
     if arguments.bound and not arguments.network:
         raise UsageError("bound signatures name their network", where="--network")
@@ -165,7 +165,7 @@ def add_finality(parser: argparse.ArgumentParser) -> None:
 
 def statements_of(arguments: argparse.Namespace) -> Statements | None:
     """Return the statements that the options name; None when they name none."""
-    from luxrelay.archive.statements import Statements  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.upkeep.statements import Statements  # noqa: PLC0415  with the extra only
 
     if arguments.finality is None and not arguments.finality_signer:
         return None
@@ -181,8 +181,8 @@ def statements_of(arguments: argparse.Namespace) -> Statements | None:
 def open_session(arguments: argparse.Namespace) -> ArchiveSession:
     """Start Spark as the options say."""
     from luxrelay.archive import ArchiveSession  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.root import locate  # noqa: PLC0415  as above
     from luxrelay.archive.session import SessionConfig  # noqa: PLC0415  as above
+    from luxrelay.archive.tables.root import locate  # noqa: PLC0415  as above
 
     locate(arguments.out)  # a mistake is told before Spark has started
     options = [tuple(each.partition("=")[::2]) for each in arguments.spark]

@@ -30,10 +30,10 @@ from luxrelay.errors import LuxRelayError
 
 if TYPE_CHECKING:
     from luxrelay.archive import ArchiveSession
-    from luxrelay.archive.batches import BatchReport
     from luxrelay.archive.pipeline import IngestReport
     from luxrelay.archive.progress import ArchiveProgress
-    from luxrelay.archive.rules import ArchiveRules
+    from luxrelay.archive.rows.rules import ArchiveRules
+    from luxrelay.archive.tables.batches import BatchReport
 
 
 def register_ingest(actions: SubParsers) -> None:

@@ -52,7 +52,7 @@ def register_people(actions: SubParsers) -> None:
 
 
 def _name(arguments: argparse.Namespace) -> int:
-    from luxrelay.archive.names import add_names, address_of  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.query.names import add_names, address_of  # noqa: PLC0415  with the extra only
 
     topics = {*arguments.topic, *_lines(arguments.topics)}
     people: dict[bytes, str] = {}
@@ -70,8 +70,8 @@ def _name(arguments: argparse.Namespace) -> int:
 
 
 def _erase(arguments: argparse.Namespace) -> int:
-    from luxrelay.archive.names import addresses_of  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.upkeep import erase  # noqa: PLC0415  as above
+    from luxrelay.archive.query.names import addresses_of  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.upkeep.maintenance import erase  # noqa: PLC0415  as above
 
     namespace, senders = None, []
     if arguments.namespace is not None:

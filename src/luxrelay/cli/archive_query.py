@@ -24,8 +24,8 @@ from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import UsageError
 
 if TYPE_CHECKING:
-    from luxrelay.archive.answers import ArchivedMessage, ArchivePage
-    from luxrelay.archive.query import ArchiveReader
+    from luxrelay.archive.query.answers import ArchivedMessage, ArchivePage
+    from luxrelay.archive.query.reader import ArchiveReader
 
 _QUESTION = (
     "topic",
@@ -120,7 +120,7 @@ def _moment_ms(text: str) -> int:
 
 
 def _prove(arguments: argparse.Namespace) -> int:
-    from luxrelay.archive.query import ArchiveReader  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
 
     content_id = hex_bytes(arguments.content_id, 32, "CONTENT_ID")
     if arguments.bound and not arguments.network:
@@ -137,9 +137,9 @@ def _prove(arguments: argparse.Namespace) -> int:
 
 def run_query(arguments: argparse.Namespace) -> int:
     """Answer one question and return the exit code."""
-    from luxrelay.archive.query import ArchiveReader  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.schema import PEOPLE, TOPICS  # noqa: PLC0415  as above
-    from luxrelay.archive.store_query import message_json, sealed_page  # noqa: PLC0415  as above
+    from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.query.store_query import message_json, sealed_page  # noqa: PLC0415  as above
+    from luxrelay.archive.rows.schema import PEOPLE, TOPICS  # noqa: PLC0415  as above
 
     reader = ArchiveReader(arguments.out)
     if arguments.sql is not None:
@@ -176,7 +176,7 @@ def _refuse(arguments: argparse.Namespace, given: str, *others: str) -> None:
 
 
 def _page(reader: ArchiveReader, arguments: argparse.Namespace, cursor: bytes) -> ArchivePage:
-    from luxrelay.archive.names import addresses_of  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.query.names import addresses_of  # noqa: PLC0415  with the extra only
 
     limit, descending = arguments.limit, arguments.descending
     named = {

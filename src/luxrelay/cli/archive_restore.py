@@ -19,7 +19,7 @@ from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import RelayStore, RelayStoreConfig
 
 if TYPE_CHECKING:
-    from luxrelay.archive.serving import ArchiveStore
+    from luxrelay.archive.query.serving import ArchiveStore
     from luxrelay.sync import RelaySyncServer
 
 _BOUNDLESS: Final = 2**62
@@ -105,8 +105,8 @@ def _register_serve(actions: SubParsers) -> None:
 
 
 def _restore(arguments: argparse.Namespace) -> int:
-    from luxrelay.archive.query import ArchiveReader  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.recovery import restore  # noqa: PLC0415  as above
+    from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.upkeep.recovery import restore  # noqa: PLC0415  as above
 
     names = [hex_bytes(text, 20, "--namespace") for text in arguments.namespace or ()]
     reader, now_ms = ArchiveReader(arguments.out), time.time_ns() // 1_000_000
@@ -151,8 +151,8 @@ def _restore(arguments: argparse.Namespace) -> int:
 
 
 def _serve(arguments: argparse.Namespace) -> int:
-    from luxrelay.archive.serving import ArchiveStore  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.store_query import (  # noqa: PLC0415  as above
+    from luxrelay.archive.query.serving import ArchiveStore  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.query.store_query import (  # noqa: PLC0415  as above
         StoreQueryServer,
         StoreQueryService,
     )

@@ -370,7 +370,7 @@ def _sidecar_of(store: RelayStore, message: StoredMessage) -> bytes | None:
 
 def export_segments(arguments: argparse.Namespace, chosen: NamespaceId | None) -> int:
     """Write segments below ``--out`` and return the exit code."""
-    from luxrelay.archive.segment_files import write_segments  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.source.segment_files import write_segments  # noqa: PLC0415  with the extra only
 
     if arguments.out is None:
         raise UsageError("segments need a folder", where="--out")
@@ -391,8 +391,8 @@ def export_segments(arguments: argparse.Namespace, chosen: NamespaceId | None) -
 def _batches(store: RelayStore, heads: list[NamespaceHead], relay: str) -> Iterator[pa.RecordBatch]:
     import pyarrow as pa  # noqa: PLC0415  with the extra only
 
-    from luxrelay.archive.schema import RAW  # noqa: PLC0415  as above
-    from luxrelay.archive.segment_files import SEGMENT_BYTES, SEGMENT_ROWS  # noqa: PLC0415
+    from luxrelay.archive.rows.schema import RAW  # noqa: PLC0415  as above
+    from luxrelay.archive.source.segment_files import SEGMENT_BYTES, SEGMENT_ROWS  # noqa: PLC0415
 
     rows: list[dict[str, object]] = []
     size = 0

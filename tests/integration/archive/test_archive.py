@@ -13,8 +13,8 @@ import pytest
 
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive import ingest as ingest_and_derive
-from luxrelay.archive.completeness import ArchiveGap
-from luxrelay.archive.folder import open_folder
+from luxrelay.archive.tables.folder import open_folder
+from luxrelay.archive.upkeep.completeness import ArchiveGap
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.errors import ArchiveError, SyncUnreachableError
 from luxrelay.store import IncomingMessage, RelayStore

@@ -17,17 +17,17 @@ import pytest
 from deltalake import DeltaTable
 
 from luxrelay.archive import ArchiveSession, audit
-from luxrelay.archive.completeness import ArchiveGap
-from luxrelay.archive.folder import open_folder
-from luxrelay.archive.missing_reasons import passed_spans
-from luxrelay.archive.offsets import Span
 from luxrelay.archive.pipeline import ingest_segments
-from luxrelay.archive.query import ArchiveReader
-from luxrelay.archive.refetching import refetch
-from luxrelay.archive.rules import ArchiveRules
-from luxrelay.archive.schema import RAW
-from luxrelay.archive.segment_files import write_segments
-from luxrelay.archive.verification import verify
+from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.rows.schema import RAW
+from luxrelay.archive.source.offsets import Span
+from luxrelay.archive.source.segment_files import write_segments
+from luxrelay.archive.tables.folder import open_folder
+from luxrelay.archive.tables.missing_reasons import passed_spans
+from luxrelay.archive.upkeep.completeness import ArchiveGap
+from luxrelay.archive.upkeep.refetching import refetch
+from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, RetentionClass
 from luxrelay.bus.signed_policy import SignedPolicy

@@ -67,11 +67,11 @@ import sys
 from pathlib import Path
 
 from luxrelay.archive import ArchiveSession, audit, compact, report, retain
-from luxrelay.archive.overview import overview
-from luxrelay.archive.refetching import refetch
+from luxrelay.archive.query.overview import overview
+from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.archive.session import SessionConfig
-from luxrelay.archive.statements import Statements, apply_finality
-from luxrelay.archive.upkeep import erase
+from luxrelay.archive.upkeep.statements import Statements, apply_finality
+from luxrelay.archive.upkeep.maintenance import erase
 
 master, out, relays, path, signer, name, later = sys.argv[1:]
 out, relays, said = Path(out), relays.split(","), {}

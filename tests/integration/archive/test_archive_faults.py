@@ -15,8 +15,8 @@ import pytest
 from deltalake import DeltaTable
 
 from luxrelay.archive import ArchiveSession, ingest
-from luxrelay.archive.batches import BatchReport
-from luxrelay.archive.refetching import refetch
+from luxrelay.archive.tables.batches import BatchReport
+from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.errors import ArchiveError
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 

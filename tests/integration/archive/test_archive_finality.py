@@ -12,11 +12,11 @@ from deltalake import DeltaTable
 
 from luxrelay.archive import ArchiveSession
 from luxrelay.archive.pipeline import ingest_segments
-from luxrelay.archive.query import ArchiveReader
-from luxrelay.archive.schema import RAW
-from luxrelay.archive.segment_files import write_segments
-from luxrelay.archive.statements import FinalityReport, Statements, apply_finality
-from luxrelay.archive.upkeep import erase
+from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.rows.schema import RAW
+from luxrelay.archive.source.segment_files import write_segments
+from luxrelay.archive.upkeep.maintenance import erase
+from luxrelay.archive.upkeep.statements import FinalityReport, Statements, apply_finality
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 

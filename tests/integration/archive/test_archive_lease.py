@@ -17,19 +17,20 @@ from pathlib import Path
 import pytest
 from object_store import ObjectStore, object_store
 
-from luxrelay.archive import ArchiveSession, root
-from luxrelay.archive.commits import append
-from luxrelay.archive.folder import LOCK, open_folder, writing
-from luxrelay.archive.root import S3Path, locate, write_whole
-from luxrelay.archive.schema import TOPICS
-from luxrelay.archive.tables import all_rows, prepare_tables
+from luxrelay.archive import ArchiveSession
+from luxrelay.archive.rows.schema import TOPICS
+from luxrelay.archive.tables import root
+from luxrelay.archive.tables.commits import append
+from luxrelay.archive.tables.delta import all_rows, prepare_tables
+from luxrelay.archive.tables.folder import LOCK, open_folder, writing
+from luxrelay.archive.tables.root import S3Path, locate, write_whole
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveError
 
 pytestmark = [pytest.mark.spark, pytest.mark.trial]
 HOLDER = """
 import pickle, sys
-from luxrelay.archive.folder import writing
+from luxrelay.archive.tables.folder import writing
 with writing(sys.argv[1]) as folder:
     print(pickle.dumps(folder).hex(), flush=True)
     sys.stdin.read()

@@ -12,8 +12,8 @@ from deltalake import DeltaTable
 
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.pipeline import ingest_segments
-from luxrelay.archive.schema import MAX_I64, RAW
-from luxrelay.archive.segment_files import write_segments
+from luxrelay.archive.rows.schema import MAX_I64, RAW
+from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.sync import RelaySyncServer, SyncServerConfig

@@ -18,10 +18,12 @@ import pyarrow.parquet as pq
 import pytest
 from object_store import ObjectStore
 
-from luxrelay.archive import ArchiveSession, audit, completeness, ingest, upkeep
-from luxrelay.archive.query import ArchiveReader
-from luxrelay.archive.serving import ArchiveStore
-from luxrelay.archive.verification import verify
+from luxrelay.archive import ArchiveSession, audit, ingest
+from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.query.serving import ArchiveStore
+from luxrelay.archive.upkeep import completeness
+from luxrelay.archive.upkeep import maintenance as upkeep
+from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import Code, MsgHeader, SigningKey, lane, sender_address, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner

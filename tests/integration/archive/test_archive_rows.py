@@ -11,14 +11,15 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from luxrelay.archive import ArchiveSession, batches
-from luxrelay.archive.batches import BatchCounts, BatchTables
-from luxrelay.archive.decode import check_batch
-from luxrelay.archive.finished_rows import AHEAD_MAX_MS, messages_of
-from luxrelay.archive.folder import ArchiveFolder, writing
-from luxrelay.archive.rules import ArchiveRules
-from luxrelay.archive.schema import MAX_I64, MESSAGES, RAW, WRITTEN
-from luxrelay.archive.tables import all_rows, prepare_tables
+from luxrelay.archive import ArchiveSession
+from luxrelay.archive.rows.decode import check_batch
+from luxrelay.archive.rows.finished_rows import AHEAD_MAX_MS, messages_of
+from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, RAW, WRITTEN
+from luxrelay.archive.tables import batches
+from luxrelay.archive.tables.batches import BatchCounts, BatchTables
+from luxrelay.archive.tables.delta import all_rows, prepare_tables
+from luxrelay.archive.tables.folder import ArchiveFolder, writing
 from luxrelay.bus import (
     Code,
     MsgHeader,

@@ -11,11 +11,11 @@ import pytest
 
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive import ingest as ingest_and_derive
-from luxrelay.archive.folder import open_folder
-from luxrelay.archive.query import ArchiveReader
-from luxrelay.archive.serving import ArchiveStore
-from luxrelay.archive.store_query import message_json
-from luxrelay.archive.verification import verify
+from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.query.serving import ArchiveStore
+from luxrelay.archive.query.store_query import message_json
+from luxrelay.archive.tables.folder import open_folder
+from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import (
     CiphertextType,
     MsgHeader,

@@ -14,8 +14,8 @@ import pytest
 from deltalake import DeltaTable
 
 from luxrelay.archive.jars import find_jars, jar_folders
-from luxrelay.archive.schema import RAW
-from luxrelay.archive.segment_files import write_segments
+from luxrelay.archive.rows.schema import RAW
+from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]

@@ -19,15 +19,15 @@ from object_store import ObjectStore
 from pyspark.sql.readwriter import DataFrameWriter
 
 from luxrelay.archive import ArchiveSession, compact, ingest, retain
-from luxrelay.archive.derived import gap_rows
-from luxrelay.archive.folder import open_folder
 from luxrelay.archive.pipeline import IngestReport, derive
-from luxrelay.archive.query import ArchiveReader
-from luxrelay.archive.refetching import refetch
-from luxrelay.archive.root import Root
-from luxrelay.archive.schema import DERIVED, MESSAGES, MS_PER_DAY
-from luxrelay.archive.tables import file_counts
-from luxrelay.archive.upkeep import erase
+from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.rows.schema import DERIVED, MESSAGES, MS_PER_DAY
+from luxrelay.archive.tables.delta import file_counts
+from luxrelay.archive.tables.derived import gap_rows
+from luxrelay.archive.tables.folder import open_folder
+from luxrelay.archive.tables.root import Root
+from luxrelay.archive.upkeep.maintenance import erase
+from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, sender_address, sha3_commitment
 from luxrelay.errors import ArchiveError
 from luxrelay.store import IncomingMessage, RelayStore

@@ -22,15 +22,15 @@ import pytest
 from deltalake import DeltaTable, write_deltalake
 
 from luxrelay.archive import ArchiveSession, audit, compact, ingest, retain
-from luxrelay.archive.decode import check_batch
-from luxrelay.archive.folder import MARKER, open_folder
 from luxrelay.archive.pipeline import ingest_segments
-from luxrelay.archive.query import ArchiveReader
-from luxrelay.archive.refetching import refetch
-from luxrelay.archive.schema import MESSAGES, MS_PER_DAY, RAW
-from luxrelay.archive.segment_files import write_segments
-from luxrelay.archive.tables import file_counts, retired
-from luxrelay.archive.upkeep import erase
+from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.rows.decode import check_batch
+from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY, RAW
+from luxrelay.archive.source.segment_files import write_segments
+from luxrelay.archive.tables.delta import file_counts, retired
+from luxrelay.archive.tables.folder import MARKER, open_folder
+from luxrelay.archive.upkeep.maintenance import erase
+from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 

@@ -26,9 +26,8 @@ import pytest
 from archives import day_root
 
 from luxrelay.archive import ArchiveSession, ingest
-from luxrelay.archive.folder import ArchiveFolder, open_folder
 from luxrelay.archive.pipeline import IngestReport
-from luxrelay.archive.schema import (
+from luxrelay.archive.rows.schema import (
     CONTENTION,
     GAPS,
     MESSAGES,
@@ -41,7 +40,8 @@ from luxrelay.archive.schema import (
     TABLES,
     Table,
 )
-from luxrelay.archive.tables import open_table, version_of
+from luxrelay.archive.tables.delta import open_table, version_of
+from luxrelay.archive.tables.folder import ArchiveFolder, open_folder
 from luxrelay.sim import generate_chat
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 

@@ -15,7 +15,7 @@ import grpc
 import pytest
 from archives import archive_of
 
-from luxrelay.archive.serving import ArchiveStore
+from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.bus import (
     MsgHeader,
     NamespaceId,

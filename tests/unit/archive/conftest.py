@@ -12,9 +12,9 @@ import pyarrow as pa
 import pytest
 from deltalake import write_deltalake
 
-from luxrelay.archive.folder import ArchiveFolder, Marker
-from luxrelay.archive.schema import NAMESPACES, PASSED, REJECTS
-from luxrelay.archive.tables import prepare_tables
+from luxrelay.archive.rows.schema import NAMESPACES, PASSED, REJECTS
+from luxrelay.archive.tables.delta import prepare_tables
+from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus import constants as c
 from luxrelay.errors import SyncUnreachableError
@@ -194,7 +194,7 @@ class MemoryClient:
 def memory_relays(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRelays]:
     """Relays in memory in place of the gRPC client; every client must be closed in the end."""
     relays = MemoryRelays()
-    monkeypatch.setattr("luxrelay.archive.relays.RelaySyncClient", relays.client)
+    monkeypatch.setattr("luxrelay.archive.source.relays.RelaySyncClient", relays.client)
     yield relays
     assert relays.open_clients == 0
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.folder import committed_offsets
 from luxrelay.archive.pipeline import watermarks
+from luxrelay.archive.tables.folder import committed_offsets
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import ArchiveError
 from luxrelay.sync import PeerHead

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.batches import BatchReport
 from luxrelay.archive.pipeline import IngestReport, ingest, run_when_started
 from luxrelay.archive.session import ArchiveSession, SessionConfig
+from luxrelay.archive.tables.batches import BatchReport
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 

@@ -8,12 +8,12 @@ from http.client import HTTPConnection
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from luxrelay.archive.batches import BatchReport
-from luxrelay.archive.derived import RefreshReport
-from luxrelay.archive.offsets import RelayStanding
-from luxrelay.archive.options import RELAYS_MAX
 from luxrelay.archive.pipeline import IngestReport
 from luxrelay.archive.progress import ArchiveProgress, MetricsServer
+from luxrelay.archive.source.offsets import RelayStanding
+from luxrelay.archive.source.options import RELAYS_MAX
+from luxrelay.archive.tables.batches import BatchReport
+from luxrelay.archive.tables.derived import RefreshReport
 from luxrelay.errors import ArchiveError
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.comparison import Difference, RelayComparison
-from luxrelay.archive.verification import VerifyReport
+from luxrelay.archive.upkeep.comparison import Difference, RelayComparison
+from luxrelay.archive.upkeep.verification import VerifyReport
 from luxrelay.cli.archive_audit import _show_verified, _verify_json, register_audit
 from luxrelay.cli.main import main
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.statements import Statements
+from luxrelay.archive.upkeep.statements import Statements
 from luxrelay.cli.archive_common import (
     add_finality,
     add_rules,

@@ -6,7 +6,7 @@ import argparse
 
 import pytest
 
-from luxrelay.archive.options import PATIENCE_MAX_MS, SourceOptions
+from luxrelay.archive.source.options import PATIENCE_MAX_MS, SourceOptions
 from luxrelay.cli.archive_ingest import register_ingest
 
 

@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 from archives import archive_of
 
-from luxrelay.archive.serving import ArchiveStore
+from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.bus import NamespaceId
 from luxrelay.cli.archive_restore import keep_fresh, server_of
 from luxrelay.cli.main import build_parser

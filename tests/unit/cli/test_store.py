@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay.archive.segment_files import read_segment
+from luxrelay.archive.source.segment_files import read_segment
 from luxrelay.bus import MsgHeader
 from luxrelay.cli.main import main
 from luxrelay.store import RelayStore, RelayStoreConfig, layout

@@ -15,7 +15,7 @@ from luxrelay.cli.demo.outcome import ArchiveOutcome
 from luxrelay.cli.output import Progress
 
 if TYPE_CHECKING:
-    from luxrelay.archive.completeness import AuditReport
+    from luxrelay.archive.upkeep.completeness import AuditReport
 
 PACKAGES: Final = ("pyspark", "delta", "deltalake", "pyarrow", "pandas", "matplotlib")
 """What the extra ``archive`` brings."""

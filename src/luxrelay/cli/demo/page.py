@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay.archive import report
-from luxrelay.archive.chart_data import Outage, Series
-from luxrelay.archive.reporting import ReportTable, RunReport, Tile
+from luxrelay.archive.query.chart_data import Outage, Series
+from luxrelay.archive.query.reporting import ReportTable, RunReport, Tile
 from luxrelay.cli.demo.archiving import ArchivingAct
 from luxrelay.cli.demo.outcome import DemoOutcome
 from luxrelay.cli.demo.rehearsal import Course

@@ -1,0 +1,1 @@
+"""Questions and reports: answered by delta-rs, without a JVM."""

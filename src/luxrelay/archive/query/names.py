@@ -1,0 +1,175 @@
+"""Names of topics and people, and the view ``chat`` that shows messages by them.
+
+A header carries hashes only, so whoever keeps an archive tells it the names. A topic's name proves
+itself, since the namespace derives from it; a person's name is the keeper's word.
+
+Source: decisions J6, H27, P86.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+import pyarrow as pa
+
+from luxrelay.archive.rows.schema import PEOPLE, TABLES, TOPICS, Row, Table
+from luxrelay.archive.tables.commits import read_table
+from luxrelay.archive.tables.delta import (
+    all_rows,
+    changing,
+    erased_senders,
+    open_table,
+    prepare_tables,
+)
+from luxrelay.archive.tables.folder import ArchiveFolder, open_folder, writing
+from luxrelay.archive.tables.root import Root
+from luxrelay.bus import VerifyKey, sender_address, topic_namespace
+from luxrelay.bus.constants import ADDRESS_BYTES
+from luxrelay.errors import ArchiveArgumentError, KeyFormatError
+from luxrelay.text import is_text
+from luxrelay.wire import from_hex
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+NAME_MAX: Final = 256
+"""Characters of a person's name."""
+_HEX: Final = re.compile(r"(0[xX])?[0-9a-fA-F]{32,}")
+_CHAT: Final = """
+SELECT {sent_at} AS sent_at, coalesce(t.topic, {room}) AS room,
+       coalesce(p.name, {sender}) AS sender, {text} AS text, m.date, m.seq, m.content_id
+FROM messages m
+LEFT JOIN topics t ON t.namespace_id = coalesce(m.parent_id, m.namespace_id)
+LEFT JOIN people p ON p.sender_address = m.sender_address
+"""
+CHAT_IN_SPARK: Final = _CHAT.format(
+    sent_at="timestamp_millis(m.timestamp)",
+    room="lower(hex(coalesce(m.parent_id, m.namespace_id)))",
+    sender="lower(hex(m.sender_address))",
+    text="try_validate_utf8(CAST(m.blob AS STRING))",
+)
+CHAT_IN_DELTA_RS: Final = _CHAT.format(
+    sent_at="to_timestamp_millis(m.timestamp)",
+    room="encode(coalesce(m.parent_id, m.namespace_id), 'hex')",
+    sender="encode(m.sender_address, 'hex')",
+    text="TRY_CAST(arrow_cast(m.blob, 'Binary') AS VARCHAR)",
+)
+
+
+def add_names(
+    out: Root, *, topics: Iterable[str] = (), people: Mapping[bytes, str] | None = None
+) -> None:
+    """Note names in the archive at ``out``; a sender's new name replaces the old. Needs no Java.
+
+    Args:
+        out: The archive folder.
+        topics: Content topics.
+        people: Names by address, 20 bytes.
+
+    Raises:
+        ArchiveArgumentError: a name cannot be one, or its sender was erased; nothing was noted.
+        BusArgumentError: a topic is empty or too long.
+        ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
+
+    """
+    topics, people, stamp = list(topics), people or {}, {"named_at": time.time_ns() // 1_000_000}
+    if not all(map(is_text, (*topics, *people.values()))):
+        raise ArchiveArgumentError("a name is not UTF-8", where="add_names")
+    for address, name in people.items():
+        if len(address) != ADDRESS_BYTES:
+            raise ArchiveArgumentError("an address has 20 bytes", where=address.hex())
+        if not 0 < len(name) <= NAME_MAX or name != name.strip() or _HEX.fullmatch(name):
+            raise ArchiveArgumentError(
+                f"a name has 1 to {NAME_MAX} characters, no space at its ends, and is no hex id",
+                where=address.hex(),
+            )
+    rooms = [{"namespace_id": topic_namespace(each), "topic": each, **stamp} for each in topics]
+    open_folder(out)
+    with writing(out) as folder:
+        if gone := erased_senders(folder) & people.keys():
+            raise ArchiveArgumentError(
+                "the sender was erased", where=min(gone).hex(), hint="take it off the list"
+            )
+        prepare_tables(folder)
+        _upsert(folder, TOPICS, rooms)
+        rows = [{"sender_address": key, "name": name, **stamp} for key, name in people.items()]
+        _upsert(folder, PEOPLE, rows)
+
+
+def _upsert(folder: ArchiveFolder, table: Table, rows: list[Row]) -> None:
+    """Merge rows by delta-rs's own writer, which keeps to a table's rules or refuses it."""
+    if rows:
+        (key,) = table.key
+        source = pa.Table.from_pylist([*{x[key]: x for x in rows}.values()], schema=table.arrow())
+        folder.require_lease()
+        with changing(folder, table):
+            merging = open_table(folder, table).merge(source, f"t.{key} = s.{key}", "s", "t")
+            merging.when_matched_update_all().when_not_matched_insert_all().execute()
+
+
+def address_of(text: str) -> bytes:
+    """Return the address of a sender who is given in hex, by address or by key field.
+
+    Raises:
+        ArchiveArgumentError: it is neither.
+
+    """
+    try:
+        value = from_hex(text)
+        if len(value) == ADDRESS_BYTES:
+            return value
+        VerifyKey.from_field(value)
+    except (ValueError, KeyFormatError):
+        raise ArchiveArgumentError(
+            "neither an address of 40 hex digits nor a key field",
+            where=text[:80],
+            hint="`luxrelay keys show` prints both",
+        ) from None
+    return sender_address(value)
+
+
+def addresses_of(out: Root, senders: Iterable[str]) -> list[bytes]:
+    """Return the addresses of senders who are given in hex or by name, ascending.
+
+    Raises:
+        ArchiveArgumentError: one is neither; a mistyped name must not pass for a silent person.
+        ArchiveError: ``archive.foreign``.
+
+    """
+    named: dict[str, list[bytes]] = {}
+    for row in all_rows(open_folder(out), PEOPLE):
+        named.setdefault(row["name"], []).append(row["sender_address"])
+    found: set[bytes] = set()
+    for text in senders:
+        if text not in named and not _HEX.fullmatch(text):
+            raise ArchiveArgumentError(
+                "nobody has this name in the table people",
+                where=text[:80],
+                hint="give the address, or see `luxrelay archive name`",
+            )
+        found.update(named.get(text) or [address_of(text)])
+    return sorted(found)
+
+
+def create_views(spark: SparkSession, out: Root) -> None:
+    """Make each table of an archive, and ``chat``, a temporary view of a Spark with Delta.
+
+    ``chat`` has ``sent_at`` (TIMESTAMP), ``room``, ``sender``, ``text``, ``date``, ``seq`` and
+    ``content_id``. What has no name is shown in hex; ``text`` is null unless the payload is UTF-8.
+
+    Raises:
+        ArchiveArgumentError: ``out`` is a URI of another scheme than ``s3``.
+        ArchiveError: ``archive.foreign``: there is no archive.
+
+    """
+    folder = open_folder(out)
+    for table in TABLES:
+        if folder.has_table(table):
+            frame = read_table(spark, folder, table)
+        else:  # an older archive, and a reader changes nothing
+            frame = spark.createDataFrame([], table.plain_ddl())
+        frame.createOrReplaceTempView(table.name)
+    spark.sql(CHAT_IN_SPARK).createOrReplaceTempView("chat")

@@ -1,0 +1,1 @@
+"""Rows: their columns, their checks, and what is derived from them."""

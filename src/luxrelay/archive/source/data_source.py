@@ -1,0 +1,501 @@
+"""The data source ``luxrelay``: relays as a stream and as a batch for Spark.
+
+Theory of operation
+-------------------
+*Decides* nothing of its own: `offsets` says what is read by whom, `relays` reads it.
+*Does not know* tables, verdicts, signatures: what it yields are raw rows (``schema.RAW``), or
+with ``deliver=tasks`` what is to be read for them (`task_source`).
+Spark keeps the planner (`RelayStreamReader`, in a Python process of its own) and the tasks
+(`read`, on executors) apart. The planner asks every relay for its heads and cuts ranges; a task
+reads its ranges from the relays and keeps nothing. So a reader pickles as its options.
+*Bounds*: ``maxRowsPerTrigger`` rows a micro-batch; a task holds one page of one relay and one
+Arrow batch.
+*Promises* (PySpark's own contract): a reader pickles; `read` is stateless and may run again;
+limits are obeyed, and ``ReadAllAvailable`` too; an empty range has no partition.
+
+How long a hole is waited for: contiguous heads, and what may be read beyond them.
+
+A message that is late leaves a hole; a message that never comes would leave one for ever, and
+nothing behind it would be archived. So a hole is given up once a message beyond it has been at a
+relay for ``holePatienceMs``: whatever was to come before that message had this long to arrive.
+Nothing need be remembered for that, the relay's own ``received_at`` tells it. What is given up
+shows as a gap, and `refetch` brings it when it comes after all.
+
+Source: LP-6421 §2.2; decisions P23, P25, P26, P42, P88, P89, H16, H18, J8.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Generator, Iterable, Iterator, MutableMapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql.datasource import (
+    DataSource,
+    DataSourceReader,
+    DataSourceStreamReader,
+    EqualTo,
+    Filter,
+    GreaterThan,
+    GreaterThanOrEqual,
+    In,
+    InputPartition,
+    LessThan,
+    LessThanOrEqual,
+)
+from pyspark.sql.pandas.types import from_arrow_schema
+from pyspark.sql.streaming.datasource import (
+    ReadLimit,
+    ReadMaxRows,
+    SupportsTriggerAvailableNow,
+)
+from pyspark.sql.types import StructField, StructType
+
+from luxrelay.archive.jvm_errors import carry
+from luxrelay.archive.rows.schema import MAX_I64, MAX_TIMESTAMP_MS, RAW
+from luxrelay.archive.source.offsets import (
+    Reach,
+    Span,
+    Wanted,
+    advance,
+    end_offsets,
+    holed,
+    lost_spans,
+    parse_offsets,
+    spans_between,
+    split,
+    starting_offsets,
+    union_reach,
+)
+from luxrelay.archive.source.options import SourceOptions, table_options
+from luxrelay.archive.source.relays import (
+    connect,
+    data_loss,
+    held_back,
+    list_heads,
+    read_spans,
+    standings_by_heads,
+    waited_up_to,
+)
+from luxrelay.archive.source.task_source import TASKS_DDL, deliver
+from luxrelay.errors import (
+    ArchiveArgumentError,
+    LuxRelayError,
+    SyncRemoteError,
+    SyncUnreachableError,
+)
+from luxrelay.sync.heads import PeerHead
+
+HOLED_MAX: Final = 200
+"""Namespaces that are asked about in one survey; the rest waits for the next."""
+SLOW_S: Final = 1.0
+"""A survey that takes longer than this and misses relays has waited for them."""
+REST_TIMES: Final = 5
+REST_MAX_S: Final = 60.0
+"""Such relays are left out of surveys for so many times the wait, and so long at most."""
+WATCH_S: Final = 60.0
+"""Seconds between two looks of a stream whether relays are behind its checkpoint."""
+
+_LOG: Final = logging.getLogger("luxrelay.archive")
+_LATEST: Final = {"latest": 0}
+"""The offset before the first batch of ``startingOffsets=latest``; never in a checkpoint."""
+_KEPT: Final = "luxrelay.options"
+"""Key of a table's options in the metadata of its first column."""
+_TIMES: Final = ("received_at", "expires_at")
+_NEVER_NULL: Final = ("relay", "namespace", "seq")
+
+
+def past_holes(
+    options: SourceOptions, heads: Sequence[Sequence[PeerHead]], down: Sequence[str], *, now_ms: int
+) -> dict[str, int]:
+    """Return up to which sequence each namespace with holes may be read.
+
+    Args:
+        options: Relays, and how long a hole is waited for.
+        heads: The heads of each relay that answered, in the order of the options.
+        down: The relays that did not.
+        now_ms: The time, Unix milliseconds.
+
+    """
+    found = dict(list(holed(heads).items())[:HOLED_MAX])
+    if not found:
+        return {}
+    edge = now_ms - options.hole_patience_ms
+    answering = [relay for relay in options.relays if relay not in down]
+    passed: dict[str, int] = {}
+    for relay, held in zip(answering, heads, strict=True):
+        # Whoever has the newest message is asked; one that fails leaves the hole for later.
+        wanted = [
+            head
+            for head in held
+            if (name := head.namespace_id.hex()) in found and head.latest_seq == found[name][1]
+        ]
+        if not wanted:
+            continue
+        with connect(relay, options) as client:
+            try:
+                for head in wanted:
+                    name = head.namespace_id.hex()
+                    reached = waited_up_to(client, head, found[name], edge)
+                    passed[name] = max(passed.get(name, 0), reached)
+            except (SyncUnreachableError, SyncRemoteError):
+                continue
+    return {name: reached for name, reached in passed.items() if reached > found[name][0]}
+
+
+_TAKEN = (EqualTo, In, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual)
+"""Filters that a batch read may take over."""
+
+
+@dataclass
+class RelayPartition(InputPartition):
+    """What one task reads; pickles by value."""
+
+    spans: tuple[Span, ...]
+    """Ranges of sequences, each namespace's in order."""
+    down: tuple[str, ...] = ()
+    """Relays that did not answer when the read was planned; a task's last resort."""
+    parents: tuple[tuple[bytes, bytes], ...] = ()
+    """Namespaces of the task that are lanes, and whose (J6)."""
+
+
+class LuxRelaySource(DataSource):
+    """Messages of LuxRelay relays; see `options.SourceOptions` for options."""
+
+    def __init__(self, options: MutableMapping[str, str]) -> None:
+        super().__init__(options)
+        self._of_table = table_options(options)
+        self._given = self._of_table or {key.lower(): value for key, value in options.items()}
+        if "relays" in self._given:  # else they may be a table's, which come with its schema
+            SourceOptions.parse(self._given)
+
+    @property
+    def _checked(self) -> SourceOptions:
+        return SourceOptions.parse(self._given)
+
+    @classmethod
+    def name(cls) -> str:
+        """The format name."""
+        return "luxrelay"
+
+    def schema(self) -> str | StructType:
+        """The raw row schema, or that of tasks.
+
+        Spark gives a table's options to the source when the table is created, and only its schema
+        when it is read. So the schema of a table carries them.
+        """
+        if self._checked.deliver == "tasks":
+            return TASKS_DDL
+        columns = from_arrow_schema(_offered(self._checked))
+        if self._of_table:
+            columns[0].metadata = {_KEPT: json.dumps(self._of_table, sort_keys=True)}
+        return columns
+
+    def reader(self, schema: StructType) -> DataSourceReader:
+        """Return a reader of everything within reach now."""
+        options = self._options_for(schema)
+        kind = FilteringBatchReader if options.push_filters else RelayBatchReader
+        return kind(options, _chosen(options, schema))
+
+    def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802
+        """Return a reader that goes on from offset to offset."""
+        options = self._options_for(schema)
+        return RelayStreamReader(options, _chosen(options, schema))
+
+    def _options_for(self, schema: StructType | None) -> SourceOptions:
+        """Return the options of a read: those of its table, unless it names relays itself."""
+        kept = schema[0].metadata.get(_KEPT) if schema and "relays" not in self._given else None
+        return SourceOptions.parse(json.loads(kept or "{}") | self._given)
+
+
+def _offered(options: SourceOptions) -> pa.Schema:
+    """Return all columns of the source."""
+    stamped = _TIMES if options.time_type == "timestamp" else ()
+    return pa.schema(
+        each.with_type(pa.timestamp("us", "UTC")) if each.name in stamped else each
+        for each in RAW.arrow()
+    )
+
+
+def _chosen(options: SourceOptions, schema: StructType | None) -> pa.Schema:
+    """Return the columns that a read asks for, in its order and spelling.
+
+    Raises:
+        ArchiveArgumentError: one of them cannot be served.
+
+    """
+    offered = _offered(options)
+    if not schema or options.deliver == "tasks":
+        return offered
+    types = {each.name: each.dataType.simpleString() for each in from_arrow_schema(offered)}
+    chosen: dict[str, pa.Field] = {}
+    for column in schema:
+        name = column.name.lower()
+        refusal = ("is named twice", "name it once") if name in chosen else _refusal(column, types)
+        if refusal is not None:
+            what = f"column {column.name!r} of the schema {refusal[0]}"
+            raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=refusal[1]))
+        chosen[name] = pa.field(column.name, offered.field(name).type, column.nullable)
+    return pa.schema(chosen.values())
+
+
+def _refusal(column: StructField, types: dict[str, str]) -> tuple[str, str] | None:
+    """Return what is wrong with a column and what to do; None when it is served."""
+    name, asked = column.name.lower(), column.dataType.simpleString()
+    if name not in types:
+        return "is none of the source", f"choose among {', '.join(types)}"
+    if asked != types[name]:
+        otherwise = "the option timeType decides" if name in _TIMES else "cast it after the read"
+        return f"is {types[name]}, not {asked}", otherwise
+    if not column.nullable and name not in _NEVER_NULL:
+        return "may be null", "leave out NOT NULL"
+    return None
+
+
+class RelayBatchReader(DataSourceReader):
+    """Reads once, from the starting offsets to the heads of now."""
+
+    def __init__(self, options: SourceOptions, columns: pa.Schema) -> None:
+        self._options = options
+        self._columns = columns
+        self._wanted = Wanted()
+
+    def partitions(self) -> list[InputPartition]:
+        """Return the tasks; none when there is nothing to read."""
+        survey = _survey(self._options)
+        start = starting_offsets(self._options.starting, survey.reach)
+        end = advance(start, end_offsets(survey.reach, start))
+        return _plan(self._options, self._wanted.cut(spans_between(start, end)), survey)
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        """Yield the raw rows of one task as Arrow batches."""
+        return _read(self._options, partition, self._columns)
+
+
+class FilteringBatchReader(RelayBatchReader):
+    """Also takes filters over; Spark refuses such a reader unless its push-down is switched on."""
+
+    def pushFilters(self, filters: list[Filter]) -> Iterable[Filter]:  # noqa: N802  # PySpark's name
+        """Take over what narrows namespaces and sequences; yield the filters that are left."""
+        for each in filters:
+            narrowed = _narrowed(self._wanted, each)
+            if narrowed is None:
+                yield each
+            else:
+                self._wanted = narrowed
+
+
+class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
+    """Reads from offset to offset; an offset is ``{namespace hex: last sequence read}``."""
+
+    def __init__(self, options: SourceOptions, columns: pa.Schema | None = None) -> None:
+        self._options = options
+        self._columns = _offered(options) if columns is None else columns
+        self._end: _Survey | None = None
+        self._available: dict[str, int] | None = None
+        self._resting: dict[str, float] = {}  # relays, and until when they are not asked
+        self._watch_at = float("-inf")
+        self._warned: dict[str, str] = {}
+
+    def initialOffset(self) -> dict[str, int]:  # noqa: N802  # PySpark's name
+        """Return where the first run begins; Spark asks several times and keeps no answer.
+
+        It does keep where a batch ends. So ``latest`` begins with an empty batch, from a mark to
+        the heads of the first planning.
+        """
+        if self._options.starting == "latest":
+            return dict(_LATEST)
+        return starting_offsets(self._options.starting, self._look(self._options).reach)
+
+    def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802  # PySpark's name
+        """Return the limit of a micro-batch, which counts the rows of all relays."""
+        return ReadMaxRows(self._options.rows_max)
+
+    def latestOffset(self, start: dict[str, int], limit: ReadLimit) -> dict[str, int]:  # noqa: N802
+        """Return the end of the next micro-batch: ``start`` itself when nothing is new."""
+        if start == _LATEST:
+            return end_offsets(self._look(replace(self._options, heads="latest")).reach)
+        begin = parse_offsets(start)
+        survey = self._end or self._look(self._options)
+        self._watch(survey, begin)
+        target = self._available = end_offsets(survey.reach, begin)
+        if self._end and len(self._options.relays) > 1 and spans_between(begin, target):
+            now = self._look(self._options)
+            if now.down:  # what only they have waits for a later run
+                served = end_offsets(now.reach, begin)
+                target = {name: min(last, served.get(name, 0)) for name, last in target.items()}
+        sequences = None
+        if isinstance(limit, ReadMaxRows):
+            copies = len(self._options.relays) if self._options.read_mode == "all" else 1
+            sequences = max(1, limit.max_rows // copies)
+        return advance(begin, target, sequences)
+
+    def reportLatestOffset(self) -> dict[str, int] | None:  # noqa: N802  # PySpark's name
+        """Return how far the relays reach, for ``latestOffset`` in the query's progress."""
+        return self._available
+
+    def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802  # PySpark's name
+        """Fix the end of this run at the heads of now, so that it ends."""
+        self._end = self._look(self._options)
+
+    def partitions(self, start: dict[str, int], end: dict[str, int]) -> list[InputPartition]:
+        """Return the tasks of a micro-batch; the same sequences each time it is planned."""
+        if start == _LATEST:
+            return []
+        spans = spans_between(parse_offsets(start), parse_offsets(end))
+        # Where the batch ends is settled; what matters now is who holds any of it.
+        options = replace(self._options, heads="latest")
+        survey = self._look(options)
+        if self._resting and lost_spans(spans, survey.reach):
+            self._resting.clear()
+            survey = self._look(options)
+        return _plan(self._options, spans, survey)
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        """Yield the raw rows of one task as Arrow batches."""
+        return _read(self._options, partition, self._columns)
+
+    def _look(self, options: SourceOptions) -> _Survey:
+        """Return a survey; a relay that hung in one is left out for a while, if another answers."""
+        began = time.monotonic()
+        self._resting = {relay: end for relay, end in self._resting.items() if end > began}
+        awake = tuple(relay for relay in options.relays if relay not in self._resting)
+        try:
+            survey = _survey(replace(options, relays=awake))
+        except SyncUnreachableError:
+            if not self._resting:
+                raise
+            self._resting.clear()
+            return self._look(options)
+        waited_s = time.monotonic() - began
+        if waited_s > SLOW_S:
+            end = began + waited_s + min(REST_TIMES * waited_s, REST_MAX_S)
+            self._resting |= dict.fromkeys(survey.down, end)
+        return survey._replace(down=tuple(r for r in options.relays if r not in survey.heads))
+
+    def _watch(self, survey: _Survey, offsets: dict[str, int]) -> None:
+        """Warn of relays that are behind the offsets; again only when the numbers change."""
+        if time.monotonic() < self._watch_at:
+            return
+        self._watch_at = time.monotonic() + (float("inf") if self._end else WATCH_S)
+        for relay, stands in standings_by_heads(self._options, survey.heads, offsets).items():
+            warning = stands.warning(relay)
+            if warning and warning != self._warned.get(relay):
+                _LOG.warning("source luxrelay: %s", warning)
+            self._warned[relay] = warning
+
+
+class _Survey(NamedTuple):
+    """What the relays said when they were asked for their heads."""
+
+    reach: dict[str, Reach]
+    down: tuple[str, ...]
+    parents: dict[bytes, bytes]
+    heads: dict[str, list[PeerHead]]
+
+
+def _survey(options: SourceOptions) -> _Survey:
+    """Ask every relay for its heads; return the union, and the relays that did not answer."""
+    try:
+        heads, down = list_heads(options)
+        parents = {
+            bytes(head.namespace_id): bytes(head.parent_id)
+            for held in heads
+            for head in held
+            if head.parent_id != head.namespace_id
+        }
+        answering = [relay for relay in options.relays if relay not in down]
+        by_relay = dict(zip(answering, heads, strict=True))
+        if options.heads == "latest":
+            return _Survey(union_reach(heads, to_latest=True), down, parents, by_relay)
+        given_up = past_holes(options, heads, down, now_ms=int(time.time() * 1000))
+        return _Survey(union_reach(heads, given_up=given_up), down, parents, by_relay)
+    except LuxRelayError as error:
+        raise carry(error) from None
+
+
+def _plan(options: SourceOptions, spans: Sequence[Span], survey: _Survey) -> list[InputPartition]:
+    lost = lost_spans(spans, survey.reach)
+    if lost and options.fail_on_data_loss:
+        lasts = {name: reached.last for name, reached in survey.reach.items()}
+        ahead = all(span.first > lasts.get(span.namespace.hex(), 0) for span in lost)
+        raise carry((held_back if ahead and survey.down else data_loss)(lost, survey.down))
+    return [
+        RelayPartition(
+            part,
+            survey.down,
+            tuple(
+                (span.namespace, survey.parents[span.namespace])
+                for span in part
+                if span.namespace in survey.parents
+            ),
+        )
+        for part in split(spans, options.partitions)
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class RelayTask:
+    """What a partition reads, wherever that is done."""
+
+    options: SourceOptions
+    """Relays, and how they are read."""
+    partition: RelayPartition
+    """The ranges."""
+
+    def rows(self) -> Generator[pa.RecordBatch]:
+        """Yield the raw rows as Arrow batches."""
+        part = self.partition
+        try:
+            yield from read_spans(self.options, part.spans, part.down, dict(part.parents))
+        except LuxRelayError as error:
+            raise carry(error) from None
+
+
+def _read(
+    options: SourceOptions, partition: InputPartition, columns: pa.Schema
+) -> Iterator[pa.RecordBatch]:
+    if not isinstance(partition, RelayPartition):
+        return iter(())  # Spark plans one empty task when there are no partitions at all
+    task = RelayTask(options, partition)
+    if options.deliver == "tasks":
+        return deliver(task)
+    return (_shaped(rows, columns) for rows in task.rows())
+
+
+def _shaped(rows: pa.RecordBatch, columns: pa.Schema) -> pa.RecordBatch:
+    """Return raw rows with these columns; a time beyond the year 9999 becomes its end."""
+    arrays = []
+    for column in columns:
+        array = rows.column(column.name.lower())
+        if pa.types.is_timestamp(column.type):
+            bounded = pc.min_element_wise(array, MAX_TIMESTAMP_MS, skip_nulls=False)
+            array = pc.multiply(bounded, 1_000).cast(column.type)
+        arrays.append(array)
+    return pa.RecordBatch.from_arrays(arrays, schema=columns)
+
+
+def _narrowed(wanted: Wanted, each: Filter) -> Wanted | None:
+    """Return what is wanted with one filter more; None when it is none that is taken over."""
+    if not isinstance(each, _TAKEN) or each.attribute not in {("namespace",), ("seq",)}:
+        return None
+    names = each.attribute == ("namespace",)
+    value = each.value
+    if names and isinstance(each, EqualTo) and isinstance(value, (bytes, bytearray)):
+        return wanted.among([bytes(value)])
+    if names and isinstance(each, In):
+        return wanted.among([bytes(name) for name in value])
+    if names or isinstance(value, bool) or not isinstance(value, int):
+        return None
+    if isinstance(each, EqualTo):
+        return wanted.between(value, value)
+    if isinstance(each, GreaterThan | GreaterThanOrEqual):
+        return wanted.between(value + isinstance(each, GreaterThan), MAX_I64)
+    if isinstance(each, LessThan | LessThanOrEqual):
+        return wanted.between(0, value - isinstance(each, LessThan))
+    return None

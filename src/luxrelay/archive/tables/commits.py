@@ -1,0 +1,275 @@
+"""Commits to the tables, all by Spark's Delta, and the receipt of the run that makes them.
+
+Because Delta itself writes, what a team sets on a table holds: constraints, ``appendOnly``,
+deletion vectors, the change feed. Each commit first asks whether the lease is still ours, and
+carries the id of its run, which has a row in ``runs``.
+
+Source: Delta transaction protocol, "Transaction Identifiers"; decisions P90, P91.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import date
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import pyarrow as pa
+
+from luxrelay import __version__
+from luxrelay.archive.jvm_errors import failure
+from luxrelay.archive.rows.schema import RUNS, TABLES, Row, Table
+from luxrelay.archive.tables.delta import prepare_tables, version_of
+from luxrelay.archive.tables.folder import ArchiveFolder, open_folder, writing
+from luxrelay.archive.tables.root import Root, spark_path
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame, SparkSession
+
+_METADATA: Final = "spark.databricks.delta.commitInfo.userMetadata"
+_FEW_ROWS: Final = {
+    "spark.sql.codegen.wholeStage": "false",
+    "spark.sql.codegen.factoryMode": "NO_CODEGEN",
+    "spark.sql.adaptive.enabled": "false",
+    "spark.sql.shuffle.partitions": "1",
+    "spark.databricks.delta.merge.materializeSource": "none",
+    "spark.databricks.delta.merge.repartitionBeforeWrite.enabled": "false",
+}
+"""For rows that the driver holds: compiling and replanning would cost more than they do."""
+
+
+class Txn(NamedTuple):
+    """A transaction identifier: a table takes each version of an application once."""
+
+    app_id: str
+    version: int
+
+
+@dataclass(slots=True)
+class Run:
+    """One command at work on an archive that it holds for writing."""
+
+    spark: SparkSession
+    """A running Spark with Delta."""
+    folder: ArchiveFolder
+    """The archive."""
+    kind: str
+    """The command."""
+    now_ms: int
+    """When it began, Unix milliseconds."""
+    details: dict[str, Any] = field(default_factory=dict)
+    """What its receipt says, as JSON."""
+    derived: Txn | None = None
+    """How far it has brought the derived tables; is committed with the receipt, last."""
+    _announced: bool = False
+
+    def announce(self) -> None:
+        """Write the receipt now, without an end: for a run whose work destroys the evidence."""
+        self._write(None)
+        self._announced = True
+
+    def end(self, seconds: float) -> None:
+        """Write the whole receipt."""
+        self._write(self.now_ms + round(1000 * seconds))
+
+    def _write(self, ended_at: int | None) -> None:
+        row = {
+            "run_id": self.folder.run_id,
+            "kind": self.kind,
+            "began_at": self.now_ms,
+            "ended_at": ended_at,
+            "code_version": __version__,
+            "details": json.dumps(self.details),
+        }
+        own = f"run_id = '{self.folder.run_id}'" if self._announced else None
+        with configured(self.spark, _FEW_ROWS):
+            receipt = self.spark.createDataFrame(pa.Table.from_pylist([row], schema=RUNS.arrow()))
+            append(receipt, self.folder, RUNS, self.derived, replacing=own)
+
+
+@contextmanager
+def running(
+    spark: SparkSession, out: Root, kind: str, *, now_ms: int | None = None, create: bool = False
+) -> Iterator[Run]:
+    """Hold an archive for one command; one that has changed a table leaves a receipt in ``runs``.
+
+    Args:
+        spark: A running Spark with Delta.
+        out: The archive.
+        kind: The command.
+        now_ms: The time, Unix milliseconds; the clock's when not given.
+        create: An absent or empty folder becomes an archive.
+
+    Raises:
+        ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
+
+    """
+    if not create:
+        open_folder(out)
+    began, now = time.monotonic(), time.time_ns() // 1_000_000 if now_ms is None else now_ms
+    with writing(out) as folder, spark_errors(kind):
+        before = prepare_tables(folder)
+        run = Run(spark, folder, kind, now)
+        with _described(spark, f"luxrelay {kind} {folder.path}, run {folder.run_id}"):
+            yield run
+            after = {table.name: version_of(folder, table) for table in TABLES}
+            if after != before or run.derived:
+                run.details["versions"] = {x: n for x, n in after.items() if n != before[x]}
+                run.end(time.monotonic() - began)
+
+
+@contextmanager
+def spark_errors(what: str) -> Iterator[None]:
+    """Let errors of Spark leave as ours."""
+    from py4j.protocol import Py4JError  # noqa: PLC0415  # heavy; a session is here
+    from pyspark.errors import PySparkException  # noqa: PLC0415  # as above
+
+    try:
+        yield
+    except (PySparkException, Py4JError) as error:
+        raise failure(error, what) from None
+
+
+@contextmanager
+def configured(spark: SparkSession, settings: Mapping[str, str]) -> Iterator[None]:
+    """Give a session some settings for a while; it may be somebody else's."""
+    kept = {name: spark.conf.get(name, None) for name in settings}
+    for name, value in settings.items():
+        spark.conf.set(name, value)
+    try:
+        yield
+    finally:
+        for name, before in kept.items():
+            if before is None:
+                spark.conf.unset(name)
+            else:
+                spark.conf.set(name, before)
+
+
+@contextmanager
+def _described(spark: SparkSession, text: str) -> Iterator[None]:
+    """Name the jobs of this thread in Spark's UI; a client of Spark Connect has no such call."""
+    from pyspark.sql.utils import is_remote  # noqa: PLC0415  # heavy; a session is here
+
+    if is_remote():
+        yield
+        return
+    context, key = spark.sparkContext, "spark.job.description"
+    before = context.getLocalProperty(key)
+    context.setLocalProperty(key, text)
+    try:
+        yield
+    finally:
+        context.setLocalProperty(key, before)  # type: ignore[arg-type]  # None takes it away
+
+
+def read_table(spark: SparkSession, folder: ArchiveFolder, table: Table) -> DataFrame:
+    """Return a table of the archive as a frame."""
+    return spark.read.format("delta").load(spark_path(folder.table(table)))
+
+
+def table_name(folder: ArchiveFolder, table: Table) -> str:
+    """Return the name of a table in SQL."""
+    return "delta.`{}`".format(spark_path(folder.table(table)).replace("`", "``"))
+
+
+def append(
+    rows: DataFrame,
+    folder: ArchiveFolder,
+    table: Table,
+    txn: Txn | None = None,
+    *,
+    replacing: str | None = None,
+) -> None:
+    """Add rows to a table in one commit; nothing when the table has ``txn`` already.
+
+    Args:
+        rows: With the table's columns.
+        folder: The archive, held for writing.
+        table: One of its tables.
+        txn: Noted in the log with the rows.
+        replacing: A condition in SQL: rows that fit it go in the same commit.
+
+    """
+    options = {"userMetadata": _metadata(folder)}
+    if txn is not None:
+        options |= {"txnAppId": txn.app_id, "txnVersion": str(txn.version)}
+    if replacing is not None:
+        options["replaceWhere"] = replacing
+    write = rows.selectExpr(*table.names).write.format("delta").options(**options)
+    folder.require_lease()
+    write.save(spark_path(folder.table(table)), mode="overwrite" if replacing else "append")
+
+
+def execute(spark: SparkSession, folder: ArchiveFolder, statement: str, **frames: Any) -> None:
+    """Run a statement that changes a table; ``frames`` stand in it in braces.
+
+    In SQL, because Delta's Python table needs a plugin on a Spark Connect server.
+    """
+    folder.require_lease()
+    with configured(spark, {_METADATA: _metadata(folder)}):
+        spark.sql(statement, **frames)
+
+
+def merge(
+    source: DataFrame, folder: ArchiveFolder, table: Table, within: Iterable[str], clauses: str
+) -> None:
+    """Merge rows, called ``s``, into a table, called ``t``, by the table's key.
+
+    Args:
+        source: One row a key.
+        folder: The archive, held for writing.
+        table: One of its tables.
+        within: Conditions on ``t`` that every match fulfils; they let Delta skip files.
+        clauses: ``WHEN …``.
+
+    """
+    target = table_name(folder, table).replace("{", "{{").replace("}", "}}")
+    same = " AND ".join([*within, *(f"t.{name} <=> s.{name}" for name in table.key)])
+    statement = f"MERGE INTO {target} AS t USING {{source}} AS s ON {same} {clauses}"
+    execute(source.sparkSession, folder, statement, source=source)
+
+
+def inserting(table: Table) -> str:
+    """Return the action that inserts a row; by names, since a team may have added columns."""
+    values = ", ".join(f"s.{name}" for name in table.names)
+    return f"INSERT ({', '.join(table.names)}) VALUES ({values})"  # noqa: S608  # our own names
+
+
+def on_days(days: Iterable[date], column: str = "date") -> str:
+    """Return the SQL condition that a row is of one of some days, of which there is one or more."""
+    return f"{column} IN ({', '.join(f'''DATE'{day}' ''' for day in sorted(set(days)))})"
+
+
+def change_rows(run: Run, table: Table, before: Iterable[Row], after: Iterable[Row]) -> None:
+    """Commit the difference, if any, between some rows of a table and what they are to be.
+
+    So the change feed has the rows that changed, and no others.
+    """
+    key = itemgetter(*table.key)
+    old, new = ({key(row): row for row in rows} for rows in (before, after))
+    changes = [row | {"gone": False} for name, row in new.items() if old.get(name) != row]
+    changes += [row | {"gone": True} for name, row in old.items() if name not in new]
+    if not changes:
+        return
+    schema = table.arrow().append(pa.field("gone", pa.bool_()))
+    source = run.spark.createDataFrame(pa.Table.from_pylist(changes, schema=schema)).coalesce(1)
+    within = [on_days((row["date"] for row in changes), "t.date")] if table.partition_by else []
+    values = ", ".join(f"{name} = s.{name}" for name in table.names)
+    clauses = (
+        f"WHEN MATCHED AND s.gone THEN DELETE WHEN MATCHED THEN UPDATE SET {values}"
+        f" WHEN NOT MATCHED AND NOT s.gone THEN {inserting(table)}"
+    )
+    with configured(run.spark, _FEW_ROWS):
+        if any(key(row) in old for row in changes):
+            merge(source, run.folder, table, within, clauses)
+        else:
+            append(source, run.folder, table)
+
+
+def _metadata(folder: ArchiveFolder) -> str:
+    return json.dumps({"run_id": folder.run_id, "epoch": folder.epoch})

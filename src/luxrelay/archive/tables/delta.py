@@ -1,0 +1,324 @@
+"""The Delta tables without a JVM: made, given new columns, and read.
+
+delta-rs (`deltalake`) reads the same log as Spark, in milliseconds. It also makes the empty tables
+and notes names (`names`); every other row is written by Spark (`commits`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import date
+from typing import TYPE_CHECKING, Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.dataset as ds
+
+from luxrelay.archive.rows.schema import (
+    ERASED,
+    ERASED_SENDERS,
+    RETIRED,
+    TABLES,
+    WRITTEN,
+    Row,
+    Table,
+)
+from luxrelay.archive.tables.folder import ArchiveFolder, reaching
+from luxrelay.archive.tables.root import delta_options, names_in
+from luxrelay.errors import ArchiveError
+
+if TYPE_CHECKING:
+    from deltalake import DeltaTable, Field
+
+_ERROR_CHARS: Final = 200
+_BATCH_ROWS: Final = 4_096
+_BOUNDS: Final = "delta.dataSkippingStatsColumns"
+"""Delta's name for the columns whose bounds stand in the log."""
+_NEWER: Final = "use the LuxRelay that wrote it, or a newer one"
+
+
+def prepare_tables(folder: ArchiveFolder) -> dict[str, int]:
+    """Make the tables that are absent and add the columns that are new; return their versions.
+
+    Raises:
+        ArchiveError: ``archive.foreign``: a column has another type than here;
+            ``archive.failed``: the folder cannot be written to.
+
+    """
+    versions = {}
+    for table in TABLES:
+        with changing(folder, table):
+            there = _evolve(folder, table) if folder.has_table(table) else _create(folder, table)
+        versions[table.name] = there.version()
+    return versions
+
+
+@contextmanager
+def changing(folder: ArchiveFolder, table: Table) -> Iterator[None]:
+    """Turn what delta-rs raises when it cannot change a table into ``archive.failed``."""
+    try:
+        yield
+    except _faults() as error:
+        raise ArchiveError(
+            f"the table cannot be made or changed: {str(error)[:_ERROR_CHARS]}",
+            where=str(folder.table(table)),
+            hint="run it again when the disk has room and the folder is yours",
+            code="archive.failed",
+        ) from None
+
+
+def _faults() -> tuple[type[Exception], ...]:
+    """Return what delta-rs raises."""
+    try:
+        from deltalake.exceptions import DeltaError  # noqa: PLC0415  # with the extra only
+    except ImportError:
+        return (OSError,)
+    return (OSError, DeltaError)
+
+
+def open_table(folder: ArchiveFolder, table: Table) -> DeltaTable:
+    """Return a table of the archive as it is now.
+
+    Raises:
+        ArchiveError: ``archive.setup``: `deltalake` is not installed; ``archive.foreign``: there
+            is no such table.
+
+    """
+    try:
+        from deltalake import DeltaTable  # noqa: PLC0415  # with the extra only
+        from deltalake.exceptions import DeltaError, TableNotFoundError  # noqa: PLC0415
+    except ImportError:
+        raise ArchiveError(
+            "Python package deltalake is not installed", hint="pip install 'luxrelay-node[archive]'"
+        ) from None
+    path = folder.table(table)
+    try:
+        return DeltaTable(str(path), storage_options=delta_options(path))
+    except (DeltaError, TableNotFoundError, OSError) as error:
+        raise ArchiveError(
+            f"the table cannot be opened: {str(error)[:200]}",
+            where=str(path),
+            hint="run `luxrelay archive ingest`, which makes absent tables",
+            code="archive.foreign",
+        ) from None
+
+
+def version_of(folder: ArchiveFolder, table: Table) -> int:
+    """Return the version of a table, which rises with each change."""
+    return open_table(folder, table).version()
+
+
+def txn_version(folder: ArchiveFolder, table: Table, app_id: str) -> int | None:
+    """Return the last version that an application has committed to a table, if any."""
+    return open_table(folder, table).transaction_version(app_id)
+
+
+def require_checkpoint(folder: ArchiveFolder) -> None:
+    """Refuse a checkpoint that was emptied: its batches would begin at 0 and be taken for written.
+
+    Raises:
+        ArchiveError: ``archive.foreign``: tables hold batches of a checkpoint that is empty.
+
+    """
+    checkpoint = folder.checkpoint
+    with reaching(checkpoint):
+        if "metadata" in names_in(checkpoint):  # what Spark writes first
+            return
+    if any(txn_version(folder, table, folder.marker.checkpoint) is not None for table in WRITTEN):
+        raise ArchiveError(
+            "the checkpoint is empty, and the tables hold batches of it",
+            where=str(checkpoint),
+            hint="remove this folder: the next run reads everything again and doubles nothing",
+            code="archive.foreign",
+        )
+
+
+def file_counts(folder: ArchiveFolder, table: Table) -> dict[date | None, int]:
+    """Return how many files each day of a table has; the day None for a table without days."""
+    actions = pa.table(open_table(folder, table).get_add_actions(flatten=True))
+    if "partition.date" not in actions.column_names:
+        return {None: actions.num_rows} if actions.num_rows else {}
+    days = actions.column("partition.date").cast(pa.date32()).to_pylist()
+    return dict(Counter(days))
+
+
+def retired(folder: ArchiveFolder) -> dict[bytes, int]:
+    """Return up to which sequence each namespace was deleted on purpose."""
+    return {row["namespace_id"]: row["up_to"] for row in all_rows(folder, RETIRED)}
+
+
+def erased(folder: ArchiveFolder) -> list[bytes]:
+    """Return the namespaces that were deleted by law."""
+    return sorted(
+        row["namespace_id"] for row in all_rows(folder, RETIRED) if row["cause"] == ERASED
+    )
+
+
+def erased_senders(folder: ArchiveFolder) -> frozenset[bytes]:
+    """Return the addresses of the senders that were erased."""
+    return frozenset(row["sender_address"] for row in all_rows(folder, ERASED_SENDERS))
+
+
+def all_rows(folder: ArchiveFolder, table: Table) -> list[Row]:
+    """Return the rows of a small table."""
+    if not folder.has_table(table):
+        return []  # an archive of a version before, that was not written to since
+    rows: list[Row] = table_rows(folder, table, table.names).to_pylist()
+    return rows
+
+
+def table_rows(
+    folder: ArchiveFolder,
+    table: Table,
+    columns: Sequence[str],
+    condition: pc.Expression | None = None,
+) -> pa.Table:
+    """Return columns of the rows of a table as it is now that fit.
+
+    Raises:
+        ArchiveError: ``archive.failed``: a file is gone or broken.
+
+    """
+    with reading(folder, table):
+        return TableScan(open_table(folder, table)).scanner(columns, condition).to_table()
+
+
+def table_batches(
+    folder: ArchiveFolder, table: Table, columns: Sequence[str], condition: pc.Expression
+) -> Iterator[pa.RecordBatch]:
+    """Yield what `table_rows` returns, a few thousand rows at a time."""
+    few = {"batch_size": _BATCH_ROWS, "batch_readahead": 2, "fragment_readahead": 1}
+    with reading(folder, table):
+        scanner = TableScan(open_table(folder, table)).scanner(columns, condition, **few)
+        yield from scanner.to_batches()
+
+
+class TableScan:
+    """One version of a table, for questions in Arrow's expressions.
+
+    Arrow knows neither deletion vectors nor column mapping. Such a table is read by delta-rs's own
+    engine, which takes no expression of Arrow: no file is skipped then.
+    """
+
+    def __init__(self, table: DeltaTable) -> None:
+        self._table = table
+        self.schema = pa.schema(table.schema().to_arrow())
+        """Its columns."""
+        plain = table.protocol().min_reader_version == 1
+        self._dataset = table.to_pyarrow_dataset() if plain else None
+
+    def scanner(
+        self, columns: Sequence[str], condition: pc.Expression | None, **options: int
+    ) -> ds.Scanner:
+        """Return a scanner of some columns of the rows that fit."""
+        if self._dataset is not None:
+            return self._dataset.scanner(columns=list(columns), filter=condition, **options)
+        names = [x for x in self.schema.names if x in columns or x in str(condition)]
+        schema = pa.schema([self.schema.field(name) for name in names])
+        batches = (pa.record_batch(each).cast(schema) for each in self._table.scan(names))
+        return ds.Scanner.from_batches(
+            batches, schema=schema, columns=list(columns), filter=condition
+        )
+
+    def files_of(self, condition: pc.Expression) -> int:
+        """Return how many files bounds do not rule out."""
+        if self._dataset is None:
+            return len(self._table.file_uris())
+        return sum(1 for _ in self._dataset.get_fragments(filter=condition))
+
+
+@contextmanager
+def reading(folder: ArchiveFolder, table: Table) -> Iterator[None]:
+    """Turn what readers of a table's files raise into ``archive.failed``."""
+    try:
+        yield
+    except (*_faults(), pa.ArrowException) as error:
+        lines = str(error).splitlines() or [type(error).__name__]
+        raise ArchiveError(
+            f"a file of the table cannot be read: {lines[0][:_ERROR_CHARS]}",
+            where=str(folder.table(table)),
+            hint="put the file back, or ingest into a new folder what relays and segments still"
+            " hold",
+            code="archive.failed",
+        ) from None
+
+
+def is_in(table: Table, column: str, values: Collection[object]) -> pc.Expression:
+    """Return the condition, for Arrow, that a column has one of some values."""
+    return pc.field(column).isin(pa.array(list(values), table.arrow().field(column).type))
+
+
+def among(column: str, values: Collection[bytes]) -> str:
+    """Return the condition, in SQL, that a column of bytes has one of some values."""
+    listed = ", ".join(f"X'{each.hex()}'" for each in sorted(values))
+    return f"{column} IN ({listed})" if values else "false"
+
+
+def _create(folder: ArchiveFolder, table: Table) -> DeltaTable:
+    from deltalake import DeltaTable, Schema  # noqa: PLC0415  # with the extra only
+
+    return DeltaTable.create(
+        str(folder.table(table)),
+        schema=Schema.from_arrow(_delta_schema(table)),
+        partition_by=list(table.partition_by),
+        name=table.name,
+        description=table.meaning,
+        configuration=_properties(table),
+        storage_options=delta_options(folder.path),
+    )
+
+
+def _evolve(folder: ArchiveFolder, table: Table) -> DeltaTable:
+    from deltalake import Schema  # noqa: PLC0415  # with the extra only
+
+    there = open_table(folder, table)
+    held = {field.name: _shape(field) for field in there.schema().fields}
+    wanted = Schema.from_arrow(_delta_schema(table)).fields
+    for field in wanted:
+        if held.get(field.name, _shape(field)) != _shape(field):
+            raise ArchiveError(
+                f"column {field.name} of {table.name} is {held[field.name]}, not {_shape(field)}",
+                where=str(folder.table(table)),
+                hint=_NEWER,
+                code="archive.foreign",
+            )
+    absent = [field for field in wanted if field.name not in held]
+    if any(not field.nullable for field in absent):
+        raise ArchiveError(
+            f"{table.name} lacks a column that is never null: {absent[0].name}",
+            where=str(folder.table(table)),
+            hint="ingest into a new folder",
+            code="archive.foreign",
+        )
+    if absent:
+        there.alter.add_columns(absent)
+    chosen = there.metadata().configuration  # what a team has set stays
+    if unset := {name: value for name, value in _properties(table).items() if name not in chosen}:
+        there.alter.set_table_properties(unset)
+    return there
+
+
+def _shape(field: Field) -> str:
+    """Return a column's type, without what column mapping notes inside it."""
+    return str(pa.field(field.to_arrow()).type)
+
+
+def _properties(table: Table) -> dict[str, str]:
+    bounds = {_BOUNDS: ",".join(table.bounds)} if table.bounds else {}
+    return {"delta.enableChangeDataFeed": "true", **bounds}
+
+
+def _delta_schema(table: Table) -> pa.Schema:
+    return pa.schema(
+        [
+            pa.field(
+                column.name,
+                column.kind.arrow,
+                nullable=not column.required,
+                metadata={"comment": column.meaning},
+            )
+            for column in table.columns
+        ]
+    )

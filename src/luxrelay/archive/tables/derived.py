@@ -1,0 +1,415 @@
+"""`refresh`: the tables that are made from messages and rejects, at a cost by what is new.
+
+Theory of operation
+-------------------
+*Decides* which days of which namespaces, which slots and which minutes have changed.
+*Does not know* relays and micro-batches.
+The change feeds of ``messages`` and ``rejects`` say what has happened since the versions that the
+last run noted, as a transaction identifier of ``runs``. A summary (`summaries`) whose day only got
+messages above its last sequence goes on from where it was; any other is made anew from its day.
+That makes a repeated refresh harmless: a summary that has the new messages already is made anew.
+Without a feed every row counts as changed. Spark reads messages; the driver compares the few
+derived rows with those before, and Spark commits the difference.
+*Bounds*: the driver holds some numbers for each changed summary, whole days of about
+``SUMMARIES_MAX`` summaries at a time, the changed minutes, and ``HOLES_MAX`` open gaps.
+*What else to change when you change this*: `schema`, `summaries`, `gaps`, `missing_reasons`.
+
+Source: LP-6440; decisions H17, J11, P25, P92.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from datetime import date, timedelta
+from functools import reduce
+from itertools import groupby
+from operator import or_
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from luxrelay.archive.rows.gaps import GapRow, above, beside, rejected_heads, settle
+from luxrelay.archive.rows.schema import (
+    CONTENTION,
+    DERIVED,
+    GAPS,
+    MAX_I64,
+    MESSAGES,
+    MINUTES,
+    MS_PER_DAY,
+    NAMESPACES,
+    REJECTS,
+    ROOTS,
+    RUNS,
+    SENDERS,
+    Row,
+    Table,
+    prune_key,
+)
+from luxrelay.archive.rows.summaries import (
+    FOLDED,
+    SUMMARY,
+    DayKey,
+    Fold,
+    held_spans,
+    holes_and_overlaps,
+    roots_of,
+    senders_of,
+)
+from luxrelay.archive.source.offsets import Span
+from luxrelay.archive.tables.commits import Run, Txn, change_rows, on_days, read_table, spark_errors
+from luxrelay.archive.tables.delta import (
+    all_rows,
+    is_in,
+    open_table,
+    retired,
+    table_rows,
+    txn_version,
+)
+from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.archive.tables.missing_reasons import passed_spans, rejected_tops
+from luxrelay.archive.tables.root import spark_path
+from luxrelay.archive.tables.snapshot import Snapshot
+from luxrelay.bus.finality import FinalityState
+from luxrelay.bus.header import ContentId
+from luxrelay.errors import ArchiveError
+from luxrelay.store.namespaces import SlotCandidate
+from luxrelay.store.namespaces import settle as settle_slot
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
+
+HOLES_MAX: Final = 200_000
+"""Open gaps that are followed; with more of them ``gaps`` stays as it is and the report is cut."""
+SUMMARIES_MAX: Final = 20_000
+"""Changed summaries after which no further day is taken into the same commits."""
+_LITERALS_MAX: Final = 64
+"""Values or ranges in a condition that only serves to skip files."""
+_MS_PER_MINUTE: Final = 60_000
+_VERSIONS: Final = 2**31
+"""A commit has one identifier, so its number holds the versions of two tables."""
+
+Slot = tuple[bytes, int]
+"""Namespace and sequence."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RefreshReport:
+    """What `refresh` found and did."""
+
+    days: int | None = None
+    """Days that had changed; None when no change feed said it, and all were made anew."""
+    open_gaps: int = 0
+    """Ranges missing now."""
+    missing: int = 0
+    """Sequences in them."""
+    cut: bool = False
+    """There are more gaps than are followed; the table was left as it is."""
+    remade: int = 0
+    """Summaries that were made from all messages of their day, and not from the new ones."""
+
+
+class _Change(NamedTuple):
+    """What has happened to the rows of one namespace on one day."""
+
+    first_seq: int = 0
+    last_seq: int = MAX_I64
+    appended: bool = False
+    """Rows were inserted, and none changed or deleted."""
+
+
+class _Changes(NamedTuple):
+    """What has happened since the last refresh."""
+
+    messages: dict[DayKey, _Change]
+    namespaces: set[bytes]
+    """Of these and of rejects."""
+    received: list[tuple[int, int]] | None
+    """Times at which relays received them, ms; None when all rows count as changed."""
+    feed: DataFrame | None = None
+
+
+def refresh(run: Run) -> RefreshReport:
+    """Bring the derived tables up to date with what is archived; return what was done."""
+    tables = [open_table(run.folder, table) for table in (MESSAGES, REJECTS, *DERIVED)]
+    # By the tables' ids: when one of them was dropped and made again, everything is made anew.
+    ids = hashlib.sha3_256("".join(str(x.metadata().id) for x in tables).encode()).hexdigest()
+    now = Txn(f"derived-{ids[:32]}", tables[0].version() * _VERSIONS + tables[1].version())
+    since = txn_version(run.folder, RUNS, now.app_id)
+    changes = None
+    if since is not None:
+        with suppress(ArchiveError), spark_errors("the change feed"):  # switched off, or vacuumed
+            changes = _fed(run, divmod(since, _VERSIONS), divmod(now.version, _VERSIONS))
+    changes = changes or _everything(run)
+    contested, remade = set[Slot](), 0
+    for some in _by_days(changes.messages):
+        found, anew = _summarise(run, some, changes.feed)
+        contested, remade = contested | found, remade + anew
+    known = gap_rows(run.folder)
+    names = changes.namespaces | {row.namespace_id for row in known if row.filled_at is None}
+    summaries = _rows(run.folder, NAMESPACES, "namespace_id", names, ("namespace_id", "held"))
+    held = held_spans(summaries)
+    holes, overlaps = holes_and_overlaps(held)
+    settle_contention(run, contested | _slots_within(run.folder, changes, overlaps))
+    gaps = _settle_gaps(run, names, held, holes, known)
+    _settle_minutes(run, changes.received)
+    if gaps is not None and since != now.version:  # else the next run meets the same changes
+        run.derived = now
+    still_open = [row for row in (known if gaps is None else gaps) if row.filled_at is None]
+    return RefreshReport(
+        days=None if changes.received is None else len({day for day, _ in changes.messages}),
+        open_gaps=len(still_open),
+        missing=sum(row.last - row.first + 1 for row in still_open),
+        cut=gaps is None,
+        remade=remade,
+    )
+
+
+def _rows(
+    folder: ArchiveFolder,
+    table: Table,
+    column: str,
+    values: Collection[object],
+    columns: Iterable[str] = (),
+) -> list[Row]:
+    if not values:
+        return []
+    found = table_rows(folder, table, [*(columns or table.names)], is_in(table, column, values))
+    rows: list[Row] = found.to_pylist()
+    return rows
+
+
+def _fed(run: Run, since: tuple[int, int], now: tuple[int, int]) -> _Changes:
+    """Return the changes between two versions each of ``messages`` and ``rejects``."""
+    messages, rejects = (
+        None
+        if before == after
+        else run.spark.read.format("delta")
+        .options(readChangeFeed="true", startingVersion=before + 1, endingVersion=after)
+        .load(spark_path(run.folder.table(table)))
+        for table, before, after in zip((MESSAGES, REJECTS), since, now, strict=True)
+    )
+    changes = _Changes({}, set(), [], messages)
+    assert changes.received is not None
+    times = ("min(received_at)", "max(received_at)")
+    sums = ("min(seq)", "max(seq)", "every(_change_type = 'insert')", *times)
+    for day, name, *change, low, high in _grouped(messages, ("date", "namespace_id"), sums):
+        changes.messages[day, name] = _Change(*change)
+        changes.namespaces.add(name)
+        changes.received.append((low, high))
+    for name, low, high in _grouped(rejects, ("namespace",), times):
+        changes.namespaces.update({name} - {None})
+        changes.received.extend([] if low is None else [(low, high)])
+    return changes
+
+
+def _everything(run: Run) -> _Changes:
+    """Return every day of every namespace that has messages or derived rows."""
+    key = ("date", "namespace_id")
+    found = _grouped(read_table(run.spark, run.folder, MESSAGES), key, ("count(*)",))
+    keys = {(day, name) for day, name, _ in found}
+    for table in (NAMESPACES, ROOTS):
+        rows = table_rows(run.folder, table, key).to_pylist()
+        keys |= {(row["date"], row["namespace_id"]) for row in rows}
+    return _Changes(dict.fromkeys(keys, _Change()), {name for _, name in keys}, None)
+
+
+def _grouped(
+    rows: DataFrame | None, by: Iterable[str], sums: Iterable[str]
+) -> list[tuple[Any, ...]]:
+    from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
+
+    if rows is None:
+        return []
+    found = rows.groupBy(*by).agg(*map(f.expr, sums)).toArrow()
+    return list(zip(*(column.to_pylist() for column in found.columns), strict=True))
+
+
+def _by_days(changes: Mapping[DayKey, _Change]) -> Iterator[dict[DayKey, _Change]]:
+    some: dict[DayKey, _Change] = {}
+    for _, keys in groupby(sorted(changes), key=lambda key: key[0]):
+        some |= {key: changes[key] for key in keys}
+        if len(some) >= SUMMARIES_MAX:
+            yield some
+            some = {}
+    if some:
+        yield some
+
+
+def _summarise(
+    run: Run, changes: Mapping[DayKey, _Change], feed: DataFrame | None
+) -> tuple[set[Slot], int]:
+    """Write ``namespaces``, ``senders`` and ``roots`` of some days.
+
+    Returns:
+        The slots that were met twice, and how many summaries were made anew.
+
+    """
+    days = {day for day, _ in changes}
+    before = {
+        (row["date"], row["namespace_id"]): row
+        for row in _rows(run.folder, NAMESPACES, "date", days)
+    }
+    growing = {
+        key
+        for key, change in changes.items()
+        if change.appended and (key not in before or change.first_seq > before[key]["last_seq"])
+    }
+    anew = changes.keys() - growing
+    parts = [_of_keys(read_table(run.spark, run.folder, MESSAGES), anew)] if anew else []
+    if growing and feed is not None:
+        parts.append(_of_keys(feed, growing) if anew else feed.where(on_days(days)).select(*FOLDED))
+    rows = parts[0].union(parts[1]) if len(parts) > 1 else parts[0]
+    rows = rows.repartition(*FOLDED[:2]).sortWithinPartitions(*FOLDED[:4])
+    fold = Fold({key: before[key] for key in growing & before.keys()})
+    made = rows.mapInArrow(fold, SUMMARY.plain_ddl()).toArrow().to_pylist()
+    contested = {(row["namespace_id"], seq) for row in made for seq in row.pop("contested")}
+    after = [*made, *(row for key, row in before.items() if key not in changes)]
+    change_rows(run, NAMESPACES, before.values(), after)
+    change_rows(run, SENDERS, _rows(run.folder, SENDERS, "date", days), senders_of(after))
+    change_rows(run, ROOTS, _rows(run.folder, ROOTS, "date", days), roots_of(after))
+    return contested, len(anew)
+
+
+def _of_keys(messages: DataFrame, keys: Collection[DayKey]) -> DataFrame:
+    """Return the messages of some days of some namespaces."""
+    days, names = zip(*keys, strict=True)
+    messages = messages.where(on_days(days))
+    if len(numbers := {prune_key(name) for name in names}) <= _LITERALS_MAX:
+        listed = ", ".join(f"{number}L" for number in numbers)
+        messages = messages.where(f"namespace_key IS NULL OR namespace_key IN ({listed})")
+    wanted = messages.sparkSession.createDataFrame(pa.table({"date": days, "namespace_id": names}))
+    return messages.join(wanted.hint("broadcast"), [*FOLDED[:2]], "left_semi").select(*FOLDED)
+
+
+def _slots_within(folder: ArchiveFolder, changes: _Changes, overlaps: Iterable[Span]) -> set[Slot]:
+    """Return those of the changed slots that two days hold, or that were contested."""
+    reach: dict[bytes, tuple[int, int]] = {}
+    for (_, name), change in changes.messages.items():
+        low, high = reach.get(name, (MAX_I64, 0))
+        reach[name] = min(low, change.first_seq), max(high, change.last_seq)
+    rows = _rows(folder, CONTENTION, "namespace_id", reach, ("namespace_id", "seq"))
+    spans = [*overlaps, *(Span(row["namespace_id"], row["seq"], row["seq"]) for row in rows)]
+    return {
+        (name, seq)
+        for name, first, last in spans
+        if name in reach
+        for seq in range(max(first, reach[name][0]), min(last, reach[name][1]) + 1)
+    }
+
+
+def settle_contention(
+    run: Run, slots: Collection[Slot], states: Mapping[bytes, int] | None = None
+) -> None:
+    """Write the rivals of some slots, with what a relay keeps (J11, P40).
+
+    Args:
+        run: The command at work.
+        slots: Slots that are contested, or were.
+        states: Finality by content id that is about to be written.
+
+    """
+    if not slots:
+        return
+    names, seqs = (set(each) for each in zip(*slots, strict=True))
+    condition = is_in(MESSAGES, "namespace_id", names) & is_in(MESSAGES, "seq", seqs)
+    condition &= (pc.field("seq") >= min(seqs)) & (pc.field("seq") <= max(seqs))
+    rivals: dict[Slot, dict[bytes, Row]] = {slot: {} for slot in slots}
+    columns = [name for name in (*CONTENTION.names, "finality") if name in MESSAGES.names]
+    for row in Snapshot(run.folder).rows(columns, condition).to_pylist():
+        row["finality"] = (states or {}).get(row["content_id"], row["finality"])
+        rivals.get((row["namespace_id"], row["seq"]), {})[row["content_id"]] = row
+    before = _rows(run.folder, CONTENTION, "namespace_id", names)
+    change_rows(
+        run,
+        CONTENTION,
+        (row for row in before if (row["namespace_id"], row["seq"]) in rivals),
+        (row for each in rivals.values() if len(each) > 1 for row in _judged(each)),
+    )
+
+
+def _judged(rivals: Mapping[bytes, Row]) -> Iterator[Row]:
+    final = {name for name, row in rivals.items() if row.pop("finality") == FinalityState.FINALIZED}
+    candidates = [SlotCandidate(ContentId(x), row["sender_pub_key"]) for x, row in rivals.items()]
+    kept = final or {each.content_id for each in settle_slot(candidates)}
+    signed = Counter(row["sender_pub_key"] for row in rivals.values())
+    for name, row in rivals.items():
+        equivocates = signed[row["sender_pub_key"]] > 1
+        yield row | {"contents": len(rivals), "equivocates": equivocates, "kept": name in kept}
+
+
+def _settle_gaps(
+    run: Run, names: set[bytes], held: Iterable[Span], holes: list[Span], known: list[GapRow]
+) -> list[GapRow] | None:
+    """Write ``gaps`` from what some namespaces lack; return its rows, or None for too many."""
+    if not names:
+        return known
+    floors = retired(run.folder)
+    lasts = {name: seq for name, seq in floors.items() if name in names}
+    for span in held:
+        lasts[span.namespace] = max(span.last, lasts.get(span.namespace, 0))
+    missing = holes + rejected_heads(lasts, rejected_tops(run.folder, lasts), known)
+    if missing:
+        missing = above(beside(missing, passed_spans(run.folder)), floors)
+    if len(missing) > HOLES_MAX:
+        return None
+    rows = settle(known, missing, run.now_ms)
+    if rows != known:
+        change_rows(run, GAPS, map(asdict, known), map(asdict, rows))
+    return rows
+
+
+def gap_rows(folder: ArchiveFolder) -> list[GapRow]:
+    """Return the table ``gaps``, in order; needs no Spark."""
+    return sorted(
+        (GapRow(**row) for row in all_rows(folder, GAPS)),
+        key=lambda row: (row.namespace_id, row.first, row.seen_at, row.last),
+    )
+
+
+def whole_minutes(times: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return few ranges of whole minutes, ms with both ends, that cover some ranges of time."""
+    ranges: list[tuple[int, int]] = []
+    for low, high in sorted(times):
+        first = low - low % _MS_PER_MINUTE
+        last = high - high % _MS_PER_MINUTE + _MS_PER_MINUTE - 1
+        if ranges and (first <= ranges[-1][1] + 1 or len(ranges) == _LITERALS_MAX):
+            first, reached = ranges.pop()
+            last = max(last, reached)
+        ranges.append((first, last))
+    return ranges
+
+
+def _settle_minutes(run: Run, received: list[tuple[int, int]] | None) -> None:
+    """Write the minutes in which changed rows were received; percentiles cannot be added up."""
+    ranges = [(0, MAX_I64)] if received is None else whole_minutes(received)
+    if not ranges:
+        return
+    within = " OR ".join(f"received_at BETWEEN {low} AND {high}" for low, high in ranges)
+    minute = f"received_at - received_at % {_MS_PER_MINUTE} AS minute"
+    good = read_table(run.spark, run.folder, MESSAGES).where(within)
+    rows = good.selectExpr(minute, "1 AS good", "copies", "blob_len", "latency_ms")
+    if open_table(run.folder, REJECTS).file_uris():
+        bad = read_table(run.spark, run.folder, REJECTS).where(within)
+        rows = rows.union(bad.selectExpr(minute, "0", "0", "0", "NULL"))
+    sums = (
+        "sum(good)", "sum(copies)", "sum(1 - good)", "sum(blob_len)",
+        "percentile_approx(latency_ms, array(0.5, 0.95, 0.99), 10000)", "max(latency_ms)",
+    )  # fmt: skip
+    after = []
+    for at, messages, copies, rejected, size, points, most in _grouped(rows, ["minute"], sums):
+        values = (
+            date(1970, 1, 1) + timedelta(days=at // MS_PER_DAY), at, messages, copies, rejected,
+            size, *(points or [None] * 3), most, (copies - messages) / (copies or 1),
+            rejected / (copies + rejected),
+        )  # fmt: skip
+        after.append(dict(zip(MINUTES.names, values, strict=True)))
+    column = pc.field("minute")
+    condition = reduce(or_, ((column >= low) & (column <= high) for low, high in ranges))
+    before = table_rows(run.folder, MINUTES, MINUTES.names, condition).to_pylist()
+    change_rows(run, MINUTES, before, after)

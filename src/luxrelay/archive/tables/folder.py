@@ -1,0 +1,285 @@
+"""The archive folder: marker file, places of the tables, and the writer's lock.
+
+    <root>/luxrelay-archive.json   the marker: format, version, the checkpoint in use
+    <root>/messages, rejects, …    Delta tables
+    <root>/checkpoints/<name>      how far the stream has read
+
+A folder that holds anything else is refused before anything is changed. One process writes at a
+time: on a path by a lock that goes with the process, on an object store by a lease (`lease`).
+
+Source: decision P90.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import re
+import uuid
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from luxrelay.archive.rows.schema import Table
+from luxrelay.archive.source.offsets import Offsets, parse_offsets
+from luxrelay.archive.tables.lease import leased, require_epoch
+from luxrelay.archive.tables.root import (
+    Location,
+    Root,
+    S3Path,
+    files_below,
+    locate,
+    names_in,
+    write_whole,
+)
+from luxrelay.errors import ArchiveArgumentError, ArchiveError
+
+MARKER: Final = "luxrelay-archive.json"
+FORMAT: Final = "luxrelay-archive"
+VERSION: Final = 2
+"""Version 1 is read, and becomes 2 when it is written to: its writer knows no change feed."""
+LOCK: Final = ".luxrelay-archive.lock"
+"""The file that is locked, or the object that is the lease."""
+_CHECKPOINTS: Final = "checkpoints"
+_SEGMENTS: Final = "-segments"
+_TAKEN_OTHERWISE: Final = frozenset("%\\")
+_NAME: Final = re.compile(r"[0-9A-Za-z_-]{0,64}")
+"""A checkpoint's name; it becomes a folder."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Marker:
+    """What the marker file says."""
+
+    format: str = FORMAT
+    """Always ``luxrelay-archive``."""
+    version: int = VERSION
+    """Layout of the folder."""
+    checkpoint: str = ""
+    """Name of the checkpoint folder in use."""
+    checkpoints: int = 0
+    """How many there have been; a second one may read again what the first has written."""
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveFolder:
+    """An archive on a disk or an object store; a value that may be sent to another process."""
+
+    path: Location
+    """Its root."""
+    marker: Marker
+    """Its marker, as it was when the folder was opened."""
+    run_id: str = ""
+    """32 hex digits that name the commits of whoever holds it for writing."""
+    epoch: int = 0
+    """Of that writer's lease, on an object store."""
+
+    @property
+    def checkpoint(self) -> Location:
+        """Where the stream keeps how far it has read."""
+        return self.path / _CHECKPOINTS / self.marker.checkpoint
+
+    @property
+    def segments_checkpoint(self) -> Location:
+        """Where the stream of segment files keeps which it has read."""
+        return self.path / _CHECKPOINTS / f"{self.marker.checkpoint}{_SEGMENTS}"
+
+    @property
+    def mixed(self) -> bool:
+        """True when segment files were read: they may hold what relays serve as well."""
+        with reaching(self.path):
+            return any(name.endswith(_SEGMENTS) for name in names_in(self.path / _CHECKPOINTS))
+
+    def table(self, table: Table) -> Location:
+        """Return where a table lies."""
+        return self.path / table.name
+
+    def has_table(self, table: Table) -> bool:
+        """Return True when the table has been written to."""
+        # A process that was killed while it made a table leaves the folder without a version.
+        with reaching(self.path):
+            log = files_below(self.table(table) / "_delta_log")
+            return any(re.fullmatch(r"[0-9][^/]*\.(json|parquet)", name) for name in log)
+
+    def require_lease(self) -> None:
+        """Return when this writer may still commit; a lock on a path cannot be lost.
+
+        Raises:
+            ArchiveError: ``archive.busy``: another writer has taken over.
+
+        """
+        if isinstance(self.path, S3Path):
+            with reaching(self.path):
+                require_epoch(self.path / LOCK, self.epoch)
+
+
+@contextmanager
+def reaching(path: Location, verb: str = "read") -> Iterator[None]:
+    """Turn a failure of the disk or the object store into ``archive.failed``, with what to do."""
+    try:
+        yield
+    except OSError as error:
+        raise ArchiveError(
+            f"the folder cannot be {verb}: {error.strerror}",
+            where=str(error.filename or path),
+            hint="name a folder that is yours, on a disk with room"
+            if isinstance(path, Path)
+            else "look at the bucket, AWS_ENDPOINT_URL, AWS_REGION and the credentials",
+            code="archive.failed",
+        ) from None
+
+
+def open_folder(root: Root) -> ArchiveFolder:
+    """Return the archive at ``root``, which nothing has changed.
+
+    Raises:
+        ArchiveArgumentError: it is a URI of another scheme than ``s3``.
+        ArchiveError: ``archive.foreign``: there is no archive, or one of a newer version;
+            ``archive.failed``: it cannot be reached.
+
+    """
+    path = locate(root)
+    with reaching(path):
+        try:
+            return ArchiveFolder(path, _marker((path / MARKER).read_bytes(), path))
+        except (FileNotFoundError, NotADirectoryError):
+            raise ArchiveError(
+                "this is no LuxRelay archive",
+                where=str(path),
+                hint="run `luxrelay archive ingest` first, or name the right folder",
+                code="archive.foreign",
+            ) from None
+
+
+def _marker(data: bytes, path: Location) -> Marker:
+    where = str(path / MARKER)
+    try:
+        marker = Marker(**json.loads(data))
+        text: object = marker.checkpoint  # of a file: of any type
+        if not (isinstance(text, str) and _NAME.fullmatch(text) and int(marker.checkpoints) >= 0):
+            raise ArchiveError(
+                "the marker names no checkpoint", where=where, code="archive.foreign"
+            )
+    except (ValueError, TypeError) as error:
+        raise ArchiveError(
+            f"the marker cannot be read: {error}", where=where, code="archive.foreign"
+        ) from None
+    if marker.format != FORMAT or marker.version not in (1, VERSION):
+        raise ArchiveError(
+            f"the archive has format {marker.format} {marker.version}, this LuxRelay knows"
+            f" {FORMAT} {VERSION}",
+            where=where,
+            hint="use the LuxRelay that wrote it, or a newer one",
+            code="archive.foreign",
+        )
+    return marker
+
+
+@contextmanager
+def writing(root: Root) -> Iterator[ArchiveFolder]:
+    """Hold the archive at ``root`` for writing; an absent or empty folder becomes one.
+
+    What is yielded has an absolute path, without links.
+
+    Raises:
+        ArchiveArgumentError: as `open_folder`, or no table can lie in a folder of this name.
+        ArchiveError: ``archive.foreign``: the folder holds something else, nothing was changed;
+            ``archive.busy``: another process writes here; ``archive.failed``: the folder cannot
+            be written to.
+
+    """
+    path = locate(root)
+    if isinstance(path, Path):
+        path = path.resolve()  # executors and a Spark Connect server work in folders of their own
+    with ExitStack() as stack:
+        with reaching(path, "written to"):
+            _require_own(path)
+            epoch = stack.enter_context(
+                _locked(path) if isinstance(path, Path) else leased(path / LOCK)
+            )
+            marker = _with_checkpoint(path)
+        yield ArchiveFolder(path, marker, uuid.uuid4().hex, epoch)
+
+
+def _require_own(path: Location) -> None:
+    """Refuse a folder that is no archive and cannot become one."""
+    for odd in sorted(_TAKEN_OTHERWISE & set(str(path))):
+        raise ArchiveArgumentError(
+            f"a folder with {odd} in its path holds no tables: delta-rs reads another name",
+            where=str(path),
+            hint="name a folder without it",
+        )
+    if isinstance(path, Path) and path.is_file():
+        raise ArchiveError("this is a file", where=str(path), code="archive.foreign")
+    names = names_in(path)
+    if MARKER in names:
+        open_folder(path)  # refuse a newer one before the lock is touched
+    elif any(not name.startswith((LOCK, f"{MARKER}.new", f".{MARKER}.")) for name in names):
+        raise ArchiveError(
+            "the folder is not empty and is no LuxRelay archive",
+            where=str(path),
+            code="archive.foreign",
+        )
+
+
+@contextmanager
+def _locked(path: Path) -> Iterator[int]:
+    path.mkdir(parents=True, exist_ok=True)
+    with (path / LOCK).open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            raise ArchiveError(
+                "another process writes to this archive",
+                where=str(path),
+                hint="wait for it to end, or stop it",
+                code="archive.busy",
+            ) from None
+        yield 0
+
+
+def _with_checkpoint(path: Location) -> Marker:
+    """Return the marker with a checkpoint that exists; a new name when the old one is gone.
+
+    The tables remember the batches of a checkpoint by its name. A new one under the old name
+    would count its batches from zero, and they would be taken for written.
+    """
+    file, found, tag = path / MARKER, None, None
+    if MARKER in names_in(path):
+        data, tag = file.get() if isinstance(file, S3Path) else (file.read_bytes(), None)
+        found = _marker(data, path)
+    marker = replace(found or Marker(), version=VERSION)
+    lost = marker.checkpoint not in names_in(path / _CHECKPOINTS)
+    if lost:
+        marker = replace(marker, checkpoint=uuid.uuid4().hex, checkpoints=marker.checkpoints + 1)
+    if marker != found:  # first, so that a crash here leaves an archive
+        text = json.dumps(asdict(marker), indent=2)
+        if isinstance(file, S3Path):
+            file.put_if(text.encode(), tag)
+        else:
+            write_whole(file, text)
+    if lost:  # an object store has no empty folders
+        write_whole(path / _CHECKPOINTS / marker.checkpoint / ".keep", "")
+    return marker
+
+
+def committed_offsets(checkpoint: Location) -> Offsets:
+    """Return how far the committed batches of a checkpoint have read; empty before the first.
+
+    Raises:
+        ArchiveError: ``archive.failed``: the checkpoint is not of a form that Spark writes.
+
+    """
+    path = checkpoint / "commits"
+    try:
+        numbers = [int(name) for name in names_in(path) if name.isdecimal()]
+        if not numbers:
+            return {}
+        path = checkpoint / "offsets" / str(max(numbers))
+        return parse_offsets(json.loads(path.read_bytes().splitlines()[2]))
+    except (OSError, ValueError, IndexError) as error:
+        raise ArchiveError(
+            f"the checkpoint cannot be read: {error}", where=str(path), code="archive.failed"
+        ) from None

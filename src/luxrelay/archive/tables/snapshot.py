@@ -1,0 +1,117 @@
+"""The table ``messages`` with its finality, as it was at the last look, read by delta-rs.
+
+Files that no version needs any more are removed from under a reader: by `compact` and `retain`
+after a week, by `erase` at once. A read that finds one gone looks at the table as it is now and
+reads again; when a file of the newest version is gone too, the archive is damaged and the error
+says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import date
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from luxrelay.archive.rows.schema import FINALITY, MAX_I64, MESSAGES
+from luxrelay.archive.tables.delta import TableScan, is_in, open_table, reading
+from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.errors import ArchiveError
+
+if TYPE_CHECKING:
+    from pyarrow.dataset import Expression
+
+
+class Snapshot:
+    """One version of ``messages``; one thread at a time.
+
+    Args:
+        folder: The archive.
+
+    Raises:
+        ArchiveError: ``archive.foreign``: there is no such table, or it lacks a column;
+            ``archive.setup``: `deltalake` is not installed.
+
+    """
+
+    def __init__(self, folder: ArchiveFolder) -> None:
+        self._folder = folder
+        self.version = -1
+        """The version of the table that is read."""
+        self._said: tuple[int, TableScan | None] = (-1, None)
+        self.refresh()
+
+    def refresh(self) -> bool:
+        """Look at the table as it is now; return whether it has changed."""
+        table = open_table(self._folder, MESSAGES)
+        said = self._said[0]
+        if self._folder.has_table(FINALITY):
+            states = open_table(self._folder, FINALITY)
+            self._said = states.version(), TableScan(states) if states.file_uris() else None
+        if table.version() == self.version:
+            return said != self._said[0]
+        messages = TableScan(table)
+        lacking = [name for name in MESSAGES.names if name not in messages.schema.names]
+        if lacking:
+            raise ArchiveError(
+                f"the archive is older: its messages have no column {lacking[0]}",
+                where=str(self._folder.path),
+                hint="run `luxrelay archive ingest` or `compact` once, which adds it",
+                code="archive.foreign",
+            )
+        actions = pa.table(table.get_add_actions(flatten=True))
+        days = actions.column("partition.date").cast(pa.date32())
+        bounded = "max.seq" in actions.column_names  # a team may have chosen other columns
+        highest = actions.column("max.seq").to_pylist() if bounded else [None] * len(actions)
+        known = all(seq is not None for seq in highest)
+        self._messages, self.version = messages, table.version()
+        self.days: list[date] = sorted(set(days.to_pylist()))
+        """Days that have messages."""
+        self.files = len(actions)
+        """Files of the table."""
+        self.last_seq: int = max(highest, default=0) if known else MAX_I64
+        """No sequence is above it."""
+        return True
+
+    def rows(self, columns: Sequence[str], condition: Expression | None = None) -> pa.Table:
+        """Return columns of the rows that fit.
+
+        Raises:
+            ArchiveError: ``archive.failed``: a file of the newest version is gone or broken.
+
+        """
+        with reading(self._folder, MESSAGES):
+            try:
+                return self._read(columns, condition)
+            except FileNotFoundError:
+                self.refresh()
+            return self._read(columns, condition)
+
+    def _read(self, columns: Sequence[str], condition: Expression | None) -> pa.Table:
+        """Return the rows; a column that an older archive has not got yet is null."""
+        states = self._said[1] if "finality" in columns else None
+        wanted = {*columns, *(("seq", "content_id") if states else ())}
+        known = [name for name in self._messages.schema.names if name in wanted]
+        table = self._messages.scanner(known, condition).to_table()
+        for name in wanted.difference(known):
+            kind = MESSAGES.arrow().field(name).type
+            table = table.append_column(name, pa.nulls(table.num_rows, kind))
+        if states and table.num_rows:
+            table = table.drop_columns("finality").append_column("finality", _said(table, states))
+        return table.select(list(columns))
+
+    def files_of(self, condition: Expression) -> int:
+        """Return how many files bounds do not rule out."""
+        return self._messages.files_of(condition)
+
+
+def _said(messages: pa.Table, states: TableScan) -> pa.ChunkedArray:
+    """Return the finality of messages; an archive of version 1 has it in their own column."""
+    ids, seqs = messages.column("content_id"), pc.min_max(messages.column("seq"))
+    within = (pc.field("seq") >= seqs["min"]) & (pc.field("seq") <= seqs["max"])
+    named = within & is_in(FINALITY, "content_id", ids.to_pylist())
+    found = states.scanner(["content_id", "finality"], named).to_table()
+    places = pc.index_in(ids, found.column("content_id").combine_chunks())
+    return pc.coalesce(found.column("finality").take(places), messages.column("finality"))

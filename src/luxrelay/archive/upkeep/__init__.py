@@ -1,0 +1,1 @@
+"""Upkeep: audit, refetching, finality, compaction, deletion and restore."""

@@ -1,0 +1,465 @@
+"""`compact`, `retain`, `erase`: fewer files, nothing kept past its class, deletion by law.
+
+Theory of operation
+-------------------
+*Decides* which rows are past their time, and which days have too many files.
+*Does not know* relays and micro-batches.
+A message is kept by the class of its policy: Standard 30 days, Archive a year, Permanent for ever;
+Ephemeral is never written. A class that nobody told counts as Standard. Its age is that of the
+later of two clocks, the sender's and the first relay's, so that neither can make it old too soon.
+Before rows are deleted, the table ``retired`` notes up to which sequence a namespace has been
+retired: what was deleted on purpose is no gap. A namespace erased by law is noted as such, its
+rows go from every table and from every older version of it, and `ingest` never takes it up again.
+Of an erased sender the lanes go so; in shared namespaces the sequences are noted in ``passed``.
+*Bounds*: a day is rewritten when it has ``FILES_MIN`` files or more, into files of
+``FILE_BYTES``.
+*What else to change when you change this*: `schema`, `derived`, `batches`.
+
+Source: LP-6400 retention classes; decisions J1, J2, P42.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote
+
+import pyarrow as pa
+
+from luxrelay.archive.rows.decode import KEY_BYTES_MAX, key_address
+from luxrelay.archive.rows.finished_rows import NAMED
+from luxrelay.archive.rows.schema import (
+    ERASED,
+    ERASED_SENDERS,
+    FINALITY,
+    GAPS,
+    MAX_I64,
+    MESSAGES,
+    MS_PER_DAY,
+    PASSED,
+    PEOPLE,
+    REJECTS,
+    RETIRED,
+    SERVED,
+    TABLES,
+    Table,
+)
+from luxrelay.archive.session import ArchiveSession
+from luxrelay.archive.tables.commits import (
+    Run,
+    change_rows,
+    configured,
+    execute,
+    inserting,
+    merge,
+    on_days,
+    read_table,
+    running,
+    table_name,
+)
+from luxrelay.archive.tables.delta import (
+    all_rows,
+    among,
+    erased,
+    erased_senders,
+    file_counts,
+    open_table,
+)
+from luxrelay.archive.tables.derived import refresh
+from luxrelay.archive.tables.folder import reaching
+from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
+from luxrelay.archive.tables.root import Root, files_below
+from luxrelay.bus.policy import RetentionClass
+from luxrelay.errors import ArchiveArgumentError
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
+
+FILES_MIN: Final = 4
+"""A day of a table with this many files is compacted."""
+FILE_BYTES: Final = 64 * 1024 * 1024
+"""Size that compaction aims at: small enough that bounds of files rule most of them out."""
+VACUUM_HOURS: Final = 168
+"""Files that no version of the last week needs are removed."""
+KEEP_DAYS: Final[Mapping[int, int | None]] = {
+    RetentionClass.STANDARD: 30,
+    RetentionClass.ARCHIVE: 365,
+    RetentionClass.PERMANENT: None,
+}
+"""Days that messages of a class are kept; None for ever."""
+SERVED_DAYS: Final = 30
+"""Days that ``raw`` and ``rejects`` are kept."""
+SENDERS_MAX: Final = 10_000
+"""Senders of one erasure: each is a literal of its statements."""
+_KEY_IN_HEADER: Final = (
+    "substring(header, 109, CAST(conv(hex(substring(header, 107, 2)), 16, 10) AS INT))"
+)
+"""senderPubKey, behind its length; SQL counts bytes from 1 (LP-6411 §1.2)."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CompactReport:
+    """What `compact` did."""
+
+    files_before: int
+    """Files of all tables before."""
+    files_after: int
+    """And after."""
+    compacted: int
+    """Days, or tables without days, that were rewritten."""
+    seconds: float
+    """Time it took."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetainReport:
+    """What `retain` or `erase` removed."""
+
+    messages: int
+    """Messages."""
+    others: int
+    """Rows of ``raw`` and ``rejects``."""
+    namespaces: int
+    """Namespaces that lost messages."""
+    run_id: str = ""
+    """The receipt of an erasure in the table ``runs``."""
+    seconds: float
+    """Time it took."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetentionConfig:
+    """How long what is kept."""
+
+    keep_days: Mapping[int, int | None] = field(default_factory=lambda: dict(KEEP_DAYS))
+    """Days by class (`RetentionClass`); None for ever."""
+    unknown: int = RetentionClass.STANDARD
+    """The class of messages whose policy nobody told."""
+    served_days: int = SERVED_DAYS
+    """Days of ``raw`` and ``rejects``, 1 or more."""
+
+    def __post_init__(self) -> None:
+        """Refuse what would delete by accident."""
+        given = {days for days in self.keep_days.values() if days is not None}
+        if set(self.keep_days) != set(KEEP_DAYS) or self.unknown not in self.keep_days:
+            raise ArchiveArgumentError(
+                "the classes are standard, archive and permanent", where="RetentionConfig"
+            )
+        if min(given | {self.served_days}) < 1:
+            raise ArchiveArgumentError(
+                "a class is kept for a day or more", where="RetentionConfig.keep_days"
+            )
+
+
+def compact(
+    session: ArchiveSession,
+    *,
+    out: Root,
+    files_min: int = FILES_MIN,
+    vacuum_hours: int = VACUUM_HOURS,
+) -> CompactReport:
+    """Rewrite days with many files into few, along `Table.cluster_by`, and remove old files.
+
+    Changes no row. May run again at any time; readers of older versions have ``vacuum_hours``.
+
+    Args:
+        session: A running Spark.
+        out: The archive folder.
+        files_min: Days with this many files are rewritten, 2 or more.
+        vacuum_hours: Age of files that no version needs, from which on they are removed; 24 or
+            more, because a reader or another writer may still be at work on them.
+
+    Raises:
+        ArchiveArgumentError: a value is out of range.
+        ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
+
+    """
+    if files_min < 2 or vacuum_hours < 24:
+        raise ArchiveArgumentError("files_min is 2 or more, vacuum_hours 24", where="compact")
+    began = time.monotonic()
+    size = {"spark.databricks.delta.optimize.maxFileSize": str(FILE_BYTES)}
+    with running(session.spark, out, "compact") as run, configured(run.spark, size):
+        folder, before, compacted = run.folder, 0, 0
+        for table in TABLES:
+            counts = file_counts(folder, table)
+            before += sum(counts.values())
+            crowded = [day for day, files in counts.items() if files >= files_min]
+            if crowded:
+                days = [day for day in crowded if day is not None]
+                where = f" WHERE {on_days(days)}" if days else ""
+                order = f" ZORDER BY ({', '.join(table.cluster_by)})" if table.cluster_by else ""
+                execute(run.spark, folder, f"OPTIMIZE {table_name(folder, table)}{where}{order}")
+                _vacuum(run, table, vacuum_hours)
+            compacted += len(crowded)
+        after = sum(sum(file_counts(folder, table).values()) for table in TABLES)
+    return CompactReport(
+        files_before=before,
+        files_after=after,
+        compacted=compacted,
+        seconds=time.monotonic() - began,
+    )
+
+
+def retain(
+    session: ArchiveSession,
+    *,
+    out: Root,
+    now_ms: int | None = None,
+    config: RetentionConfig | None = None,
+    vacuum_hours: int = VACUUM_HOURS,
+) -> RetainReport:
+    """Delete what is past its class; nothing younger goes, by whichever clock it is younger.
+
+    Args:
+        session: A running Spark.
+        out: The archive folder.
+        now_ms: The time, Unix milliseconds; the clock's when not given.
+        config: Days by class.
+        vacuum_hours: As in `compact`; deleted rows are on disk until then.
+
+    Raises:
+        ArchiveArgumentError: a value is out of range.
+        ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
+
+    """
+    if vacuum_hours < 24:
+        raise ArchiveArgumentError("vacuum_hours is 24 or more", where="retain")
+    given = config or RetentionConfig()
+    began = time.monotonic()
+    with running(session.spark, out, "retain", now_ms=now_ms) as run:
+        past = past_condition(given, run.now_ms) or "false"
+        namespaces, messages = _count(run, MESSAGES, past)
+        if messages:
+            _retire(run, past)
+            _delete_messages(run, past)
+        edge = run.now_ms - given.served_days * MS_PER_DAY
+        others = sum(_delete(run, table, f"ingested_at < {edge}") for table in (SERVED, REJECTS))
+        passed = passed_rows(run.folder)
+        change_rows(run, PASSED, map(asdict, passed), map(asdict, merged(passed)))
+        refresh(run)
+        run.details |= {"messages": messages, "others": others, "keep_days": dict(given.keep_days)}
+        for table in (MESSAGES, SERVED, REJECTS, PASSED):
+            _vacuum(run, table, vacuum_hours)
+    return RetainReport(
+        messages=messages,
+        others=others,
+        namespaces=namespaces,
+        seconds=time.monotonic() - began,
+    )
+
+
+def erase(
+    session: ArchiveSession,
+    *,
+    out: Root,
+    namespace_id: bytes | None = None,
+    senders: Collection[bytes] = (),
+    dry_run: bool = False,
+    now_ms: int | None = None,
+) -> RetainReport:
+    """Delete a namespace or senders from every table and from the disk; never archive them again.
+
+    Older versions of the tables cannot be read afterwards. May run again after a crash. The table
+    ``runs`` gets a receipt.
+
+    Args:
+        session: A running Spark.
+        out: The archive folder.
+        namespace_id: 20 bytes.
+        senders: Addresses of 20 bytes, ``SENDERS_MAX`` at most: their lanes, their messages in
+            namespaces that they share with others, and their names (P87).
+        dry_run: Count, and change no row.
+        now_ms: The time, Unix milliseconds; the clock's when not given.
+
+    Raises:
+        ArchiveArgumentError: a value is out of range.
+        ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
+
+    """
+    named = [] if namespace_id is None else [namespace_id]
+    if {len(each) for each in (*named, *senders)} != {20} or len(senders) > SENDERS_MAX:
+        raise ArchiveArgumentError(
+            f"name a namespace or 1 to {SENDERS_MAX:,} addresses, of 20 bytes each", where="erase"
+        )
+    began = time.monotonic()
+    with running(session.spark, out, "erase", now_ms=now_ms) as run:
+        erasure = _Erasure(run, named, frozenset(senders))
+        found = erasure.count()
+        if not dry_run:
+            run.details |= found | {
+                "namespace_id": None if namespace_id is None else namespace_id.hex(),
+                "senders": sorted(each.hex() for each in senders),
+            }
+            run.announce()  # first: after a crash the rows are not to be counted
+            erasure.bar()
+            erasure.delete()
+    run_id = "" if dry_run else run.folder.run_id
+    return RetainReport(**found, run_id=run_id, seconds=time.monotonic() - began)
+
+
+class _Erasure:
+    """The rows of some namespaces and senders, in all tables."""
+
+    def __init__(self, run: Run, namespaces: list[bytes], senders: frozenset[bytes]) -> None:
+        self._run, self._senders = run, senders
+        self._theirs = among("sender_address", senders)
+        self._whole = [*namespaces, *(self._lanes() if senders else ())]
+        self._inside = among("namespace_id", self._whole)
+        served = (
+            among("namespace", self._whole),
+            among(NAMED, self._whole),  # a broken row may name it here alone
+            among(_KEY_IN_HEADER, self._keys() if senders else ()),
+        )
+        self._served = " OR ".join(served)
+        self._messages = f"{self._inside} OR {self._theirs}"
+
+    def _rows(self, table: Table) -> DataFrame:
+        return read_table(self._run.spark, self._run.folder, table)
+
+    def _lanes(self) -> list[bytes]:
+        """Return the lanes of the senders, without those that hold a message of anybody else."""
+        rows = self._rows(MESSAGES)
+        own = rows.where(f"{self._theirs} AND parent_id != namespace_id").select("namespace_id")
+        shared = rows.where(f"({self._theirs}) IS NOT TRUE").select("namespace_id")
+        return [bytes(name) for (name,) in own.subtract(shared).collect()]
+
+    def _keys(self) -> list[bytes]:
+        """Return the senders' keys as rows of relays name them; a key may have rejects only."""
+        headers = self._rows(SERVED).select("header").union(self._rows(REJECTS).select("header"))
+        keys = headers.selectExpr(f"{_KEY_IN_HEADER} AS key").where(
+            f"length(key) <= {KEY_BYTES_MAX}"
+        )
+        found = (bytes(key) for (key,) in keys.distinct().toLocalIterator())
+        return [key for key in found if key_address(key) in self._senders]
+
+    def count(self) -> dict[str, int]:
+        """Return how much there is, by the names of `RetainReport`."""
+        namespaces, messages = _count(self._run, MESSAGES, self._messages)
+        others = sum(_count(self._run, each, self._served)[1] for each in (SERVED, REJECTS))
+        return {"messages": messages, "others": others, "namespaces": namespaces}
+
+    def bar(self) -> None:
+        """Note what is never taken up again, and which sequences are no gaps; before rows go."""
+        run, now = self._run, self._run.now_ms
+        new = sorted(self._senders - erased_senders(run.folder))
+        change_rows(run, ERASED_SENDERS, (), ({"sender_address": x, "erased_at": now} for x in new))
+        known, whole = all_rows(run.folder, RETIRED), {"up_to": MAX_I64, "cause": ERASED}
+        rows = ({"namespace_id": name, "retired_at": now, **whole} for name in self._whole)
+        change_rows(run, RETIRED, known, [*known, *rows])
+        if self._senders:
+            shared = self._rows(MESSAGES).where(f"{self._theirs} AND NOT {self._inside}")
+            slots = shared.select("namespace_id", "seq").collect()
+            ranges = merged(PassedRow(bytes(name), seq, seq, now) for name, seq in slots)
+            change_rows(run, PASSED, (), map(asdict, ranges))
+
+    def delete(self) -> None:
+        """Delete the rows, and every file that held them."""
+        run = self._run
+        _delete_messages(run, self._messages)
+        for table in (SERVED, REJECTS):
+            _delete(run, table, self._served)
+        # By all erased namespaces: after a crash no message is left to name the lanes.
+        gone = set(erased(run.folder))
+        for table in (GAPS, PASSED):
+            rows = all_rows(run.folder, table)
+            change_rows(run, table, (row for row in rows if row["namespace_id"] in gone), ())
+        refresh(run)
+        for table in TABLES:
+            _purge(run, table)
+        # Last, so that a command that was cut off can be given again by the same name.
+        people = all_rows(run.folder, PEOPLE)
+        change_rows(run, PEOPLE, (x for x in people if x["sender_address"] in self._senders), ())
+        _purge(run, PEOPLE)
+
+
+def past_condition(config: RetentionConfig, now_ms: int) -> str:
+    """Return the SQL condition of messages that are past their class; empty when none can be."""
+    parts = []
+    for kind, days in config.keep_days.items():
+        if days is None:
+            continue
+        edge = now_ms - days * MS_PER_DAY
+        held = f"coalesce(retention, {config.unknown}) = {int(kind)}"
+        # By the day first, which is a folder: younger days are not even opened.
+        oldest = f"date <= DATE'1970-01-01' + {max(0, edge) // MS_PER_DAY}"
+        parts.append(f"({held} AND {oldest} AND timestamp < {edge} AND received_at < {edge})")
+    return " OR ".join(parts)
+
+
+def _retire(run: Run, past: str) -> None:
+    """Note how far each namespace is about to be retired: before the rows go."""
+    highest = read_table(run.spark, run.folder, MESSAGES).where(past).groupBy("namespace_id")
+    rows = highest.agg({"seq": "max"}).toDF("namespace_id", "up_to")
+    rows = rows.selectExpr("*", f"{run.now_ms}L AS retired_at", "'retention' AS cause")
+    clauses = (
+        "WHEN MATCHED AND s.up_to > t.up_to THEN UPDATE SET up_to = s.up_to,"
+        f" retired_at = s.retired_at WHEN NOT MATCHED THEN {inserting(RETIRED)}"
+    )
+    merge(rows, run.folder, RETIRED, (), clauses)
+
+
+def _count(run: Run, table: Table, condition: str) -> tuple[int, int]:
+    """Return how many namespaces and rows fit."""
+    if not file_counts(run.folder, table):
+        return 0, 0
+    name = "namespace" if "namespace" in table.names else "namespace_id"
+    rows = read_table(run.spark, run.folder, table).where(condition)
+    namespaces, count = rows.selectExpr(f"count(DISTINCT {name})", "count(*)").collect()[0]
+    return namespaces, count
+
+
+def _delete(run: Run, table: Table, condition: str) -> int:
+    """Delete rows; return how many they were."""
+    count = _count(run, table, condition)[1]
+    if count:
+        statement = f"DELETE FROM {table_name(run.folder, table)} WHERE {condition}"  # noqa: S608
+        execute(run.spark, run.folder, statement)
+    return count
+
+
+def _delete_messages(run: Run, condition: str) -> None:
+    if file_counts(run.folder, FINALITY):
+        going = read_table(run.spark, run.folder, MESSAGES).where(condition).select("content_id")
+        merge(going.distinct(), run.folder, FINALITY, (), "WHEN MATCHED THEN DELETE")
+    _delete(run, MESSAGES, condition)
+
+
+def _unnamed(run: Run, table: Table) -> list[str]:
+    """Return the files of a table, beside its log, that its newest version does not name."""
+    actions = pa.table(open_table(run.folder, table).get_add_actions(flatten=True))
+    named = {unquote(path) for path in actions.column("path").to_pylist()}
+    with reaching(run.folder.table(table)):
+        found = [x for x in files_below(run.folder.table(table)) if not x.startswith("_delta_log/")]
+    # Hadoop keeps the checksum of a local file in a hidden one beside it.
+    return [x for x in found if re.sub(r"(^|/)\.([^/]+)\.crc$", r"\1\2", x) not in named]
+
+
+def _vacuum(run: Run, table: Table, hours: int) -> None:
+    """Remove the files that no version of the last hours needs."""
+    if _unnamed(run, table):
+        tasks = run.spark.conf.get("spark.sql.shuffle.partitions") or "2"
+        settings = {
+            "spark.databricks.delta.retentionDurationCheck.enabled": "false",  # ours is a day
+            "spark.sql.sources.parallelPartitionDiscovery.parallelism": tasks,  # else 10,000
+        }
+        with configured(run.spark, settings):
+            statement = f"VACUUM {table_name(run.folder, table)} RETAIN {hours} HOURS"
+            execute(run.spark, run.folder, statement)
+
+
+def _purge(run: Run, table: Table) -> None:
+    """Leave the files of the newest version alone: no older ones, none of the change feed.
+
+    Not by VACUUM, which goes by the times of files: the clock of an object store may be ahead.
+    """
+    if "deletionVectors" in (open_table(run.folder, table).protocol().reader_features or ()):
+        # A deleted row is only marked there, and is still in its file.
+        execute(run.spark, run.folder, f"REORG TABLE {table_name(run.folder, table)} APPLY (PURGE)")
+    paths = _unnamed(run, table)
+    run.folder.require_lease()  # after the listing: a later writer's files are not among them
+    with reaching(run.folder.table(table), "written to"):
+        for path in paths:
+            (run.folder.table(table) / path).unlink()

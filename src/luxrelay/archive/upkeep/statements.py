@@ -1,0 +1,205 @@
+"""Finality of archived messages, from signed statements.
+
+A message is archived as pending, whatever its relay claims of it: a claim is not signed, and
+stands in ``raw`` alone. The statements that a node reads (`bus.finality`) are read here as well,
+whole and in order, checked the same way, and joined to the table ``messages`` by namespace,
+sequence and header hash. The states go to the table ``finality``, so no file of messages is
+rewritten, and only statements that this table does not have yet are joined.
+A message that comes later gets its state with the run that brings it.
+
+A statement that does not check is counted and changes nothing; the others hold.
+
+Source: LP-6413; decisions J9, P40, P92.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import pyarrow as pa
+
+from luxrelay.archive.rows.schema import (
+    CONTENTION,
+    FINALITY,
+    MAX_I64,
+    MESSAGES,
+    NAMESPACES,
+    Row,
+    Table,
+)
+from luxrelay.archive.session import ArchiveSession
+from luxrelay.archive.tables.commits import Run, change_rows, on_days, read_table, running
+from luxrelay.archive.tables.delta import is_in, table_rows
+from luxrelay.archive.tables.derived import refresh, settle_contention
+from luxrelay.archive.tables.root import Root
+from luxrelay.bus.finality import FinalityState, FinalityStatement, StatementOracle
+from luxrelay.errors import ArchiveArgumentError, FinalityError
+from luxrelay.wire import from_hex
+
+FILE_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Largest file of statements that is read, bytes; a node reads as much."""
+_ROWS_MAX: Final = FILE_BYTES_MAX // 122 + 1
+"""More messages than such a file can name."""
+_KEY: Final = ("namespace_id", "seq", "header_hash")
+
+Named = tuple[bytes, int, bytes]
+"""How a statement names a message: namespace, sequence, header hash."""
+Said = dict[Named, FinalityState]
+"""The state said last of each."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Statements:
+    """A file of signed statements, one in hex a line, and whose count."""
+
+    path: Path
+    """The file."""
+    network: str
+    """The network they speak of."""
+    signers: tuple[bytes, ...]
+    """Key fields of those whose statements count."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FinalityReport:
+    """What the statements changed."""
+
+    applied: int = 0
+    """Statements that hold."""
+    refused: int = 0
+    """Statements that do not check."""
+    messages: int = 0
+    """Messages whose state is another one than before."""
+
+
+def apply_finality(
+    session: ArchiveSession, *, out: Root, statements: Statements, now_ms: int | None = None
+) -> FinalityReport:
+    """Give the archived messages the states that signed statements say; return what changed.
+
+    Args:
+        session: A running Spark.
+        out: The archive folder.
+        statements: The file, its network and its signers.
+        now_ms: The time, Unix milliseconds; the clock's when not given.
+
+    Raises:
+        ArchiveArgumentError: the file cannot be read, or is too large.
+        ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
+
+    """
+    with running(session.spark, out, "finality", now_ms=now_ms) as run:
+        refresh(run)
+        return settle_finality(run, statements)
+
+
+def settle_finality(run: Run, statements: Statements) -> FinalityReport:
+    """Bring ``finality`` and ``contention`` in line with the statements, after `refresh`."""
+    digest, said, applied, refused = read_statements(statements)
+    run.details["statements"] = {"digest": digest, "applied": applied, "refused": refused}
+    names = {name for name, _, _ in said}
+
+    def rows(table: Table, columns: Sequence[str]) -> list[Row]:
+        ours = is_in(table, "namespace_id", names)
+        found: list[Row] = table_rows(run.folder, table, columns, ours).to_pylist()
+        return found
+
+    before = {row["content_id"]: row for row in rows(FINALITY, FINALITY.names)}
+    known = {_named(row): row["finality"] for row in before.values()}
+    contested = {_named(row)[:2] for row in rows(CONTENTION, _KEY)}
+    # A rival that came later may be the one that a known statement means.
+    new = {key for key, state in said.items() if known.get(key) != state or key[:2] in contested}
+    summaries = rows(NAMESPACES, ("date", "namespace_id", "first_seq", "last_seq"))
+    after = [row | {"finality": int(said[_named(row)])} for row in _meant(run, new, summaries)]
+    changed = [row for row in after if before.get(row["content_id"]) != row]
+    states = {row["content_id"]: row["finality"] for row in changed}
+    # First: after a crash these statements are new again.
+    settle_contention(run, contested.intersection(_named(row)[:2] for row in changed), states)
+    change_rows(run, FINALITY, (before[name] for name in states if name in before), changed)
+    moved = sum(before.get(x, {}).get("finality", 0) != state for x, state in states.items())
+    return FinalityReport(applied=applied, refused=refused, messages=moved)
+
+
+def _named(row: Row) -> Named:
+    return row["namespace_id"], row["seq"], row["header_hash"]
+
+
+def _meant(run: Run, named: Collection[Named], summaries: Iterable[Row]) -> list[Row]:
+    """Return the archived message that each name means, with its content id.
+
+    Senders of equal headers share a header hash: the lowest content id counts, as in a store.
+    """
+    from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
+
+    seqs: dict[bytes, list[int]] = {}
+    for name, seq, _ in sorted(named):
+        seqs.setdefault(name, []).append(seq)
+    days = set()
+    for row in summaries:
+        own = seqs.get(row["namespace_id"], [])
+        if bisect_left(own, row["first_seq"]) < bisect_right(own, row["last_seq"]):
+            days.add(row["date"])
+    if not days:
+        return []
+    wanted = pa.table(dict(zip(_KEY, zip(*named, strict=True), strict=True)))
+    low, high = min(own[0] for own in seqs.values()), max(own[-1] for own in seqs.values())
+    archived = read_table(run.spark, run.folder, MESSAGES)
+    archived = archived.where(f"{on_days(days)} AND seq BETWEEN {low} AND {high}")
+    joined = archived.join(run.spark.createDataFrame(wanted), list(_KEY))
+    found = joined.groupBy(*_KEY).agg(f.min("content_id").alias("content_id"))
+    rows: list[Row] = found.toArrow().to_pylist()
+    return rows
+
+
+def read_statements(statements: Statements) -> tuple[str, Said, int, int]:
+    """Return a file's digest, what it says last of each message, how many statements hold or not.
+
+    Raises:
+        ArchiveArgumentError: it cannot be read, or is too large.
+
+    """
+    text = _read(statements.path)
+    oracle = StatementOracle(
+        statements.network, statements.signers, rows_max=_ROWS_MAX, namespaces_max=_ROWS_MAX
+    )
+    said: Said = {}
+    applied = refused = 0
+    for line in _lines(text):
+        try:
+            statement = FinalityStatement.decode(from_hex(line))
+            oracle.apply(statement)
+        except (FinalityError, ValueError):
+            refused += 1
+            continue
+        applied += 1
+        said.update((row[:3], row.state) for row in statement.rows if row.seq <= MAX_I64)
+    return hashlib.sha3_256(text.encode("ascii")).hexdigest(), said, applied, refused
+
+
+def _read(path: Path) -> str:
+    """Return the lines of a file that have their end: somebody may be appending to it."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+        if len(data) > FILE_BYTES_MAX:
+            raise ArchiveArgumentError(
+                f"more statements than fit, at most {FILE_BYTES_MAX} bytes are read",
+                where=str(path),
+                hint="leave out what is archived and final",
+            )
+        text = data.decode("ascii")
+    except (OSError, UnicodeDecodeError) as error:
+        raise ArchiveArgumentError(
+            f"the statements cannot be read: {error}", where=str(path)
+        ) from None
+    return text[: text.rfind("\n") + 1]
+
+
+def _lines(text: str) -> Sequence[str]:
+    lines = (line.strip() for line in text.splitlines())
+    return [line for line in lines if line and not line.startswith("#")]
