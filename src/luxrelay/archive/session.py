@@ -41,6 +41,7 @@ appender.stderr.layout.type = PatternLayout
 appender.stderr.layout.pattern = %d{yyyy-MM-dd'T'HH:mm:ss} %p %c{1} %m%n%throwable{short.message}
 """
 _QUICK_JVM: Final = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
+_LONG_JVM: Final = "-XX:+UseParallelGC"
 _ROOMY_JVM: Final = "-XX:ReservedCodeCacheSize=240m -XX:MetaspaceSize=256m"
 """With one compiler Java leaves 48 MiB for code, and compiles Spark again and again."""
 ARROW_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -373,7 +374,7 @@ def spark_settings(config: SessionConfig, work: Path) -> list[tuple[str, str]]:
     jvm = f'-Dlog4j2.configurationFile="{log4j.as_uri()}" {_ROOMY_JVM}'
     settings = {
         "spark.driver.memory": f"{config.driver_memory_mb}m",
-        "spark.driver.extraJavaOptions": f"{jvm} {_QUICK_JVM}" if config.quick else jvm,
+        "spark.driver.extraJavaOptions": f"{jvm} {_QUICK_JVM if config.quick else _LONG_JVM}",
         "spark.ui.enabled": "false",
         "spark.ui.showConsoleProgress": "false",
         "spark.local.dir": str(work / "local"),

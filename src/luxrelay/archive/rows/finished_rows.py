@@ -97,9 +97,11 @@ def messages_of(checked: DataFrame, *, copies: bool = True) -> DataFrame:
             *(f.expr(f"{value} AS {name}") for name, value in joined.items()),
         )
         good = grouped.select("content_id", "kept.*", *joined)
+        # Relays serve in this order, which lets readers skip; the shuffle has lost it.
+        good = good.sortWithinPartitions("date", *MESSAGES.cluster_by)
     else:
         good = good.withColumn("relays", f.array("relay"))
-    return _shaped(good, MESSAGES, made).sortWithinPartitions("date", *MESSAGES.cluster_by)
+    return _shaped(good, MESSAGES, made)
 
 
 def served_of(checked: DataFrame) -> DataFrame:

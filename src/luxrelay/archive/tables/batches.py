@@ -68,16 +68,21 @@ if TYPE_CHECKING:
 
 _UNIQUE: Final = (
     "header", "blob", "blob_commitment", "signature", "header_hash", "digest", "message_id",
-    "content_id", "timestamp", "received_at", "expires_at", "sidecar",
+    "content_id", "sidecar",
 )  # fmt: skip
-"""Columns whose values hardly repeat: a dictionary of them would be built and thrown away."""
+"""Columns whose values hardly repeat: neither a dictionary nor bounds of them are of any use."""
+_TIMES: Final = ("timestamp", "received_at", "expires_at")
 _WRITING: Final = {
     # A batch is kept for seconds, and is mostly hashes.
     "spark.sql.inMemoryColumnarStorage.compressed": "false",
     # Parquet looks at its size after 100 rows, which may be 200 MiB.
     "parquet.page.size.row.check.min": "4",
     "parquet.block.size": str(32 * 1024 * 1024),
-    **{f"parquet.enable.dictionary#{name}": "false" for name in _UNIQUE},
+    **{f"parquet.enable.dictionary#{name}": "false" for name in (*_UNIQUE, *_TIMES)},
+    **{f"parquet.column.statistics.enabled#{name}": "false" for name in _UNIQUE},
+    "parquet.size.statistics.enabled": "false",
+    # A batch has few days: a file for each saves sorting its rows by day.
+    "spark.sql.maxConcurrentOutputFileWriters": "3",
 }
 
 
