@@ -13,11 +13,13 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from luxrelay.archive.pipeline import SLOW_START, IngestReport
+from luxrelay.archive.pipeline import IngestReport
 from luxrelay.errors import ArchiveError, LuxRelayError, SyncRemoteError, SyncUnreachableError
 
 FAILURES_MAX: Final = 10
-"""Runs in a row that may fail because relays do not answer, or not usably; then it ends."""
+"""Runs in a row that may fail for a reason that can pass; then it ends."""
+_PASSING: Final = frozenset({"archive.failed", "archive.busy"})
+"""An object store that is away, a machine too busy for Spark, a `compact` that holds the lock."""
 
 
 def follow(
@@ -38,7 +40,7 @@ def follow(
     Raises:
         SyncUnreachableError: no relay answered for ``FAILURES_MAX`` runs in a row.
         SyncRemoteError: that long, the only one that answered said what cannot be used.
-        ArchiveError: that long, Spark's workers did not start; anything else at once.
+        ArchiveError: that long, a run failed or the archive was busy; anything else at once.
 
     """
     failures = 0
@@ -47,8 +49,7 @@ def follow(
             told(run())
             failures = 0
         except (SyncUnreachableError, SyncRemoteError, ArchiveError) as error:
-            # A machine that is too busy to start Spark's workers gets better, as a relay returns.
-            if isinstance(error, ArchiveError) and SLOW_START not in error.what:
+            if isinstance(error, ArchiveError) and error.code not in _PASSING:
                 raise
             failures += 1
             told(error)

@@ -232,7 +232,7 @@ _LOOK_S: Final = 1
 _STARTS: Final = 10
 """Times that Spark is asked to begin a run: it gives the Python that plans it ten seconds to
 start, which a busy machine may miss."""
-SLOW_START: Final = "Python worker failed to connect back"
+_SLOW_START: Final = "Python worker failed to connect back"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -359,6 +359,7 @@ def ingest(
             progress,
             barred=barred,
             again=folder.mixed,
+            several=len(checked.relays) > 1,
             stop=stop,
             rules=rules or ArchiveRules(),
         )
@@ -369,10 +370,16 @@ def ingest(
         _run(stream, folder.checkpoint, writer)
         offsets = committed_offsets(folder.checkpoint)
         if handoff:
-            if writer.batches and isinstance(folder.path, Path):
+            folder.require_lease()
+            if isinstance(folder.path, Path):
                 os.sync()  # relays will delete, and Spark syncs no local file
             told = hand_off(checked, offsets)
-        moved = {x: [before.get(x, 0), seq] for x, seq in offsets.items() if seq != before.get(x)}
+        gone = {name.hex() for name in barred}  # a receipt keeps no timeline of an erased sender
+        moved = {
+            name: [before.get(name, 0), seq]
+            for name, seq in offsets.items()
+            if seq != before.get(name) and name not in gone
+        }
         run.details |= {"relays": checked.relays, "offsets": moved}
         made = _finish(run, writer, statements, derived=derived)
     standings = relay_standings(checked, offsets)
@@ -524,7 +531,7 @@ def run_when_started(run: Callable[[], None], begun: Callable[[], bool]) -> None
         try:
             return run()
         except ArchiveError as error:
-            if not left or SLOW_START not in error.what or begun():
+            if not left or _SLOW_START not in error.what or begun():
                 raise
     return None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections import Counter
 from collections.abc import Iterator
@@ -150,8 +151,9 @@ def test_what_a_team_sets_on_a_table_holds(team: Team) -> None:
     team.alter("ADD COLUMN note STRING")
     team.alter("SET TBLPROPERTIES (delta.appendOnly = true, delta.enableDeletionVectors = true)")
     assert team.ingest().messages == 1
-    with pytest.raises(ArchiveError, match=r"only allow appends.*a rule that was set"):
+    with pytest.raises(ArchiveError, match=r"appendOnly.*a rule that was set"):
         retain(team.session, out=out, now_ms=NOW + 99 * MS_PER_DAY)
+    assert DeltaTable(out / "retired").version() == 0
     team.alter("SET TBLPROPERTIES (delta.appendOnly = false)")
 
     team.session.spark.sql(f"DELETE FROM delta.`{out}/messages` WHERE seq = 1")  # noqa: S608
@@ -191,7 +193,11 @@ def test_a_run_that_is_cut_off_at_any_commit_is_made_good(
 
     assert [DeltaTable(disk / name).count() for name in ("raw", "messages")] == [4, 4]
     assert (derived_differences(disk), team.open_gaps()) == ([], [(2, 2)])
+    stray = disk / "roots" / "part-of-a-killed-task.parquet"
+    stray.write_bytes(b"old")
+    os.utime(stray, (0, 0))
     assert compact(team.session, out=team.out, files_min=2).compacted
+    assert not stray.exists()
     assert sum(file_counts(open_folder(team.out), MESSAGES).values()) == 1
     assert retain(team.session, out=team.out, now_ms=NOW + 99 * MS_PER_DAY).messages == 4
     assert (derived_differences(disk), team.open_gaps()) == ([], [])

@@ -79,9 +79,10 @@ def test_a_relay_that_answers_nonsense_does_not_end_it() -> None:
     assert runs.told == [nonsense, REPORT, nonsense, REPORT]
 
 
-def test_a_machine_too_busy_for_spark_does_not_end_it() -> None:
-    """Spark gives a worker ten seconds to start."""
-    busy = ArchiveError("Python worker failed to connect back", code="archive.failed")
+@pytest.mark.parametrize("code", ["archive.failed", "archive.busy"])
+def test_a_failure_that_can_pass_does_not_end_it(code: str) -> None:
+    """A machine too busy for Spark, an object store that is away, a compaction with the lock."""
+    busy = ArchiveError("not now", code=code)
     runs = Runs(busy, None)
 
     follow(runs, every_s=0, stop=runs.stop, told=runs.told.append)

@@ -214,7 +214,8 @@ def _lines(minutes: pa.Table) -> tuple[Series, ...]:
 
 
 def _read(folder: ArchiveFolder, table: Table) -> pa.Table:
-    return table_rows(folder, table, table.names)
+    state = {"held", "by_sender", "peaks"}  # large, and not in an archive of version 1
+    return table_rows(folder, table, [name for name in table.names if name not in state])
 
 
 def _sum(rows: pa.Table, column: str) -> int:

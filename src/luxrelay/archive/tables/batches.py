@@ -56,6 +56,7 @@ from luxrelay.archive.tables.commits import (
     inserting,
     merge,
     on_days,
+    read_table,
     spark_errors,
 )
 from luxrelay.archive.tables.delta import erased_senders
@@ -149,6 +150,8 @@ class BatchWriter:
     """Set by us, between two batches, when it is to end."""
     again: bool = False
     """The rows may have been read before: merge them instead of appending."""
+    several: bool = False
+    """As of `BatchTables`."""
     rules: ArchiveRules = field(default_factory=ArchiveRules)
     """What rows are checked by."""
 
@@ -160,6 +163,7 @@ class BatchWriter:
             rules=replace(self.rules, erased=erased_senders(self.folder)),
             barred=tuple(self.barred),
             again=self.again,
+            several=self.several,
         )
 
     def write(self, raw: DataFrame, batch: int) -> None:
@@ -195,6 +199,8 @@ class BatchTables:
     """Namespaces that were erased: nothing of them is taken up."""
     again: bool = False
     """The rows may have been read before: merge them instead of appending."""
+    several: bool = False
+    """Several relays are read. Rows of a lost executor are read again, and may have copies then."""
 
     @property
     def check(self) -> Check:
@@ -256,7 +262,8 @@ class BatchTables:
             if max(codes, default=-1) >= 0:
                 self._add(served_of(checked), SERVED, batch, checked)
             if good:
-                self._add(messages_of(checked, copies=messages < good), MESSAGES, batch, checked)
+                copies = self.several or messages < good
+                self._add(messages_of(checked, copies=copies), MESSAGES, batch, checked)
             if max(codes, default=0) > 0:
                 self._add(rejects_of(checked), REJECTS, batch, checked)
             if codes.intersection(PASSED_CODES):
@@ -272,11 +279,20 @@ class BatchTables:
             return
         # Needs no number in a log: a batch that runs again is one that has been seen.
         clauses = f"WHEN NOT MATCHED THEN {inserting(table)}"
-        if table is MESSAGES:
-            clauses = f"{ANOTHER_COPY} {clauses}"
-        else:
+        within = _bounds(checked, table)
+        if table is not MESSAGES:
             rows = rows.dropDuplicates(list(table.key))
-        merge(rows, self.folder, table, _bounds(checked, table), clauses)
+        elif self._has_new_copies(checked, within):
+            # Only then: a merge that may update writes its new rows to the change feed as well.
+            clauses = f"{ANOTHER_COPY} {clauses}"
+        merge(rows, self.folder, table, within, clauses)
+
+    def _has_new_copies(self, checked: DataFrame, within: Sequence[str]) -> bool:
+        """Return whether a known message comes from a relay that its row does not name."""
+        known = read_table(checked.sparkSession, self.folder, MESSAGES).alias("t")
+        served = checked.where("code = 0").select("content_id", "relay")
+        both = known.where(" AND ".join(within)).join(served, "content_id")
+        return not both.where("NOT array_contains(relays, relay)").isEmpty()
 
 
 def _beside(

@@ -130,7 +130,7 @@ def spark_errors(what: str) -> Iterator[None]:
 
     try:
         yield
-    except (PySparkException, Py4JError) as error:
+    except (PySparkException, Py4JError, ConnectionError) as error:  # the last of a dead JVM
         raise failure(error, what) from None
 
 

@@ -83,7 +83,7 @@ def open_table(folder: ArchiveFolder, table: Table) -> DeltaTable:
 
     Raises:
         ArchiveError: ``archive.setup``: `deltalake` is not installed; ``archive.foreign``: there
-            is no such table.
+            is no such table; ``archive.failed``: its log cannot be read.
 
     """
     try:
@@ -96,12 +96,15 @@ def open_table(folder: ArchiveFolder, table: Table) -> DeltaTable:
     path = folder.table(table)
     try:
         return DeltaTable(str(path), storage_options=delta_options(path))
-    except (DeltaError, TableNotFoundError, OSError) as error:
+    except (DeltaError, OSError) as error:
+        absent = isinstance(error, TableNotFoundError)
         raise ArchiveError(
-            f"the table cannot be opened: {str(error)[:200]}",
+            f"the table cannot be opened: {str(error)[:_ERROR_CHARS]}",
             where=str(path),
-            hint="run `luxrelay archive ingest`, which makes absent tables",
-            code="archive.foreign",
+            hint="run `luxrelay archive ingest`, which makes absent tables"
+            if absent
+            else "run it again when the disk or the object store answers",
+            code="archive.foreign" if absent else "archive.failed",
         ) from None
 
 
@@ -112,7 +115,8 @@ def version_of(folder: ArchiveFolder, table: Table) -> int:
 
 def txn_version(folder: ArchiveFolder, table: Table, app_id: str) -> int | None:
     """Return the last version that an application has committed to a table, if any."""
-    return open_table(folder, table).transaction_version(app_id)
+    with reading(folder, table):
+        return open_table(folder, table).transaction_version(app_id)
 
 
 def require_checkpoint(folder: ArchiveFolder) -> None:

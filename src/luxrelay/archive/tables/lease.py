@@ -6,9 +6,8 @@ Theory of operation
 The lease is one object, changed by conditional puts only. Its holder rewrites it six times a term.
 Who finds it held watches it: a change means that the holder lives, and a whole term without one,
 on the watcher's own steady clock, that it does not. Each new holder raises the epoch, and a writer
-compares the epoch before each commit (`require_epoch`), so one that was paused stops there.
-Delta's own commit on S3 is a look and then a put without a condition: a driver that is paused for a
-whole term between these two could still overwrite a commit.
+compares the epoch before each statement (`require_epoch`), so one that was paused begins no other.
+The one that it has under way is not stopped: Delta's commit on S3 takes no condition of ours.
 *Bounds*: a term is ``LUXRELAY_LEASE_S`` seconds, ``TERM_S`` when not given.
 
 Source: decision P90.

@@ -32,6 +32,7 @@ import pyarrow as pa
 from luxrelay.archive.rows.decode import KEY_BYTES_MAX, key_address
 from luxrelay.archive.rows.finished_rows import NAMED
 from luxrelay.archive.rows.schema import (
+    CONTENTION,
     ERASED,
     ERASED_SENDERS,
     FINALITY,
@@ -45,6 +46,7 @@ from luxrelay.archive.rows.schema import (
     RETIRED,
     SERVED,
     TABLES,
+    WRITTEN,
     Table,
 )
 from luxrelay.archive.session import ArchiveSession
@@ -73,7 +75,7 @@ from luxrelay.archive.tables.folder import reaching
 from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
 from luxrelay.archive.tables.root import Root, files_below
 from luxrelay.bus.policy import RetentionClass
-from luxrelay.errors import ArchiveArgumentError
+from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -192,7 +194,7 @@ def compact(
                 where = f" WHERE {on_days(days)}" if days else ""
                 order = f" ZORDER BY ({', '.join(table.cluster_by)})" if table.cluster_by else ""
                 execute(run.spark, folder, f"OPTIMIZE {table_name(folder, table)}{where}{order}")
-                _vacuum(run, table, vacuum_hours)
+            _vacuum(run, table, vacuum_hours)  # a merge leaves files behind, and never a crowd
             compacted += len(crowded)
         after = sum(sum(file_counts(folder, table).values()) for table in TABLES)
     return CompactReport(
@@ -233,15 +235,17 @@ def retain(
         past = past_condition(given, run.now_ms) or "false"
         namespaces, messages = _count(run, MESSAGES, past)
         if messages:
+            _require_deletable(run)
             _retire(run, past)
-            _delete_messages(run, past)
+        _delete_messages(run, past if messages else None)
         edge = run.now_ms - given.served_days * MS_PER_DAY
         others = sum(_delete(run, table, f"ingested_at < {edge}") for table in (SERVED, REJECTS))
         passed = passed_rows(run.folder)
         change_rows(run, PASSED, map(asdict, passed), map(asdict, merged(passed)))
         refresh(run)
         run.details |= {"messages": messages, "others": others, "keep_days": dict(given.keep_days)}
-        for table in (MESSAGES, SERVED, REJECTS, PASSED):
+        for table in (*WRITTEN, FINALITY, CONTENTION):
+            _drop_marked(run, table)
             _vacuum(run, table, vacuum_hours)
     return RetainReport(
         messages=messages,
@@ -289,6 +293,7 @@ def erase(
         erasure = _Erasure(run, named, frozenset(senders))
         found = erasure.count()
         if not dry_run:
+            _require_deletable(run)
             run.details |= found | {
                 "namespace_id": None if namespace_id is None else namespace_id.hex(),
                 "senders": sorted(each.hex() for each in senders),
@@ -308,9 +313,11 @@ class _Erasure:
         self._theirs = among("sender_address", senders)
         self._whole = [*namespaces, *(self._lanes() if senders else ())]
         self._inside = among("namespace_id", self._whole)
+        # With all erased namespaces: after a crash no message is left to name the lanes.
+        self._gone = {*self._whole, *erased(run.folder)}
         served = (
-            among("namespace", self._whole),
-            among(NAMED, self._whole),  # a broken row may name it here alone
+            among("namespace", self._gone),
+            among(NAMED, self._gone),  # a broken row may name it here alone
             among(_KEY_IN_HEADER, self._keys() if senders else ()),
         )
         self._served = " OR ".join(served)
@@ -353,7 +360,8 @@ class _Erasure:
             shared = self._rows(MESSAGES).where(f"{self._theirs} AND NOT {self._inside}")
             slots = shared.select("namespace_id", "seq").collect()
             ranges = merged(PassedRow(bytes(name), seq, seq, now) for name, seq in slots)
-            change_rows(run, PASSED, (), map(asdict, ranges))
+            known = all_rows(run.folder, PASSED)
+            change_rows(run, PASSED, known, [*map(asdict, ranges), *known])
 
     def delete(self) -> None:
         """Delete the rows, and every file that held them."""
@@ -361,11 +369,9 @@ class _Erasure:
         _delete_messages(run, self._messages)
         for table in (SERVED, REJECTS):
             _delete(run, table, self._served)
-        # By all erased namespaces: after a crash no message is left to name the lanes.
-        gone = set(erased(run.folder))
-        for table in (GAPS, PASSED):
+        for table in (GAPS, CONTENTION, PASSED):
             rows = all_rows(run.folder, table)
-            change_rows(run, table, (row for row in rows if row["namespace_id"] in gone), ())
+            change_rows(run, table, (row for row in rows if row["namespace_id"] in self._gone), ())
         refresh(run)
         for table in TABLES:
             _purge(run, table)
@@ -420,11 +426,32 @@ def _delete(run: Run, table: Table, condition: str) -> int:
     return count
 
 
-def _delete_messages(run: Run, condition: str) -> None:
+def _require_deletable(run: Run) -> None:
+    """Refuse before other tables say that messages are gone which Delta will not let go."""
+    chosen = open_table(run.folder, MESSAGES).metadata().configuration
+    if chosen.get("delta.appendOnly", "").lower() == "true":
+        raise ArchiveError(
+            "the table has delta.appendOnly; nothing was deleted",
+            where=str(run.folder.table(MESSAGES)),
+            hint="a rule that was set on the table forbids it; change the rule, then run it again",
+            code="archive.failed",
+        )
+
+
+def _delete_messages(run: Run, condition: str | None) -> None:
+    """Delete messages, then the states that have none, also those that a crash has left."""
+    if condition is not None:
+        _delete(run, MESSAGES, condition)
     if file_counts(run.folder, FINALITY):
-        going = read_table(run.spark, run.folder, MESSAGES).where(condition).select("content_id")
-        merge(going.distinct(), run.folder, FINALITY, (), "WHEN MATCHED THEN DELETE")
-    _delete(run, MESSAGES, condition)
+        states, messages = (read_table(run.spark, run.folder, x) for x in (FINALITY, MESSAGES))
+        alone = states.select("content_id").join(messages, "content_id", "left_anti")
+        merge(alone, run.folder, FINALITY, (), "WHEN MATCHED THEN DELETE")
+
+
+def _drop_marked(run: Run, table: Table) -> None:
+    """Rewrite the files in which deletion vectors only mark deleted rows."""
+    if "deletionVectors" in (open_table(run.folder, table).protocol().reader_features or ()):
+        execute(run.spark, run.folder, f"REORG TABLE {table_name(run.folder, table)} APPLY (PURGE)")
 
 
 def _unnamed(run: Run, table: Table) -> list[str]:
@@ -455,9 +482,7 @@ def _purge(run: Run, table: Table) -> None:
 
     Not by VACUUM, which goes by the times of files: the clock of an object store may be ahead.
     """
-    if "deletionVectors" in (open_table(run.folder, table).protocol().reader_features or ()):
-        # A deleted row is only marked there, and is still in its file.
-        execute(run.spark, run.folder, f"REORG TABLE {table_name(run.folder, table)} APPLY (PURGE)")
+    _drop_marked(run, table)
     paths = _unnamed(run, table)
     run.folder.require_lease()  # after the listing: a later writer's files are not among them
     with reaching(run.folder.table(table), "written to"):
