@@ -36,7 +36,7 @@ from luxrelay.archive.tables.folder import open_folder
 from luxrelay.bus import MsgHeader, NamespaceId, sha3_commitment
 from luxrelay.bus.constants import OFFSET_SEQ
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import RelaySyncServer
+from luxrelay.sync import RelaySyncServer, SyncServerConfig
 
 SIZES = [int(n) for n in os.environ.get("LUXRELAY_BENCH_OLDER", "1500,1000000,10000000").split(",")]
 DAY_ROWS, LANE_ROWS, FILE_ROWS = 1_000_000, 10_000, 100_000
@@ -110,7 +110,7 @@ def cpu_s() -> float:
 def runs(session: ArchiveSession, stack: ExitStack, out: Path, size: int) -> Iterator[float]:
     """Yield the CPU time of run after run, through the cases again and again."""
     store = stack.enter_context(RelayStore.open(out.with_suffix(".store"), now_ms=EVENING))
-    server = RelaySyncServer(store, clock_ms=lambda: EVENING)
+    server = RelaySyncServer(store, SyncServerConfig(port=0), clock_ms=lambda: EVENING)
     stack.callback(server.stop, 0)
     relay, last = f"127.0.0.1:{server.start()}", min(size, DAY_ROWS)
     store.skip_to(LONG, LONG, last)

@@ -29,7 +29,7 @@ from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.sync import RelaySyncClient, RelaySyncServer
+from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/ask-the-archive.md").read_text()
@@ -105,7 +105,7 @@ def desk(
     ]
     with RelayStore.open(tmp_path / "store", RelayStoreConfig.small(), now_ms=NOW) as store:
         store.put_many(messages, NOW)
-        server = RelaySyncServer(store, clock_ms=lambda: NOW)
+        server = RelaySyncServer(store, SyncServerConfig(port=0), clock_ms=lambda: NOW)
         yield Desk(store, f"127.0.0.1:{server.start()}", capsys.readouterr)
         server.stop(grace_s=0)
 
@@ -220,7 +220,7 @@ def test_the_whole_life_on_an_object_store(desk: Desk, s3: ObjectStore, tmp_path
 
     with RelayStore.open(tmp_path / "honest", RelayStoreConfig.small(), now_ms=NOW) as store:
         store.put_many([said(BOB, ROOM, 2, b"true")], NOW)
-        honest = RelaySyncServer(store, clock_ms=lambda: NOW)
+        honest = RelaySyncServer(store, SyncServerConfig(port=0), clock_ms=lambda: NOW)
         found = run(f"audit --refetch --relay 127.0.0.1:{honest.start()}")
         honest.stop(grace_s=0)
     assert (found["complete"], found["messages"]) == (True, 161)
@@ -230,7 +230,7 @@ def test_the_whole_life_on_an_object_store(desk: Desk, s3: ObjectStore, tmp_path
     assert not on_disk(disk, b"private", b"alice")
 
     assert run(f"restore --store {tmp_path / 'restored'} --days 36500")["stored"] == 6
-    served = RelaySyncServer(ArchiveStore(root), clock_ms=lambda: NOW)
+    served = RelaySyncServer(ArchiveStore(root), SyncServerConfig(port=0), clock_ms=lambda: NOW)
     with RelaySyncClient(f"127.0.0.1:{served.start()}") as client:
         assert client.get_head(lane(topic_namespace(ROOM), BOB.public_field)).contiguous_seq == 3
     served.stop(grace_s=0)

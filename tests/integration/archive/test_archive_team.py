@@ -32,7 +32,7 @@ from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, sender_address, sha3_commitment
 from luxrelay.errors import ArchiveError
 from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.sync import RelaySyncServer
+from luxrelay.sync import RelaySyncServer, SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.trial]
 NOW = 1_798_156_800_000
@@ -86,7 +86,7 @@ def team(spark: ArchiveSession, tmp_path: Path) -> Iterator[Team]:
     """Nothing is said or archived yet."""
     with ExitStack() as stack:
         store = stack.enter_context(RelayStore.open(tmp_path / "store", now_ms=NOW))
-        server = RelaySyncServer(store, clock_ms=lambda: NOW)
+        server = RelaySyncServer(store, SyncServerConfig(port=0), clock_ms=lambda: NOW)
         stack.callback(server.stop, 0)
         yield Team(spark, store, f"127.0.0.1:{server.start()}", tmp_path / "archive")
 
