@@ -16,6 +16,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -25,6 +26,7 @@ from pathlib import Path
 import psutil
 import pyarrow as pa
 from archive_spark import BLOB_BYTES, KEYS, ROUNDS, STAMP, Unsigned
+from pyspark import cloudpickle
 
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.pipeline import derive, ingest_segments
@@ -130,6 +132,8 @@ def runs(session: ArchiveSession, stack: ExitStack, out: Path, size: int) -> Ite
 
 def main() -> None:
     """Make the archives and measure."""
+    # Executors have no bench folder on their path.
+    cloudpickle.register_pickle_by_value(sys.modules[Unsigned.__module__])  # type: ignore[no-untyped-call]
     with ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="luxrelay-bench-")))
         with ArchiveSession(SessionConfig(quick=False, driver_memory_mb=4_096)) as session:

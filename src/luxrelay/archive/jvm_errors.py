@@ -18,6 +18,7 @@ _MARK: Final = "luxrelay-error "
 _NOTE: Final = re.compile(re.escape(_MARK) + r"(\{.*\})")
 _FAILED_HINT: Final = "run it again: what was written stays and is not written twice"
 _DELTA: Final = re.compile(r"\[DELTA_[A-Z_.]+\] .*")
+_PYTHON: Final = re.compile(r"^[A-Za-z]+Error: .*", re.MULTILINE)
 _HINTS: Final = (
     (
         "DELTA_VIOLATE_CONSTRAINT|DELTA_CANNOT_MODIFY_APPEND_ONLY",
@@ -69,10 +70,10 @@ def failure(error: Exception, what: str) -> LuxRelayError:
     """
     text = str(error)
     lines = [line.strip() for line in text.splitlines() if line.strip()]
-    # Delta's own words, else the first line that is more than py4j's "An error occurred".
-    said = _DELTA.search(text)
-    causes = [line for line in lines if not line.startswith("An error occurred while calling")]
-    cause = said[0] if said else causes[0].lstrip(": ") if causes else type(error).__name__
+    # Delta's own words or a worker's exception, else the first line that is more than py4j's.
+    said = _DELTA.findall(text)[:1] or _PYTHON.findall(text)[-1:]
+    said += [x.lstrip(": ") for x in lines if not x.startswith("An error occurred while calling")]
+    cause = said[0] if said else type(error).__name__
     hint = next((hint for words, hint in _HINTS if re.search(words, text)), _FAILED_HINT)
     return recover(text) or ArchiveError(
         f"Spark ended {what} with an error: {cause[:_CAUSE_CHARS]}",

@@ -66,3 +66,15 @@ def test_other_errors_are_named() -> None:
     assert found.code == "archive.failed"
     assert "Disk is full; " in str(found)
     assert "java" not in str(found)
+
+
+def test_the_cause_is_named_and_not_its_wrapping() -> None:
+    """With the remedy, where there is one."""
+    called = "An error occurred while calling o7.save.\n: "
+    for text, told in {
+        "An exception was thrown from the Python worker:\n  File x\nMemoryError: 9 GB": "9 GB",
+        called + "java.io.IOException: No space left\n\tat org.x": "IOException: No space left",
+        called + "a.B: [DELTA_CANNOT_MODIFY_APPEND_ONLY] no": "ONLY] no; a rule that was set",
+        called + "Class org.apache.hadoop.fs.s3a.S3AFileSystem not found": "jars --s3",
+    }.items():
+        assert told in str(failure(Exception(text), "ingest"))
