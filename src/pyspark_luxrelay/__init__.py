@@ -22,7 +22,7 @@ class DefaultSource(DataSource):
     def __new__(cls, options: MutableMapping[str, str]) -> DataSource:  # type: ignore[misc]
         """Load the source and return it with these options."""
         try:
-            from luxrelay.archive.source import LuxRelaySource  # noqa: PLC0415  # see above
+            from luxrelay.archive.source.data_source import LuxRelaySource  # noqa: PLC0415
         except ImportError as error:
             error.add_note("the format luxrelay needs: pip install 'luxrelay-node[archive]'")
             raise
