@@ -1,7 +1,8 @@
 """CPU time of a run that brings one message, over archives of 1,500 to 10,000,000 older rows.
 
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim. The ratio is the
-cheapest of all cases over this one; the aim 0.8 means that they lie within 1.25 of each other.
+cheapest size of a case over this one, and in the last line the cheapest of all over the dearest;
+the aim 0.8 means that they lie within 1.25 of each other.
 
 Each archive is made by `ingest_segments` without the check of signatures, which changes no table
 and saves half an hour. Its first 1,000,000 rows are one lane on one day, the others lie in 100
@@ -130,6 +131,12 @@ def runs(session: ArchiveSession, stack: ExitStack, out: Path, size: int) -> Ite
         yield took
 
 
+def say(name: str, took: float, against: str, other: float) -> None:
+    """Print one result."""
+    row = {"part": "archive", "name": name, "value": took, "unit": "s CPU", "against": against}
+    print(json.dumps({**row, "ratio": other / took, "aim": 0.8}), flush=True)
+
+
 def main() -> None:
     """Make the archives and measure."""
     # Executors have no bench folder on their path.
@@ -149,9 +156,9 @@ def main() -> None:
                     if number:
                         least[size, case] = min(took, least.get((size, case), took))
     for (size, case), took in sorted(least.items()):
-        row = {"part": "archive", "name": f"one message over {size:,} rows: {case}", "value": took}
-        more = {"against": "the cheapest case", "ratio": min(least.values()) / took, "aim": 0.8}
-        print(json.dumps({**row, "unit": "s CPU", **more}), flush=True)
+        cheapest = min(least[each, case] for each in SIZES)
+        say(f"one message over {size:,} rows: {case}", took, "the cheapest size", cheapest)
+    say("one message, the dearest case", max(least.values()), "the cheapest", min(least.values()))
 
 
 if __name__ == "__main__":
