@@ -99,6 +99,8 @@ def mutants() -> list[Mutant]:
 
 def copy_tree(target: Path) -> None:
     """Copy what tests need; the environment stays where it is."""
+    target.mkdir(parents=True, exist_ok=True)
+    (target / ".make").symlink_to(ROOT / ".make")  # the S3 server of the tests
     for name in COPIED:
         ignored = shutil.ignore_patterns("__pycache__", "node_modules")
         shutil.copytree(ROOT / name, target / name, ignore=ignored)
