@@ -295,7 +295,7 @@ $(STAMPS)/s3-jars: $(STAMPS)/jars
 # Apache-2.0; a tool of the tests only.
 $(STAMPS)/s3/versitygw:
 	@command -v $(GO) >/dev/null 2>&1 || { echo "the S3 server of the tests needs Go; name it: make GO=/path/to/go s3"; exit 1; }
-	GOBIN=$(CURDIR)/$(STAMPS)/s3 CGO_ENABLED=0 $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
+	GOBIN=$(CURDIR)/$(STAMPS)/s3 $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
 
 # What the benchmarks measure us against: Redis by the distribution, NATS by the Go toolchain.
 $(STAMPS)/peers: bench/install_peers.py
