@@ -45,6 +45,7 @@ from luxrelay.client import (
     Place,
     RelayClient,
     Subscribe,
+    Waiting,
     subscribe,
 )
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
@@ -201,7 +202,7 @@ class Soak:
                 for event in events:
                     if isinstance(event, Message):
                         heard.messages[event.header.namespace_id, event.header.seq] += 1
-                    elif isinstance(event, Gap):
+                    elif isinstance(event, Gap | Waiting):
                         seqs = range(event.first, event.last + 1)
                         heard.gaps.update((event.namespace_id, seq) for seq in seqs)
                     if time.monotonic() > until:
@@ -276,6 +277,9 @@ class Soak:
         gaps = sum(len(slots & each.gaps - each.messages.keys()) for each in self.heard)
         words = f"subscribers: {missed:,} missed in silence, {twice:,} twice, {gaps:,} in told gaps"
         yield not missed and not twice, words
+        for number, each in enumerate(self.heard):
+            for lane, count in Counter(lane for lane, _ in each.missed(slots)).items():
+                yield False, f"subscriber {number} missed {count} of lane {lane.hex()}"
 
 
 def handoffs(place: Runtime) -> bool:
@@ -316,6 +320,7 @@ def main() -> int:
             for writer in writers:
                 writer.result()
             soak.settled(lambda: soak.acknowledged <= archived().keys())
+            soak.settled(lambda: not any(each.missed(soak.acknowledged) for each in soak.heard))
             kills = dict(soak.counts)
         finally:
             soak.published.set()

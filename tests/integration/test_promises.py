@@ -6,6 +6,8 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +19,23 @@ from luxrelay.archive.pipeline import announce
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
-from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.client import (
+    NO_RETRY,
+    LaneSigner,
+    Live,
+    Place,
+    RelayClient,
+    Subscribe,
+    Waiting,
+    subscribe,
+)
 from luxrelay.errors import ClientRefusedError, SyncUnreachableError
 from luxrelay.node.catch_up_keys import CATCH_UP_KEYS
 from luxrelay.node.folder import Runtime
 from luxrelay.node.gateway.tokens import TokenFile
 from luxrelay.node.start_gate import HELD_MAX
 from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient, SyncClientConfig
+from luxrelay.sync.following import FollowedLive, SubscribeWanted
 from luxrelay.sync.messages import Watermark, WireMessage
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
 from luxrelay.sync.rpc.config import WITHOUT_MAX
@@ -245,6 +257,65 @@ def test_a_receipt_follows_its_message(new_node: NewNode, eventually: Any) -> No
     with RelaySyncClient((at := brief.start()).sync) as rpc:
         (receipt,) = publish(at, signed(LaneSigner(key, PARENT), [b"a"]))
         eventually(lambda: rpc.get_receipts([receipt.digest])[0].fate == "expired", 60)
+
+
+def told_before_live(node: Any, at: Runtime) -> list[tuple[str, int, int]]:
+    """Return the ranges that a new subscriber is told; WebSocket and gRPC tell the same."""
+
+    def ranges(events: Any) -> list[tuple[str, int, int]]:
+        with closing(events):
+            told = takewhile(lambda event: not isinstance(event, Live | FollowedLive), events)
+            return [(getattr(each, "reason", "waiting"), each.first, each.last) for each in told]
+
+    with RelaySyncClient(at.sync) as rpc, RelayClient(at.gateway, token=token_of(node)) as client:
+        found = ranges(subscribe(client, Subscribe(namespaces=[PARENT]), retry=NO_RETRY))
+        return found if found == ranges(rpc.subscribe(SubscribeWanted(namespaces=[PARENT]))) else []
+
+
+def brief_lane(node: Any, eventually: Any, **store: int) -> tuple[Runtime, LaneSigner]:
+    """Start a relay with a lane of three messages that are past their time."""
+    node.sections["gateway"] = GATEWAY
+    node.sections["store"] = {"ttl_ms": 5_000, **store}
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    with RelaySyncClient((at := node.start()).sync) as rpc:
+        publish(at, signed(signer, [b"a", b"b", b"c"]))
+        eventually(lambda: not rpc.sync_page(signer.namespace_id).messages, 60)
+    return at, signer
+
+
+def test_an_end_that_is_past_its_time_is_told_before_it_is_deleted(
+    new_node: NewNode, eventually: Any
+) -> None:
+    """No later message shows the gap, and the next deletion cycle is minutes away (P93)."""
+    at, _ = brief_lane(node := new_node("node"), eventually)
+    assert held(at) == 3
+    assert told_before_live(node, at) == [("expired", 1, 3)]
+
+
+@pytest.mark.parametrize("store", [{}, {"expire_interval_ms": 1_000}], ids=["kept", "deleted"])
+def test_an_end_that_expired_at_the_peers_is_told_and_moves_no_position(
+    new_node: NewNode, eventually: Any, store: dict[str, int]
+) -> None:
+    """To a subscriber that is there already and to a new one; a peer's word is no evidence."""
+    there, signer = brief_lane(peer := new_node("peer"), eventually, **store)
+    eventually(lambda: not store or not held(there), 60)
+    node, place = new_node("node"), Place()
+    node.sections["gateway"] = GATEWAY
+    node.sections["sync"] |= {"peers": [there.sync], "interval_ms": 200, "start_wait_ms": 1}
+    peer.process.send_signal(signal.SIGSTOP)
+    try:
+        at = node.start()
+        with RelayClient(at.gateway, token=token_of(node)) as client:
+            wanted = Subscribe(namespaces=[PARENT])
+            with closing(subscribe(client, wanted, place=place, retry=NO_RETRY)) as events:
+                assert isinstance(next(events), Live)
+                peer.process.send_signal(signal.SIGCONT)
+                eventually(lambda: "none delivered them" in (node.folder / "log").read_text(), 60)
+                assert next(events) == Waiting(signer.namespace_id, 1, 3)
+    finally:
+        peer.process.send_signal(signal.SIGCONT)
+    assert not place.positions.get(signer.namespace_id)
+    assert told_before_live(node, at) == [("waiting", 1, 3)]
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,13 @@ from model_relays import TTL_MS
 
 from luxrelay.bus import Code, MsgHeader, Verdict
 from luxrelay.bus.seq_ranges import ToldGaps
-from luxrelay.sync.following import Followed, FollowedBeyond, FollowedDropped, FollowedLive
+from luxrelay.sync.following import (
+    Followed,
+    FollowedBeyond,
+    FollowedDropped,
+    FollowedLive,
+    FollowedWaiting,
+)
 
 TOLERANCE_MS = 30_000
 Slot = tuple[bytes, int]
@@ -66,6 +72,11 @@ class Truth:
         """Return the rows of a lane that are not past their time, ascending."""
         found = {seq: row for (name, seq), row in self.rows.items() if name == lane}
         return {seq: found[seq] for seq in sorted(found) if found[seq].expires_at > now_ms}
+
+    def floor_due(self, lane: bytes, now_ms: int) -> int:
+        """Return the floor that a deletion cycle would leave (P93)."""
+        past = (s for (n, s), row in self.rows.items() if n == lane and row.expires_at <= now_ms)
+        return max([self.floor[lane], *past])
 
     def serves(self, header: MsgHeader, now_ms: int) -> bool:
         """Return whether readers get this very message."""
@@ -167,12 +178,23 @@ class Subscriber:
                     dropped += event.late
                 elif isinstance(event, FollowedBeyond):
                     assert truth.latest[event.namespace_id] < event.position, "not beyond the head"
+                elif isinstance(event, FollowedWaiting):
+                    self._waiting(event, truth, now_ms)
+                    seen["told ends"] += 1
                 elif not isinstance(event, FollowedLive):
                     self._gap(event, truth, now_ms)
                     seen["told gaps"] += 1
         seen["told drops"] += dropped
         missed = [h.seq for h in due if truth.serves(h, now_ms) and h.content_id not in self.told]
         assert len(missed) <= dropped, f"a subscriber is not told of {missed}"
+        # Under a clock that jumped, rows are withheld and not given up.
+        for lane, latest in () if truth.jumped else truth.latest.items():
+            assert self.positions[lane] >= latest, f"the lane's end, {latest}, passes in silence"
+
+    def _waiting(self, end: FollowedWaiting, truth: Truth, now_ms: int) -> None:
+        lane = end.namespace_id
+        assert end.first == self.positions[lane] + 1, f"{end} is not behind the position"
+        assert max(truth.served(lane, now_ms), default=0) < end.first, f"{end} is held"
 
     def _message(self, event: Followed, truth: Truth, now_ms: int) -> None:
         header = MsgHeader.decode(event.message.header)
@@ -193,6 +215,6 @@ class Subscriber:
             assert truth.served(lane, now_ms).keys().isdisjoint(seqs), f"{gap} is held"
             self.positions[lane] = gap.last
         if gap.reason == "expired":
-            assert gap.last <= truth.floor[lane], f"{gap} is expected still"
+            assert gap.last <= truth.floor_due(lane, now_ms), f"{gap} is expected still"
         else:
             self.watched.update((lane, seq) for seq in seqs)

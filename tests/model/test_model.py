@@ -89,4 +89,4 @@ def test_histories_reach_what_the_model_is_for() -> None:
     seen = sum((run(history_of(seed, 100)) for seed in (0, 1, 3, 5, 244)), Counter[str]())
     fates = {f"receipts {fate}" for fate in ("stored", "superseded", "expired", "evicted")}
     steps = {"crashes", "restores", "archived", "expired", "evicted", "heads withheld"}
-    assert fates | steps | {"late messages", "told gaps", "told drops"} <= seen.keys()
+    assert fates | steps | {"late messages", "told gaps", "told drops", "told ends"} <= seen.keys()

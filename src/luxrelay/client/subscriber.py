@@ -45,7 +45,7 @@ from luxrelay.client.running import (
 )
 from luxrelay.client.session import LANES_MAX, LATEST, Began, Place, Subscribe, advance
 from luxrelay.client.stream import may_retry, subscribe_async
-from luxrelay.client.values import Beyond, Dropped, Event, Live, Message, Reconnected
+from luxrelay.client.values import Beyond, Dropped, Event, Live, Message, Reconnected, Waiting
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
 from luxrelay.wire import from_hex
 
@@ -90,6 +90,9 @@ def log_event(event: Event) -> None:
     match event:
         case Gap(lane, first, last, reason):
             LOG.warning("gap in lane %s: %d to %d, %s", lane.hex()[:12], first, last, reason)
+        case Waiting(lane, first, last):
+            words = "the relay lacks %d to %d of lane %s; its peers name them and did not deliver"
+            LOG.warning(words, first, last, lane.hex()[:12])
         case Beyond(lane, held, position, anew, file):
             words = (
                 "lane %s was begun anew behind %d, the position%s was %d: its new messages are "
@@ -127,7 +130,7 @@ class AsyncSubscriber(TopicUser):
         position: File in which the position is kept; a later run goes on from it.
         start: Without a saved position: all that the relay holds, or what comes after the opening.
         on_event: Told everything that is no message, in its order: `Gap`, `Live`, `Beyond`,
-            `Dropped`, `Reconnected`. It must not call the subscriber.
+            `Waiting`, `Dropped`, `Reconnected`. It must not call the subscriber.
         config: Bounds.
 
     Raises:

@@ -199,6 +199,7 @@ def assemble(
         blobs=blobs,
         spread=spread,
         blamed=blame.note,
+        feed=feed,
     )
     feed.expects, driver.level = catch_up.expects, _level(config, catch_up)
     return Parts(
@@ -370,6 +371,7 @@ def _catch_up(
     blobs: BlobSide,
     spread: LoopSpread,
     blamed: Callable[[PeerReport], None],
+    feed: Feed,
 ) -> CatchUpLoop:
     return CatchUpLoop(
         store,
@@ -390,6 +392,7 @@ def _catch_up(
         fetching=blobs.fetching,
         kept=lambda commitment, length: blobs.hint_at(commitment, length, spread),
         blamed=blamed,
+        lacking=feed.lacking,
     )
 
 

@@ -44,6 +44,7 @@ from luxrelay.sync.report import (
     AcceptResult,
     CatchUpProgress,
     CatchUpReport,
+    LaneEnd,
     Outcome,
     PeerReport,
 )
@@ -246,6 +247,7 @@ class CatchUpLoop:
         fetching: FetchConfig = FETCHING,
         kept: Callable[[bytes, int], None] = lambda commitment, length: None,  # noqa: ARG005
         blamed: Callable[[PeerReport], None] = lambda report: None,  # noqa: ARG005
+        lacking: Callable[[Sequence[LaneEnd]], None] = lambda ends: None,  # noqa: ARG005
     ) -> None:
         """Serve ``parents`` from ``peers`` (``host:port``) until ``stopping`` is set.
 
@@ -257,6 +259,7 @@ class CatchUpLoop:
         that nobody sets, by which what they did is forgiven. Of messages that came before their
         time ``postponed_max`` are not asked for again until then; what is not kept is not asked for
         during ``declined_ms``, and ``without_max`` ranges of it are named in a comparison.
+        ``lacking`` is told the ends of lanes that peers name and none delivered (P93).
         """
         self.blob_latency = LatencyHistogram()
         """How long blobs took that peers sent, milliseconds."""
@@ -264,6 +267,8 @@ class CatchUpLoop:
         self._fetching_config = fetching
         self._kept = kept
         self._blamed = blamed
+        self._lacking = lacking
+        self._ends: dict[NamespaceId | None, tuple[LaneEnd, ...]] = {}
         self._store = store
         self._doors = doors
         self._wanted = wanted
@@ -325,6 +330,8 @@ class CatchUpLoop:
             complete &= report.complete
             answered &= not (report.cancelled or all(peer.given_up for peer in report.peers))
             self._note(parent, report)
+        self._ends = {each: self._ends.get(each, ()) for each in self._parents()}
+        self._lacking([end for ends in self._ends.values() for end in ends])
         if answered:
             self._doors.gate.open()
         with self._lock:
@@ -620,6 +627,7 @@ class CatchUpLoop:
 
     def _note(self, parent: NamespaceId | None, report: CatchUpReport) -> None:
         self._note_peers(report)
+        self._note_ends(parent, report)
         left = report.holes_left
         with self._lock:
             self._progress = None
@@ -640,6 +648,24 @@ class CatchUpLoop:
                 skipped=len(report.skipped),
                 complete=report.complete,
                 seconds=round(report.seconds, 3),
+            )
+
+    def _note_ends(self, parent: NamespaceId | None, report: CatchUpReport) -> None:
+        """Keep what lanes lack at their ends, and say once what is new of it."""
+        if report.cancelled or not any(peer.heads for peer in report.peers):
+            return  # what peers have named stays lacking while they are away
+        # Gossip may have brought them since the catch-up read our heads.
+        ends = tuple(e for e in report.ends if e.last > self._store.head(e.namespace_id).latest_seq)
+        new = set(ends).difference(self._ends.get(parent, ()))
+        self._ends[parent] = ends
+        if new:
+            log(
+                logging.WARNING,
+                "peers name the last messages of lanes, and none delivered them",
+                namespace=_named(parent),
+                lanes=len(new),
+                messages=sum(end.last - end.first + 1 for end in new),
+                lanes_unlisted=report.ends_unlisted,
             )
 
     def _note_progress(self, progress: CatchUpProgress) -> None:

@@ -26,6 +26,7 @@ Source: docs/explanation/architecture.md; LP-6490.
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import logging
 import os
@@ -268,6 +269,16 @@ def be_prompt() -> None:
     gc.collect()
     gc.freeze()
     sys.setswitchinterval(SWITCH_S)
+
+
+def trim_heap() -> None:
+    """Return free pages of the C heap to the system; nothing where the C library is not glibc.
+
+    glibc keeps what dropped write buffers leave between live blocks, so a relay would stay as large
+    as it was at its fullest (P67).
+    """
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)
 
 
 def first_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
@@ -664,6 +675,7 @@ class Node:
                 # Two clocks: a wall clock that jumps against the steady one deletes nothing (P43).
                 ended.append(store.expire(wall_ms(), time.monotonic()))  # noqa: B023  run below
                 parts.guards.upkeep(wall_ms())
+                trim_heap()
 
             if not await self._rounds.run("retention", forget, stall_s=_RETENTION_S):
                 pause_ms = round(1000 * self._rounds.pause_s("retention", pause_ms / 1000))

@@ -17,7 +17,7 @@ import heapq
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from luxrelay.bus import NamespaceId
@@ -114,6 +114,34 @@ def beginnings(
     return [*found, *reversed(newest[:room]), *newest[room:]]
 
 
+def read_lane(
+    store: RelayStore, query: NamespaceQuery, now_ms: int
+) -> tuple[QueryPage, NamespaceHead]:
+    """Return a subscriber's page, and the head with the floor that holds for it.
+
+    Source: P93.
+    """
+    page = store.query(query, now_ms)
+    store.mark_regressed(page.messages)
+    # The head after the page: what expired between the two was in the page or is below it.
+    head = store.head(query.namespace_id)
+    # The floor moves with a deletion cycle, minutes later, and that wakes no subscriber. After a
+    # jump of the clock nothing is given up: the rows are served again when it is set back.
+    if page.expired_seq > head.floor and store.believes(now_ms, time.monotonic()):
+        head = replace(head, floor=page.expired_seq)
+    return page, head
+
+
+def take_note(subscription: Subscription, note: Note) -> None:
+    """Pass a note of the feed on to a subscription."""
+    if note.blob:
+        subscription.blob_came(note.content_id)
+    elif note.lacking:
+        subscription.lacks(note.namespace_id, note.seq)
+    else:
+        subscription.note(note.namespace_id, note.parent, note.seq, note.content_id)
+
+
 def _heads(store: RelayStore, parent: NamespaceId) -> Iterator[NamespaceHead]:
     heads, cursor = store.heads(parent, b"", 0)
     yield from heads
@@ -202,6 +230,9 @@ class StoreFollowing:
                 lanes_max=config.lanes_max,
             )
             subscription.start(heads)
+            if begin != LATEST:
+                for note in self._feed.lacking_in(wanted.namespaces, lanes=wanted.lanes):
+                    take_note(subscription, note)
             while not ended.is_set():
                 if wanted.lanes and subscription.next_search():
                     heads = beginnings(
@@ -252,10 +283,8 @@ class StoreFollowing:
             if everywhere:
                 subscription.look_everywhere()
             for note in some:
-                if note.blob:
-                    subscription.blob_came(note.content_id)
-                elif wanted.lanes or note.namespace_id in wanted.namespaces:
-                    subscription.note(note.namespace_id, note.parent, note.seq, note.content_id)
+                if wanted.lanes or note.namespace_id in wanted.namespaces:
+                    take_note(subscription, note)
             due = wake_at is not None and time.monotonic() >= wake_at
             if due:
                 subscription.wake(time.monotonic())
@@ -271,10 +300,7 @@ class StoreFollowing:
             max_bytes=PAGE_BYTES,
             cursor=read.cursor,
         )
-        page = self._store.query(query, self._clock_ms())
-        self._store.mark_regressed(page.messages)
-        # The head after the page: what expired between the two was in the page or is below it.
-        head = self._store.head(read.namespace_id)
+        page, head = read_lane(self._store, query, self._clock_ms())
         if self._replay is not None:
             answer = self._replay(query, page, head)
         else:

@@ -535,6 +535,10 @@ class RelayStore(StoreReading):
                 self._writer.hand_off(namespace_id, state.parent, None)
                 self._make_durable()
 
+    def believes(self, now_ms: int, now: float) -> bool:
+        """Return whether `expire` would delete by age at this wall and monotonic time (P43)."""
+        return self._collector.believes(now_ms, now)
+
     def expire(self, now_ms: int, now: float | None = None) -> CycleStats:
         """Every expired message is gone whole, or gc_batch_limit messages are.
 

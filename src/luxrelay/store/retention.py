@@ -73,6 +73,11 @@ class ClockGuard:
         self.alarms = 0
         """Jumps seen."""
 
+    def agrees(self, now_ms: int, now: float) -> bool:
+        """Return whether the clocks stand as they were believed; it changes nothing."""
+        offset = self._offset
+        return offset is None or abs(now_ms - now * 1000 - offset) <= self._jump_ms
+
     def trusts(self, now_ms: int, now: float) -> bool:
         """Return True when ages may be computed from ``now_ms``.
 
@@ -84,7 +89,7 @@ class ClockGuard:
         offset = now_ms - now * 1000
         if self._offset is None:
             self._offset = offset
-        if abs(offset - self._offset) <= self._jump_ms:
+        if self.agrees(now_ms, now):
             self._candidate = None
             self.moved_ms = 0
             return True
@@ -140,6 +145,10 @@ class Collector:
         """Believe both clocks as they stand: the first cycle may be ten minutes away."""
         self._guard.trusts(now_ms, now)
         self._writer.believed_ms = now_ms
+
+    def believes(self, now_ms: int, now: float) -> bool:
+        """Return whether the wall clock has not jumped since it was last believed; any thread."""
+        return self._guard.agrees(now_ms, now)
 
     def cycle(self, now_ms: int, now: float | None) -> CycleStats:
         """Run one cycle; ``now`` is the monotonic clock in seconds, None to believe ``now_ms``.

@@ -26,7 +26,7 @@ the relay has no more. What a covered range did not bring stays a hole and remem
 asked of (P25). The lowest hole is given up when every peer that lists the namespace has forgotten
 it, or claims it and did not deliver it while another has forgotten it; and only below a sequence
 that we hold: a valid message above is the evidence that a peer cannot invent. A peer's word alone
-never moves our head.
+never moves our head; what it names above and does not deliver is reported as a `LaneEnd` (P93).
 
 *Calls*: pages of many namespaces go out in one call, as large as the peer's link is fast
 (`PageCalls`). What a call did not come to is asked for again; what came before it was cut is
@@ -64,7 +64,7 @@ from luxrelay.sync.page_calls import PageCalls
 from luxrelay.sync.params import CatchUpConfig
 from luxrelay.sync.peers import PeerRecord
 from luxrelay.sync.postponed import Spans
-from luxrelay.sync.report import AcceptResult, CatchUpProgress, CatchUpReport, Outcome
+from luxrelay.sync.report import AcceptResult, CatchUpProgress, CatchUpReport, LaneEnd, Outcome
 from luxrelay.sync.transfer import LinkWindow
 
 _USUAL_BYTES: Final = 4_096
@@ -342,7 +342,7 @@ class CatchUp:
         dropped = sum(lane.holes.dropped for lane in self._lanes.values())
         unlisted = max(0, len(left) - limit) + dropped + self._unlisted
         answered = any(peer.listed and not peer.given_up for peer in self._peers)
-        done = self._done()
+        done, ends = self._done(), self._ends()
         return CatchUpReport(
             complete=answered and not self._cancelled and not unlisted and done == len(self._lanes),
             cancelled=self._cancelled,
@@ -356,6 +356,8 @@ class CatchUp:
             disagreements=self._disagreements(),
             peers=tuple(peer.report() for peer in self._peers),
             seconds=self._now - self._started_at,
+            ends=tuple(ends[:limit]),
+            ends_unlisted=len(ends[limit:]),
         )
 
     # Lanes
@@ -560,6 +562,19 @@ class CatchUp:
 
     def _done(self) -> int:
         return sum(lane.done for lane in self._lanes.values())
+
+    def _ends(self) -> list[LaneEnd]:
+        """Return what peers name above all that we hold of a lane, the newest first."""
+        found: dict[NamespaceId, tuple[int, LaneEnd]] = {}
+        for peer in self._peers:
+            for name, head in () if peer.given_up in {_LYING, _REFUSED} else peer.heads.items():
+                own, lane = self._own.get(name), self._lanes.get(name)
+                held = max(own.latest_seq if own else 0, lane.proven if lane else 0)
+                if head.latest_seq > (found[name][1].last if name in found else held):
+                    parent = own.parent_id if own else head.parent_id
+                    end = LaneEnd(name, parent, held + 1, head.latest_seq)
+                    found[name] = head.latest_timestamp, end
+        return [end for _, end in sorted(found.values(), reverse=True)]
 
     def _disagreements(self) -> int:
         """Return in how many namespaces two peers name one latest sequence differently (P26)."""

@@ -141,7 +141,11 @@ class FollowedRefused:
 
 @dataclass(frozen=True, slots=True)
 class FollowedWaiting:
-    """Sequences that an ordered view waits for; it goes no further without them."""
+    """Sequences that the node lacks and the position does not pass.
+
+    An ordered view goes no further without them. In any view: the end of a lane that the node's
+    peers name and did not deliver, mostly because it has expired there (P93).
+    """
 
     namespace_id: NamespaceId
     first: int

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import NamedTuple
 
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.heads import SeqRange
@@ -99,6 +100,16 @@ class PeerReport:
     """What its last call that failed came to, in words; empty when none did."""
 
 
+class LaneEnd(NamedTuple):
+    """The last sequences of a lane by a peer's word, above everything that we hold (P93)."""
+
+    namespace_id: NamespaceId
+    parent: NamespaceId
+    first: int
+    last: int
+    """Inclusive."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CatchUpReport:
     """How a catch-up ended."""
@@ -127,6 +138,11 @@ class CatchUpReport:
     """One for each peer, in the order given."""
     seconds: float
     """From start to end, by the caller's clock."""
+    ends: tuple[LaneEnd, ...] = ()
+    """What peers name and none delivered, mostly because it has expired there; the newest
+    ``holes_listed``."""
+    ends_unlisted: int = 0
+    """Lanes with such an end beyond those."""
 
     @property
     def pages(self) -> int:

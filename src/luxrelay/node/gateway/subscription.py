@@ -15,6 +15,8 @@ gap is told and the lane goes on, for a link that brings less than is offered mu
 new. While a catch-up may fill it the gap is told as coming, and what is left of it as missing when
 the catch-up has ended, or ``CATCH_UP_WAIT_S`` later. Below the floor of the namespace nothing is
 expected, so that gap is told at once.
+*Ends*: no message stands above the end of a lane that only peers had, and their word moves no
+position. It is told as waited for, once the lane is read.
 *Late*: what comes into a told gap is read from the store as a range, however much it is, and told
 out of order and marked; so is another candidate of a slot told among the last ``RECENT_MAX``.
 Positions do not go back for it: a subscriber that was away meanwhile finds it by asking for the
@@ -34,7 +36,7 @@ a lane, ``RECENT_MAX`` slots, ``LATE_MAX`` late messages and ``AWAITED_MAX`` blo
 is counted and told.
 
 Source: user-01, user-02; LP-6411 §2.2, §2.3, §3.2; LP-6420 §8.1; LP-6421 §2.3; 20-38 to 20-40; G27,
-H16, H18, P23, P24, P25, J6, J11.
+H16, H18, P23, P24, P25, P93, J6, J11.
 """
 
 from __future__ import annotations
@@ -177,7 +179,10 @@ class TellRefused:
 
 @dataclass(frozen=True, slots=True)
 class TellWaiting:
-    """Sequences that an ordered view waits for; it goes no further without them."""
+    """Sequences that the node lacks and the position does not pass.
+
+    An ordered view goes no further without them; or peers name them as the end of a lane.
+    """
 
     namespace_id: NamespaceId
     first: int
@@ -311,6 +316,8 @@ class Subscription:
         self._recent: OrderedDict[tuple[NamespaceId, int], tuple[ContentId, ...]] = OrderedDict()
         self._late: deque[ContentId] = deque()
         self._refused: set[NamespaceId] = set()
+        self._ends: dict[NamespaceId, int] = {}
+        """The last sequences that peers name, of lanes that may lack them; not told yet."""
         self._told_refused = 0
         self._lost_late = 0
         self._searching = False
@@ -405,6 +412,24 @@ class Subscription:
                 self._late.append(content_id)
             else:
                 self._lost_late += 1
+
+    def lacks(self, namespace_id: NamespaceId, last: int) -> None:
+        """Peers name a lane up to ``last``, and none of them delivered its end."""
+        if namespace_id in self._ends or len(self._ends) < self._lanes_max:
+            self._ends[namespace_id] = last
+        elif len(self._refused) < self._lanes_max:
+            self._refused.add(namespace_id)
+
+    def _tell_ends(self) -> None:
+        """Tell what lanes lack at their ends, of those that are read as far as the store goes."""
+        for name, last in list(self._ends.items()):
+            lane = self._lanes.get(name)
+            if name in self._dirty or name in self._queued or (lane and lane.waits_until):
+                continue
+            del self._ends[name]
+            position = self._behind(name) if lane is None else lane.position
+            if last > position:
+                self._out.append(TellWaiting(name, position + 1, last))
 
     def _came_late(self, lane: LaneCursor, first: int, last: int) -> None:
         """Have a part of told gaps read again: something may have come into it."""
@@ -716,6 +741,8 @@ class Subscription:
 
     def drain(self) -> list[Tell]:
         """Return what is to be told, in order."""
+        if self._ends and (self._live or not self._dirty):
+            self._tell_ends()
         if not self._live and not self._dirty:
             self._live = True
             self._out.append(TellLive(self.positions, self.not_carried))

@@ -74,7 +74,7 @@ from luxrelay.node.gateway.subscription import (
     sender_of_any,
 )
 from luxrelay.node.stages.deliver import Feed, Note
-from luxrelay.node.subscription_messages import LATEST, beginnings
+from luxrelay.node.subscription_messages import LATEST, beginnings, read_lane, take_note
 from luxrelay.store import NamespaceHead, NamespaceQuery, QueryPage, RelayStore, StoredMessage
 from luxrelay.sync import PublishItem, PublishReceipt
 from luxrelay.sync.cost import Price, price_of_refused
@@ -337,20 +337,13 @@ class _Session:
             return
         if not self._ready:
             # The heads are still being read; whatever is noted meanwhile is read after them.
-            if note.blob:
-                self._subscription.blob_came(note.content_id)
+            if note.blob or note.lacking:
+                take_note(self._subscription, note)
             elif len(self._early) < self._parts.config.subscription_lanes_max:
                 self._early[note.namespace_id] = note
             return
-        self._noted(self._subscription, note)
+        take_note(self._subscription, note)
         self._wake.set()
-
-    @staticmethod
-    def _noted(subscription: Subscription, note: Note) -> None:
-        if note.blob:
-            subscription.blob_came(note.content_id)
-        else:
-            subscription.note(note.namespace_id, note.parent, note.seq, note.content_id)
 
     def look_everywhere(self) -> None:
         """Learn that notes were dropped."""
@@ -443,13 +436,16 @@ class _Session:
         self._parts.feed.follow(self._followed, self)
         subscription.not_carried, heads = await self._parts.work.run(partial(self._begin, wanted))
         subscription.start(heads)
+        earlier = [each for each, after in wanted.namespaces.items() if after != LATEST]
+        for note in self._parts.feed.lacking_in(earlier, lanes=wanted.lanes):
+            take_note(subscription, note)
         self._counters.subscriptions += 1
         self._subscribed()
         shown = {hex_text(each): after for each, after in subscription.positions.items()}
         await self._confirm(_text({"type": "subscribed", "positions": shown}), subscription)
         # In one step: what is noted until here stands in `early`, what comes after is read.
         for note in self._early.values():
-            subscription.note(note.namespace_id, note.parent, note.seq, note.content_id)
+            take_note(subscription, note)
         if len(self._early) >= self._parts.config.subscription_lanes_max:
             subscription.look_everywhere()
         self._early.clear()
@@ -549,12 +545,11 @@ class _Session:
             max_bytes=READ_BYTES,
             cursor=read.cursor,
         )
-        page = store.query(query, self._parts.clock_ms())
-        store.mark_regressed(page.messages)
+        page, head = read_lane(store, query, self._parts.clock_ms())
         before = None
         if read.ordered:
             before = store.predecessor(read.namespace_id, read.after + 1)
-        return query, page, store.head(read.namespace_id), before
+        return query, page, head, before
 
     def _read_late(
         self, wanted: Sequence[ContentId]

@@ -19,12 +19,13 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.node.stages.verify import Candidate
+from luxrelay.sync.report import LaneEnd
 
 BUCKETS_MS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 30_000)
 """Upper bounds, milliseconds; one more bucket takes what lies above."""
@@ -75,6 +76,8 @@ class Note:
     content_id: ContentId
     blob: bool = False
     """Not the message has come, which was stored before, but its blob."""
+    lacking: bool = False
+    """Nothing has come: peers name the lane up to ``seq``, and none delivered its end (P93)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,6 +127,7 @@ class Feed:
         self._overflow = False
         self._asked = False
         self._followers: dict[NamespaceId, dict[Follower, None]] = {}
+        self._lacking: dict[NamespaceId, Note] = {}
         self.expects: Callable[[NamespaceId], bool] = lambda _: False
         """Whether a catch-up is under way or due that may bring what lanes of a parent lack; set
         by whoever catches up."""
@@ -148,6 +152,32 @@ class Feed:
     def completed(self, candidates: Sequence[Candidate]) -> None:
         """Tell of stored messages whose blobs have come; any thread."""
         self._note([_note(each, blob=True) for each in candidates])
+
+    def lacking(self, ends: Sequence[LaneEnd]) -> None:
+        """Tell of the ends of lanes that catching up did not get, each once; any thread.
+
+        They replace those of the call before.
+        """
+        notes = {
+            end.namespace_id: Note(
+                namespace_id=end.namespace_id,
+                parent=end.parent,
+                seq=end.last,
+                content_id=ContentId(b""),
+                lacking=True,
+            )
+            for end in ends
+        }
+        with self._lock:
+            before, self._lacking = self._lacking, notes
+        self._note([note for lane, note in notes.items() if before.get(lane) != note])
+
+    def lacking_in(self, namespaces: Collection[NamespaceId], *, lanes: bool) -> list[Note]:
+        """Return those of some namespaces, for a follower that begins."""
+        followed = set(namespaces)
+        with self._lock:
+            notes = self._lacking.values()
+        return [n for n in notes if n.namespace_id in followed or (lanes and n.parent in followed)]
 
     def _note(self, notes: Sequence[Note]) -> None:
         with self._lock:

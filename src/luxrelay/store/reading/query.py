@@ -110,6 +110,9 @@ class QueryPage:
     cause; of a span of time, those that may lie in it (P53)."""
     unanswered: bool = False
     """An archive may hold more of the range, and did not answer."""
+    expired_seq: int = 0
+    """Highest sequence that an ascending page passed over because its row is past its time and not
+    yet deleted; 0 without one. The next deletion cycle raises the floor to it (P93)."""
 
 
 @dataclass(slots=True)
@@ -146,6 +149,8 @@ class PageScan:
     first_served: int = 0
     passed: int = 0
     """Highest sequence before it that is past its time and not yet deleted."""
+    expired: int = 0
+    """The same, wherever it stands in the page."""
     more: bool = False
     gaps: list[tuple[int, int]] = field(default_factory=list)
     """What is missing before the rows that were served."""
@@ -208,6 +213,7 @@ def read_page(
         earliest_seq=earliest,
         last_seq=scan.messages[-1].seq if scan.messages else 0,
         gaps=[] if state is None else _page_gaps(scan, state, query, earliest),
+        expired_seq=scan.expired,
     )
 
 
@@ -279,8 +285,8 @@ def _scan(
             if gap:
                 scan.gaps.append((reached + 1, seq - 1))
             reached, reached_ms, first_served = seq, stamp, first_served or seq
-        elif not first_served:
-            scan.passed = seq
+        else:
+            scan.expired, scan.passed = seq, scan.passed if first_served else seq
         last_key = key
     else:
         key, _ = next(rows, (b"", b""))
