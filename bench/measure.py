@@ -27,6 +27,7 @@ PARTS = {
     "net": ("net",),
     "sim": ("sim",),
     "node": ("node", "start_together"),
+    "whole": ("whole",),
     "archive": ("archive",),
     "channel": ("channel", "channel_relays"),
     "archive-spark": ("archive_spark",),

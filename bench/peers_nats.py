@@ -12,7 +12,7 @@ import json
 import subprocess
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -21,17 +21,19 @@ from nats.errors import TimeoutError as NatsTimeoutError
 
 PROGRAM = Path(__file__).resolve().parent / ".peers" / "nats-server"
 START_S = 10
+ROUTE_PORT = 6222
 IN_FLIGHT = 256
 """Publishes that wait for their acknowledgement at once."""
 
 
 @contextmanager
-def nats_server(folder: Path, *, sync_always: bool = False) -> Iterator[str]:
+def nats_server(folder: Path, *, sync_always: bool = False, more: str = "") -> Iterator[str]:
     """Start a server with JetStream in files and yield its address.
 
     Args:
         folder: where its data go; made when it is missing.
         sync_always: an fsync before each acknowledgement; else every two minutes, its default.
+        more: further lines of its configuration.
 
     Raises:
         FileNotFoundError: the server was not built.
@@ -45,7 +47,7 @@ def nats_server(folder: Path, *, sync_always: bool = False) -> Iterator[str]:
     settings = folder / "nats.conf"
     settings.write_text(
         f'listen: "127.0.0.1:-1"\nports_file_dir: "{folder}"\n'
-        f'jetstream {{ store_dir: "{folder / "data"}", sync_interval: {sync} }}\n'
+        f'jetstream {{ store_dir: "{folder / "data"}", sync_interval: {sync} }}\n{more}'
     )
     with subprocess.Popen(
         [str(PROGRAM), "-c", str(settings)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
@@ -55,6 +57,26 @@ def nats_server(folder: Path, *, sync_always: bool = False) -> Iterator[str]:
         finally:
             process.terminate()
             process.wait(START_S)
+
+
+@contextmanager
+def nats_cluster(folder: Path, *, sync_always: bool) -> Iterator[list[str]]:
+    """Start three servers of one cluster and yield their addresses; errors of `nats_server`."""
+    with ExitStack() as stack:
+        # Each server must know a route before it starts; no client's port is drawn at these hosts.
+        routes = [f"127.78.{number}.1:{ROUTE_PORT}" for number in (1, 2, 3)]
+        named = ", ".join(f"nats://{route}" for route in routes)
+        yield [
+            stack.enter_context(
+                nats_server(
+                    folder / str(number),
+                    sync_always=sync_always,
+                    more=f"server_name: s{number}\n"
+                    f'cluster {{ name: b, listen: "{route}", routes: [{named}] }}\n',
+                )
+            )
+            for number, route in enumerate(routes)
+        ]
 
 
 def address(ports: Path) -> str:

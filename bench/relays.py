@@ -21,7 +21,9 @@ START_S = 600.0
 class Relay:
     """One relay as a process."""
 
-    def __init__(self, folder: Path, peers: Sequence[str] = ()) -> None:
+    def __init__(
+        self, folder: Path, peers: Sequence[str] = (), topics: Sequence[str] = (TOPIC,)
+    ) -> None:
         """Write its configuration."""
         self.folder = folder
         folder.mkdir(parents=True, exist_ok=True)
@@ -33,7 +35,9 @@ class Relay:
             "[limits]\nsender_messages_per_s = 1000000\nnamespace_messages_per_s = 1000000\n"
             "peer_messages_per_s = 1000000\nnode_messages_per_s = 1000000\n"
             '[gateway]\nlisten = "127.0.0.1:0"\nadmin_listen = ""\nrequests_per_s = 1000000\n'
-            f'publish_bytes_per_s = {2**40}\n[[namespace]]\ncontent_topic = "{TOPIC}"\n'
+            f"publish_bytes_per_s = {2**40}\nconnections_per_address_max = 512\n"
+            "accepts_per_s = 10000\n"
+            + "".join(f'[[namespace]]\ncontent_topic = "{topic}"\n' for topic in topics)
         )
         self.process: subprocess.Popen[bytes] | None = None
 

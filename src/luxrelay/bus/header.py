@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from struct import Struct
@@ -224,6 +224,27 @@ class MsgHeader:
         header: MsgHeader = draft
         return header
 
+    def signed(self, flags: int, key_field: bytes, sign: Callable[[bytes], bytes]) -> MsgHeader:
+        """Return a copy with a sender's flags and key, and its signature of the header hash.
+
+        Raises:
+            BusArgumentError: it would be too long.
+
+        """
+        # Twice `dataclasses.replace` would check every field again, and cost as much as signing.
+        fields = (
+            self.version, flags, self.namespace_id, self.seq, self.timestamp, self.blob_commitment,
+            self.blob_len, self.policy_hash,
+        )  # fmt: skip
+        signature = sign(hashlib.sha3_256(_PREIMAGE.pack(*fields)).digest())
+        draft: Any = _Draft(None, (*fields, key_field, signature, self.fee_proof, False))
+        draft.tfhe_sidecar = self.tfhe_sidecar
+        draft.__class__ = MsgHeader
+        header: MsgHeader = draft
+        if header._size() > c.MAX_HEADER_BYTES:
+            header.__post_init__()
+        return header
+
     @property
     def preimage(self) -> bytes:
         """The 106 bytes under the header hash: the canonical encoding of LP-6411 §4.1."""
@@ -350,7 +371,7 @@ class _Draft:
 
     __slots__ = MsgHeader.__slots__
 
-    def __init__(self, raw: bytes, fields: Fields) -> None:
+    def __init__(self, raw: bytes | None, fields: Fields) -> None:
         (
             self.version,
             self.flags,
@@ -365,7 +386,7 @@ class _Draft:
             self.fee_proof,
             has_sidecar,
         ) = fields
-        self.tfhe_sidecar = _sidecar_at_the_end(raw) if has_sidecar else None
+        self.tfhe_sidecar = _sidecar_at_the_end(raw) if has_sidecar and raw else None
         self._raw = raw
         self._hash = self._digest = self._content = None
 

@@ -22,7 +22,6 @@ Source: LP-6411 §2.7, §2.8; decisions H5, H6, H7, H25, H26.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
@@ -266,8 +265,7 @@ class SigningKey:
         Source: LP-6411 §2.8, H7.
         """
         flags = (header.flags & ~SIGNATURE_FLAGS) | SCHEMES[self.scheme].flags
-        unsigned = replace(header, flags=flags, sender_pub_key=self.public_field, signature=b"")
-        return replace(unsigned, signature=self.sign(unsigned.header_hash))
+        return header.signed(flags, self.public_field, self.sign)
 
     def __repr__(self) -> str:
         return f"SigningKey({self.scheme.name}, {_short(self.public_field)})"

@@ -165,13 +165,15 @@ class TokenBucket:
 
     def refill(self, rate: Rate, sizes: tuple[float, float], scale: float, now: float) -> None:
         """Add what the time since the last call brings, up to ``sizes``."""
-        elapsed = max(0.0, now - self._updated)
-        self._updated = max(now, self._updated)
-        # Unlimited buckets hold inf and stay there: inf * 0.0 would be no number.
-        grown_messages = elapsed and rate.messages_per_s * scale * elapsed
-        grown_bytes = elapsed and rate.bytes_per_s * scale * elapsed
-        self._messages = min(sizes[0], self._messages + grown_messages)
-        self._bytes = min(sizes[1], self._bytes + grown_bytes)
+        # Comparisons in place of min and max, which cost ten times as much: every message is here.
+        messages, size = self._messages, self._bytes
+        elapsed = now - self._updated
+        if elapsed > 0:  # unlimited buckets hold inf and stay there: inf * 0.0 would be no number
+            self._updated = now
+            messages += rate.messages_per_s * scale * elapsed
+            size += rate.bytes_per_s * scale * elapsed
+        self._messages = messages if messages < sizes[0] else sizes[0]  # noqa: FURB136
+        self._bytes = size if size < sizes[1] else sizes[1]  # noqa: FURB136
 
     def holds(self, size: int) -> bool:
         """Return True when one message of ``size`` bytes fits both buckets."""
@@ -212,7 +214,8 @@ def _wait_s(lacking: float, needed: float, holds: float, per_s: float) -> float:
 class _Table:
     """The buckets of one layer, oldest use first."""
 
-    def __init__(self, config: LimitConfig) -> None:
+    def __init__(self, config: LimitConfig, layer: Layer) -> None:
+        self.layer = layer
         self._config = config
         self._rows: OrderedDict[bytes, tuple[TokenBucket, Rate, float]] = OrderedDict()
         self._overflow: dict[int, tuple[TokenBucket, Rate, float]] = {}
@@ -288,19 +291,31 @@ class _Table:
         return len(self._rows)
 
 
+_Layers = tuple[tuple[_Table, bytes, Rate, float], ...]
+"""Table, key, rate and scale of each layer that a message is measured against."""
+
+
+def _refusing(layers: _Layers, size: int, now: float) -> Layer | None:
+    for table, key, rate, scale in layers:
+        if not table.holds(key, rate, scale, size, now):
+            return table.layer
+    return None
+
+
 class RateLimiter:
     """The four layers."""
 
     def __init__(self, config: LimitConfig | None = None) -> None:
         """Start with every bucket full and every sender a stranger."""
         self._config = config or LimitConfig()
-        self._tables = {layer: _Table(self._config) for layer in Layer}
+        self._tables = {layer: _Table(self._config, layer) for layer in Layer}
+        self._peers, self._everything, self._namespaces, self._senders = self._tables.values()
         self.reputation = Reputation(self._config)
         """Of senders; the caller reports events to it."""
 
     def admit_peer(self, peer: bytes, size: int, now: float) -> bool:
         """Take one message from a peer's bucket, or say that it is empty (G20)."""
-        table, rate = self._tables[Layer.PEER], self._config.peer
+        table, rate = self._peers, self._config.peer
         if not table.holds(peer, rate, 1.0, size, now):
             return False
         table.take(peer, rate, 1.0, size, now)
@@ -308,7 +323,7 @@ class RateLimiter:
 
     def give_back_peer(self, peer: bytes, size: int) -> None:
         """Return bytes that `admit_peer` took and nobody sent; the message stays counted."""
-        self._tables[Layer.PEER].give_back(peer, self._config.peer, size)
+        self._peers.give_back(peer, self._config.peer, size)
 
     def peek(
         self,
@@ -329,10 +344,7 @@ class RateLimiter:
             namespace_rate: What the namespace's policy says.
 
         """
-        for layer, key, rate, scale in self._layers(namespace_id, sender, namespace_rate, now):
-            if not self._tables[layer].holds(key, rate, scale, size, now):
-                return layer
-        return None
+        return _refusing(self._layers(namespace_id, sender, namespace_rate, now), size, now)
 
     def charge(
         self,
@@ -344,11 +356,12 @@ class RateLimiter:
         namespace_rate: Rate | None = None,
     ) -> Layer | None:
         """Take the message from every layer, or from none and return the one that refuses."""
-        refused = self.peek(namespace_id, sender, size, now, namespace_rate=namespace_rate)
+        layers = self._layers(namespace_id, sender, namespace_rate, now)
+        refused = _refusing(layers, size, now)
         if refused is not None:
             return refused
-        for layer, key, rate, scale in self._layers(namespace_id, sender, namespace_rate, now):
-            self._tables[layer].take(key, rate, scale, size, now)
+        for table, key, rate, scale in layers:
+            table.take(key, rate, scale, size, now)
         return None
 
     def shortfall(
@@ -366,15 +379,15 @@ class RateLimiter:
         When nothing does any more it is the layer that has ``refused`` it, or None.
         """
         found = [
-            Shortfall(layer, *self._tables[layer].lack(key, rate, scale, size, now))
-            for layer, key, rate, scale in self._layers(namespace_id, sender, namespace_rate, now)
+            Shortfall(table.layer, *table.lack(key, rate, scale, size, now))
+            for table, key, rate, scale in self._layers(namespace_id, sender, namespace_rate, now)
         ]
         worst = max(found, key=lambda each: each.wait_s)
         return worst if worst.wait_s else next((e for e in found if e.layer is refused), None)
 
     def peer_shortfall(self, peer: bytes, size: int, now: float) -> Shortfall:
         """Return what `admit_peer` refuses by."""
-        lack = self._tables[Layer.PEER].lack(peer, self._config.peer, 1.0, size, now)
+        lack = self._peers.lack(peer, self._config.peer, 1.0, size, now)
         return Shortfall(Layer.PEER, *lack)
 
     def tracked(self, layer: Layer) -> int:
@@ -383,12 +396,12 @@ class RateLimiter:
 
     def _layers(
         self, namespace_id: bytes, sender: bytes, namespace_rate: Rate | None, now: float
-    ) -> tuple[tuple[Layer, bytes, Rate, float], ...]:
+    ) -> _Layers:
         scale = self.reputation.scale(sender, now)
         return (
-            (Layer.GLOBAL, b"", self._config.everything, 1.0),
-            (Layer.NAMESPACE, namespace_id, namespace_rate or self._config.namespace, 1.0),
-            (Layer.SENDER, sender, self._config.sender, scale),
+            (self._everything, b"", self._config.everything, 1.0),
+            (self._namespaces, namespace_id, namespace_rate or self._config.namespace, 1.0),
+            (self._senders, sender, self._config.sender, scale),
         )
 
 

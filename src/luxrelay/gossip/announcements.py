@@ -65,9 +65,12 @@ _U32: Final = Struct(">I")
 _U64: Final = Struct(">Q")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class HeaderAnnouncement:
-    """A header, who announces it and when: u16 ‖ header ‖ u16 ‖ peer id ‖ u64 ms ‖ u16 ‖ sig."""
+    """A header, who announces it and when: u16 ‖ header ‖ u16 ‖ peer id ‖ u64 ms ‖ u16 ‖ sig.
+
+    A value; not frozen, which would make it cost four times as much.
+    """
 
     header_bytes: bytes
     """The encoded LP-6411 header, 112 to 8,192 bytes; not looked into here."""
@@ -79,17 +82,21 @@ class HeaderAnnouncement:
     """By ``source`` over `signed_bytes`, at most 64 bytes."""
 
     @classmethod
-    def signed(cls, header_bytes: bytes, key: SigningKey, timestamp_ms: int) -> HeaderAnnouncement:
-        """Return an announcement of ``header_bytes`` signed with the relay's identity ``key``."""
-        source = peer_id_of(key.public_field[1:])
-        bare = cls(header_bytes=header_bytes, source=source, timestamp_ms=timestamp_ms)
-        digest = Digest(hashlib.sha3_256(header_bytes).digest())
-        return cls(
+    def signed(
+        cls, header_bytes: bytes, key: SigningKey, timestamp_ms: int, digest: Digest | None = None
+    ) -> HeaderAnnouncement:
+        """Return an announcement of ``header_bytes`` signed with the relay's identity ``key``.
+
+        ``digest`` is that of the header, where the caller has it.
+        """
+        made = cls(
             header_bytes=header_bytes,
-            source=source,
+            source=peer_id_of(key.public_field[1:]),
             timestamp_ms=timestamp_ms,
-            signature=key.sign(bare.signed_bytes(digest)),
         )
+        digest = digest or Digest(hashlib.sha3_256(header_bytes).digest())
+        made.signature = key.sign(made.signed_bytes(digest))
+        return made
 
     def signed_bytes(self, digest: Digest) -> bytes:
         """Return what the signature covers: tag ‖ digest ‖ source ‖ timestamp.

@@ -103,6 +103,7 @@ def parse_topic(text: str) -> Topic:
     return Topic(network=network, kind=TopicKind(kind))
 
 
+@lru_cache(maxsize=_FOLDED_MAX)
 def topic_for_namespace(network: str, namespace_id: NamespaceId) -> str:
     """Return the canonical topic of a namespace.
 
@@ -187,8 +188,12 @@ def verify_by_peer(peer: bytes, message: bytes, signature: bytes) -> bool:
     """
     if len(peer) != len(_ED25519_PREFIX) + _KEY_BYTES or not peer.startswith(_ED25519_PREFIX):
         return False
-    field = bytes([SignatureScheme.ED25519]) + peer[len(_ED25519_PREFIX) :]
-    return VerifyKey.from_field(field).verify(message, signature)
+    return _key_of(peer).verify(message, signature)
+
+
+@lru_cache(maxsize=_FOLDED_MAX)
+def _key_of(peer: bytes) -> VerifyKey:
+    return VerifyKey.from_field(bytes([SignatureScheme.ED25519]) + peer[len(_ED25519_PREFIX) :])
 
 
 VERSION: Final = 1
@@ -232,9 +237,12 @@ CARRIED: Final[dict[TopicKind, frozenset[MessageType]]] = {
 """Which types a topic carries; any other is rejected (LP-6420 §2.2; 20-08)."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class RelayMessage:
-    """One RelayMessageV1: version, type, topic, payload, signature, big-endian throughout."""
+    """One RelayMessageV1: version, type, topic, payload, signature, big-endian throughout.
+
+    A value; not frozen, which would make it cost four times as much.
+    """
 
     type: MessageType
     """What the payload is."""

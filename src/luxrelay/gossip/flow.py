@@ -218,7 +218,7 @@ class Flow:
         for peer in spared:
             self._memory.echoes.sent(digest, peer)
         # The frame is encoded once for all peers that spell the topic alike.
-        cached = self._keep(slot, data, self._beside(slot, data) if hint is None else "")
+        cached = self._keep(slot, data, self._beside(slot, data, message) if hint is None else "")
         count = 0
         threshold = self._scores.params.publish_threshold
         for peer, state in self._mesh.publish_peers(topic, now).items():
@@ -379,7 +379,7 @@ class Flow:
         self._stats.slow_spared += state.slow
         return state.slow
 
-    def _beside(self, slot: Slot, data: bytes) -> str:
+    def _beside(self, slot: Slot, data: bytes, message: RelayMessage | None = None) -> str:
         """Return the topic of a namespace on which its followers get this header of us (G34).
 
         Empty for what is not on ``headers/global``, and for a header that we know from there alone:
@@ -388,8 +388,8 @@ class Flow:
         topic = parse_topic(slot[0])
         if topic.kind is not TopicKind.HEADERS_GLOBAL:
             return ""
-        message = RelayMessage.decode(data)
-        other = topic_for_namespace(topic.network, parent_named(message))
+        parent = parent_named(message or RelayMessage.decode(data))
+        other = topic_for_namespace(topic.network, parent)
         return other if self._memory.has((other, slot[1])) else ""
 
     def _pass_on(self, pending: Pending, now: float) -> None:

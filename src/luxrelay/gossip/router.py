@@ -460,7 +460,7 @@ class GossipRouter:
 
         """
         self._start(now)
-        return self._flow.publish(parse_topic(topic).name, data, now)
+        return self._flow.publish(fold_topic(topic) or parse_topic(topic).name, data, now)
 
     def validated(self, token: int, kind: VerdictKind, now: float) -> None:
         """Let the verdict on a `Validate` have its effect; an unknown token is counted only."""

@@ -129,8 +129,8 @@ class ReceiptBook:
             before = self._receipts.get(receipt.digest)
             if before is None and not receipt.stored:
                 return receipt
-            if before is not None:
-                receipt = replace(receipt, peers_sent=max(before.peers_sent, receipt.peers_sent))
+            if before is not None and before.peers_sent > receipt.peers_sent:
+                receipt = replace(receipt, peers_sent=before.peers_sent)
             self._receipts[receipt.digest] = receipt
             if trace is not None:
                 self._traces.setdefault(receipt.digest, trace)
@@ -734,7 +734,9 @@ class Doors:
         now_ms = self._clock_ms()
         for candidate in candidates:
             header_bytes, blob = candidate.header.encode(), candidate.blob or b""
-            announcement = HeaderAnnouncement.signed(header_bytes, self._identity, now_ms)
+            announcement = HeaderAnnouncement.signed(
+                header_bytes, self._identity, now_ms, candidate.header.digest
+            )
             inline = bool(blob) and len(blob) <= self._inline_blob_max
             message = RelayMessage(
                 type=MessageType.HEADER_WITH_BLOB if inline else MessageType.HEADER,

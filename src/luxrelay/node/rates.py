@@ -16,6 +16,7 @@ import math
 import threading
 from collections import Counter
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from luxrelay.bus import Code, MsgHeader, NamespaceId, Verdict
@@ -39,11 +40,11 @@ def rate_of(per_second: int) -> Rate:
 
 def policy_rate(policy: NamespacePolicy) -> Rate:
     """Return what a namespace's policy allows; 0 in a policy allows nothing."""
-    return Rate(
-        policy.messages_per_second,
-        policy.bytes_per_second,
-        burst_messages=policy.burst_messages,
-    )
+    return _rate(policy.messages_per_second, policy.bytes_per_second, policy.burst_messages)
+
+
+_rate: Final = lru_cache(maxsize=1024)(Rate)
+"""Making a rate checks it, and each message asks for its policy's."""
 
 
 class NodeRates:

@@ -26,14 +26,18 @@ nothing from those who publish.
 Blocking work runs in bounded threads with a bounded queue; what a thread spends is charged to the
 caller that the task works for (`PAYER`).
 
-Source: architecture, rules 3 and 4; decisions G21, G23.
+A commit wakes every subscriber of a topic in the same turn of the loop, and they all ask for the
+same page: the first one reads, the others wait for it (`SharedReads`). Nothing is kept beyond the
+read, so there is an entry a subscriber at most.
+
+Source: architecture, rules 3 and 4; decisions G21, G23, P94.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Generic, TypeVar
 
 import trio
 
@@ -254,3 +258,28 @@ class Work:
                 return call()
 
         return await trio.to_thread.run_sync(charged, limiter=limiter)
+
+
+class SharedReads(Generic[Result]):
+    """Reads that are under way, by key; on the loop."""
+
+    def __init__(self) -> None:
+        """Begin without any."""
+        self._under_way: dict[Hashable, tuple[trio.Event, list[Result]]] = {}
+
+    async def get(self, key: Hashable, read: Callable[[], Awaitable[Result]]) -> Result:
+        """Return what ``read`` returns, or what the read of the same key does that is under way.
+
+        A read that fails or is cancelled concerns its own caller alone: another one reads then.
+        """
+        while (other := self._under_way.get(key)) is not None:
+            await other[0].wait()
+            if other[1]:
+                return other[1][0]
+        done, found = self._under_way[key] = trio.Event(), []
+        try:
+            found.append(await read())
+        finally:
+            del self._under_way[key]
+            done.set()
+        return found[0]

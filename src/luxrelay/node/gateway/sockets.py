@@ -14,15 +14,15 @@ from collections.abc import Iterable
 from typing import Final
 
 import trio
-from wsproto.connection import Connection, ConnectionType
+from wsproto.connection import Connection, ConnectionState, ConnectionType
 from wsproto.events import (
-    BytesMessage,
     CloseConnection,
     Event,
     Message,
     Ping,
     TextMessage,
 )
+from wsproto.frame_protocol import FrameProtocol
 from wsproto.utilities import LocalProtocolError
 
 from luxrelay.errors import GatewayError
@@ -68,6 +68,14 @@ class SocketOverError(Exception):
         """Keep the close code."""
         super().__init__(code)
         self.code = code
+
+
+_FRAMING: Final = FrameProtocol(client=False, extensions=[])
+
+
+def framed(message: str | bytes) -> bytes:
+    """Return a whole message as a frame; a server masks nothing, so it fits every socket."""
+    return bytes(_FRAMING.send_data(message))
 
 
 class WebSocket:
@@ -206,26 +214,29 @@ class WebSocket:
             SocketOverError: the peer takes nothing, or the socket is closed.
 
         """
-        try:
-            data = b"".join(
-                self._frames.send(
-                    TextMessage(data=each) if isinstance(each, str) else BytesMessage(data=each)
-                )
-                for each in messages
-            )
-        except LocalProtocolError as error:
-            raise SocketOverError(NORMAL) from error
-        await self._send(data)
+        await self.send_framed(map(framed, messages))
+
+    async def send_framed(self, frames: Iterable[bytes]) -> None:
+        """Send what `framed` has made, in one write; errors are those of `send`."""
+        if self._frames.state is not ConnectionState.OPEN:
+            raise SocketOverError(NORMAL)
+        await self._send(b"".join(frames))
 
     async def _send(self, data: bytes) -> None:
         view = memoryview(data)
         try:
-            async with self._sending:
+            if self._sending.locked():
+                await self._sending.acquire()
+            else:  # without a turn of the loop: the write has one
+                self._sending.acquire_nowait()
+            try:
                 for start in range(0, len(view), RECEIVE_BYTES):
-                    with trio.fail_after(self._config.stall_ms / 1000):
+                    with trio.move_on_after(self._config.stall_ms / 1000) as scope:
                         await self._stream.send_all(view[start : start + RECEIVE_BYTES])
-        except trio.TooSlowError as error:
-            raise SocketOverError(SLOW) from error
+                    if scope.cancelled_caught:
+                        raise SocketOverError(SLOW)
+            finally:
+                self._sending.release()
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise SocketOverError(1006) from error
         self.sent_bytes += len(data)

@@ -126,9 +126,9 @@ EVERYTHING: Final = Wish()
 """All messages, as fast as they are taken, with the blobs that are here."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Told:
-    """A message for the subscriber."""
+    """A message for the subscriber; a value, not frozen for its cost."""
 
     message: StoredMessage
     parent: NamespaceId
@@ -195,7 +195,7 @@ InOrder = Callable[[MsgHeader, NamespaceId, int, int | None], Verdict]
 """Says whether a header is the next one of a lane, given parent, position and the time there."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class Read:
     """A page to read: of ``namespace_id`` above ``after``, from ``cursor`` when there is one."""
 
@@ -271,6 +271,38 @@ class LaneCursor:
     """The hole that was told last."""
 
 
+class _RecentSlots:
+    """The contents that were told of the last `RECENT_MAX` slots.
+
+    Nearly no slot is asked for again, so what is told is only noted, and indexed at a question.
+    """
+
+    def __init__(self) -> None:
+        self._noted: deque[tuple[NamespaceId, int, ContentId]] = deque(maxlen=RECENT_MAX)
+        self._slots: OrderedDict[tuple[NamespaceId, int], tuple[ContentId, ...]] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._indexed())
+
+    def add(self, header: MsgHeader) -> None:
+        """Note that a message was told."""
+        self._noted.append((header.namespace_id, header.seq, header.content_id))
+
+    def of(self, namespace_id: NamespaceId, seq: int) -> tuple[ContentId, ...]:
+        """Return what was told of a slot; nothing when it is not remembered."""
+        return self._indexed().get((namespace_id, seq), ())
+
+    def _indexed(self) -> Mapping[tuple[NamespaceId, int], tuple[ContentId, ...]]:
+        slots = self._slots
+        while self._noted:
+            namespace_id, seq, content = self._noted.popleft()
+            known = slots.pop((namespace_id, seq), ())
+            slots[namespace_id, seq] = known if content in known else (*known, content)
+            if len(slots) > RECENT_MAX:
+                slots.popitem(last=False)
+        return slots
+
+
 class Subscription:
     """What one subscriber follows."""
 
@@ -295,6 +327,7 @@ class Subscription:
         self.not_carried: frozenset[NamespaceId] = frozenset()
         """Set by the driver before the first page."""
         self._wish = wish
+        self._no_blobs, self._later_blobs = wish.blobs is Blobs.NONE, wish.blobs is Blobs.LATER
         self._tokens = float(wish.max_rate)
         self._filled_at = float("-inf")
         self._awaited: OrderedDict[ContentId, None] = OrderedDict()
@@ -313,7 +346,9 @@ class Subscription:
         self._resting: OrderedDict[NamespaceId, int] = OrderedDict()
         """Positions of lanes without a place."""
         self._dirty: OrderedDict[NamespaceId, None] = OrderedDict()
-        self._recent: OrderedDict[tuple[NamespaceId, int], tuple[ContentId, ...]] = OrderedDict()
+        self._recent = _RecentSlots()
+        self._timed: dict[NamespaceId, LaneCursor] = {}
+        """Lanes that had a timer when they were last looked at."""
         self._late: deque[ContentId] = deque()
         self._refused: set[NamespaceId] = set()
         self._ends: dict[NamespaceId, int] = {}
@@ -379,7 +414,7 @@ class Subscription:
         else:
             self.follow(namespace_id, parent, self._behind(namespace_id))
 
-    def _give_place(self) -> None:
+    def _give_place(self) -> bool:
         """Give a waiting lane the place of an idle one; only while no page is being read."""
         idle = next(filter(self._is_idle, self._lanes.values()), None)
         if idle is not None:
@@ -388,6 +423,7 @@ class Subscription:
             namespace_id, parent = self._queued.popitem(last=False)
             self.follow(namespace_id, parent, self._behind(namespace_id))
             self._rest(idle.namespace_id, idle.position)
+        return idle is not None
 
     def _is_idle(self, lane: LaneCursor) -> bool:
         name = lane.namespace_id
@@ -441,7 +477,7 @@ class Subscription:
 
     def blob_came(self, content_id: ContentId) -> None:
         """The blob of a stored message has come."""
-        if self._wish.blobs is not Blobs.LATER:
+        if not self._later_blobs:
             return
         if content_id in self._awaited:
             if content_id not in self._late:  # read twice it would be told as late besides
@@ -481,6 +517,29 @@ class Subscription:
         if not self._dirty:
             # The lane whose gaps were read last may have become idle.
             return self._next_gap(limit) or self.next_read(now)
+        return self._next_lane(limit)
+
+    def next_reads(self, now: float, most: int) -> list[Read]:
+        """Return the pages of up to ``most`` lanes, to be read together.
+
+        Each is given to `page` or to `put_back` before the next `drain`.
+        """
+        for _ in range(min(len(self._queued), most - 1)):
+            if not self._give_place():
+                break
+        if (first := self.next_read(now)) is None:
+            return []
+        # A rate has been counted for one page.
+        more = 0 if first.limit else min(most - 1, len(self._dirty))
+        return [first, *(self._next_lane(0) for _ in range(more))]
+
+    def put_back(self, reads: Sequence[Read]) -> None:
+        """Have those of `next_reads` behind the first read next; there was no room for them."""
+        for read in reversed(reads):
+            self._dirty[read.namespace_id] = None
+            self._dirty.move_to_end(read.namespace_id, last=False)
+
+    def _next_lane(self, limit: int) -> Read:
         namespace_id, _ = self._dirty.popitem(last=False)
         lane = self._lanes[namespace_id]
         return Read(
@@ -513,13 +572,13 @@ class Subscription:
         """Tell what came into a told gap, each content once."""
         lane = self._lanes[read.namespace_id]
         for message in page.messages:
-            known = self._recent.get((message.namespace_id, message.seq))
+            known = self._recent.of(message.namespace_id, message.seq)
             if inside(lane.gaps, message.seq):
                 lane.gaps = without(lane.gaps, message.seq)
-            elif known is None or message.header.content_id in known:
+            elif not known or message.header.content_id in known:
                 continue
             self._say(message, lane.parent, late=True)
-            self._remember(message)
+            self._recent.add(message.header)
         if page.next_cursor:
             lane.late_read = replace(read, cursor=page.next_cursor, limit=0)
             return
@@ -546,18 +605,15 @@ class Subscription:
         self._filled_at = now
         return self._tokens < 1.0
 
-    def _wants(self, message: StoredMessage) -> bool:
-        senders = self._wish.senders
-        return not senders or message.header.sender_address in senders
-
     def _say(self, message: StoredMessage, parent: NamespaceId, *, late: bool = False) -> None:
         """Tell a message as it is wanted, if it is."""
-        if not self._wants(message):
+        senders = self._wish.senders
+        if senders and message.header.sender_address not in senders:
             return
         self._tokens -= 1.0
-        if self._wish.blobs is Blobs.NONE:
+        if self._no_blobs:
             message = replace(message, blob=None)
-        elif self._wish.blobs is Blobs.LATER and _lacks_something(message):
+        elif self._later_blobs and _lacks_something(message):
             self._await(message.header.content_id)
         self._out.append(Told(message, parent, late))
 
@@ -597,10 +653,8 @@ class Subscription:
                 self._lost_blobs += awaited
                 self._lost_late += not awaited
                 continue
-            told = message.header.content_id in self._recent.get(
-                (message.namespace_id, message.seq), ()
-            )
-            self._remember(message)
+            told = message.header.content_id in self._recent.of(message.namespace_id, message.seq)
+            self._recent.add(message.header)
             if message.header.content_id in self._awaited:
                 if message.blob is not None or message.sidecar_len:
                     if not _lacks_something(message):
@@ -646,7 +700,7 @@ class Subscription:
         if lane.partial and (not messages or messages[0].seq != lane.partial):
             lane.position, lane.partial = max(lane.position, lane.partial), 0
         for message in messages:
-            if message.seq > lane.position + 1 and not self._pass_gap(
+            if message.header.seq > lane.position + 1 and not self._pass_gap(
                 lane, message, floor, gone, now=now, now_ms=now_ms
             ):
                 return
@@ -694,7 +748,7 @@ class Subscription:
                 ))  # fmt: skip
                 continue
             self._say(message, lane.parent)
-            self._remember(message)
+            self._recent.add(message.header)
             lane.position, lane.before_ms = message.seq, message.timestamp
             lane.refused.clear()
             lane.waiting = lane.waits_until = None
@@ -705,12 +759,13 @@ class Subscription:
         if content in lane.refused or len(lane.refused) >= REFUSED_MAX:
             return
         lane.refused.add(content)
-        self._remember(message)
+        self._recent.add(message.header)
         self._out.append(told)
 
     def _wait(self, lane: LaneCursor, behind: StoredMessage, now: float, now_ms: int) -> None:
         """Tell what a lane waits for, once it has waited for ``gap_wait_ms``."""
         hole = (lane.position + 1, behind.seq - 1)
+        self._timed[lane.namespace_id] = lane
         if lane.waiting is not None and lane.waiting[0] == hole[0]:
             lane.waits_until = now + LOOK_S
             return
@@ -723,7 +778,12 @@ class Subscription:
 
     def wake_at(self) -> float | None:
         """Return when `wake` must be called, in monotonic seconds."""
-        lanes = self._lanes.values()
+        self._timed = {
+            name: lane
+            for name, lane in self._timed.items()
+            if (lane.waits_until, lane.settles_at) != (None, None) and self._lanes.get(name) is lane
+        }
+        lanes = self._timed.values()
         times = [lane.waits_until for lane in lanes if lane.waits_until is not None]
         times += [lane.settles_at for lane in lanes if lane.settles_at is not None]
         unread = self._dirty or self._late_lanes
@@ -733,7 +793,9 @@ class Subscription:
 
     def wake(self, now: float) -> None:
         """Read the lanes again whose gaps have waited long enough; tell what did not come."""
-        for namespace_id, lane in self._lanes.items():
+        for namespace_id, lane in self._timed.items():
+            if self._lanes.get(namespace_id) is not lane:  # it has given up its place
+                continue
             if lane.settles_at is not None and lane.settles_at <= now:
                 self._settle(lane, now)
             if lane.waits_until is not None and lane.waits_until <= now:
@@ -763,29 +825,23 @@ class Subscription:
         return lane.beyond or general
 
     def _tell(self, lane: LaneCursor, message: StoredMessage, *, whole: bool) -> None:
-        known = self._recent.get((message.namespace_id, message.seq), ())
-        if message.seq > lane.position or message.header.content_id not in known:
+        header = message.header
+        seq = header.seq
+        if seq > lane.position or header.content_id not in self._recent.of(
+            header.namespace_id, seq
+        ):
             self._say(message, lane.parent)
-            self._remember(message)
-        if whole:
-            lane.position, lane.partial = max(lane.position, message.seq), 0
-        else:
-            lane.partial = message.seq
-
-    def _remember(self, message: StoredMessage) -> None:
-        key = (message.namespace_id, message.seq)
-        known = self._recent.get(key, ())
-        if message.header.content_id not in known:
-            self._recent[key] = (*known, message.header.content_id)
-        self._recent.move_to_end(key)
-        if len(self._recent) > RECENT_MAX:
-            self._recent.popitem(last=False)
+            self._recent.add(header)
+        if not whole:
+            lane.partial = seq
+            return
+        lane.partial = 0
+        if seq > lane.position:  # noqa: PLR1730  max costs ten times as much, for each delivery
+            lane.position = seq
 
     def _is_late(self, namespace_id: NamespaceId, seq: int, content_id: ContentId) -> bool:
-        known = self._recent.get((namespace_id, seq))
-        if known is not None:
-            return content_id not in known and content_id not in self._late
-        return False
+        known = self._recent.of(namespace_id, seq)
+        return bool(known) and content_id not in known and content_id not in self._late
 
     def _pass_gap(
         self,
@@ -802,6 +858,7 @@ class Subscription:
             self._gap(lane, min(floor, behind.seq - 1), gone)
             if lane.position == behind.seq - 1:
                 return True
+        self._timed[lane.namespace_id] = lane
         if lane.waits_until is None:
             age_ms = min(max(0, now_ms - behind.received_at), self._gap_wait_ms)
             lane.waits_until = now + (self._gap_wait_ms - age_ms) / 1000

@@ -14,9 +14,9 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, cast
 
 import trio
 
@@ -26,7 +26,7 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import NAMED_MAX
 from luxrelay.errors import BusArgumentError, GatewayError, LuxRelayError
 from luxrelay.net.guarded import Faults
-from luxrelay.node.gateway.bounds import Bodies, Work
+from luxrelay.node.gateway.bounds import Bodies, SharedReads, Work
 from luxrelay.node.gateway.calls import (
     HttpCaller,
     OpenBody,
@@ -56,6 +56,7 @@ from luxrelay.node.gateway.sockets import (
     SLOW,
     SocketOverError,
     WebSocket,
+    framed,
 )
 from luxrelay.node.gateway.store_and_archive import StoreAndArchive
 from luxrelay.node.gateway.subscription import (
@@ -89,6 +90,24 @@ SHORT_BYTES: Final = 4096
 """Bytes of JSON that are read on the loop, which does nothing else meanwhile."""
 
 
+LANES_AT_ONCE: Final = 64
+"""Lanes read in one turn of a thread: a topic of many senders has a message or two in each."""
+_ROWS_MIN: Final = 8
+"""Room below which no further page is begun: it would cut a slot's candidates apart."""
+_Encoded = dict[tuple[object, ...], str | bytes]
+"""Messages as they are sent, by their form."""
+
+
+class _Stored(NamedTuple):
+    """A question to the store and its answer."""
+
+    query: NamespaceQuery
+    page: QueryPage
+    head: NamespaceHead
+    before: tuple[int, int] | None
+    """For an ordered view, the message before what is asked."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamParts:
     """What sessions share."""
@@ -106,6 +125,8 @@ class StreamParts:
     """Judges for ordered views; None gives none."""
     carries: Callable[[NamespaceId], bool] = lambda _: True
     """Whether the node takes what comes of a namespace; may wait for the disk."""
+    reads: SharedReads[tuple[list[_Stored], _Encoded]] = field(default_factory=SharedReads)
+    """Pages that are being read; the subscribers that share them encode each message once."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -485,8 +506,8 @@ class _Session:
                 await rates.patience(caller, Price.TURN)
                 heads = await self._parts.work.run(self._search)
                 subscription.searched(heads)
-            while (read := subscription.next_read(trio.current_time())) is not None:
-                await self._page(subscription, read)
+            while reads := subscription.next_reads(trio.current_time(), LANES_AT_ONCE):
+                await self._pages(subscription, reads)
             more = True
             while more and (wanted := subscription.next_late()):
                 await rates.patience(caller, Price.TURN)
@@ -496,19 +517,30 @@ class _Session:
             await self._send(subscription.drain())
             await self._sleep(subscription)
 
-    async def _page(self, subscription: Subscription, read: Read) -> None:
-        """Read a page and tell it; its subscriber pays for both, told or not."""
+    async def _pages(self, subscription: Subscription, reads: Sequence[Read]) -> None:
+        """Read pages of lanes and tell them; their subscriber pays for both, told or not."""
         rates, caller = self._parts.rates, self._request.caller
         bound = self._parts.config.subscription_page * Price.ROW
         await rates.patience(caller, bound)
-        query, held, head, before = await self._parts.work.run(partial(self._read, read))
-        page = await self._parts.holdings.replay(query, held, head)
-        page = page._replace(before=before)
-        subscription.page(read, page, trio.current_time(), self._parts.clock_ms())
+        # Who was told of a later message asks in another turn, so no shared page is stale (P94).
+        # Strangers have a queue of their own for a thread; nobody with a token waits in it.
+        key = tuple(reads), bool(caller.name), self._parts.feed.turns
+        own = partial(self._parts.work.run, partial(self._read_some, reads))
+        found, encoded = await self._parts.reads.get(key, own)
+        rows = done = 0
+        for read, stored in zip(reads, found, strict=False):
+            page = await self._parts.holdings.replay(stored.query, stored.page, stored.head)
+            if stored.before is not None:
+                page = page._replace(before=stored.before)
+            subscription.page(read, page, trio.current_time(), self._parts.clock_ms())
+            rows, done = rows + len(page.messages), done + 1
+            if page.unanswered or page.messages is not stored.page.messages:
+                break  # an archive's page is as large as all of these, and slow
+        subscription.put_back(reads[done:])
         tells = subscription.drain()
         # What the thread spent is measured (`Work`); this is for the loop.
-        rates.settle(caller, len(page.messages) * Price.ROW - bound)
-        await self._send(tells)
+        rates.settle(caller, rows * Price.ROW - bound)
+        await self._send(tells, encoded)
 
     def _search(self) -> list[LaneStart]:
         """Return what is there to follow now; a worker."""
@@ -529,27 +561,27 @@ class _Session:
         subscription.wake(trio.current_time())
         self._wake.set()
 
-    def _read(
-        self, read: Read
-    ) -> tuple[NamespaceQuery, QueryPage, NamespaceHead, tuple[int, int] | None]:
-        """Return a question to the store, its answer, and the head after it; a worker.
-
-        For an ordered view with the message before what is asked.
-        """
-        store = self._parts.store
-        query = NamespaceQuery(
-            namespace_id=read.namespace_id,
-            from_seq=read.after,
-            to_seq=read.to,
-            limit=min(read.limit or c.MAX_U64, self._parts.config.subscription_page),
-            max_bytes=READ_BYTES,
-            cursor=read.cursor,
-        )
-        page, head = read_lane(store, query, self._parts.clock_ms())
-        before = None
-        if read.ordered:
-            before = store.predecessor(read.namespace_id, read.after + 1)
-        return query, page, head, before
+    def _read_some(self, reads: Sequence[Read]) -> tuple[list[_Stored], _Encoded]:
+        """Return the first pages, which hold no more together than one may; a worker."""
+        store, now_ms, found = self._parts.store, self._parts.clock_ms(), list[_Stored]()
+        rows, size = self._parts.config.subscription_page, READ_BYTES
+        for read in reads:
+            query = NamespaceQuery(
+                namespace_id=read.namespace_id,
+                from_seq=read.after,
+                to_seq=read.to,
+                limit=min(read.limit or rows, rows),
+                max_bytes=size,
+                cursor=read.cursor,
+            )
+            page, head = read_lane(store, query, now_ms)
+            before = store.predecessor(read.namespace_id, read.after + 1) if read.ordered else None
+            found.append(_Stored(query, page, head, before))
+            rows -= len(page.messages)
+            size -= sum(len(each.header_bytes) + len(each.blob or b"") for each in page.messages)
+            if page.has_more or rows < _ROWS_MIN or size < READ_BYTES // 2:
+                break
+        return found, {}
 
     def _read_late(
         self, wanted: Sequence[ContentId]
@@ -558,13 +590,31 @@ class _Session:
         self._parts.store.mark_regressed(found)
         return found, missing
 
-    async def _send(self, tells: Sequence[Tell]) -> None:
+    async def _send(self, tells: Sequence[Tell], encoded: _Encoded | None = None) -> None:
         if tells:
-            shown = [self._shown(tell) for tell in tells]
+            shown = self._encode(tells, {} if encoded is None else encoded)
             rates, caller = self._parts.rates, self._request.caller
             rates.settle(caller, len(shown) * Price.ROW)
             rates.sent(caller, sum(map(len, shown)))
             await self._write(shown, tells)
+
+    def _encode(self, tells: Sequence[Tell], encoded: _Encoded) -> list[str | bytes]:
+        """Return events as they are sent; a message that ``encoded`` has is not encoded again."""
+        websocket, shown = isinstance(self._socket, WebSocket), []
+        for tell in tells:
+            key = None
+            if isinstance(tell, Told):
+                self._counters.messages += 1
+                self._counters.late += tell.late
+                message, marks = tell.message, (tell.parent, tell.late, tell.completes)
+                key = message.header_bytes, message.blob is None, marks, self._binary, websocket
+                if (known := encoded.get(key)) is not None:
+                    shown.append(known)
+                    continue
+            shown.append(framed(self._shown(tell)) if websocket else self._shown(tell))
+            if key is not None:
+                encoded[key] = shown[-1]
+        return shown
 
     async def _confirm(self, text: str, subscription: Subscription) -> None:
         del subscription
@@ -572,12 +622,11 @@ class _Session:
 
     async def _write(self, shown: Sequence[str | bytes], tells: Sequence[Tell]) -> None:
         del tells
-        await self._socket.send(shown)
+        assert isinstance(self._socket, WebSocket), "an event stream has its own"
+        await self._socket.send_framed(cast("Sequence[bytes]", shown))
 
     def _shown(self, tell: Tell) -> str | bytes:
         if isinstance(tell, Told):
-            self._counters.messages += 1
-            self._counters.late += tell.late
             marks = {"late": tell.late, "completes": tell.completes}
             if self._binary:
                 return message_bytes(tell.message, tell.parent, **marks)

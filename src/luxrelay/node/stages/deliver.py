@@ -66,9 +66,9 @@ PREVIEW_BYTES: Final = 160
 """Bytes of a blob that are remembered with them."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Note:
-    """A message was stored."""
+    """A message was stored; a value, not frozen for its cost."""
 
     namespace_id: NamespaceId
     parent: NamespaceId
@@ -80,7 +80,7 @@ class Note:
     """Nothing has come: peers name the lane up to ``seq``, and none delivered its end (P93)."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Glimpse:
     """A stored message as the dashboard shows it."""
 
@@ -135,6 +135,8 @@ class Feed:
         """The newest stored messages, oldest first."""
         self.stored_total = 0
         """Messages told of since the start."""
+        self.turns = 0
+        """Times that followers were told; a read that began in this turn has all that they know."""
         self.overflows = 0
         """Times that notes were dropped and every follower was told to look everywhere."""
 
@@ -227,6 +229,7 @@ class Feed:
             overflow, self._overflow = self._overflow, False
             self._asked = False
             followers = {ns: tuple(found) for ns, found in self._followers.items()}
+        self.turns += 1
         if overflow:
             for follower in {id(f): f for found in followers.values() for f in found}.values():
                 follower.look_everywhere()

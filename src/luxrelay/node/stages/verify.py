@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -35,7 +35,7 @@ from luxrelay.bus import (
     verify_header,
 )
 from luxrelay.bus.bound import verify_header_bound
-from luxrelay.bus.constants import SIDECAR_BYTES
+from luxrelay.bus.constants import MAX_U64, SIDECAR_BYTES
 from luxrelay.bus.finality import FinalityOracle
 from luxrelay.bus.registry import PolicyRecord, PolicySource
 from luxrelay.bus.semantics import (
@@ -54,9 +54,9 @@ from luxrelay.node.rates import NodeRates
 from luxrelay.store import RelayStore
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Candidate:
-    """A well-formed message that still has to be judged."""
+    """A well-formed message that still has to be judged; a value, not frozen for its cost."""
 
     header: MsgHeader
     """The decoded header; its bytes are the ones that arrived."""
@@ -143,6 +143,9 @@ SWAPPED_SIDECAR: Final = ignore(
     Code.SIDECAR_INVALID,
     "the same signed content is stored with another TFHE sidecar; the first one stays (H3)",
 )
+
+Before = tuple[int, int] | None
+"""Sequence and timestamp of the nearest message before a slot; None without one."""
 
 _GROUP_MIN: Final = 32
 """Fewer signatures than this are not worth a second thread."""
@@ -291,15 +294,18 @@ class Judge:
         # Nothing is written meanwhile, so a namespace of the group is looked up once.
         names = {candidate.header.namespace_id for candidate in candidates}
         reached = {name: self._known.contiguous_seq(name) for name in names}
-        if live:
-            contexts = [
-                self._context(each, now_ms, rates, reached, live=True) for each in candidates
-            ]
-        else:
-            contexts = list(self._history_contexts(candidates, now_ms, reached))
+        tops = {name: self._known.predecessor(name, MAX_U64) for name in names}
+        above = [_is_above(each.header, tops) for each in candidates]
+        contexts: list[ValidationContext] = []
+        # Neighbours of one lane under the same policies and behind one predecessor share a context.
+        for (_, before), run in groupby(
+            zip(candidates, above, strict=True), partial(self._alike, tops, live=live)
+        ):
+            alike = [candidate for candidate, _ in run]
+            contexts += [self._context(alike[0], now_ms, rates, reached, before)] * len(alike)
         verdicts = [
-            self._cheap(candidate, context, ordered)
-            for candidate, context in zip(candidates, contexts, strict=True)
+            self._cheap(candidate, context, ordered, new=new)
+            for candidate, context, new in zip(candidates, contexts, above, strict=True)
         ]
         # Signatures last and together: one costs more than all cheap rules, and a large group of
         # them is shared among threads. Rates are charged behind them, or a forger would spend a
@@ -341,15 +347,15 @@ class Judge:
                 waiting.setdefault(header.namespace_id, (header.seq, verdict))
             verdicts[index] = verdict
 
-    def _history_contexts(
-        self, candidates: Sequence[Candidate], now_ms: int, reached: Mapping[NamespaceId, int]
-    ) -> Iterator[ValidationContext]:
-        """Yield the context of each; neighbours of one lane under the same policies share one."""
-        for _, run in groupby(
-            candidates, lambda each: (each.header.namespace_id, each.parent, self._records(each))
-        ):
-            alike = list(run)
-            yield from [self._context(alike[0], now_ms, None, reached, live=False)] * len(alike)
+    def _alike(
+        self, tops: Mapping[NamespaceId, Before], entry: tuple[Candidate, bool], *, live: bool
+    ) -> tuple[tuple[object, ...], Before]:
+        """Return all that the context of a candidate depends on; history has no predecessor."""
+        candidate, above = entry
+        name, before = candidate.header.namespace_id, None
+        if live:
+            before = tops[name] if above else self._known.predecessor(name, candidate.header.seq)
+        return (name, candidate.parent, self._records(candidate), candidate.judged), before
 
     def _records(self, candidate: Candidate) -> tuple[PolicyRecord, ...]:
         if self._registry is None:
@@ -364,8 +370,7 @@ class Judge:
         now_ms: int,
         rates: NodeRates | None,
         reached: Mapping[NamespaceId, int],
-        *,
-        live: bool,
+        before: Before,
     ) -> ValidationContext:
         header, parent = candidate.header, candidate.parent
         policies = {record.policy_hash: record.policy for record in self._records(candidate)}
@@ -383,7 +388,6 @@ class Judge:
         finalized = 0
         if self._finality is not None:
             finalized = self._finality.finalized_seq(header.namespace_id)
-        before = self._known.predecessor(header.namespace_id, header.seq) if live else None
         before_seq, before_ms = before or (0, None)
         return ValidationContext(
             now_ms=now_ms,
@@ -403,7 +407,12 @@ class Judge:
         )
 
     def _cheap(
-        self, candidate: Candidate, context: ValidationContext, rules: Sequence[ContextRule]
+        self,
+        candidate: Candidate,
+        context: ValidationContext,
+        rules: Sequence[ContextRule],
+        *,
+        new: bool,
     ) -> Verdict:
         header, now_ms = candidate.header, context.now_ms
         verdict = check_context(header, context, rules)
@@ -412,7 +421,8 @@ class Judge:
         if header.tfhe_sidecar is not None and not self._signs_sidecars():
             return UNSIGNED_SIDECAR
         if (
-            self._known.has(header.content_id)
+            not new
+            and self._known.has(header.content_id)
             and not self._completes(candidate)
             and not self._is_swapped(header)
         ):
@@ -441,7 +451,7 @@ class Judge:
         """
         candidate = Candidate(header=header, blob=None, parent=parent)
         reached = {header.namespace_id: position}
-        context = self._context(candidate, header.timestamp, None, reached, live=False)
+        context = self._context(candidate, header.timestamp, None, reached, None)
         context = replace(context, predecessor_ms=before_ms, predecessor_seq=position)
         return check_context(header, context, VIEW_RULES)
 
@@ -551,6 +561,12 @@ class Judge:
         return verdict
 
 
+def _is_above(header: MsgHeader, tops: Mapping[NamespaceId, Before]) -> bool:
+    """Return True for a message above the newest of its lane: the store need not be asked."""
+    top = tops[header.namespace_id]
+    return top is not None and top[0] < header.seq < MAX_U64
+
+
 def _keep_order(
     candidates: Sequence[Candidate],
     contexts: Sequence[ValidationContext],
@@ -574,7 +590,7 @@ def _keep_order(
             header, context = candidates[index].header, contexts[index]
             if header.seq > slot[0]:
                 before = slot
-            if before[0] > context.predecessor_seq:
+            if before[0] > context.predecessor_seq and header.timestamp < before[1]:
                 context = replace(
                     context, predecessor_seq=before[0], predecessor_ms=before[1],
                     predecessor_final=before[0] <= context.finalized_seq,

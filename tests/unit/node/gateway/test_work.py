@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 
 import pytest
 import trio
+import trio.testing
 
 from luxrelay.errors import GatewayError
-from luxrelay.node.gateway.bounds import Work
+from luxrelay.node.gateway.bounds import SharedReads, Work
 from luxrelay.sync.cost import CostConfig, Payer
 from luxrelay.sync.rpc.metering import PAYER, SharedMeter
 
@@ -53,3 +55,31 @@ def test_what_fails_is_charged_as_well() -> None:
 
     trio.run(main)
     assert meter.stats().strangers_us >= 4_000
+
+
+@pytest.mark.parametrize("end", ["returns", "fails", "is cancelled"])
+def test_a_shared_read_ends_its_own_caller_alone(end: str) -> None:
+    """Who waited for it reads by itself then; an answer is not kept beyond its read (P94)."""
+    reads, made, got = SharedReads[int](), list[int](), list[int]()
+
+    async def read() -> int:
+        made.append(number := len(made) + 1)
+        await trio.sleep(2)
+        if number == 1 and end == "fails":
+            raise GatewayError("the node is busy")
+        return number
+
+    async def ask(patience_s: float) -> None:
+        with trio.move_on_after(patience_s), suppress(GatewayError):
+            got.append(await reads.get("page", read))
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, 1 if end == "is cancelled" else 9)
+            await trio.sleep(0.5)
+            nursery.start_soon(ask, 9)
+            nursery.start_soon(ask, 9)
+        await ask(9)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert got == ([1, 1, 1, 2] if end == "returns" else [2, 2, 3])
