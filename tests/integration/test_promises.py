@@ -310,7 +310,7 @@ def test_an_end_that_expired_at_the_peers_is_told_and_moves_no_position(
             with closing(subscribe(client, wanted, place=place, retry=NO_RETRY)) as events:
                 assert isinstance(next(events), Live)
                 peer.process.send_signal(signal.SIGCONT)
-                eventually(lambda: "none delivered them" in (node.folder / "log").read_text(), 60)
+                eventually(lambda: "this node lacks" in (node.folder / "log").read_text(), 60)
                 assert next(events) == Waiting(signer.namespace_id, 1, 3)
     finally:
         peer.process.send_signal(signal.SIGCONT)

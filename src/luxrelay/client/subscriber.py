@@ -91,7 +91,7 @@ def log_event(event: Event) -> None:
         case Gap(lane, first, last, reason):
             LOG.warning("gap in lane %s: %d to %d, %s", lane.hex()[:12], first, last, reason)
         case Waiting(lane, first, last):
-            words = "the relay lacks %d to %d of lane %s; its peers name them and did not deliver"
+            words = "the relay lacks %d to %d of lane %s, which its peers name"
             LOG.warning(words, first, last, lane.hex()[:12])
         case Beyond(lane, held, position, anew, file):
             words = (

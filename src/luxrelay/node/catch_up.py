@@ -66,6 +66,8 @@ PAUSE_FIRST_S: Final = 0.25
 """Between two attempts while publishers wait for the first one that a peer answers (P55)."""
 POSTPONED_MAX: Final = 65_536
 """Messages remembered that came before their time."""
+ENDS_PAUSE_MS: Final = 60_000
+"""Between two times that new ends of a topic's lanes are told (P93)."""
 RECONCILE_TRIES: Final = 3
 """Peers tried for one comparison: some are away, or do not know the stream."""
 BESIDE_BLOBS: Final = CatchUpConfig(few_blob_bytes=INLINE_BLOB_MAX)
@@ -259,7 +261,7 @@ class CatchUpLoop:
         that nobody sets, by which what they did is forgiven. Of messages that came before their
         time ``postponed_max`` are not asked for again until then; what is not kept is not asked for
         during ``declined_ms``, and ``without_max`` ranges of it are named in a comparison.
-        ``lacking`` is told the ends of lanes that peers name and none delivered (P93).
+        ``lacking`` is told the ends of lanes that peers name and this node lacks (P93).
         """
         self.blob_latency = LatencyHistogram()
         """How long blobs took that peers sent, milliseconds."""
@@ -269,6 +271,7 @@ class CatchUpLoop:
         self._blamed = blamed
         self._lacking = lacking
         self._ends: dict[NamespaceId | None, tuple[LaneEnd, ...]] = {}
+        self._ends_due_ms: dict[NamespaceId | None, int] = {}
         self._store = store
         self._doors = doors
         self._wanted = wanted
@@ -330,6 +333,7 @@ class CatchUpLoop:
             complete &= report.complete
             answered &= not (report.cancelled or all(peer.given_up for peer in report.peers))
             self._note(parent, report)
+        self._ends_due_ms = {each: self._ends_due_ms.get(each, 0) for each in self._parents()}
         self._ends = {each: self._ends.get(each, ()) for each in self._parents()}
         self._lacking([end for ends in self._ends.values() for end in ends])
         if answered:
@@ -657,11 +661,14 @@ class CatchUpLoop:
         # Gossip may have brought them since the catch-up read our heads.
         ends = tuple(e for e in report.ends if e.last > self._store.head(e.namespace_id).latest_seq)
         new = set(ends).difference(self._ends.get(parent, ()))
+        if new and self._steady_ms() < self._ends_due_ms.get(parent, 0):
+            return  # a peer may invent lanes without end; what is true is named again
         self._ends[parent] = ends
         if new:
+            self._ends_due_ms[parent] = self._steady_ms() + ENDS_PAUSE_MS
             log(
                 logging.WARNING,
-                "peers name the last messages of lanes, and none delivered them",
+                "peers name last messages of lanes that this node lacks",
                 namespace=_named(parent),
                 lanes=len(new),
                 messages=sum(end.last - end.first + 1 for end in new),

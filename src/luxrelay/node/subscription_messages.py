@@ -137,7 +137,7 @@ def take_note(subscription: Subscription, note: Note) -> None:
     if note.blob:
         subscription.blob_came(note.content_id)
     elif note.lacking:
-        subscription.lacks(note.namespace_id, note.seq)
+        subscription.lacks(note.namespace_id, note.seq - note.lacking + 1, note.seq)
     else:
         subscription.note(note.namespace_id, note.parent, note.seq, note.content_id)
 
@@ -230,8 +230,8 @@ class StoreFollowing:
                 lanes_max=config.lanes_max,
             )
             subscription.start(heads)
-            if begin != LATEST:
-                for note in self._feed.lacking_in(wanted.namespaces, lanes=wanted.lanes):
+            for note in self._feed.lacking_in(wanted.namespaces, lanes=wanted.lanes):
+                if begin != LATEST or note.namespace_id in wanted.positions:
                     take_note(subscription, note)
             while not ended.is_set():
                 if wanted.lanes and subscription.next_search():
@@ -282,6 +282,7 @@ class StoreFollowing:
             everywhere, some = notes.take(until - now)
             if everywhere:
                 subscription.look_everywhere()
+                some += self._feed.lacking_in(wanted.namespaces, lanes=wanted.lanes)  # in no store
             for note in some:
                 if wanted.lanes or note.namespace_id in wanted.namespaces:
                     take_note(subscription, note)

@@ -52,6 +52,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from itertools import chain, zip_longest
 from typing import Final
 
 from luxrelay.bus.header import NamespaceId
@@ -564,17 +565,26 @@ class CatchUp:
         return sum(lane.done for lane in self._lanes.values())
 
     def _ends(self) -> list[LaneEnd]:
-        """Return what peers name above all that we hold of a lane, the newest first."""
-        found: dict[NamespaceId, tuple[int, LaneEnd]] = {}
-        for peer in self._peers:
-            for name, head in () if peer.given_up in {_LYING, _REFUSED} else peer.heads.items():
-                own, lane = self._own.get(name), self._lanes.get(name)
-                held = max(own.latest_seq if own else 0, lane.proven if lane else 0)
-                if head.latest_seq > (found[name][1].last if name in found else held):
-                    parent = own.parent_id if own else head.parent_id
-                    end = LaneEnd(name, parent, held + 1, head.latest_seq)
-                    found[name] = head.latest_timestamp, end
-        return [end for _, end in sorted(found.values(), reverse=True)]
+        """Return what peers name above all that we hold of a lane.
+
+        Peers take turns, each with its newest first: one that invents lanes hides no other's.
+        """
+        heard = [peer for peer in self._peers if peer.given_up not in {_LYING, _REFUSED}]
+        found: dict[NamespaceId, LaneEnd] = {}
+        for end in chain.from_iterable(zip_longest(*map(self._ends_of, heard))):
+            if end is not None and end.last >= found.get(end.namespace_id, end).last:
+                found[end.namespace_id] = end
+        return list(found.values())
+
+    def _ends_of(self, peer: PeerRecord) -> list[LaneEnd]:
+        found = []
+        for name, head in peer.heads.items():
+            own, lane = self._own.get(name), self._lanes.get(name)
+            held = max(own.latest_seq if own else 0, lane.proven if lane else 0)
+            if head.latest_seq > held:
+                end = LaneEnd(name, (own or head).parent_id, held + 1, head.latest_seq)
+                found.append((head.latest_timestamp, end))
+        return [end for _, end in sorted(found, reverse=True)]
 
     def _disagreements(self) -> int:
         """Return in how many namespaces two peers name one latest sequence differently (P26)."""

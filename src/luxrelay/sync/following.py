@@ -144,7 +144,7 @@ class FollowedWaiting:
     """Sequences that the node lacks and the position does not pass.
 
     An ordered view goes no further without them. In any view: the end of a lane that the node's
-    peers name and did not deliver, mostly because it has expired there (P93).
+    peers name and that it did not get, mostly because it has expired there (P93).
     """
 
     namespace_id: NamespaceId

@@ -139,8 +139,8 @@ class CatchUpReport:
     seconds: float
     """From start to end, by the caller's clock."""
     ends: tuple[LaneEnd, ...] = ()
-    """What peers name and none delivered, mostly because it has expired there; the newest
-    ``holes_listed``."""
+    """What peers name and we lack, mostly because it has expired there; ``holes_listed`` lanes,
+    each peer's newest."""
     ends_unlisted: int = 0
     """Lanes with such an end beyond those."""
 

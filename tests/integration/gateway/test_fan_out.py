@@ -10,8 +10,18 @@ from typing import Any
 import pytest
 
 from luxrelay.bus import MsgHeader, SigningKey
-from luxrelay.client import NO_RETRY, Event, LaneSigner, Live, Message, Subscribe, subscribe
+from luxrelay.client import (
+    NO_RETRY,
+    Event,
+    LaneSigner,
+    Live,
+    Message,
+    Subscribe,
+    Waiting,
+    subscribe,
+)
 from luxrelay.node.gateway.websocket import LANES_AT_ONCE
+from luxrelay.sync.report import LaneEnd
 
 from .conftest import PARENT, Stand, now_ms
 
@@ -61,3 +71,13 @@ def test_live_is_told_behind_every_lane_of_a_replay(stand: Stand) -> None:
     assert all(isinstance(each, Message) for each in told)
     assert isinstance(last, Live)
     assert {last.positions[signer.namespace_id] for signer in signers} == {9}
+
+
+def test_an_end_is_told_although_its_note_was_dropped(stand: Stand) -> None:
+    """Reading every lane again does not find it: it stands in no store (P93)."""
+    lane = LaneSigner(SigningKey.generate(), PARENT).namespace_id
+    with ExitStack() as stack:
+        events = live(stack, stand, "held")
+        stand.feed._pending_max = 0
+        stand.feed.lacking([LaneEnd(lane, PARENT, 1, 3)])
+        assert (next(events), stand.feed.overflows) == (Waiting(lane, 1, 3), 1)

@@ -379,8 +379,12 @@ def test_a_missing_blob_is_asked_for_after_a_restart(
     commitment = message.header.blob_commitment
     harbour.eventually(lambda: node.store.get_blob(commitment) == b"a large payload")
     harbour.eventually(lambda: not node.loop.view()["fetching"] and not len(node.wanted))
-    node.loop.fetch_blobs()  # counts what came since
-    assert node.loop.totals()["blobs"] == 1
+
+    def counted() -> int:
+        node.loop.fetch_blobs()  # counts what came since; the fetcher tells it last
+        return node.loop.totals()["blobs"]
+
+    harbour.eventually(lambda: counted() == 1)
 
 
 def test_blobs_that_made_room_do_not_come_back_with_a_restart(
@@ -512,3 +516,21 @@ def test_no_message_moves_once_unequal_relays_have_converged(
     assert converged
     assert pages_after(3) == converged, bounds
     assert node.loop.totals()["failures"] == 0
+
+
+def test_new_ends_of_lanes_are_told_once_a_minute(
+    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A peer may name more and more that it does not deliver (P93)."""
+    sender = Sender()
+    theirs = harbour.store([sender.message(1, ahead_ms=60_000)])
+    nodes.append(node := OwnNode(tmp_path / "own", [harbour.serve(theirs, now_ms=NOW)]))
+
+    def lines_after(steady_ms: int, seq: int) -> int:
+        theirs.put_many([sender.message(seq, ahead_ms=60_000)], NOW)
+        node.steady_ms = lambda: steady_ms
+        node.loop.once()
+        node.loop.once()
+        return caplog.text.count("this node lacks")
+
+    assert [lines_after(*each) for each in ((0, 2), (59_999, 3), (60_000, 4))] == [1, 1, 2]

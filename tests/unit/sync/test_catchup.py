@@ -772,3 +772,14 @@ def test_what_is_put_off_is_asked_of_others_and_nothing_is_skipped_over_it() -> 
         assert sum(span.size for _, span in report.holes_left) == left
         assert not report.skipped
         assert report.complete == (not left)
+
+
+def test_a_peer_that_invents_lanes_hides_no_end_that_another_names() -> None:
+    """Nothing can be asked of a lane without messages, so the liar is never found out (P93)."""
+    play = Play("liar", "honest", config=replace(CONFIG, holes_listed=4))
+    play.start(head(3))
+    invented = [replace(head(9, lane=n, earliest=0), latest_timestamp=2**60) for n in range(1, 9)]
+    play.list(liar=invented, honest=[head(5, earliest=0)])
+    report = play.machine.report()
+    assert (ns(), PARENT, 4, 5) in report.ends
+    assert (len(report.ends), report.ends_unlisted, report.skipped) == (4, 5, ())

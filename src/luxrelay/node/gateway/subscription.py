@@ -351,8 +351,8 @@ class Subscription:
         """Lanes that had a timer when they were last looked at."""
         self._late: deque[ContentId] = deque()
         self._refused: set[NamespaceId] = set()
-        self._ends: dict[NamespaceId, int] = {}
-        """The last sequences that peers name, of lanes that may lack them; not told yet."""
+        self._ends: dict[NamespaceId, tuple[int, int]] = {}
+        """First and last sequence that only peers name, by lane; not told yet."""
         self._told_refused = 0
         self._lost_late = 0
         self._searching = False
@@ -419,6 +419,7 @@ class Subscription:
         idle = next(filter(self._is_idle, self._lanes.values()), None)
         if idle is not None:
             del self._lanes[idle.namespace_id]
+            self._timed.pop(idle.namespace_id, None)
             self._lost_late += sum(last - first + 1 for first, last in idle.gaps)
             namespace_id, parent = self._queued.popitem(last=False)
             self.follow(namespace_id, parent, self._behind(namespace_id))
@@ -449,21 +450,22 @@ class Subscription:
             else:
                 self._lost_late += 1
 
-    def lacks(self, namespace_id: NamespaceId, last: int) -> None:
-        """Peers name a lane up to ``last``, and none of them delivered its end."""
-        if namespace_id in self._ends or len(self._ends) < self._lanes_max:
-            self._ends[namespace_id] = last
+    def lacks(self, namespace_id: NamespaceId, first: int, last: int) -> None:
+        """Peers name these sequences at the end of a lane, and the node has not got them."""
+        known = namespace_id in self._lanes or namespace_id in self._ends
+        if known or len(self._ends) < self._lanes_max:
+            self._ends[namespace_id] = first, last
         elif len(self._refused) < self._lanes_max:
             self._refused.add(namespace_id)
 
     def _tell_ends(self) -> None:
         """Tell what lanes lack at their ends, of those that are read as far as the store goes."""
-        for name, last in list(self._ends.items()):
+        for name, (first, last) in list(self._ends.items()):
             lane = self._lanes.get(name)
             if name in self._dirty or name in self._queued or (lane and lane.waits_until):
                 continue
             del self._ends[name]
-            position = self._behind(name) if lane is None else lane.position
+            position = max(self._behind(name), first - 1) if lane is None else lane.position
             if last > position:
                 self._out.append(TellWaiting(name, position + 1, last))
 
@@ -781,7 +783,7 @@ class Subscription:
         self._timed = {
             name: lane
             for name, lane in self._timed.items()
-            if (lane.waits_until, lane.settles_at) != (None, None) and self._lanes.get(name) is lane
+            if (lane.waits_until, lane.settles_at) != (None, None)
         }
         lanes = self._timed.values()
         times = [lane.waits_until for lane in lanes if lane.waits_until is not None]
@@ -794,8 +796,6 @@ class Subscription:
     def wake(self, now: float) -> None:
         """Read the lanes again whose gaps have waited long enough; tell what did not come."""
         for namespace_id, lane in self._timed.items():
-            if self._lanes.get(namespace_id) is not lane:  # it has given up its place
-                continue
             if lane.settles_at is not None and lane.settles_at <= now:
                 self._settle(lane, now)
             if lane.waits_until is not None and lane.waits_until <= now:

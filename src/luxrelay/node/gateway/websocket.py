@@ -370,6 +370,8 @@ class _Session:
         """Learn that notes were dropped."""
         if self._subscription is not None:
             self._subscription.look_everywhere()
+            for note in self._parts.feed.lacking_in(self._followed, lanes=self._lanes):
+                take_note(self._subscription, note)  # these stand in no store
             self._wake.set()
 
     # What the client asks.
@@ -457,9 +459,9 @@ class _Session:
         self._parts.feed.follow(self._followed, self)
         subscription.not_carried, heads = await self._parts.work.run(partial(self._begin, wanted))
         subscription.start(heads)
-        earlier = [each for each, after in wanted.namespaces.items() if after != LATEST]
-        for note in self._parts.feed.lacking_in(earlier, lanes=wanted.lanes):
-            take_note(subscription, note)
+        for note in self._parts.feed.lacking_in(self._followed, lanes=self._lanes):
+            if LATEST not in wanted.namespaces.values() or note.namespace_id in wanted.positions:
+                take_note(subscription, note)
         self._counters.subscriptions += 1
         self._subscribed()
         shown = {hex_text(each): after for each, after in subscription.positions.items()}

@@ -76,8 +76,8 @@ class Note:
     content_id: ContentId
     blob: bool = False
     """Not the message has come, which was stored before, but its blob."""
-    lacking: bool = False
-    """Nothing has come: peers name the lane up to ``seq``, and none delivered its end (P93)."""
+    lacking: int = 0
+    """Nothing has come: peers name so many sequences up to ``seq`` that the node lacks (P93)."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -166,7 +166,7 @@ class Feed:
                 parent=end.parent,
                 seq=end.last,
                 content_id=ContentId(b""),
-                lacking=True,
+                lacking=end.last - end.first + 1,
             )
             for end in ends
         }
@@ -175,7 +175,7 @@ class Feed:
         self._note([note for lane, note in notes.items() if before.get(lane) != note])
 
     def lacking_in(self, namespaces: Collection[NamespaceId], *, lanes: bool) -> list[Note]:
-        """Return those of some namespaces, for a follower that begins."""
+        """Return those of some namespaces, for a follower that begins or has missed notes."""
         followed = set(namespaces)
         with self._lock:
             notes = self._lacking.values()

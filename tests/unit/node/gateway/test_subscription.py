@@ -786,3 +786,16 @@ def test_lanes_take_turns_at_one_place() -> None:
             shelf.put(header)
             place.note(header.namespace_id, parent, header.seq, header.content_id)
         assert seqs(shelf.serve(place, 0.0, 0)) == [index + 1] * 2
+
+
+def test_an_end_that_only_peers_name_is_told_behind_what_is_held() -> None:
+    """Once, and as far as it is lacking by then; the position stays (P93)."""
+    shelf, place = Shelf(), subscription(LANE, lanes_max=1)
+    for header in LINE[:3]:
+        shelf.put(header)
+    place.lacks(OTHER, 11, 12)
+    place.lacks(LANE, 3, 5)
+    told = shelf.serve(place, 0.0, 0)
+    assert told[3:] == [TellWaiting(OTHER, 11, 12), TellWaiting(LANE, 4, 5), TellLive({LANE: 3})]
+    place.lacks(LANE, 2, 3)
+    assert shelf.serve(place, 0.0, 0) == []
