@@ -501,9 +501,7 @@ class SubscribeEvent(_message.Message):
         """in an ordered view"""
 
     @_builtins.property
-    def waiting(self) -> Global___FollowedWaiting:
-        """in an ordered view"""
-
+    def waiting(self) -> Global___FollowedWaiting: ...
     def __init__(
         self,
         *,
@@ -721,7 +719,7 @@ Global___FollowedRefused: _TypeAlias = FollowedRefused  # noqa: Y015
 
 @_typing.final
 class FollowedWaiting(_message.Message):
-    """the view goes no further without them"""
+    """the node lacks them, and the position stays"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
