@@ -34,8 +34,8 @@ PARTS = {
     "archive-growth": ("archive_growth",),
 }
 """Each part's programs."""
-ON_REQUEST = {"archive-spark", "archive-growth"}
-"""Parts that are measured only when they are named: minutes of Spark."""
+ON_REQUEST = {"archive-spark", "archive-growth", "whole"}
+"""Parts that are measured only when they are named: each takes ten minutes or more."""
 FLOOR = 0.7
 """Share of its aim below which a ratio is a failure: machines differ by less than that."""
 TIMEOUT_S = 2_400

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import statistics
 import sys
 import tempfile
@@ -87,15 +88,17 @@ class Network:
 
 @contextmanager
 def network(size: int, topics: Sequence[str] = (TOPIC,), stored: int = 0) -> Iterator[Network]:
-    """Yield relays that all know each other, each with so many older messages."""
+    """Yield relays that all know each other, with the same older messages."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="luxrelay-bench-")))
+        if stored:
+            fill(folder / "older", stored)
         relays, places, tokens = [], list[Runtime](), []
         for number in range(size):
             relay = Relay(folder / str(number), [place.gossip[0] for place in places], topics)
+            (data := DataFolder(relay.folder / "data")).identity()
             if stored:
-                fill(relay.folder, stored)
-            DataFolder(relay.folder / "data").identity()
+                shutil.copytree(DataFolder(folder / "older" / "data").store, data.store)
             file, holders = (
                 TokenFile(relay.folder / "data", CROWD),
                 CROWD if number == size - 1 else 1,

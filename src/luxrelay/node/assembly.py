@@ -158,8 +158,7 @@ def assemble(
         LuxRelayError: a file that the configuration names cannot be read.
 
     """
-    carried = _carried(config, store, policies)
-    guards = make_guards(config, store)
+    carried, guards = _carried(config, store, policies), make_guards(config, store)
     judge = judge_of(config, store, policies, guards)
     net_config, meter, spread = net_config_of(config), meter_of(config), LoopSpread()
     host = _host(config, identity, net_config, meter)
