@@ -135,34 +135,33 @@ def test_messages_of_tiny_ranges_cost_their_sender_its_budget(
 @pytest.mark.trial
 def test_calls_of_every_kind_are_paid_from_one_budget(metered: NodeProcess) -> None:
     """What pages cost over HTTP is missing at the sync port: one address, one meter."""
+    # A call is then earned in more than a second, which no busy machine takes for one.
+    metered.sections["sync"] |= {"stranger_ms_per_s": 1}
     place = metered.start()
-    host = str(place.gateway)
-    line = http.client.HTTPConnection(host, timeout=30)
-    refused = None
-    for _ in range(5_000):
-        line.request("GET", "/v1/status")
-        answer = line.getresponse()
-        text = answer.read()
-        if answer.status == 429:
-            refused = answer, text
-            break
-    line.close()
-    assert refused is not None
-    assert refused[0].headers["Retry-After"]
-    assert b"ask again in" in refused[1]
-
+    head = pb.NamespaceHeadRequest(namespace_id=bytes(20))
     with grpc.insecure_channel(place.sync) as channel:
         stub = RelaySyncStub(channel)
+        stub.GetNamespaceHead(head, timeout=30)
+        line = http.client.HTTPConnection(str(place.gateway), timeout=30)
+        for _ in range(5_000):
+            line.request("GET", "/v1/status")
+            answer = line.getresponse()
+            text = answer.read()
+            if answer.status == 429:
+                break
+        line.close()
+        assert answer.status == 429
+        assert answer.headers["Retry-After"]
+        assert b"ask again in" in text
+
+        waited = metric(place.http, "luxrelay_cost_waited_total")
         codes = set()
-        for _ in range(200):
+        for _ in range(4):  # a budget of the sync port's own would pay for a hundred
             try:
-                stub.GetNamespaceHead(pb.NamespaceHeadRequest(namespace_id=bytes(20)), timeout=30)
+                stub.GetNamespaceHead(head, timeout=30)
             except grpc.RpcError as error:
                 codes.add(error.code())
-                break
-            if metric(place.http, "luxrelay_cost_waited_total"):
-                break
-    waited = metric(place.http, "luxrelay_cost_waited_total")
+    waited = metric(place.http, "luxrelay_cost_waited_total") - waited
     assert waited or codes == {grpc.StatusCode.RESOURCE_EXHAUSTED}
 
 

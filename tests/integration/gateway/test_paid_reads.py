@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,13 +29,12 @@ UPGRADE = HEAD.replace(b"status", b"stream") + (
 )
 
 
-def unread(port: int) -> int:
-    """Return the bytes that a listener of this machine has not read from a client's port."""
-    for row in Path("/proc/net/tcp").read_text().splitlines()[1:]:
-        _, _, remote, _, queues, *_ = row.split()
-        if int(remote.rpartition(":")[2], 16) == port:
-            return int(queues.partition(":")[2], 16)
-    raise AssertionError(port)
+def all_read(line: socket.socket) -> bool:
+    """Whether a listener of this machine is seen to have read all that a client sent."""
+    host, port = line.getsockname()
+    client = f"{int.from_bytes(socket.inet_aton(host), sys.byteorder):08X}:{port:04X}"
+    # The table is no snapshot: while other sockets come and go, a row may be missing from it.
+    return f" {client} 01 00000000:00000000 " in Path("/proc/net/tcp").read_text()
 
 
 @contextlib.contextmanager
@@ -74,18 +74,17 @@ def test_each_read_of_a_tiny_piece_is_charged(
         node.sections["gateway"] |= keys
     place = node.start()
     with connected(str(place.gateway)) as line:
-        port = line.getsockname()[1]
         if door == "WebSocket":
             line.sendall(UPGRADE)
             assert line.recv(4096).startswith(b"HTTP/1.1 101")
             line.sendall(b"\x81\xff" + (1 << 20).to_bytes(8) + bytes(4))
         elif door == "head":
             line.sendall(HEAD + b"X: ")
-        eventually(lambda: not unread(port))
+        eventually(lambda: all_read(line))
         before = charged_us(place.http)
         for piece in (hello() if door == "TLS" else bytes(b"x" * PIECES))[:PIECES]:
             line.sendall(bytes([piece]))
-            eventually(lambda: not unread(port))
+            eventually(lambda: all_read(line))
     eventually(lambda: charged_us(place.http) - before >= PIECES * Price.READ, 30)
 
 
