@@ -1,15 +1,17 @@
 """Measure two trees of this project one after the other, and how their results compare.
 
-Each program of a part is run by turns in both trees, ``--times`` times each, with this interpreter.
-Of each result the best run counts, because a neighbour can only slow one down. A line of Markdown
-tells both and this tree over the other, higher is better; exit code 1 when one is below
-``--floor``.
+Each program of a part is run in pairs, once in each tree and each tree first in turn, with this
+interpreter: ``--times`` pairs, and further ones until it has had ``--seconds``. Of each result the
+median of the pairs' ratios counts. The best run of each tree would not do: a shared machine is at
+times twice as fast, and which tree meets such a time is luck. A line of Markdown tells the medians,
+this tree over the other (higher is better) and the range of the pairs. Results below ``--floor``
+are named; exit code 1 when a part is, by the geometric mean of its speeds.
 
 With ``--cpu`` the programs measure the CPU time of their own process in place of the clock: other
 work on the machine hardly changes it, but waits for a disk and other processes are not seen.
 
-Usage: ``python bench/compare.py OTHER_TREE [PART ...] [--times 3] [--floor 0.95] [--cpu]``; parts
-as in `measure`.
+Usage: ``python bench/compare.py OTHER_TREE [PART ...] [--times 5] [--seconds 0] [--floor 0.95]
+[--cpu]``; parts as in `measure`.
 """
 
 from __future__ import annotations
@@ -19,9 +21,10 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from statistics import geometric_mean
+from statistics import geometric_mean, median
 
 from measure import PARTS, TIMEOUT_S
 
@@ -62,61 +65,56 @@ def is_rate(unit: str) -> bool:
     return unit.endswith(("/s", "/CPU s")) or unit == "share"
 
 
-def better(one: tuple[float, str], other: tuple[float, str]) -> tuple[float, str]:
-    """Return the better of two results of one name."""
-    return max(one, other) if is_rate(one[1]) else min(one, other)
-
-
-def best(runs: Sequence[Results]) -> Results:
-    """Return the best of each result."""
-    found: Results = {}
-    for each in runs:
-        for name, result in each.items():
-            found[name] = better(found.get(name, result), result)
+def pairs(other: Path, program: str, options: argparse.Namespace) -> list[tuple[Results, Results]]:
+    """Return the results of the other tree and of this one, pair by pair."""
+    found, until = list[tuple[Results, Results]](), time.monotonic() + options.seconds
+    while len(found) < options.times or time.monotonic() < until:
+        order = (HERE, other) if len(found) % 2 else (other, HERE)
+        ran = {tree: run(tree, program, cpu=options.cpu) for tree in order}
+        found.append((ran[other], ran[HERE]))
     return found
 
 
+def compared(runs: Sequence[tuple[Results, Results]]) -> Iterator[tuple[str, str, float, str]]:
+    """Yield name, unit, ratio and the cells of a line for each result that both trees have."""
+    for name, (_, unit) in runs[0][0].items():
+        both = [(a[name][0], b[name][0]) for a, b in runs if name in a and name in b]
+        if both:
+            parts = [(ours, theirs) if is_rate(unit) else (theirs, ours) for theirs, ours in both]
+            ratios = [above / below if below else 1.0 for above, below in parts]
+            theirs, ours = map(median, zip(*both, strict=True))
+            spread = f"{min(ratios):.2f} to {max(ratios):.2f} in {len(ratios)}"
+            ratio = median(ratios)
+            yield name, unit, ratio, f"{theirs:,.4g} | {ours:,.4g} | {ratio:.2f} | {spread}"
+
+
 def main() -> int:
-    """Measure and print; return 1 when a result is below the floor."""
+    """Measure and print; return 1 when a part is below the floor."""
     parser = argparse.ArgumentParser(description="results of two trees beside each other")
     parser.add_argument("other", type=Path, help="the other tree, with a bench folder of its own")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
-    parser.add_argument("--times", type=int, default=3, help="runs of each program in each tree")
+    parser.add_argument("--times", type=int, default=5, help="least pairs of runs of a program")
+    parser.add_argument("--seconds", type=float, default=0, help="least time of a program's pairs")
     parser.add_argument("--floor", type=float, default=0.95)
     parser.add_argument("--cpu", action="store_true", help="CPU time in place of the clock")
     options = parser.parse_args()
     unknown = sorted(set(options.parts) - set(PARTS))
     if unknown:
         parser.error(f"no part {unknown[0]!r}; there are {', '.join(PARTS)}")
-    below = []
-    print("| result | unit | other | here | here / other |\n|---|---|---|---|---|", flush=True)
+    failed = False
+    print("| result | unit | other | here | here / other | pairs |\n|---|---|---|---|---|---|")
     for part in options.parts or PARTS:
-        ratios = []
+        speeds = []
         for program in PARTS[part]:
-            turns = [
-                (run(options.other, program, cpu=options.cpu), run(HERE, program, cpu=options.cpu))
-                for _ in range(options.times)
-            ]
-            theirs, ours = best([each for each, _ in turns]), best([each for _, each in turns])
-            for name, (value, unit) in theirs.items():
-                if name not in ours:
-                    continue
-                mine = ours[name][0]
-                above, below_it = (mine, value) if is_rate(unit) else (value, mine)
-                ratio = above / below_it if below_it else 1.0
-                print(
-                    f"| {part}: {name} | {unit} | {value:,.4g} | {mine:,.4g} | {ratio:.2f} |",
-                    flush=True,
-                )
-                if unit not in SIZES:
-                    ratios.append(ratio)
+            for name, unit, ratio, cells in compared(pairs(options.other, program, options)):
+                print(f"| {part}: {name} | {unit} | {cells} |", flush=True)
+                speeds += [] if unit in SIZES else [ratio]
                 if ratio < options.floor:
-                    below.append(f"{part}: {name} {ratio:.2f}")
-        mean = geometric_mean(ratios) if ratios and min(ratios) > 0 else 0.0
-        print(f"| **{part}**: geometric mean of {len(ratios)} speeds | | | | {mean:.2f} |")
-    for each in below:
-        print("below the floor:", each, file=sys.stderr)
-    return 1 if below else 0
+                    print(f"below the floor: {part}: {name} {ratio:.2f}", file=sys.stderr)
+        mean = geometric_mean(speeds) if speeds and min(speeds) > 0 else 0.0
+        print(f"| **{part}**: geometric mean of {len(speeds)} speeds | | | | {mean:.3f} | |")
+        failed |= mean < options.floor
+    return int(failed)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Two trees are compared by the best of their runs, each result by its own direction."""
+"""Two trees are compared pair by pair, each result by its own direction."""
 
 from __future__ import annotations
 
@@ -48,13 +48,18 @@ def test_a_result_below_the_floor_is_named(
     monkeypatch.setattr(compare, "PARTS", {"store": ("store", "nothing")})
 
     monkeypatch.setattr(sys, "argv", ["compare", str(other), "store", "--times", "1"])
-    assert compare.main() == 1
+    assert compare.main() == 0  # the part as a whole is faster
     said = capsys.readouterr()
     assert "| store: puts | puts/s | 100 | 90 | 0.90 |" in said.out
     assert "| store: p99 | ms | 10 | 5 | 2.00 |" in said.out
     assert said.err == "below the floor: store: puts 0.90\n"
 
-    monkeypatch.setattr(sys, "argv", ["compare", str(other), "--times", "1", "--floor", "0.9"])
-    assert compare.main() == 0
-    assert compare.best([{"a": (1.0, "x/s")}, {"a": (2.0, "x/s")}]) == {"a": (2.0, "x/s")}
-    assert compare.best([{"a": (1.0, "ms")}, {"a": (2.0, "ms")}]) == {"a": (1.0, "ms")}
+    monkeypatch.setattr(sys, "argv", ["compare", str(other), "--times", "1", "--floor", "1.35"])
+    assert compare.main() == 1
+
+
+def test_one_lucky_run_decides_nothing(compare: ModuleType) -> None:
+    """The median of the pairs counts, and their range is told."""
+    runs = [({"a": (x, "x/s")}, {"a": (y, "x/s")}) for x, y in ((10, 9), (20, 10), (10, 11))]
+
+    assert [*compare.compared(runs)] == [("a", "x/s", 0.9, "10 | 10 | 0.90 | 0.50 to 1.10 in 3")]
