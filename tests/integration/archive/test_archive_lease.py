@@ -23,6 +23,7 @@ from luxrelay.archive.tables import root
 from luxrelay.archive.tables.commits import append
 from luxrelay.archive.tables.delta import all_rows, prepare_tables
 from luxrelay.archive.tables.folder import LOCK, open_folder, writing
+from luxrelay.archive.tables.lease import TERM_MAX_S, LeaseState, leased
 from luxrelay.archive.tables.root import S3Path, locate, write_whole
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveError
@@ -103,6 +104,25 @@ def test_a_writer_that_was_paused_commits_nothing(spark: ArchiveSession, s3: Obj
                 append(rows, paused, TOPICS)
             append(rows, folder, TOPICS)
     assert len(all_rows(folder, TOPICS)) == 1
+
+
+def test_a_lease_is_watched_for_its_holder_s_whole_term(s3: ObjectStore) -> None:
+    """A renewal at the last moment keeps it; without one it is taken, and no sooner."""
+    path, waited = locate(s3.root()) / LOCK, list[float]()
+    assert isinstance(path, S3Path)
+    theirs = LeaseState(epoch=7, holder="another", term_s=TERM_MAX_S)
+    tag = path.put_if(theirs.encode(), None)
+
+    def renewed_late(seconds: float) -> None:
+        waited.append(seconds)
+        if sum(waited) >= TERM_MAX_S:
+            path.put_if(replace(theirs, renewals=1).encode(), tag)
+
+    with pytest.raises(ArchiveError, match="another, epoch 7"), leased(path, wait=renewed_late):
+        pass
+    waited.clear()
+    with leased(path, wait=waited.append) as epoch:
+        assert (epoch, sum(waited)) == (8, TERM_MAX_S)
 
 
 def test_a_server_that_ignores_conditions_is_refused(

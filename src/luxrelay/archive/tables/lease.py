@@ -21,7 +21,7 @@ import socket
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Final
@@ -56,8 +56,12 @@ class LeaseState:
 
 
 @contextmanager
-def leased(path: S3Path) -> Iterator[int]:
+def leased(path: S3Path, *, wait: Callable[[float], object] = time.sleep) -> Iterator[int]:
     """Hold the lease at ``path`` and yield its epoch.
+
+    Args:
+        path: The object.
+        wait: Lets at least so many seconds pass, while another holder is watched.
 
     Raises:
         ArchiveError: ``archive.busy``: its holder lives; ``archive.foreign``: the object is no
@@ -65,7 +69,7 @@ def leased(path: S3Path) -> Iterator[int]:
         OSError: the object store fails.
 
     """
-    state, tag = _acquire(path, _term_s())
+    state, tag = _acquire(path, _term_s(), wait)
     ended = threading.Event()
     keeper = threading.Thread(
         target=_keep, args=(path, state, tag, ended), name="luxrelay-lease", daemon=True
@@ -120,11 +124,13 @@ def _read(path: S3Path) -> tuple[LeaseState, str | None]:
     )
 
 
-def _acquire(path: S3Path, term_s: int) -> tuple[LeaseState, str]:
+def _acquire(path: S3Path, term_s: int, wait: Callable[[float], object]) -> tuple[LeaseState, str]:
     found, tag = _read(path)
-    until = time.monotonic() + found.term_s
-    while found.holder and time.monotonic() < until:
-        time.sleep(found.term_s / _LOOKS)
+    # Waits are counted, not the time: a server that answers late would use up the term unwatched.
+    for _ in range(_LOOKS):
+        if not found.holder:
+            break
+        wait(found.term_s / _LOOKS)
         found, later = _read(path)
         if found.holder and later != tag:
             raise _busy(path, found)
