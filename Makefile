@@ -186,8 +186,8 @@ strangers: $(STAMPS)/packages  ## what an address without a token costs a node, 
 	$(BIN)/python bench/cost_of_strangers.py --judge --seconds $(STRANGERS_S)
 
 .PHONY: netlab
-netlab: $(STAMPS)/packages  ## real nodes in network namespaces over links that are slow, lossy and cut; needs root; SCENARIO="calm flap" for some; build/netlab/report.md
-	$(BIN)/python bench/lab.py $(SCENARIO)
+netlab: $(STAMPS)/packages  ## real nodes in network namespaces over links that are slow, lossy and cut; needs root; SCENARIO="calm flap" for some, ARGS="--jobs 2" for two at a time; build/netlab/report.md
+	$(BIN)/python bench/lab.py $(ARGS) $(SCENARIO)
 
 .PHONY: netlab-short
 netlab-short: $(STAMPS)/packages  ## the same below five minutes: calm, a loss, a cut, catching up over a slow link

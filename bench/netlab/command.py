@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import argparse
 import json
+import multiprocessing
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -40,7 +42,10 @@ def main(words: Sequence[str]) -> int:
         "--publish", action="store_true", help="write the last report into the documentation"
     )
     parser.add_argument("--out", type=Path, default=OUT, help="folder of report and nodes")
+    parser.add_argument("--jobs", type=int, default=1, help="scenarios at a time, a core each")
     asked = parser.parse_args(words)
+    if asked.jobs < 1:
+        parser.error("--jobs is 1 or more")
     if asked.list:
         for name in scenario.names():
             print(f"{name:20} {scenario.load_scenario(name).sentence}")
@@ -61,25 +66,42 @@ def main(words: Sequence[str]) -> int:
     except ScenarioError as error:
         print(error)
         return 2
-    return _run(chosen, asked.out)
+    return _run(chosen, asked.out, asked.jobs)
 
 
-def _run(chosen: Sequence[scenario.LabScenario], out: Path) -> int:
+def _run(chosen: Sequence[scenario.LabScenario], out: Path, jobs: int) -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         # As an interrupt does: the network is removed on the way out.
         signal.signal(number, lambda number, _: sys.exit(128 + number))
-    where = report.Circumstances.now()
+    where = replace(report.Circumstances.now(), jobs=jobs)
     for name in remove_leftovers():
         _say(f"removed {name}, which a run that was killed had left")
     results: list[CaseResult] = []
-    for each in chosen:
-        results += [_predicted(result) for result in run_scenario(each, out / "nodes", _say)]
+    for cases in _results(chosen, out / "nodes", jobs):
+        results += cases
         written = report.to_json(results, where)
         report.write(written, out)  # what was measured stays when a later scenario is broken off
     print(f"\n{report.to_markdown(json.loads((out / 'report.json').read_text()))}", end="")
     failed = [result.name for result in results if not result.held]
     print(f"\n{len(results) - len(failed)} of {len(results)} held; {out / 'report.json'}")
     return 1 if failed else 0
+
+
+def _results(
+    chosen: Sequence[scenario.LabScenario], folder: Path, jobs: int
+) -> Iterator[list[CaseResult]]:
+    """Yield the results of each scenario, in order."""
+    if jobs == 1:
+        yield from map(partial(_cases, folder), chosen)
+        return
+    # Processes, since namespaces are named by process id; forked, so that they keep the handlers
+    # by which a signal removes a network.
+    with multiprocessing.get_context("fork").Pool(jobs) as pool:
+        yield from pool.imap(partial(_cases, folder), chosen)
+
+
+def _cases(folder: Path, chosen: scenario.LabScenario) -> list[CaseResult]:
+    return [_predicted(result) for result in run_scenario(chosen, folder, _say)]
 
 
 def _predicted(result: CaseResult) -> CaseResult:

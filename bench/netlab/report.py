@@ -44,11 +44,13 @@ class Circumstances:
     commit: str
     load: float
     """Load average before the run."""
+    jobs: int = 1
+    """Scenarios that ran at a time."""
 
     @property
     def loaded(self) -> bool:
         """Whether other work ran on the machine."""
-        return self.load > LOADED_ABOVE
+        return self.load > LOADED_ABOVE or self.jobs > 1
 
     @classmethod
     def now(cls) -> Circumstances:
@@ -113,6 +115,8 @@ def _row(result: CaseResult) -> dict[str, Any]:
 def to_markdown(report: Mapping[str, Any]) -> str:
     """Return the report's table, with where it was made above it."""
     load = f"; loaded: the load average before it was {report['load']}" if report["loaded"] else ""
+    if report.get("jobs", 1) > 1:
+        load += f", and {report['jobs']} scenarios ran at a time"
     lines = [
         f"{report['machine']}; commit {report['commit']}{load}.",
         "",

@@ -105,8 +105,9 @@ def test_a_machine_that_permits_no_lab_fails_with_the_reason(
     assert capsys.readouterr().out == "network namespaces need root\n"
 
 
+@pytest.mark.parametrize("jobs", ["1", "2"])
 def test_a_scenario_that_fails_is_an_exit_code(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str], jobs: str
 ) -> None:
     """And what was measured before it is in the report."""
     found = {"calm": {"stored_share": 1.0}, "loss-5": {"stored_share": 0.9}}
@@ -119,7 +120,9 @@ def test_a_scenario_that_fails_is_an_exit_code(
     )
     monkeypatch.setattr(command, "predict", lambda *_: {"delivered_share": 1.0})
 
-    assert command.main(["--out", str(tmp_path), "calm", "loss-5"]) == 1
-    assert "0 of 2 held" in capsys.readouterr().out
+    assert command.main(["--out", str(tmp_path), "--jobs", jobs, "calm", "loss-5"]) == 1
+    said = capsys.readouterr().out
+    assert "0 of 2 held" in said
+    assert ("2 scenarios ran at a time" in said) == (jobs == "2")
     assert len(json.loads((tmp_path / "report.json").read_text())["results"]) == 2
     assert command.main(["--out", str(tmp_path), "nowhere"]) == 2
