@@ -5,7 +5,7 @@ waits for the receipts of one request before it sends the next, and so does that
 stream of three replicas read at another server. The floor is what the signatures of a message
 take on all cores: the sender signs, the first relay verifies and signs its announcement, the
 second verifies both. Fan-out is measured against a process that only sends each frame to each
-socket. Growth is the CPU time of all relays for a message, large over small.
+socket. Growth is the CPU time of the two relays at the ends for a message, large over small.
 
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim. Of `ROUNDS` rounds the
 best counts. Usage: ``python bench/whole.py [way] [fan-out] [growth]``; all without a word.
@@ -44,7 +44,7 @@ from luxrelay.node.gateway.tokens import TokenFile
 ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))
 STORED = int(os.environ.get("LUXRELAY_BENCH_WHOLE_STORED", "1000000"))
 BATCH, MESSAGES, SINGLES = 64, 6_400, 300
-CROWD, LANES = 200, 10_000
+CROWD, LANES, PEERS = 200, 10_000, 40
 PAYLOAD = b"x" * 100
 PARENT = topic_namespace(TOPIC)
 GROWTH_MAX = 1.5
@@ -87,15 +87,21 @@ class Network:
 
 
 @contextmanager
-def network(size: int, topics: Sequence[str] = (TOPIC,), stored: int = 0) -> Iterator[Network]:
-    """Yield relays that all know each other, with the same older messages."""
+def network(
+    size: int, topics: Sequence[str] = (TOPIC,), stored: int = 0, others: int = 0
+) -> Iterator[Network]:
+    """Yield relays that all know each other and so many others, with the same older messages."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="luxrelay-bench-")))
         if stored:
             fill(folder / "older", stored)
         relays, places, tokens = [], list[Runtime](), []
+        beside = []
+        for number in range(others):
+            stack.callback((other := Relay(folder / f"other-{number}", (), topics)).stop)
+            beside.append(other.start()[0])
         for number in range(size):
-            relay = Relay(folder / str(number), [place.gossip[0] for place in places], topics)
+            relay = Relay(folder / str(number), [x.gossip[0] for x in (*places, *beside)], topics)
             (data := DataFolder(relay.folder / "data")).identity()
             if stored:
                 shutil.copytree(DataFolder(folder / "older" / "data").store, data.store)
@@ -110,6 +116,11 @@ def network(size: int, topics: Sequence[str] = (TOPIC,), stored: int = 0) -> Ite
         client = stack.enter_context(RelayClient(places[0].gateway, token=tokens[0][0]))
         names = [f"/lux/bench/relay/namespace/{topic_namespace(each).hex()}" for each in topics]
         while min(client.described("/v1/peers")["mesh"].get(n, 0) for n in names) < size - 1:
+            time.sleep(0.05)
+        until = time.monotonic() + 120
+        while len(client.described("/v1/peers")["peers"]) < size + others - 1:
+            if time.monotonic() > until:
+                sys.exit(f"the first relay has not found its {size + others - 1} peers")
             time.sleep(0.05)
         yield Network(relays, places, client, tokens[-1])
 
@@ -299,7 +310,7 @@ def cost_ms(net: Network, senders: int = 1, readers: int = 1) -> float:
 
 
 def measure_growth() -> None:
-    """Print what a message costs among many lanes, stored messages and subscribers."""
+    """Print what a message costs among many lanes, stored messages, subscribers and peers."""
     with network(2) as net:
         small = cost_ms(net)
         large = {f"{CROWD} subscribers": cost_ms(net, readers=CROWD)}
@@ -307,10 +318,14 @@ def measure_growth() -> None:
     with network(2, stored=STORED) as net:
         large[f"{STORED:,} stored"] = cost_ms(net)
     against = f"one lane, one subscriber, nothing stored: {small:.3f} ms"
+    aim = round(1 / GROWTH_MAX, 3)
     for name, cost in large.items():
-        say(
-            f"CPU of a message, {name}", cost, "ms", against, small / cost, round(1 / GROWTH_MAX, 3)
-        )
+        say(f"CPU of a message, {name}", cost, "ms", against, small / cost, aim)
+    with network(2, others=1) as net:
+        few = cost_ms(net)
+    with network(2, others=PEERS - 1) as net:
+        many = cost_ms(net)
+    say(f"CPU of a message, {PEERS} peers", many, "ms", f"2 peers: {few:.3f} ms", few / many, aim)
 
 
 PARTS: dict[str, Callable[[], None]] = {
