@@ -33,6 +33,8 @@ LOG_FILES_MAX: Final = 4
 LOG_FILE_BYTES_MAX: Final = MIB
 MANIFEST_BYTES_MAX: Final = 4 * MIB
 """Every slice that comes or goes is a record there; RocksDB's own bound is a gibibyte."""
+BLOCK_BYTES: Final = 16 * 1024
+"""RocksDB's own 4 KiB hold three rows of 1 KiB, and a page paid a system call for each three."""
 BLOOM_BITS_PER_KEY: Final = 10
 """A message is looked for by its id in every slice: where it is not, this spares the read."""
 _CURRENT: Final = "CURRENT"
@@ -495,6 +497,7 @@ def _database_options(write_buffer_bytes: int, wal_bytes_max: int, *, read_only:
 def _family_options(cache: Cache, write_buffer_bytes: int) -> Options:
     blocks = BlockBasedOptions()
     blocks.set_block_cache(cache)
+    blocks.set_block_size(BLOCK_BYTES)
     blocks.set_bloom_filter(BLOOM_BITS_PER_KEY, block_based=False)
     options = Options(raw_mode=True)
     options.set_block_based_table_factory(blocks)
