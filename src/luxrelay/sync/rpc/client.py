@@ -54,7 +54,7 @@ from luxrelay.sync.rpc.config import (
     require_id,
 )
 from luxrelay.sync.rpc.connection import RelayConnection, Streaming
-from luxrelay.sync.rpc.frames import PageCheck, to_head, to_message
+from luxrelay.sync.rpc.frames import PageCheck, read_page_frame, to_head, to_message
 from luxrelay.sync.rpc.node_calls import NodeCalls
 from luxrelay.sync.rpc.patience import beating
 from luxrelay.sync.rpc.relay_gateway_pb2_grpc import RelayGatewayStub
@@ -62,6 +62,8 @@ from luxrelay.sync.rpc.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.set_calls import SetCalls
 
+_SYNC_NAMESPACE: Final = "/lux.relay.v1.RelaySync/SyncNamespace"
+"""Called without the stub, whose frames would be a protobuf object a message."""
 SENDER_CURSOR_BYTES: Final = c.NAMESPACE_BYTES + 8 + c.HASH_BYTES
 """Namespace, sequence and content id of a message."""
 TIME_CURSOR_BYTES: Final = 8 + SENDER_CURSOR_BYTES
@@ -573,9 +575,13 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             request.max_frame_bytes, request.max_blob_bytes = flow.frame_bytes, flow.blob_bytes
             timeout = max(timeout, self.config.transfer_s)
 
-        def start(channel: grpc.Channel) -> Streaming[pb.StoredMessage]:
-            call = RelaySyncStub(channel).SyncNamespace(request, timeout=timeout)
-            return beating(call, silence_s)
+        def start(channel: grpc.Channel) -> Streaming[pb.StoredMessage | list[WireMessage]]:
+            call = channel.unary_stream(
+                _SYNC_NAMESPACE,
+                request_serializer=pb.SyncRequest.SerializeToString,
+                response_deserializer=read_page_frame,
+            )
+            return beating(call(request, timeout=timeout), silence_s)
 
         size = 0
         try:

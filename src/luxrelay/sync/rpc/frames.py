@@ -10,7 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from itertools import repeat
+from operator import itemgetter
+from typing import Any, Final
 
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
@@ -35,6 +37,32 @@ _VERDICTS: Final = range(3)
 """Accept, ignore, reject."""
 _USUAL_BYTES: Final = min(c.MAX_HEADER_BYTES, c.MAX_BLOB_BYTES)
 """Header and blob of no more than this together are each within their limits."""
+_SLOT_OF: Final = itemgetter(slice(c.OFFSET_NAMESPACE, c.OFFSET_NAMESPACE + SLOT.size))
+"""Namespace and sequence of a header, as bytes that sort as they do."""
+
+
+def read_page_frame(data: bytes) -> pb.StoredMessage | list[WireMessage]:
+    """Return a frame of SyncNamespace; only its messages when it has nothing else.
+
+    Those are read by columns where all have the same fields, which saves a protobuf object for
+    each, a third of a client's work.
+
+    Raises:
+        google.protobuf.message.DecodeError: the bytes are no frame.
+
+    """
+    frame = pb.ColumnFrame.FromString(data)
+    batch = frame.batch
+    count = len(batch.header)
+    fields: tuple[Sequence[Any], ...] = (
+        batch.blob_data, batch.received_at, batch.expires_at, batch.finality, batch.sidecar_len,
+    )  # fmt: skip
+    alike = count and all(len(each) in {0, count} for each in fields)
+    if not alike or batch.status or frame.header or frame.HasField("status"):
+        return pb.StoredMessage.FromString(data)
+    blobs, *numbers = (each[:] for each in fields)
+    columns = (blobs or repeat(b""), *(each or repeat(0) for each in numbers))
+    return [*map(WireMessage, batch.header[:], *columns)]
 
 
 @dataclass(slots=True)
@@ -81,13 +109,17 @@ class PageCheck:
         self._lane: _Lane | None = None
         self._done: list[_Lane] = []
 
-    def take(self, frame: pb.StoredMessage) -> None:
-        """Keep what the frame brings.
+    def take(self, frame: pb.StoredMessage | list[WireMessage]) -> None:
+        """Keep what a frame of `read_page_frame` brings.
 
         Raises:
             ValueError: it brings what was not asked for; the text says what.
 
         """
+        if isinstance(frame, list):
+            if not self._take_run(frame):
+                self._take_messages(map(_as_frame, frame))
+            return
         if frame.header:
             self._take_messages((frame,))
         if frame.batch:
@@ -151,6 +183,22 @@ class PageCheck:
             )
             for lane in self._done
         ]
+
+    def _take_run(self, messages: list[WireMessage]) -> bool:
+        """Keep ascending messages of one lane; False leaves them, and why, to `_take_messages`."""
+        headers, blob_sizes = [x.header for x in messages], [len(x.blob) for x in messages]
+        sizes, slots = [*map(len, headers)], [*map(_SLOT_OF, headers)]
+        usual = min(sizes) >= HEADER_PEEK_BYTES and max(sizes) <= c.MAX_HEADER_BYTES
+        if not usual or max(blob_sizes) > c.MAX_BLOB_BYTES or slots != sorted(slots):
+            return False
+        (name, first), (other, last) = SLOT.unpack(slots[0]), SLOT.unpack(slots[-1])
+        lane = self._current(name)
+        inside = lane.asked.from_seq < first and last <= (lane.asked.to_seq or c.MAX_U64)
+        if other != name or not inside or first < lane.last_seq:
+            return False
+        lane.messages += messages
+        self._note(lane, last, len(messages), sum(sizes) + sum(blob_sizes))
+        return True
 
     def _take_messages(self, entries: Iterable[pb.StoredMessage]) -> None:
         """Keep messages and statuses in order; the hot loop of a client.
@@ -260,6 +308,17 @@ def to_message(frame: pb.StoredMessage) -> WireMessage:
     _check_lengths(header, blob)
     times = frame.received_at, frame.expires_at
     return WireMessage(header, blob, *times, frame.finality, frame.sidecar_len)
+
+
+def _as_frame(message: WireMessage) -> pb.StoredMessage:
+    return pb.StoredMessage(
+        header=message.header,
+        blob_data=message.blob,
+        received_at=message.received_at,
+        expires_at=message.expires_at,
+        finality=message.finality,
+        sidecar_len=message.sidecar_len,
+    )
 
 
 def _check_lengths(header: bytes, blob: bytes) -> None:

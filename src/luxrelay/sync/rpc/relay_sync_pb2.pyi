@@ -215,6 +215,90 @@ class StoredMessage(_message.Message):
 Global___StoredMessage: _TypeAlias = StoredMessage  # noqa: Y015
 
 @_typing.final
+class ColumnFrame(_message.Message):
+    """Never sent: the bytes of a StoredMessage, read by columns. Protobuf merges the occurrences of a
+    message field that is not repeated, so `batch` gathers each field of all entries in one list.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    header: _builtins.bytes
+    """not empty in a frame of one message"""
+    status: _builtins.bytes
+    """present in the last frame"""
+    @_builtins.property
+    def batch(self) -> Global___MessageColumns:
+        """all entries"""
+
+    def __init__(
+        self,
+        *,
+        header: _builtins.bytes = ...,
+        status: _builtins.bytes | None = ...,
+        batch: Global___MessageColumns | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "batch", b"batch", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "batch", b"batch", "header", b"header", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
+    _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
+
+Global___ColumnFrame: _TypeAlias = ColumnFrame  # noqa: Y015
+
+@_typing.final
+class MessageColumns(_message.Message):
+    """A list that is shorter than `header` does not say which entries lack the field."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    BLOB_DATA_FIELD_NUMBER: _builtins.int
+    RECEIVED_AT_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    FINALITY_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    SIDECAR_LEN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """as in StoredMessage, and so are the others"""
+
+    @_builtins.property
+    def blob_data(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def received_at(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def expires_at(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def finality(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def status(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def sidecar_len(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        header: _abc.Iterable[_builtins.bytes] | None = ...,
+        blob_data: _abc.Iterable[_builtins.bytes] | None = ...,
+        received_at: _abc.Iterable[_builtins.int] | None = ...,
+        expires_at: _abc.Iterable[_builtins.int] | None = ...,
+        finality: _abc.Iterable[_builtins.int] | None = ...,
+        status: _abc.Iterable[_builtins.bytes] | None = ...,
+        sidecar_len: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_data", b"blob_data", "expires_at", b"expires_at", "finality", b"finality", "header", b"header", "received_at", b"received_at", "sidecar_len", b"sidecar_len", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MessageColumns: _TypeAlias = MessageColumns  # noqa: Y015
+
+@_typing.final
 class SyncStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

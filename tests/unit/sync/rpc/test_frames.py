@@ -17,6 +17,7 @@ from luxrelay.sync.rpc.frames import (
     from_receipts,
     from_status,
     publish_frames,
+    read_page_frame,
     to_head,
     to_items,
     to_message,
@@ -178,6 +179,68 @@ def test_refuse_what_was_not_asked(frames: list[pb.StoredMessage], says: str) ->
         page.take(each)
     with pytest.raises(ValueError, match=says):
         page.take(last)
+
+
+def outcome(frames: list[pb.StoredMessage], *, by_columns: bool, ascending: bool = True) -> object:
+    """Return what a check keeps of some frames, or why it refuses them."""
+    page = check(from_seq=1, rows_max=8, bytes_max=2_000)
+    page.ascending = ascending
+    try:
+        for each in frames:
+            page.take(read_page_frame(each.SerializeToString()) if by_columns else each)
+    except ValueError as error:
+        return str(error)
+    return page.messages, page.size_bytes
+
+
+@pytest.mark.parametrize(
+    ("batches", "says"),
+    [
+        ([[frame(2), frame(3, namespace=b"x" * 20)]], "another namespace"),
+        ([[frame(2, namespace=b"x" * 20)]], "another namespace"),
+        ([[frame(1), frame(2)]], "sequence 1 is outside"),
+        ([[frame(9), frame(10)]], "sequence 10 is outside"),
+        ([[frame(2), frame(4), frame(3), frame(5)]], "sequence 3 follows 4"),
+        ([[frame(4)], [frame(3)]], "sequence 3 follows 4"),
+        ([[pb.StoredMessage(header=frame(2).header[:-1])]], "a header of"),
+        ([[pb.StoredMessage(header=frame(2).header.ljust(8_193))]], "a header of 8193"),
+        ([[frame(2, blob=bytes(c.MAX_BLOB_BYTES + 1))]], "a blob of"),
+        ([[frame(2)] * 9], "more than 8 messages"),
+        ([[frame(2, blob=bytes(1_000))] * 2], "more than 2000 bytes"),
+    ],
+)
+def test_refuse_by_columns_what_was_not_asked(
+    batches: list[list[pb.StoredMessage]], says: str
+) -> None:
+    """Each rule holds for frames whose messages all have the same fields."""
+    frames = [pb.StoredMessage(batch=each) for each in batches]
+
+    assert all(isinstance(read_page_frame(each.SerializeToString()), list) for each in frames)
+    assert says in str(outcome(frames, by_columns=True))
+
+
+@st.composite
+def page_frames(draw: st.DrawFn) -> pb.StoredMessage:
+    """Draw a frame whose fields are in all of its messages, in none, or in some."""
+    entries = [frame(seq) for seq in sorted(draw(st.lists(st.integers(2, 9), max_size=4)))]
+    for name in ("blob_data", "received_at", "expires_at", "finality", "sidecar_len"):
+        values = st.integers(*draw(st.sampled_from([(0, 0), (1, 9), (1, 9), (0, 1)])))
+        for each in entries:
+            setattr(each, name, bytes(draw(values)) if name == "blob_data" else draw(values))
+    entries = draw(st.sampled_from([entries, entries, entries[::-1]]))
+    ends = [pb.StoredMessage(), from_status(SyncStatus())]
+    entries += draw(st.sampled_from([[], [], [], ends[1:]]))
+    whole = draw(st.sampled_from([ends[0], ends[0], ends[0], ends[1], frame(2)]))
+    whole.batch.extend(entries)
+    return whole
+
+
+@given(st.lists(page_frames(), max_size=2), st.booleans())
+def test_columns_equal_messages(frames: list[pb.StoredMessage], ascending: bool) -> None:
+    """The same bytes give the same page, or the same refusal, read either way."""
+    both = [outcome(frames, by_columns=way, ascending=ascending) for way in (True, False)]
+
+    assert both[0] == both[1]
 
 
 def test_refuse_a_page_without_an_end() -> None:
