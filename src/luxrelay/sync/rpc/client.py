@@ -575,11 +575,13 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             request.max_frame_bytes, request.max_blob_bytes = flow.frame_bytes, flow.blob_bytes
             timeout = max(timeout, self.config.transfer_s)
 
+        read = pb.StoredMessage.FromString if request.descending else read_page_frame
+
         def start(channel: grpc.Channel) -> Streaming[pb.StoredMessage | list[WireMessage]]:
             call = channel.unary_stream(
                 _SYNC_NAMESPACE,
                 request_serializer=pb.SyncRequest.SerializeToString,
-                response_deserializer=read_page_frame,
+                response_deserializer=read,
             )
             return beating(call(request, timeout=timeout), silence_s)
 

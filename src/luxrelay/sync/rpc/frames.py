@@ -58,7 +58,9 @@ def read_page_frame(data: bytes) -> pb.StoredMessage | list[WireMessage]:
         batch.blob_data, batch.received_at, batch.expires_at, batch.finality, batch.sidecar_len,
     )  # fmt: skip
     alike = count and all(len(each) in {0, count} for each in fields)
-    if not alike or batch.status or frame.header or frame.HasField("status"):
+    # Two bytes make an empty header: millions of them must not become objects before any check.
+    fits = count * HEADER_PEEK_BYTES <= len(data)
+    if not (alike and fits) or batch.status or frame.header or frame.HasField("status"):
         return pb.StoredMessage.FromString(data)
     blobs, *numbers = (each[:] for each in fields)
     columns = (blobs or repeat(b""), *(each or repeat(0) for each in numbers))

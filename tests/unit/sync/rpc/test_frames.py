@@ -202,7 +202,7 @@ def outcome(frames: list[pb.StoredMessage], *, by_columns: bool, ascending: bool
         ([[frame(9), frame(10)]], "sequence 10 is outside"),
         ([[frame(2), frame(4), frame(3), frame(5)]], "sequence 3 follows 4"),
         ([[frame(4)], [frame(3)]], "sequence 3 follows 4"),
-        ([[pb.StoredMessage(header=frame(2).header[:-1])]], "a header of"),
+        ([[pb.StoredMessage(header=frame(2).header[:-1], received_at=1)]], "a header of"),
         ([[pb.StoredMessage(header=frame(2).header.ljust(8_193))]], "a header of 8193"),
         ([[frame(2, blob=bytes(c.MAX_BLOB_BYTES + 1))]], "a blob of"),
         ([[frame(2)] * 9], "more than 8 messages"),
@@ -217,6 +217,15 @@ def test_refuse_by_columns_what_was_not_asked(
 
     assert all(isinstance(read_page_frame(each.SerializeToString()), list) for each in frames)
     assert says in str(outcome(frames, by_columns=True))
+
+
+def test_empty_headers_become_no_objects() -> None:
+    """One entry that names its header 60 times is one entry, and is refused."""
+    parsed = read_page_frame(b"\x4a\x78" + b"\x0a\x00" * 60)
+
+    assert not isinstance(parsed, list)
+    with pytest.raises(ValueError, match="a header of 0 bytes"):
+        check().take(parsed)
 
 
 @st.composite
