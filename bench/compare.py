@@ -69,15 +69,16 @@ def pairs(other: Path, program: str, options: argparse.Namespace) -> list[tuple[
     """Return the results of the other tree and of this one, pair by pair."""
     found, until = list[tuple[Results, Results]](), time.monotonic() + options.seconds
     while len(found) < options.times or time.monotonic() < until:
-        order = (HERE, other) if len(found) % 2 else (other, HERE)
-        ran = {tree: run(tree, program, cpu=options.cpu) for tree in order}
-        found.append((ran[other], ran[HERE]))
+        step = -1 if len(found) % 2 else 1
+        theirs, ours = [run(x, program, cpu=options.cpu) for x in (other, HERE)[::step]][::step]
+        found.append((theirs, ours))
     return found
 
 
 def compared(runs: Sequence[tuple[Results, Results]]) -> Iterator[tuple[str, str, float, str]]:
     """Yield name, unit, ratio and the cells of a line for each result that both trees have."""
-    for name, (_, unit) in runs[0][0].items():
+    units = {name: unit for each, _ in runs for name, (_, unit) in each.items()}
+    for name, unit in units.items():
         both = [(a[name][0], b[name][0]) for a, b in runs if name in a and name in b]
         if both:
             parts = [(ours, theirs) if is_rate(unit) else (theirs, ours) for theirs, ours in both]

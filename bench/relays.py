@@ -30,6 +30,8 @@ class Relay:
         (folder / "relay.toml").write_text(
             f'[node]\ndata_dir = "data"\nnetwork = "bench"\n'
             f'[gossip]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\npeers = {json.dumps(list(peers))}\n'
+            # Without the exemption, five peers at one address all get a score below zero.
+            "exempt_loopback = true\nexchange = false\n"
             f"heartbeat_ms = 200\n[store]\nttl_ms = {TTL_MS}\nmax_storage_bytes = {2**36}\n"
             '[sync]\nlisten = "127.0.0.1:0"\nallow_publish = true\n[http]\nlisten = "127.0.0.1:0"\n'
             "[limits]\nsender_messages_per_s = 1000000\nnamespace_messages_per_s = 1000000\n"

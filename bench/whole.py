@@ -115,14 +115,20 @@ def network(
             places.append(relay.start()[0])
         client = stack.enter_context(RelayClient(places[0].gateway, token=tokens[0][0]))
         names = [f"/lux/bench/relay/namespace/{topic_namespace(each).hex()}" for each in topics]
-        while min(client.described("/v1/peers")["mesh"].get(n, 0) for n in names) < size - 1:
-            time.sleep(0.05)
+        last = stack.enter_context(RelayClient(places[-1].gateway, token=tokens[-1][0]))
         until = time.monotonic() + 120
-        while len(client.described("/v1/peers")["peers"]) < size + others - 1:
+        while not all(is_joined(each, names, size + others - 1) for each in (client, last)):
             if time.monotonic() > until:
-                sys.exit(f"the first relay has not found its {size + others - 1} peers")
+                sys.exit("the relays have not found their peers and meshes")
             time.sleep(0.05)
         yield Network(relays, places, client, tokens[-1])
+
+
+def is_joined(client: RelayClient, topics: Sequence[str], peers: int) -> bool:
+    """Whether a relay has so many peers, and all or four of them in each mesh."""
+    told = client.described("/v1/peers")
+    meshed = min(told["mesh"].get(topic, 0) for topic in topics)
+    return bool(len(told["peers"]) >= peers and meshed >= min(peers, 4))
 
 
 def lanes(parents: Sequence[Any] = (PARENT,)) -> Iterator[LaneSigner]:

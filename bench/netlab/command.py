@@ -22,6 +22,7 @@ from netlab.run import CaseResult, run_scenario
 
 NOT_PERMITTED: Final = 3
 """Exit code where the machine permits no lab."""
+_LOOK_S: Final = 1.0
 OUT: Final = report.ROOT / "build" / "netlab"
 
 
@@ -94,10 +95,31 @@ def _results(
     if jobs == 1:
         yield from map(partial(_cases, folder), chosen)
         return
-    # Processes, since namespaces are named by process id; forked, so that they keep the handlers
-    # by which a signal removes a network.
-    with multiprocessing.get_context("fork").Pool(jobs) as pool:
-        yield from pool.imap(partial(_cases, folder), chosen)
+    # Processes, since namespaces are named by process id.
+    with multiprocessing.get_context("fork").Pool(jobs, _end_once) as pool:
+        workers = multiprocessing.active_children()
+        results = pool.imap(partial(_cases, folder), chosen)
+        while all(worker.is_alive() for worker in workers):  # a pool waits for ever for a dead one
+            try:
+                yield results.next(_LOOK_S)
+            except multiprocessing.TimeoutError:
+                continue
+            except StopIteration:
+                return
+    sys.exit("a process of the lab has ended before its scenario")
+
+
+def _end_once() -> None:
+    """Let the first signal end a worker; the pool's own would break off removing its network."""
+    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+    def end(number: int, _: object) -> None:
+        for each in numbers:
+            signal.signal(each, signal.SIG_IGN)
+        sys.exit(128 + number)
+
+    for number in numbers:
+        signal.signal(number, end)
 
 
 def _cases(folder: Path, chosen: scenario.LabScenario) -> list[CaseResult]:
