@@ -45,7 +45,7 @@ def read_page_frame(data: bytes) -> pb.StoredMessage | list[WireMessage]:
     """Return a frame of SyncNamespace; only its messages when it has nothing else.
 
     Those are read by columns where all have the same fields, which saves a protobuf object for
-    each, a third of a client's work.
+    each, a sixth of a client's CPU time for a stream.
 
     Raises:
         google.protobuf.message.DecodeError: the bytes are no frame.
@@ -120,7 +120,7 @@ class PageCheck:
         """
         if isinstance(frame, list):
             if not self._take_run(frame):
-                self._take_messages(map(_as_frame, frame))
+                self._take_messages(map(from_message, frame))
             return
         if frame.header:
             self._take_messages((frame,))
@@ -312,7 +312,8 @@ def to_message(frame: pb.StoredMessage) -> WireMessage:
     return WireMessage(header, blob, *times, frame.finality, frame.sidecar_len)
 
 
-def _as_frame(message: WireMessage) -> pb.StoredMessage:
+def from_message(message: WireMessage) -> pb.StoredMessage:
+    """Return the frame of a message."""
     return pb.StoredMessage(
         header=message.header,
         blob_data=message.blob,

@@ -23,8 +23,7 @@ from luxrelay.sync.following import (
 )
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc import relay_node_pb2 as pb
-from luxrelay.sync.rpc import relay_sync_pb2 as sync_pb
-from luxrelay.sync.rpc.frames import to_message
+from luxrelay.sync.rpc.frames import from_message, to_message
 
 FRAME_BYTES: Final = 1024 * 1024
 """Bytes of messages in one frame; one message always fits."""
@@ -113,16 +112,8 @@ def to_events(frame: pb.SubscribeReply) -> list[FollowEvent]:
 def _from_event(event: FollowEvent) -> pb.SubscribeEvent:
     match event:
         case Followed(message, parent, late, regressed, completes):
-            stored = sync_pb.StoredMessage(
-                header=message.header,
-                blob_data=message.blob,
-                received_at=message.received_at,
-                expires_at=message.expires_at,
-                finality=message.finality,
-                sidecar_len=message.sidecar_len,
-            )
             told = pb.FollowedMessage(
-                message=stored,
+                message=from_message(message),
                 parent_id=parent,
                 late=late,
                 regressed=regressed,
