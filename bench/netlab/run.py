@@ -126,8 +126,15 @@ class Watch:
     def _wait_whole(self, relay: LabRelay) -> None:
         """Note when a relay holds everything, from when nothing more is published."""
         record, index = self._record, relay.place.index
+        looked_s = 0.0
         while not self._over.wait(WHOLE_LOOK_S if record.relays <= FEW else WIRE_LOOK_S):
-            if record.load_ended_s and relay.running and relay.holds(record.latest()):
+            # A look costs the relay a page of metrics, which slows a transfer of two seconds: they
+            # are rare until its subscriber has been told everything.
+            told = len(record.told[index]) >= len(record.acknowledged)
+            if not record.load_ended_s or not (told or time.monotonic() - looked_s >= LOOK_S):
+                continue
+            looked_s = time.monotonic()
+            if relay.running and relay.holds(record.latest()):
                 record.whole_s[index] = time.monotonic()
                 return
 

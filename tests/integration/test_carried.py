@@ -76,6 +76,12 @@ class Doors:
         with urllib.request.urlopen(f"http://{self.runtime.http}/status", timeout=10) as answer:
             return dict(json.load(answer))
 
+    def metric(self, name: str) -> float:
+        """Return a metric without labels."""
+        with urllib.request.urlopen(f"http://{self.runtime.http}/metrics", timeout=10) as answer:
+            lines = answer.read().decode().splitlines()
+        return next(float(line.split()[1]) for line in lines if line.startswith(name + " "))
+
     def reached(self, namespace: NamespaceId) -> int:
         """Return up to which sequence the node holds a lane."""
         return self.client.head(namespace).contiguous_seq
@@ -397,3 +403,27 @@ def test_the_command_catches_up_with_what_was_followed_at_run_time(
     listed.admin.follow(content_topic=ROOM)
     assert json.loads(synced(listed)[1])["stored"] == 1
     assert json.loads(synced(follower("opened", carry="open"))[1])["stored"] == 1
+
+
+def test_large_messages_reach_each_of_four_relays_in_a_line_once(
+    doors: Callable[..., Doors], eventually: Callable[..., Any]
+) -> None:
+    """As ids and on request behind the first hop (G42); a blob by the agreed protocol (P95)."""
+    chain = [doors("entry").start()]
+    for name in ("second", "third", "far"):
+        relay = follower_of(chain[-1], doors, name)
+        relay.node.topics = [ROOM]
+        relay.node.sections["sync"] |= {"reconcile_interval_ms": 0}
+        chain.append(relay.start())
+    topic = f"/lux/test/relay/namespace/{topic_namespace(ROOM).hex()}"
+    eventually(lambda: [x.status()["mesh"].get(topic) for x in chain] == [1, 2, 2, 1], seconds=30)
+    author, payloads = signer(), [bytes([n]) * 12_000 for n in range(30)] + [bytes(2_000_000)]
+
+    for payload in payloads:
+        chain[0].client.publish([author.next(payload)])
+
+    query = Query(namespace_id=author.namespace_id)
+    eventually(lambda: [x.blob for x in chain[-1].client.messages(query)] == payloads, seconds=60)
+    assert [x.metric("luxrelay_gossip_lazy_pushed_total") for x in chain] == [0, 30, 30, 0]
+    assert [x.metric("luxrelay_gossip_control_floods_total") for x in chain] == [0] * 4
+    assert [x.metric("luxrelay_blob_fetch_blamed_total") for x in chain] == [0] * 4

@@ -11,7 +11,7 @@ follows both is sent the namespace's message, which holds the header and maybe t
 each relay that follows both makes the other one for those that follow ``headers/global`` alone.
 
 Source: LP-6420 §2.2, §4.2, §4.3, §5; LP-6420, Security Considerations; 20-47; decisions G1, G2, G3,
-G4, G16, G19, G24, G34; ADR 0009.
+G4, G16, G19, G24, G34, G42; ADR 0009.
 """
 
 from __future__ import annotations
@@ -361,13 +361,17 @@ class Flow:
         topic, message_id = pending.slot
         large = len(pending.data) >= self._params.idontwant_size_min
         first = self._memory.seen_of(pending.kind).count(pending.slot) == 1
+        lazy = first and len(pending.data) >= self._params.lazy_push_size_min
         for peer, state in mesh.items():
-            if peer in pending.senders or peer in pending.holders:
+            if peer in pending.senders or state.has_beside(cached.beside):
                 continue
-            if state.has_beside(cached.beside):
+            holds = peer in pending.holders
+            if holds or (state.declined and first and message_id in state.declined):
+                self._stats.idontwant_heeded += not holds
+                if large and state.lazy_pushes:  # else it would send its copy after all (G42)
+                    self._lazy.decline(state, message_id)
                 continue
-            if state.declined and first and message_id in state.declined:
-                self._stats.idontwant_heeded += 1
+            if lazy and self._lazy.push(state, cached):
                 continue
             if large:
                 self._lazy.decline(state, message_id)

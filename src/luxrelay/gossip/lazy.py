@@ -1,6 +1,7 @@
 """Lazy gossip: IHAVE to a few peers, IWANT for missed messages, IDONTWANT.
 
-Source: LP-6420 §4.1, §4.2, §5.3, §7.2; gossipsub v1.1, v1.2; decisions G1, G14, G15, G16, G29.
+Source: LP-6420 §4.1, §4.2, §5.3, §7.2; gossipsub v1.1, v1.2; decisions G1, G14, G15, G16, G29,
+G42.
 """
 
 # Theory of operation
@@ -29,6 +30,9 @@ Source: LP-6420 §4.1, §4.2, §5.3, §7.2; gossipsub v1.1, v1.2; decisions G1, 
 #   idontwant_ids_max ids declined by it. Over all:
 #   wanted_max ids wanted, half of them shared out among peers_max peers, wanted_peer_max asked of
 #   one peer, iwant_retransmit_max sends of a message to a peer.
+# Lazy push (G42): a large message is forwarded as IDONTWANT and IHAVE of its id in one frame, to
+#   peers that said in their hello that they take it so. Who neither asks nor declines within
+#   lazy_push_heartbeats is sent the message, if it is still in the mesh and its queue has room.
 # While our own link is slow nothing is asked for: catching up brings it (G41).
 # Deviations from the specification: an id is asked of one holder a heartbeat, not of all at once:
 #   copies are costly here, and a peer that announces and never delivers delays by one heartbeat
@@ -54,9 +58,9 @@ from luxrelay.gossip.envelope import PeerId, TopicKind
 from luxrelay.gossip.mesh import Mesh
 from luxrelay.gossip.params import GossipParams
 from luxrelay.gossip.peers import PeerState, PeerTable
-from luxrelay.gossip.rpc import encode_ihave
+from luxrelay.gossip.rpc import Rpc, encode_ihave
 from luxrelay.gossip.score import Scores
-from luxrelay.gossip.seen import Memory, Slot
+from luxrelay.gossip.seen import CachedMessage, Memory, Slot
 from luxrelay.gossip.stats import GossipStats
 
 if TYPE_CHECKING:
@@ -124,10 +128,16 @@ class Lazy:
     def __len__(self) -> int:
         return len(self._wants)
 
-    def hears(self, state: PeerState) -> bool:
+    def hears(self, state: PeerState, rpc: Rpc) -> bool:
         """Return True when another RPC with IHAVE of this peer is heard in this heartbeat."""
         if state.score < self._scores.params.gossip_threshold:
             return False
+        if rpc.idontwant:
+            declined = set(rpc.idontwant[: self._params.idontwant_ids_max])
+            if all(declined.issuperset(ids) for _, ids in rpc.ihave):
+                # Lazy pushes come one by one, as messages do; the cap on IDONTWANT bounds them.
+                state.lazy_pushes = True
+                return not state.flooded
         state.ihave_rpcs += 1
         if state.ihave_rpcs > self._params.ihave_messages_max:
             self.flooded(state)
@@ -196,6 +206,7 @@ class Lazy:
                     self._stats.slow_spared += 1
                 elif state.outbox.message(message.wire(state.spell(message.topic))):
                     message.count_sent(state.peer)
+                    state.lazy_pushed.pop(raw, None)
                     self._stats.iwant_served += 1
 
     def on_idontwant(self, state: PeerState, ids: Sequence[bytes]) -> None:
@@ -208,12 +219,44 @@ class Lazy:
         for raw in heard:
             if len(raw) == ID_BYTES and raw not in state.declined:
                 state.declined[raw] = self._beats
+            state.lazy_pushed.pop(raw, None)
 
     def decline(self, state: PeerState, message_id: MessageId) -> None:
         """Tell a peer that speaks 1.2 not to send a message."""
-        if state.declines:
+        if self._may_decline(state):
             state.outbox.idontwant(message_id)
+            state.declined_sent += 1
             self._stats.idontwant_sent += 1
+
+    def push(self, state: PeerState, message: CachedMessage) -> bool:
+        """Forward a message as its id; False when it has to be sent as it is (G42)."""
+        if not (state.takes_lazy_push and self._may_decline(state)):
+            return False
+        if not state.outbox.lazy_push(state.spell(message.topic), message.message_id):
+            return False
+        state.lazy_pushed[message.message_id] = (message, self._beats)
+        state.declined_sent += 1
+        self._stats.idontwant_sent += 1
+        self._stats.lazy_pushed += 1
+        return True
+
+    def _may_decline(self, state: PeerState) -> bool:
+        # Two of our heartbeats may fall into one of the peer's, and above its cap we are a flood.
+        return state.declines and 2 * state.declined_sent < self._params.idontwant_ids_max
+
+    def _push_overdue(self, state: PeerState) -> None:
+        """Send what a mesh peer has neither asked for nor declined (G42)."""
+        params = self._params
+        before = self._beats - min(params.lazy_push_heartbeats, params.history_length - 1)
+        for message_id, (message, beat) in list(state.lazy_pushed.items()):
+            if beat > before:
+                return
+            del state.lazy_pushed[message_id]
+            if state.peer in self._mesh.topics.get(message.topic, ()) and state.outbox.message(
+                message.wire(state.spell(message.topic))
+            ):
+                self._stats.forwarded += 1
+                self._stats.lazy_push_overdue += 1
 
     def arrived(
         self, slot: Slot, state: PeerState | None = None, now: float = 0.0
@@ -270,6 +313,8 @@ class Lazy:
         for state in self._peers:
             if state.declined:
                 state.forget_declined(self._beats - self._params.idontwant_heartbeats + 1)
+            if state.lazy_pushed:
+                self._push_overdue(state)
         if self._wants:
             took = [each.took_s for each in self._peers if each.took_at > now - _QUICK_S]
             quickest = min(took, default=0.0)

@@ -108,9 +108,17 @@ class GossipParams:
     """Size of a message, bytes, from which mesh peers are told not to send it once it is accepted
     (gossipsub 1.2); above ``message_max`` nobody is told."""
     idontwant_ids_max: int = 1_000
-    """Ids that a peer may decline per heartbeat."""
+    """Ids that a peer may decline per heartbeat; half as many are declined to one, because the
+    heartbeats of two routers do not keep step."""
     idontwant_heartbeats: int = 3
     """Heartbeats for which an id stays declined."""
+    lazy_push_size_min: int = 8_192
+    """Size of a message, bytes, from which it is forwarded as its id, to mesh peers that ask for
+    what they lack (G42): one copy each for one round trip a hop. Above ``message_max`` every
+    message is pushed."""
+    lazy_push_heartbeats: int = 4
+    """Heartbeats after which it is pushed to who has neither asked for it nor declined it; one
+    less than ``history_length`` when that is fewer."""
     wanted_max: int = 50_000
     """Ids asked for and not yet received; half of them are shares of ``peers_max`` peers, which no
     other peer can take."""

@@ -20,11 +20,13 @@ from luxrelay.gossip.rpc import (
     RpcPacker,
     encode_graft,
     encode_idontwant,
+    encode_ihave,
     encode_iwant,
     encode_prune,
     encode_subscription,
 )
 from luxrelay.gossip.score import PeerLedger
+from luxrelay.gossip.seen import CachedMessage
 from luxrelay.gossip.stats import GossipStats, PeerStats
 
 
@@ -42,6 +44,7 @@ class PeerOutbox:
         "_idontwant",
         "_ihave",
         "_iwant",
+        "_lazy",
         "_messages",
         "_params",
         "_peer",
@@ -69,6 +72,7 @@ class PeerOutbox:
         self._prunes: dict[str, tuple[int, Sequence[tuple[PeerId, bytes]], bool]] = {}
         self._messages: list[bytes] = []
         self._idontwant: list[MessageId] = []
+        self._lazy: dict[str, list[MessageId]] = {}
         self._iwant: list[bytes] = []
         self._ihave: list[tuple[int, list[bytes]]] = []
         self._bytes = 0
@@ -133,6 +137,14 @@ class PeerOutbox:
         else:
             self._stats.dropped_gossip += 1
 
+    def lazy_push(self, topic: str, message_id: MessageId) -> bool:
+        """Decline a message and announce it in the same frame; False when there is no room."""
+        if not self.ids_room():
+            return False
+        self.idontwant(message_id)
+        self._lazy.setdefault(topic, []).append(message_id)
+        return True
+
     def ids_room(self) -> int:
         """Return how many ids can be asked for before the queue is full."""
         return max(0, self._params.queue_bytes_max - self._bytes) // (MESSAGE_ID_WIRE_BYTES * 2)
@@ -163,8 +175,8 @@ class PeerOutbox:
     def take_urgent(self) -> list[bytes]:
         """Return what goes before messages as frames, and wait for it no more.
 
-        Order: subscriptions, then who is in the mesh, then what we decline, then what is asked. A
-        peer reads a GRAFT with the subscription that justifies it before it.
+        Order: subscriptions, then who is in the mesh, then what we decline, with the lazy pushes,
+        then what is asked. A peer reads a GRAFT with the subscription that justifies it before it.
         """
         if not (self._idontwant or self._iwant or self._subscriptions or self._marks()):
             return []
@@ -172,6 +184,9 @@ class PeerOutbox:
         self._pack_mesh(packer)
         for body in encode_idontwant(self._idontwant, self._params.rpc_max):
             packer.add_control(body)
+        for topic, ids in self._lazy.items():
+            for body in encode_ihave(topic, ids, self._params.rpc_max):
+                packer.add_control(body)
         for body in self._iwant:
             packer.add_control(body)
         self._bytes -= MESSAGE_ID_WIRE_BYTES * len(self._idontwant) + sum(map(len, self._iwant))
@@ -179,6 +194,7 @@ class PeerOutbox:
         self._grafts = {}
         self._prunes = {}
         self._idontwant = []
+        self._lazy = {}
         self._iwant = []
         return packer.finish()
 
@@ -231,6 +247,7 @@ class PeerState:
     __slots__ = (
         "declined",
         "declined_heard",
+        "declined_sent",
         "declines",
         "delivered_at",
         "flooded",
@@ -240,6 +257,8 @@ class PeerState:
         "ihave_sent",
         "iwant_asked",
         "iwant_heard",
+        "lazy_pushed",
+        "lazy_pushes",
         "ledger",
         "light",
         "outbound",
@@ -255,6 +274,7 @@ class PeerState:
         "since",
         "stats",
         "suspect",
+        "takes_lazy_push",
         "took_at",
         "took_s",
         "topics",
@@ -300,22 +320,20 @@ class PeerState:
         """How long it takes for what it is asked, smoothed, seconds."""
         self.took_at = -inf
         """When it delivered last what it was asked for."""
-        self.flooded = False
-        """A cap on control messages was exceeded since the last heartbeat."""
         self.declined: dict[bytes, int] = {}
         """Ids it does not want, each with the heartbeat in which it said so; the oldest first."""
-        self.declined_heard = 0
-        """How many since the last heartbeat."""
+        self.takes_lazy_push = False
+        """It said that it asks for large messages that are forwarded as their id (G42)."""
+        self.lazy_pushes = False
+        """It has forwarded one so: it waits to hear of each that we have it."""
+        self.lazy_pushed: dict[bytes, tuple[CachedMessage, int]] = {}
+        """What it was told the id of and has not answered, each with the heartbeat; the oldest
+        first."""
         self.declines = False
         """It speaks gossipsub 1.2 and so heeds what we decline."""
         self.wanted = 0
         """Ids it was asked for and has not delivered."""
-        self.ihave_rpcs = 0
-        """RPCs with IHAVE since the last heartbeat; the next four are ids since then."""
-        self.ihave_heard = 0
-        self.ihave_sent = 0
-        self.iwant_asked = 0
-        self.iwant_heard = 0
+        self._renew()
 
     @property
     def slow(self) -> bool:
@@ -355,13 +373,19 @@ class PeerState:
         """Renew the allowances, and forget that it pulls when it has not said so again."""
         if self.pulls_until <= now:
             self.pulls_until = 0.0
+        self._renew()
+
+    def _renew(self) -> None:
         self.ihave_rpcs = 0
+        """RPCs with IHAVE since the last heartbeat; the next six are ids since then."""
         self.ihave_heard = 0
         self.ihave_sent = 0
         self.iwant_asked = 0
         self.iwant_heard = 0
         self.declined_heard = 0
+        self.declined_sent = 0
         self.flooded = False
+        """A cap on control messages was exceeded since the last heartbeat."""
 
     def forget_declined(self, before: int) -> None:
         """Forget what was declined before a heartbeat."""

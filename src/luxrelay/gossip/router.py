@@ -145,7 +145,7 @@ class Control:
         if self._mesh.pulls:
             # Catching up brings it; what waited for our own link comes at once, and is no flood.
             self._stats.ihave_left += sum(len(ids) for _, ids in rpc.ihave)
-        elif self._lazy.hears(state):
+        elif self._lazy.hears(state, rpc):
             for spelled, ids in rpc.ihave:
                 topic = fold_topic(spelled)
                 if topic in self._mesh.topics:
@@ -333,6 +333,20 @@ class GossipRouter:
         state = self._peers.get(peer)
         if state is not None:
             state.passes_on = True
+
+    @property
+    def takes_lazy_push(self) -> bool:
+        """Whether peers may forward large messages to us as their ids (G42).
+
+        Not where mesh deliveries are scored: an id is no delivery, so honest peers would have none.
+        """
+        return not self._scores.watches_mesh
+
+    def peer_takes_lazy_push(self, peer: PeerId) -> None:
+        """Note that a connected peer asks for large messages that it is told the id of (G42)."""
+        state = self._peers.get(peer)
+        if state is not None:
+            state.takes_lazy_push = True
 
     def peer_room(self, peer: PeerId, room: int | None, now: float) -> None:
         """Note how much a connected peer's link takes (G39).

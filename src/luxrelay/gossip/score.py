@@ -281,6 +281,13 @@ class Scores:
             until = now + params.mesh_deliveries_window_s
             self._window[digest] = (until, watched, {ledger.peer for ledger in ledgers})
 
+    @property
+    def watches_mesh(self) -> bool:
+        """Whether deliveries in the mesh of any kind of topic are counted (P3, P3b)."""
+        params = self.params
+        kinds = (params.headers_global, params.namespace, params.blocks, params.blobs)
+        return any(map(_watches, kinds))
+
     def duplicate(self, ledger: PeerLedger, digest: EnvelopeDigest, now: float) -> None:
         """Count a late copy of an accepted message, once a peer and within the window (P3)."""
         entry = self._window.get(digest)

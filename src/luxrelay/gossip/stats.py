@@ -144,6 +144,10 @@ class GossipStats:
     """Messages not forwarded because the peer had declined them."""
     idontwant_refused: int = 0
     """Ids that peers declined beyond a cap."""
+    lazy_pushed: int = 0
+    """Large messages forwarded as their id, once a peer (G42)."""
+    lazy_push_overdue: int = 0
+    """Of these, pushed after all: the peer neither asked for them nor declined them."""
     promises_broken: int = 0
     """Messages announced, asked for and not delivered in time."""
     promises_stalled: int = 0

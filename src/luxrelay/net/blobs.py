@@ -13,6 +13,10 @@ Theory of operation
     an unknown commitment costs a peer one look (P28).
   A peer that asked for what we are fetching ourselves is told when it has come (`BlobRequest.here`,
     a question of kind HERE that has no answer), so that along a line of relays each asks once.
+  Cut-through (1.2.0, P95): a blob that is still arriving here is sent on as it comes, after the
+    status ARRIVING in place of FOUND. Its last byte waits until the blob is stored and what was
+    sent is known to be of it: a whole answer is our word, one that ends early is not. Who asked for
+    a blob is told as soon as it begins to arrive from a peer that holds it.
   Bounds: `BlobConfig`. Both sides: bytes of an answer by the length asked for, seconds without
     progress. Serving: streams at once, of all peers and of one, questions and bytes a second of one
     peer. A question above them is answered BUSY, which costs one byte and no look into the store. A
@@ -22,15 +26,16 @@ Theory of operation
     (P46). When every place is taken, the slowest answer that is older than ``grace_s`` gives its
     place to a newcomer: what was sent of it is not lost, the asker goes on with a range.
 
-Source: LP-6420 §4.2, LP-6421 §5.2; decisions G6, G11, G29, P28, P46, P50; 20-58, 21-37, 21-38.
+Source: LP-6420 §4.2, LP-6421 §5.2; decisions G6, G11, G29, P28, P46, P50, P95;
+20-58, 21-37, 21-38.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from enum import IntEnum
 from functools import partial
 from math import ceil
@@ -54,6 +59,8 @@ BLOBS: Final = "/lux/relay/blob/1.0.0"
 """The protocol of a stream with one question and its answer in one frame (G29)."""
 BLOB_RANGES: Final = "/lux/relay/blob/1.1.0"
 """The protocol of a stream with a question for a range and its answer as it comes (P50)."""
+BLOB_CUT_THROUGH: Final = "/lux/relay/blob/1.2.0"
+"""The same, and the answer may be of a blob that is still arriving at the answerer (P95)."""
 VERSION: Final = 1
 """Version of the question for a whole blob."""
 VERSION_RANGES: Final = 2
@@ -61,9 +68,14 @@ VERSION_RANGES: Final = 2
 PIECE_BYTES: Final = 16 * 1024
 """Bytes of an answer that are written at a time: a second of 128 kbit/s."""
 NARROW_PIECE_BYTES: Final = 4 * 1024
-"""The same over a narrow uplink, where every other frame of the connection waits for a piece."""
+"""The same of a slow answer, where every other frame of the connection waits for a piece, and so
+does whoever sends it on."""
+PIECES_BYTES_PER_S: Final = 16 * PIECE_BYTES
+"""Rate of an answer from which whole pieces hold nothing up, and save the processor."""
 END_STALLS: Final = 4
 """Times ``stall_s`` that the end may take: a window of bytes is still on its way then."""
+CHECK_S: Final = 2.0
+"""Seconds in which a blob whose last byte has come is checked and stored, or is not the blob."""
 _REQUEST: Final = Struct(f">BB{c.HASH_BYTES}sI")
 _RANGE: Final = Struct(f">BB{c.HASH_BYTES}sIII")
 _TOTAL: Final = Struct(">I")
@@ -97,6 +109,13 @@ class BlobStatus(IntEnum):
     """The answer breaks the protocol, or is longer than it may be."""
     LATER = 5
     """The peer sends it to another now; whoever wants it asks again later, or there (P52)."""
+    ARRIVING = 6
+    """The peer is fetching it and sends it on; only a whole answer was checked there (P95)."""
+
+    @property
+    def brings(self) -> bool:
+        """Whether bytes of the blob follow."""
+        return self in {BlobStatus.FOUND, BlobStatus.ARRIVING}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -234,6 +253,8 @@ class BlobCounters:
     """Blobs that peers took from us."""
     served_bytes: int = 0
     """Their bytes."""
+    cut_through: int = 0
+    """Answers that began while the blob was still arriving here (P95)."""
     unknown: int = 0
     """Questions for what we do not hold."""
     later: int = 0
@@ -272,8 +293,80 @@ class _Served:
     since: float
     scope: trio.CancelScope
     sent: int = 0
+    commitment: bytes = b""
+    """What is being sent; empty before the answer begins."""
     gives_way: Callable[[], bool] = bool
-    """Whether the answer ends early, for the first copy of another blob."""
+    """Whether the answer ends early, for a first copy."""
+    arrival: _Arrival | None = None
+    """What the bytes are taken from, when the blob is not here yet."""
+
+
+class _Arrival:
+    """What one answer has brought of a blob so far, unchecked; it lives on the loop."""
+
+    def __init__(self, source: PeerId, request: BlobRequest) -> None:
+        self.source = source
+        self.start = request.offset
+        self.length = request.length
+        self.data = bytearray()
+        self.over = False
+        """The answer has ended, whole or not."""
+        self.stored = trio.Event()
+        """Set when the blob is in the store, by this answer or another way."""
+        self._changed = trio.Event()
+
+    def serves(self, asker: PeerId, request: BlobRequest) -> bool:
+        """Whether it brings what somebody asks for."""
+        sized = request.kind is not CommitmentKind.SIDECAR and request.length == self.length
+        return sized and request.offset >= self.start and asker != self.source
+
+    def add(self, data: bytes) -> None:
+        """Keep the next bytes; none end it."""
+        self.data += data
+        self.over = self.over or not data
+        self._changed.set()
+        self._changed = trio.Event()
+
+    async def read(self, begin: int, end: int) -> bytes:
+        """What has come of a range of the blob; empty when no more of it will."""
+        while not (found := self.part(begin, end)) and not self.over:
+            await self._changed.wait()
+        return found
+
+    def part(self, begin: int, end: int) -> bytes:
+        """What has come of a range of the blob by now."""
+        return bytes(self.data[begin - self.start : end - self.start])
+
+
+_Pieces = Callable[[int, int], Awaitable[bytes | memoryview]]
+"""Returns up to so many bytes of a blob from an offset on; none when the answer has to end."""
+
+
+class _CutThrough:
+    """The pieces of an answer from an arrival; the last byte is from the store (P95)."""
+
+    def __init__(
+        self, arrival: _Arrival, request: BlobRequest, look: Callable[[], Awaitable[bytes | None]]
+    ) -> None:
+        self._arrival = arrival
+        self._request = request
+        self._look = look
+        self._blob = b""
+
+    async def __call__(self, offset: int, size: int) -> bytes:
+        arrival, first = self._arrival, self._request.offset
+        if not self._blob:
+            last = first + self._request.asked - 1
+            if piece := await arrival.read(offset, min(offset + size, last)):
+                return piece
+            if arrival.start + len(arrival.data) == arrival.length:
+                with trio.move_on_after(CHECK_S):
+                    await arrival.stored.wait()
+            blob = await self._look()
+            if blob is None or blob[first:offset] != arrival.part(first, offset):
+                return b""
+            self._blob = blob
+        return self._blob[offset : offset + size]
 
 
 class BlobAnswerStream:
@@ -307,6 +400,8 @@ class BlobAnswerStream:
         self._left = count
         self._first = first
         self._counters = counters
+        self.came: Callable[[bytes], None] = lambda _: None
+        """Told of the bytes that are read, and of none at `close`."""
 
     async def read(self) -> bytes:
         """What has come, at least a byte; empty at the end of what was asked for.
@@ -329,11 +424,13 @@ class BlobAnswerStream:
             self._left -= len(data)
             if data:
                 self._counters.fetched += not self._left
+                self.came(data)
                 return data
         return b""
 
     async def close(self) -> None:
         """Nothing more of it is wanted."""
+        self.came(b"")
         await self._stream.reset()
 
 
@@ -374,6 +471,7 @@ class BlobExchange:
         self._serving: dict[int, _Served] = {}
         self._next = 0
         self._asking = 0
+        self._arrivals: dict[bytes, _Arrival] = {}
         self._asked_us: OrderedDict[tuple[bytes, PeerId], None] = OrderedDict()
         self._asked_early: OrderedDict[tuple[bytes, PeerId], None] = OrderedDict()
         rate = Rate(config.peer_requests_per_s, config.peer_bytes_per_s)
@@ -394,8 +492,9 @@ class BlobExchange:
 
     async def run(self, *, task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serves until cancelled; asking works without it."""
-        self._host.handle(BLOBS, self._serve)
-        self._host.handle(BLOB_RANGES, self._serve)
+        protocols = (BLOBS, BLOB_RANGES, BLOB_CUT_THROUGH)
+        for protocol in protocols:
+            self._host.handle(protocol, self._serve)
         try:
             task_status.started(None)
             async with trio.open_nursery() as nursery:
@@ -403,13 +502,18 @@ class BlobExchange:
                     for each in self._to_tell(commitment) if peer is None else [peer]:
                         self._tell_soon(nursery, commitment, each)
         finally:
-            self._host.unhandle(BLOBS)
-            self._host.unhandle(BLOB_RANGES)
+            for protocol in protocols:
+                self._host.unhandle(protocol)
 
     # Asking.
 
     async def open(
-        self, peer: PeerId, request: BlobRequest, *, silence_s: float = 15.0
+        self,
+        peer: PeerId,
+        request: BlobRequest,
+        *,
+        silence_s: float = 15.0,
+        cut_through: bool = False,
     ) -> BlobAnswerStream | None:
         """The beginning of what a connected peer answers; None when it cannot be asked.
 
@@ -419,6 +523,7 @@ class BlobExchange:
             peer: Whom.
             request: For what.
             silence_s: Seconds until the answer begins.
+            cut_through: Whether the answer may be of a blob that is still arriving there (P95).
 
         """
         counters = self.counters
@@ -430,13 +535,30 @@ class BlobExchange:
         answer = None
         try:
             with trio.move_on_after(silence_s):
-                answer = await self._open(peer, request)
+                answer = await self._open(peer, request, cut_through=cut_through)
         finally:
             self._asking -= 1
-        if answer is None or answer.status is not BlobStatus.FOUND:
+        if answer is None or not answer.status.brings:
             counters.failed += 1
             counters.broken += answer is not None and answer.status is BlobStatus.BROKEN
+        elif request.offset + request.asked == request.length and self._coming(request.commitment):
+            answer.came = partial(
+                self._came, request.commitment, _Arrival(peer, request), answer.status
+            )
         return answer
+
+    def _came(self, commitment: bytes, arrival: _Arrival, status: BlobStatus, data: bytes) -> None:
+        """Keep what an answer brings for those who ask us meanwhile; no bytes are its end."""
+        first = data and not arrival.data
+        arrival.add(data)
+        if first and arrival.start + len(data) < arrival.length:
+            self._arrivals[commitment] = arrival
+            self._uplink.fetched(commitment)
+            # Of a blob that arrives at our source too, that source has told whom it reaches.
+            if status is BlobStatus.FOUND and not arrival.start:
+                self._announce(commitment)
+        elif not data and self._arrivals.get(commitment) is arrival:
+            del self._arrivals[commitment]
 
     async def ask(
         self, peer: PeerId, request: BlobRequest, *, silence_s: float = 15.0
@@ -466,17 +588,20 @@ class BlobExchange:
             await answer.close()
         return answer.status, b"".join(parts)
 
-    async def _open(self, peer: PeerId, request: BlobRequest) -> BlobAnswerStream | None:
+    async def _open(
+        self, peer: PeerId, request: BlobRequest, *, cut_through: bool
+    ) -> BlobAnswerStream | None:
+        protocols = (BLOB_CUT_THROUGH, BLOB_RANGES, BLOBS)[not cut_through :]
         try:
             question = encode_frame(request.encode_range())
-            stream = await self._host.open_stream(peer, BLOB_RANGES, BLOBS, first=question)
+            stream = await self._host.open_stream(peer, *protocols, first=question)
         except NetError:
             return None
         done = False
         try:
-            ranges = stream.protocol == BLOB_RANGES
-            if not ranges:
-                await stream.send_all(encode_frame(request.encode()))
+            ranges = stream.protocol != BLOBS
+            if stream.protocol != protocols[0]:
+                await stream.send_all(question if ranges else encode_frame(request.encode()))
             answer = await _beginning(stream, request, ranges=ranges, counters=self.counters)
             done = True
         except trio.BrokenResourceError:
@@ -498,6 +623,13 @@ class BlobExchange:
     def arrived(self, commitment: bytes) -> None:
         """A blob is here now; who asked for it meanwhile is told. Called on the loop."""
         self._uplink.fetched(commitment)
+        served = [x.arrival for x in self._serving.values() if x.commitment == commitment]
+        for arrival in filter(None, (*served, self._arrivals.pop(commitment, None))):
+            arrival.stored.set()
+            arrival.add(b"")
+        self._announce(commitment)
+
+    def _announce(self, commitment: bytes) -> None:
         if not any(asked == commitment for asked, _ in (*self._asked_us, *self._asked_early)):
             return
         with suppress(trio.WouldBlock):
@@ -568,47 +700,93 @@ class BlobExchange:
             self.counters.crowded += 1
             await stream.reset()
 
-    async def _answer(self, stream: RelayStream, request: BlobRequest, place: _Served) -> None:
-        counters = self.counters
+    async def _look(self, request: BlobRequest) -> bytes | None:
+        """The blob of a question from the own store."""
         try:
             blob = await trio.to_thread.run_sync(
                 self._held, request.commitment, request.length, limiter=self._lookups
             )
         except LuxRelayError:  # our disk, not the peer's fault; others may hold it
-            blob = None
-        if blob is None or not request.fits(len(blob)):
-            counters.unknown += 1
+            return None
+        return blob if blob is not None and request.fits(len(blob)) else None
+
+    async def _answer(self, stream: RelayStream, request: BlobRequest, place: _Served) -> None:
+        before = self._arrivals.get(request.commitment)
+        blob = await self._look(request)
+        if blob is None and before is not None and before.stored.is_set():
+            blob = await self._look(request)  # it was stored meanwhile
+        # After the look, for an arrival that began during it was told to nobody.
+        arrival = self._arrivals.get(request.commitment) if blob is None else None
+        takes = stream.protocol == BLOB_CUT_THROUGH
+        if takes and arrival is not None and arrival.serves(stream.peer, request):
+            place.arrival = arrival
+            head = bytes([BlobStatus.ARRIVING]) + _TOTAL.pack(request.length)
+            pieces = _CutThrough(arrival, request, partial(self._look, request))
+            await self._give(stream, request, place, head, pieces)
+            if place.sent < request.asked and not arrival.stored.is_set():
+                self._remember(request.commitment, stream.peer)
+            return
+        if blob is None:
+            self.counters.unknown += 1
             self._limits.give_back_peer(stream.peer, request.asked)
             self._remember(request.commitment, stream.peer)
             await self._send_status(stream, BlobStatus.MISSING)
             return
-        ranges = stream.protocol == BLOB_RANGES
-        if ranges:
-            part = memoryview(blob)[request.offset : request.offset + request.asked]
-            head = bytes([BlobStatus.FOUND]) + _TOTAL.pack(len(blob))
-        else:
-            part = memoryview(blob)
+        if stream.protocol == BLOBS:
             head = encode_frame(bytes([BlobStatus.FOUND]) + blob)[: -len(blob)]
-        self._limits.give_back_peer(stream.peer, request.asked - len(part))
-        asker = peer_text(stream.peer)
-        if ranges and self._uplink.is_surplus(request.commitment, asker):
-            place.gives_way = partial(self._uplink.has_first_copies, request.commitment)
-        later_s = self._uplink.begin(request.commitment, asker, len(part), must=not ranges)
+            given = replace(request, length=len(blob), offset=0, count=0)
+        else:
+            head = bytes([BlobStatus.FOUND]) + _TOTAL.pack(len(blob))
+            given = replace(request, length=len(blob))
+        self._limits.give_back_peer(stream.peer, request.asked - given.asked)
+        await self._give(stream, given, place, head, partial(_slice, memoryview(blob)))
+
+    async def _give(
+        self,
+        stream: RelayStream,
+        request: BlobRequest,
+        place: _Served,
+        head: bytes,
+        pieces: _Pieces,
+    ) -> None:
+        """Send a range of a blob of the question's length, unless the uplink puts it off."""
+        commitment, size, counters = request.commitment, request.asked, self.counters
+        asker, old = peer_text(stream.peer), stream.protocol == BLOBS
+        if not old and self._uplink.may_end_early(commitment):
+            place.gives_way = partial(
+                self._gives_way, place, cut_through=stream.protocol == BLOB_CUT_THROUGH
+            )
+        later_s = self._uplink.begin(commitment, asker, size, must=old)
         if later_s:
             counters.later += 1
-            self._limits.give_back_peer(stream.peer, len(part))
+            self._limits.give_back_peer(stream.peer, size)
             await self._send(stream, bytes([BlobStatus.LATER]) + _TOTAL.pack(ceil(1000 * later_s)))
             return
+        place.commitment = commitment
+        counters.cut_through += place.arrival is not None
         try:
-            if await self._send(stream, head, part, place):
+            if await self._send(stream, head, partial(self._write, stream, request, place, pieces)):
                 counters.served += 1
-                counters.served_bytes += len(part)
+                counters.served_bytes += size
         finally:
-            most = 2 * len(part) >= len(blob)
-            self._uplink.ended(request.commitment, len(part) - place.sent, most=most)
-            for commitment, peer in self._uplink.next_askers():
+            self._uplink.ended(commitment, size - place.sent, most=2 * size >= request.length)
+            for wanted, peer in self._uplink.next_askers():
                 with suppress(trio.WouldBlock, AddressError):
-                    self._news_in.send_nowait((commitment, peer_id_from_text(peer)))
+                    self._news_in.send_nowait((wanted, peer_id_from_text(peer)))
+
+    def _gives_way(self, place: _Served, *, cut_through: bool) -> bool:
+        """Whether a copy of our own blob ends early, on an uplink that turns out to be narrow.
+
+        A further copy ends for the first one of another blob. Of several copies of one blob the one
+        that is ahead goes on, and its receiver sends it on as it comes (P95).
+        """
+        uplink = self._uplink
+        if not uplink.narrow:
+            return False
+        same = (x for x in self._serving.values() if x.commitment == place.commitment)
+        behind = any(x.sent > place.sent for x in same)
+        spare = behind or uplink.was_given(place.commitment)
+        return (behind and cut_through) or (spare and uplink.has_first_copies(place.commitment))
 
     def _remember(self, commitment: bytes, peer: PeerId) -> None:
         """Remember who asked for what is on its way to us, or of which we may hear any moment.
@@ -623,41 +801,47 @@ class BlobExchange:
             asked.popitem(last=False)
 
     async def _send_status(self, stream: RelayStream, status: BlobStatus) -> None:
-        ranges = stream.protocol == BLOB_RANGES
+        ranges = stream.protocol != BLOBS
         await self._send(stream, bytes([status]) if ranges else encode_frame(bytes([status])))
 
     async def _send(
-        self,
-        stream: RelayStream,
-        head: bytes,
-        part: memoryview | None = None,
-        place: _Served | None = None,
+        self, stream: RelayStream, head: bytes, body: Callable[[], Awaitable[bool]] | None = None
     ) -> bool:
         """Whether the peer has taken the answer and ended the stream, and never stood still."""
         stall_s = self._config.stall_s
         stream.credit_wait_s = stall_s
-        part = memoryview(b"") if part is None else part
         try:
             with trio.fail_after(stall_s):
                 await stream.send_all(head)
-            while part:
-                size = NARROW_PIECE_BYTES if self._uplink.narrow else PIECE_BYTES
-                piece, part = part[:size], part[size:]
-                with trio.fail_after(stall_s):
-                    await stream.send_all(piece)
-                if place is not None:
-                    place.sent += len(piece)
-                    self._uplink.sent(len(piece), narrow=self._host.crowded(stream.peer))
-                    if len(part) > PIECE_BYTES and place.gives_way():
-                        self.counters.later += 1
-                        await stream.send_eof()  # the asker keeps what came
-                        return False
-            await stream.send_eof()
-            with trio.fail_after(END_STALLS * stall_s):
-                await stream.receive_some(1)  # the end: the peer has taken it
+            whole = body is None or await body()
+            await stream.send_eof()  # of an answer that ends early the asker keeps what came
+            if whole:
+                with trio.fail_after(END_STALLS * stall_s):
+                    await stream.receive_some(1)  # the end: the peer has taken it
         except (trio.TooSlowError, trio.BrokenResourceError):
             self.counters.unfinished += 1
             return False
+        return whole
+
+    async def _write(
+        self, stream: RelayStream, request: BlobRequest, place: _Served, pieces: _Pieces
+    ) -> bool:
+        """Write the range of a question piece by piece; False when it ends early."""
+        while left := request.asked - place.sent:
+            wide = place.sent > 2 * PIECE_BYTES + PIECES_BYTES_PER_S * (self._clock() - place.since)
+            size = PIECE_BYTES if wide else NARROW_PIECE_BYTES
+            piece = await pieces(request.offset + place.sent, min(size, left))
+            if not piece:
+                self.counters.unfinished += 1
+                return False
+            with trio.fail_after(self._config.stall_s):
+                await stream.send_all(piece)
+            place.sent += len(piece)
+            self._uplink.sent(len(piece), narrow=self._host.crowded(stream.peer))
+            if left - len(piece) > PIECE_BYTES and place.gives_way():
+                self.counters.later += 1
+                place.commitment = b""  # it is ahead of no other copy any more
+                return False
         return True
 
     @contextmanager
@@ -689,6 +873,10 @@ class BlobExchange:
             self._serving.pop(min(old, key=old.__getitem__)).scope.cancel()
 
 
+async def _slice(blob: memoryview, offset: int, size: int) -> memoryview:
+    return blob[offset : offset + size]
+
+
 async def _beginning(
     stream: RelayStream, request: BlobRequest, *, ranges: bool, counters: BlobCounters
 ) -> BlobAnswerStream:
@@ -699,10 +887,11 @@ async def _beginning(
 
     """
     held, start, status, total = await _head(stream, request, ranges=ranges)
-    if status == BlobStatus.FOUND and request.fits(total):
+    arriving = status == BlobStatus.ARRIVING and stream.protocol == BLOB_CUT_THROUGH
+    if (arriving or status == BlobStatus.FOUND) and request.fits(total):
         return BlobAnswerStream(
             stream,
-            BlobStatus.FOUND,
+            BlobStatus(status),
             total,
             skip=0 if ranges else request.offset,
             count=min(request.asked, total - request.offset),
@@ -736,7 +925,7 @@ async def _head(
 
     if ranges:
         await more(1)
-        if held[0] not in {BlobStatus.FOUND, BlobStatus.LATER}:
+        if held[0] not in {BlobStatus.FOUND, BlobStatus.LATER, BlobStatus.ARRIVING}:
             return held, 1, held[0], 0
         start = 1 + _TOTAL.size
         await more(start)

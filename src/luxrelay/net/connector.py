@@ -41,6 +41,7 @@ class Connector:
         kept: Configured peers, which are somebody else's to dial.
         refuses: Why a peer at an IP address would not be let in by the router; empty when it would.
         greeted: The connected peers that are of our network and may be asked for others.
+        spared: Whether the link to a peer is too slow for what can wait (G41).
 
     Raises:
         AddressError: A bootstrap address names no peer that can be dialled.
@@ -58,6 +59,7 @@ class Connector:
         kept: Collection[PeerId],
         refuses: Callable[[str], str],
         greeted: Callable[[], Sequence[PeerId]],
+        spared: Callable[[PeerId], bool] = lambda _: False,
     ) -> None:
         self._host = host
         self._config = config
@@ -68,6 +70,7 @@ class Connector:
         self.refuses = refuses
         """Why a peer at an IP address is not dialled now, empty when it is."""
         self._greeted = greeted
+        self._spared = spared
         self.on_kept: Callable[[PeerId, Sequence[str]], None] = lambda peer, texts: None  # noqa: ARG005
         """Told where the newest record of a configured peer says that it is."""
         self._dialling: set[PeerId] = set()
@@ -184,6 +187,9 @@ class Connector:
 
     async def _ask_somebody(self) -> None:
         peers = self._greeted()
+        if not self._away():
+            # Further peers can wait: a slow link is left to the messages.
+            peers = [peer for peer in peers if not self._spared(peer)]
         if not peers:
             return
         chosen = self._rng.choice(peers)

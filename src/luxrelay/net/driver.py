@@ -31,6 +31,7 @@ import random
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
+from itertools import count
 from typing import Any, Final, TypeVar
 
 import trio
@@ -223,6 +224,8 @@ def slices(
 
 _RETRY_S: Final = 0.05
 """Seconds before the gossip stream is tried again on a connection, doubled each time."""
+SPARED_CLOCK_TURNS: Final = 6
+"""Over a link that is too slow the time is asked for once in so many intervals."""
 _ROOM_POLL_S: Final = 0.05
 """Seconds after which whoever waits for room looks whether a peer has stopped taking."""
 _SHARE_MIN: Final = 16
@@ -299,7 +302,7 @@ class GossipDriver:
                 self._kept.setdefault(peer, []).append(text)
         self._links: dict[PeerId, Link] = {}
         self._told = PeerLog()
-        self._greeter = Greeter(host, config, self.clocks)
+        self._greeter = Greeter(host, config, self.clocks, lazy_push=router.takes_lazy_push)
         self._exchange = PeerExchange(host, config, rng)
         self._connector = Connector(
             host,
@@ -310,6 +313,7 @@ class GossipDriver:
             kept=self._kept.keys(),
             refuses=lambda address: self._router.refuses(address, outbound=True),
             greeted=self._greeted,
+            spared=self._spared,
         )
         self._news = self._make_news()
         self._finder = PeerFinder(host, config, rng=rng, connector=self._connector)
@@ -628,10 +632,10 @@ class GossipDriver:
                 self._act()
                 await self._wait_for_room()
             taken = Counter(item.peer for item, kind in judged if kind is VerdictKind.ACCEPT)
-            for peer, count in Counter(item.peer for item, _ in judged).items():
+            for peer, number in Counter(item.peer for item, _ in judged).items():
                 link = self._links.get(peer)
                 if link is not None:
-                    link.judged(count, taken[peer])
+                    link.judged(number, taken[peer])
 
     async def _wait_for_room(self) -> None:
         while True:
@@ -649,11 +653,20 @@ class GossipDriver:
 
     async def _keep_clocks(self) -> None:
         """The clocks of the peers are asked for again and again, all at once (G36)."""
-        while True:
+        for turn in count(1):
             await trio.sleep(self._config.clock_interval_s)
-            async with trio.open_nursery() as nursery:
-                for peer in self.clocks.tellers():
-                    self._host.faults.start(nursery, "clock", self._greeter.ask_time, PeerId(peer))
+            await self._ask_clocks(turn)
+
+    async def _ask_clocks(self, turn: int) -> None:
+        async with trio.open_nursery() as nursery:
+            for peer in map(PeerId, self.clocks.tellers()):
+                # Over a full link the answer is late, so it says little, and costs messages (G41).
+                if not (turn % SPARED_CLOCK_TURNS and self._spared(peer)):
+                    self._host.faults.start(nursery, "clock", self._greeter.ask_time, peer)
+
+    def _spared(self, peer: PeerId) -> bool:
+        """Whether our link or the peer's is too slow for the messages (G41)."""
+        return self._own_link.pulls or self._router.peer_pulls(peer)
 
     async def _keep_heard(self) -> None:
         """Peers that have nothing to say are asked for a sign of life (G37)."""
@@ -774,6 +787,8 @@ class GossipDriver:
             return
         if link.hello.passes_on:
             self._router.peer_passes_on(peer)
+        if link.hello.lazy_push:
+            self._router.peer_takes_lazy_push(peer)
         if link.hello.role is not None:
             self._router.peer_role(peer, link.hello.role, now, proof=link.hello.proof)
         share = self._config.exchange or self._config.dht

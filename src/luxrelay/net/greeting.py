@@ -19,6 +19,7 @@ from luxrelay.conduct import Cause
 from luxrelay.errors import FrameError, HelloError, NetError
 from luxrelay.gossip import PeerId
 from luxrelay.net.addresses import peer_text
+from luxrelay.net.blobs import BLOB_CUT_THROUGH, BLOB_RANGES
 from luxrelay.net.config import NetConfig
 from luxrelay.net.hello import HELLO, HELLO_MAX, Hello
 from luxrelay.net.host import RelayHost, declined
@@ -26,6 +27,8 @@ from luxrelay.net.peer_clocks import PeerClocks
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 
 _LOGGER: Final = logging.getLogger("luxrelay.net")
+NAMED_PROTOCOLS: Final = (BLOB_CUT_THROUGH, BLOB_RANGES)
+"""What a hello names: to agree on them would cost the first blob two round trips."""
 _RETRY_S: Final = 0.1
 """Seconds before the second stream, doubled before the next."""
 
@@ -64,10 +67,14 @@ class Greeter:
         host: Whose peers are greeted.
         config: What we say, `require_hello` and `hello_timeout_s`.
         clocks: Learns what time the peers tell.
+        lazy_push: Whether we take large messages as their ids (G42).
 
     """
 
-    def __init__(self, host: RelayHost, config: NetConfig, clocks: PeerClocks) -> None:
+    def __init__(
+        self, host: RelayHost, config: NetConfig, clocks: PeerClocks, *, lazy_push: bool
+    ) -> None:
+        self._lazy_push = lazy_push
         self._host = host
         self._config = config
         self._clocks = clocks
@@ -84,6 +91,8 @@ class Greeter:
             network=config.network,
             roles=config.roles,
             passes_on=True,
+            lazy_push=self._lazy_push,
+            protocols=tuple(filter(self._host.serves, NAMED_PROTOCOLS)),
             proof=config.validator_proof,
             agent=config.agent,
             frame_max=config.frame_max,
@@ -116,6 +125,7 @@ class Greeter:
             self.objection = objection
             return await self._let_go(peer, Cause.FOREIGN, objection)
         self.counters.accepted += 1
+        self._host.expect(peer, set(NAMED_PROTOCOLS).intersection(theirs.protocols))
         return Greeted.OURS, theirs
 
     async def ask_time(self, peer: PeerId) -> None:

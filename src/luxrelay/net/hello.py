@@ -7,7 +7,7 @@ known as such at once. The message is one frame of JSON.
 It tells the time as well, and may be asked again for that (G36): a peer that knows no such key
 passes over it, one that tells none is not asked.
 
-Source: LP-6420 §1.1; decisions G32, G36, P62, P63; requirement 20-55.
+Source: LP-6420 §1.1; decisions G32, G36, G42, P62, P63; requirement 20-55.
 """
 
 from __future__ import annotations
@@ -53,6 +53,11 @@ class Hello:
     passes_on: bool = False
     """Whether it makes the announcement on ``headers/global`` from a namespace's, so that it needs
     no second copy of a header (G34); an earlier version says nothing of it."""
+    lazy_push: bool = False
+    """Whether large messages may be forwarded to it as their ids (G42); an earlier version says
+    nothing of it."""
+    protocols: tuple[str, ...] = ()
+    """Up to eight that it serves, of which a stream need not wait for its agreement."""
     time_ms: int = 0
     """Its wall clock when it said so, Unix milliseconds; 0 when it does not tell (G36)."""
     proof: bytes = b""
@@ -74,6 +79,8 @@ class Hello:
                 "agent": self.agent,
                 "limits": {"frame_max": self.frame_max, "inline_blob_max": self.inline_blob_max},
                 "passes_on": self.passes_on,
+                "lazy_push": self.lazy_push,
+                "protocols": list(self.protocols),
                 "time_ms": self.time_ms,
                 "proof": base64.b64encode(self.proof).decode(),
                 "record": base64.b64encode(self.record).decode(),
@@ -110,6 +117,8 @@ class Hello:
             frame_max=_number(limits, "frame_max"),
             inline_blob_max=_number(limits, "inline_blob_max"),
             passes_on=document.get("passes_on") is True,
+            lazy_push=document.get("lazy_push") is True,
+            protocols=_texts(document, "protocols"),
             time_ms=_number(document, "time_ms"),
             proof=_bytes(document, "proof", PROOF_MAX),
             record=_bytes(document, "record", RECORD_MAX),

@@ -39,7 +39,7 @@ import math
 import os
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address
@@ -529,6 +529,16 @@ class RelayHost:
             observed=stream.get_remote_address(),
         )
         await send(stream, message)
+
+    def serves(self, protocol: str) -> bool:
+        """Whether streams of ``protocol`` are taken."""
+        return TProtocol(protocol) in self._host.multiselect.handlers
+
+    def expect(self, peer: PeerId, protocols: Collection[str]) -> None:
+        """The first bytes of streams of these go with the proposal: the peer has named them."""
+        for conn in self.connections(peer):
+            if isinstance(conn.muxed_conn, GuardedYamux):
+                conn.muxed_conn.agreed_to.update(protocols)
 
     def unhandle(self, protocol: str) -> None:
         """Streams of ``protocol`` are refused; those under way go on."""

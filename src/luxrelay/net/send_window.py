@@ -33,6 +33,9 @@ FLOOR: Final = 16 * 1024
 """Bytes that may be on their way at first: about what TCP begins with (RFC 6928)."""
 CROWDED_FLOOR: Final = 6 * 1024
 """The same behind a queue: four segments, so that a few connections do not overflow it together."""
+SPARE: Final = 4 * 1024
+"""Bytes more for a window below `FLOOR`. Behind a narrow link a few segments alone double the round
+trip, and without these it would stay at `CROWDED_FLOOR` while the link has room."""
 CEILING: Final = 16 * 1024 * 1024
 """Bytes on their way over the longest and fastest path."""
 NEAR_S: Final = 0.004
@@ -67,6 +70,8 @@ class SocketLook:
     """Shortest round trip of the last minutes, seconds."""
     closed: bool = False
     """Whether the connection is over: nothing will be acknowledged any more."""
+    segment: int = 1
+    """Bytes of a full segment."""
 
 
 class SendWindow:
@@ -82,6 +87,7 @@ class SendWindow:
         "_looked",
         "_shortest_s",
         "crowded",
+        "queued",
         "size",
     )
 
@@ -90,6 +96,8 @@ class SendWindow:
         """Bytes that may be on their way now."""
         self.crowded = False
         """Whether what was sent last stood in a queue: the path carries no more."""
+        self.queued = False
+        """The same by the last look, where `crowded` waits for a round that filled the window."""
         self._looked = self._fresh_until = -inf
         self._draining = False
         self._doubling = True
@@ -106,7 +114,7 @@ class SendWindow:
 
         """
         if look.closed or look.rtt_s < NEAR_S:
-            self.crowded = False
+            self.crowded = self.queued = False
             return NEAR_BYTES
         acknowledged = sent - look.in_flight
         if now - self._looked > PAUSE_S:
@@ -116,6 +124,11 @@ class SendWindow:
             self._end(acknowledged, look, now)
             self._begin(sent, acknowledged, now)
         self._looked = now
+        # Of less than a few segments the acknowledgement is delayed, which looks like a queue.
+        self.queued = self.crowded or (
+            look.in_flight >= CROWDED_FLOOR
+            and QUEUED * look.shortest_s < look.rtt_s < CHANGED * look.shortest_s
+        )
         return max(0, self.size - look.in_flight)
 
     @staticmethod
@@ -153,7 +166,8 @@ class SendWindow:
         shortest_s = min(self._shortest_s, known_s)
         self.crowded = look.rtt_s > QUEUED * shortest_s
         self._doubling = self._doubling and not self.crowded
-        holds = 2 * self.size if self._doubling else int(2 * count / took_s * shortest_s)
+        holds = int(2 * count / took_s * shortest_s)
+        holds = 2 * self.size if self._doubling else max(holds, min(holds + SPARE, FLOOR))
         self.size = max(
             FLOOR if self._doubling else CROWDED_FLOOR, min(holds, 2 * self.size, CEILING)
         )

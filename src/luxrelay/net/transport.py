@@ -38,6 +38,8 @@ _UNSENT_MAX: Final = 256 * 1024
 _UNBOUNDED: Final = 2**31 - 1
 _BACKLOG: Final = 128
 _INFO_BYTES: Final = 152
+_INFO_MSS: Final = 16
+"""Where TCP_INFO has the bytes of a segment."""
 _INFO_RTTS: Final = (68, 148)
 _INFO_CLOSED: Final = 7
 """Of struct tcp_info: its bytes, where the round trips stand, and TCP_CLOSE in its first byte."""
@@ -91,7 +93,7 @@ class RelayTcpStream(ReadWriteCloser):
         self._window = SendWindow()
         self._sent, self._granted = 0, FLOOR
         self._still: tuple[int, float] | None = None
-        """Bytes that were acknowledged while others waited for it, and since when."""
+        """Bytes that were sent by an earlier look and are not all acknowledged, and its time."""
         self._write_lock = trio.Lock()
         self._read_lock = trio.Lock()
         self._remote = _remote_of(stream)
@@ -150,7 +152,7 @@ class RelayTcpStream(ReadWriteCloser):
         async with self._write_lock:
             try:
                 while self._unsent:
-                    if self._sent >= self._granted:
+                    if self._sent + len(self._unsent) > self._granted:
                         self._granted = self._sent + await self._room()
                     room = self._granted - self._sent
                     sent = await self._stream.socket.send(self._unsent[:room])
@@ -167,6 +169,9 @@ class RelayTcpStream(ReadWriteCloser):
             if look is None:
                 return _UNBOUNDED
             room = self._window.room(self._sent, look, trio.current_time())
+            # Whole segments only: each short one costs the headers of a full one on a narrow link.
+            if room < len(self._unsent) and look.in_flight:
+                room -= room % look.segment
             if room:
                 return room
             self._registry.traffic.held_back += 1
@@ -180,15 +185,15 @@ class RelayTcpStream(ReadWriteCloser):
     def waits_s(self, now: float) -> float | None:
         """Seconds by which round trips are above the shortest; None if unsaid.
 
-        The usual one, or the one under way: nothing was acknowledged since an earlier look, though
-        something could have been. The usual one follows slowly when little is sent.
+        The usual one, or the one under way: what was sent before an earlier look is not all
+        acknowledged yet. The usual one follows slowly when little is sent.
         """
         look = _look_at(self._stream.socket)
         if look is None or look.closed:
             return None
         acknowledged = self._sent - look.in_flight
-        if not look.in_flight or self._still is None or self._still[0] != acknowledged:
-            self._still = (acknowledged, now) if look.in_flight else None
+        if not look.in_flight or self._still is None or self._still[0] <= acknowledged:
+            self._still = (self._sent, now) if look.in_flight else None
         still_s = 0.0 if self._still is None else now - self._still[1]
         return max(look.rtt_s, still_s) - look.shortest_s
 
@@ -212,7 +217,7 @@ class RelayTcpStream(ReadWriteCloser):
     @property
     def crowded(self) -> bool:
         """Whether what was sent last stood in a queue on its way."""
-        return self._window.crowded
+        return self._window.queued
 
     @property
     def closed(self) -> bool:
@@ -245,6 +250,7 @@ def _look_at(sock: trio.socket.SocketType) -> SocketLook | None:
         rtt_us / 1e6,
         min(shortest_us, rtt_us) / 1e6,
         info[0] == _INFO_CLOSED,
+        int.from_bytes(info[_INFO_MSS : _INFO_MSS + 4], sys.byteorder) or 1,
     )
 
 

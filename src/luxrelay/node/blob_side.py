@@ -145,12 +145,11 @@ class BlobPeers:
         scope.enter(dropped.drop)
         answer = None
         try:
-            answer = self._on_loop(
-                lambda: dropped.unless(self._exchange.open(peer, request, silence_s=silence_s))
-            )
+            opened = partial(self._exchange.open, silence_s=silence_s, cut_through=ask.cut_through)
+            answer = self._on_loop(lambda: dropped.unless(opened(peer, request)))
             return _taken(answer, ask.peer, self._parts(answer, dropped, silence_s, scope))
         finally:
-            if answer is None or answer.status is not BlobStatus.FOUND:
+            if answer is None or not answer.status.brings:
                 scope.leave(dropped.drop)
                 if answer is not None:
                     self._on_loop(answer.close)
@@ -201,8 +200,8 @@ def _taken(
     """
     if answer is None:
         raise SyncUnreachableError("the peer does not answer about a blob", where=peer)
-    if answer.status is BlobStatus.FOUND:
-        return BlobAnswer(answer.total, parts)
+    if answer.status.brings:
+        return BlobAnswer(answer.total, parts, arriving=answer.status is BlobStatus.ARRIVING)
     if answer.status is BlobStatus.LATER:
         return BlobAnswer(0, parts, answer.total / 1000)
     if answer.status is BlobStatus.BUSY:

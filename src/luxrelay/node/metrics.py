@@ -260,6 +260,7 @@ def _heard(net: NetStats, refused: Iterable[MostRefused]) -> Iterable[Metric]:
 def _network(net: NetStats) -> Iterable[Metric]:
     router = net.router
     yield from _gossip(router)
+    yield from _lazy_push(router)
     for name, help_text, value in (
         ("luxrelay_net_bytes_in", "Bytes received by libp2p.", net.host.bytes_in),
         ("luxrelay_net_bytes_out", "Bytes sent by libp2p.", net.host.bytes_out),
@@ -548,6 +549,22 @@ def _gossip(router: GossipStats) -> Iterable[Metric]:
             "luxrelay_gossip_dropped",
             "Messages a full queue had no room for.",
             router.dropped_messages,
+        ),
+    ):
+        yield _counter(name, help_text, value)
+
+
+def _lazy_push(router: GossipStats) -> Iterable[Metric]:
+    for name, help_text, value in (
+        (
+            "luxrelay_gossip_lazy_pushed",
+            "Large messages forwarded as their id, once a peer (G42).",
+            router.lazy_pushed,
+        ),
+        (
+            "luxrelay_gossip_lazy_push_overdue",
+            "Of these, sent after all because the peer neither asked nor declined (G42).",
+            router.lazy_push_overdue,
         ),
     ):
         yield _counter(name, help_text, value)

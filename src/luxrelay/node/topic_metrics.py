@@ -27,6 +27,7 @@ _BLOBS: Final = {
     "busy": "Questions of peers for blobs above a bound, answered so.",
     "malformed": "Blob streams whose question could not be read or did not come in time.",
     "unfinished": "Blobs of which a peer took nothing for too long, or went away.",
+    "cut_through": "Answers that began while the blob was still arriving here (P95).",
     "crowded": "Of those, slow ones that gave their place to a newcomer when all were taken.",
     "told": "Peers that were told of a blob which came after they had asked for it.",
     "asked": "Questions for blobs to peers over libp2p streams.",

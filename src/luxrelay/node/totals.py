@@ -37,6 +37,7 @@ BLOBS: Final = {
     "resumed": "Requests for a blob that went on at the byte where another had ended.",
     "put_off": "Requests for a blob that a peer put off, because it sent it to another.",
     "hedged": "Requests for a blob beside another that had not brought a byte.",
+    "moved": "Running requests for a blob that were ended for an idle or faster peer (P95).",
     "silent": "Requests for a blob that ended because no byte came for too long.",
 }
 """`luxrelay.sync.rpc.blob_driver.FetchStats`, as ``luxrelay_blob_fetch_…``."""

@@ -12,7 +12,7 @@ bytes is named. That is what a liar costs at most: one more fetch.
 
 *Bounds*: the blob's length, twice of it while it is doubted.
 
-Source: LP-6421 §5.2; decisions P28, P49.
+Source: LP-6421 §5.2; decisions P28, P49, P95.
 """
 
 from __future__ import annotations
@@ -41,12 +41,14 @@ class BlobParts:
 
     """
 
-    __slots__ = ("_doubts", "_most", "_own", "_shared", "_total", "doubted", "exact")
+    __slots__ = ("_doubts", "_most", "_own", "_shared", "_total", "doubted", "exact", "unchecked")
 
     def __init__(self, length: int, *, exact: bool = True) -> None:
         self.exact = exact
         self.doubted = False
         """Whether parts of several peers made something else."""
+        self.unchecked: dict[str, None] = {}
+        """Who sent on a part as it arrived there and did not come to check it (P95)."""
         self._most = length
         self._total: int | None = length if exact else None
         self._shared: list[_Piece] = []
@@ -95,6 +97,8 @@ class BlobParts:
     def begin(self, peer: str, offset: int) -> None:
         """Take note that a peer sends from a byte on."""
         pieces = self._of(peer)
+        # Who began and sent nothing leaves no mark: another's piece may grow over its place.
+        pieces[:] = [piece for piece in pieces if piece.data]
         if not any(piece.peer == peer and piece.end == offset for piece in pieces):
             pieces.append(_Piece(peer, offset))
             pieces.sort(key=lambda piece: piece.start)
@@ -129,7 +133,8 @@ class BlobParts:
                 self._own.setdefault(piece.peer, []).append(piece)
 
     def forget(self, peer: str) -> None:
-        """Drop what a peer sent that is to blame."""
+        """Drop what a peer sent that is to blame, or that had not checked it."""
+        self.unchecked.pop(peer, None)
         self._shared = [piece for piece in self._shared if piece.peer != peer]
         self._own.pop(peer, None)
         self._doubts = [each for each in self._doubts if each[0] != peer]

@@ -30,13 +30,21 @@ when it brought less than ``crawl_bytes_per_s``. Another peer is asked beside on
 for ``hedge_s``, or `HEDGE_LATENCIES` of its usual time when that is longer, and not while that peer
 brings bytes of another blob: a narrow link answers late, and is not slow for that.
 
+*Cut-through* (P95): a peer may send on a blob that is still arriving there. What it sent before it
+ended early is kept and is nobody's word: when the whole does not match, those parts go first,
+without blame, and for `PLAIN_S` that peer is asked only for what it holds.
+
+*Moving*: an answer that is as slow as its sender's source, or shares its link with others, and
+needs more than another ``hedge_s``, goes on while a peer is asked whose link is idle or much
+faster. If that one holds the blob and begins, the first answer ends; once for a blob.
+
 *Bounds*: `FetchConfig`; each field names one.
 
 *Deviations from the specification*: LP-6421 §5.2 asks one peer after the other without limits.
 
 *What else to change when you change this*: ``rpc/blob_driver.py``, ``net/blobs.py``.
 
-Source: LP-6421 §5.2; decisions P28, P46, P49; 21-37, 21-38.
+Source: LP-6421 §5.2; decisions P28, P46, P49, P95; 21-37, 21-38.
 """
 
 from __future__ import annotations
@@ -45,6 +53,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from enum import IntEnum
+from math import inf
 from typing import Final
 
 from luxrelay.bus import constants as c
@@ -62,6 +71,13 @@ LOOKS_MAX: Final = 256
 """Blobs that wait for room, of which one look at the links takes note; the oldest ones."""
 LOOK_S: Final = 0.1
 """Shortest time between two looks at what waits for room on a link, seconds."""
+PLAIN_S: Final = 600.0
+"""Seconds without cut-through from a peer whose unchecked bytes were part of a wrong whole."""
+LINK_REQUESTS_MIN: Final = 2
+"""Requests that any link has room for: with one it idles between two, and behind a narrow link's
+queue that takes a second, in which nobody is asked there whether it has the next blob."""
+FASTER: Final = 3.0
+"""A running request is moved to a busy link that promises so many times its pace."""
 LINKS: Final = TransferConfig(window_first=256 * 1024)
 """Windows of links: four seconds of half a megabit a second before anything was measured."""
 
@@ -141,6 +157,8 @@ class AskBlob:
     """The first byte that is asked for."""
     count: int = 0
     """Bytes asked for; fewer when the blob ends before."""
+    cut_through: bool = False
+    """Whether the peer may send it on while it arrives there (P95)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +213,9 @@ class FetchTotals:
     resumed: int = 0
     """Requests that went on where another had ended."""
     hedged: int = 0
-    """Requests beside another for the same blob."""
+    """Requests beside another for the same blob, of which no byte had come."""
+    moved: int = 0
+    """Running requests that were ended for those to an idle or faster peer (P95)."""
     silent: int = 0
     """Requests that ended because nothing came."""
     put_off: int = 0
@@ -227,6 +247,10 @@ class _Blob:
     tries: dict[str, int] = field(default_factory=dict)
     later: dict[str, float] = field(default_factory=dict)
     """Links of peers that put the question off, until when, monotonic seconds."""
+    moved: bool = False
+    """Whether a running request of it was ended for another peer's."""
+    plain: bool = False
+    """Whether it is asked only of those who hold it: unchecked parts were wrong, maybe."""
     running: bool = False
     """Whether a request of it has begun."""
     begun: bool = False
@@ -250,6 +274,14 @@ class _Request:
     hedge_at: float
     mark_at: float
     mark: int = 0
+    arriving: bool = False
+    """Whether the blob is still arriving at the peer."""
+    heard: bool = False
+    """Whether the peer has said to have the blob since it was asked."""
+    paced: int = 0
+    """Its position at the last look at its pace; ``hedge_at`` is the next, once it has begun."""
+    skip: int = 0
+    """First bytes of its answer that another request has brought meanwhile."""
 
     @property
     def left(self) -> int:
@@ -264,6 +296,7 @@ class _Link:
     """How long first bytes usually take, seconds."""
     came_at: float = float("-inf")
     blocked_until: float = float("-inf")
+    plain_until: float = float("-inf")
     refusals: int = 0
 
 
@@ -348,8 +381,10 @@ class BlobFetch:
         blob = self._blobs.get(commitment)
         if blob is None:
             return
-        asked = {self._requests[each].peer for each in blob.requests}
+        asked = {self._requests[each].peer: self._requests[each] for each in blob.requests}
         for peer in peers:
+            if peer in asked:  # its word that it has it not may be older, and still on its way
+                asked[peer].heard = True
             if peer in asked or blob.tries.get(peer, 0) >= self._config.tries_max:
                 continue
             blob.later.pop(self._line(peer), None)
@@ -368,8 +403,8 @@ class BlobFetch:
             self._actions.append(GivenUp(commitment))
             self._ask(now)
 
-    def began(self, request: int, total: int, now: float) -> None:
-        """Take a peer's word that it has the blob and begins to send; of how many bytes in all."""
+    def began(self, request: int, total: int, now: float, *, arriving: bool = False) -> None:
+        """Take a peer's word that it begins to send a blob of ``total`` bytes, or sends it on."""
         asked = self._requests.get(request)
         if asked is None or asked.transfer.begun:
             return
@@ -379,12 +414,18 @@ class BlobFetch:
             self._actions.append(DropRequest(request))
             self.wrong(request, why, now)
             return
-        if blob.parts.gap(asked.peer)[0] != asked.offset:  # it has another length than others said
+        ahead = blob.parts.gap(asked.peer)[0] - asked.offset
+        if 0 < ahead < asked.count and blob.parts.exact and not blob.parts.doubted:
+            self._links[asked.line].window.ended(ahead, now)
+            asked.skip, asked.offset, asked.count = ahead, asked.offset + ahead, asked.count - ahead
+        elif ahead:  # it has another length than others said
             self._over(request, now)
             self._actions.append(DropRequest(request))
             blob.peers.append(asked.peer)
             self._ask(now)
             return
+        blob.moved = blob.moved or blob.running
+        self.totals.moved += blob.running
         for each in [each for each in blob.requests if each != request]:
             other = self._over(each, now)
             self._actions.append(DropRequest(each))
@@ -398,6 +439,7 @@ class BlobFetch:
         asked.count = count
         asked.transfer.begun, asked.transfer.due = True, now + self._config.silence_s
         asked.mark_at = now + self._config.silence_s
+        asked.arriving, asked.hedge_at = arriving, now + self._config.hedge_s
         blob.running = True
         blob.parts.begin(asked.peer, asked.offset)
 
@@ -408,6 +450,11 @@ class BlobFetch:
         if asked is None or not asked.transfer.begun:
             return
         blob, link = self._blobs[asked.commitment], self._links[asked.line]
+        skipped = min(asked.skip, len(data))
+        if skipped:  # they are progress of the link all the same
+            asked.skip, asked.mark = asked.skip - skipped, asked.mark - skipped
+            data = data[skipped:]
+            asked.transfer.due = now + self._config.silence_s
         if len(data) > asked.left:
             self._actions.append(DropRequest(request))
             self.wrong(request, "more bytes than it was asked for", now)
@@ -431,10 +478,12 @@ class BlobFetch:
         """Take a peer's word that it does not have the blob; or that it failed before a byte."""
         if request in self._requests:
             asked = self._over(request, now)
-            if asked.transfer.position:
+            if asked.transfer.position or asked.arriving:
                 blob = self._blobs[asked.commitment]
                 # Of a doubted blob one peer sends all, before the next one begins.
                 self._again(blob, asked.peer, first=blob.parts.doubted)
+            elif asked.heard:
+                self._again(self._blobs[asked.commitment], asked.peer, first=True)
             self._ask(now)
 
     failed = missing
@@ -480,6 +529,8 @@ class BlobFetch:
                 if brought < self._config.crawl_bytes_per_s * self._config.silence_s and blob.peers:
                     self._drop(number, now)
                 each.mark, each.mark_at = each.transfer.position, now + self._config.silence_s
+            elif each.transfer.begun and each.hedge_at <= now:
+                self._look_at_pace(each, blob, now)
         self._ask(now)
 
     # Outputs
@@ -495,6 +546,7 @@ class BlobFetch:
             min(each.transfer.due, each.mark_at) if each.transfer.begun else each.transfer.due
             for each in self._requests.values()
         ]
+        times += (each.hedge_at for each in self._requests.values() if each.transfer.begun)
         if len(self._requests) < self._config.requests_max:
             times += filter(None, map(self._next_at, self._blobs.values()))
         return min(times, default=None)
@@ -568,10 +620,6 @@ class BlobFetch:
             if waits_at and not blob.requests:
                 self._waited.add(waits_at[-1])  # what is younger does not pass it there
             return
-        blob.peers.remove(peer)
-        blob.begun = True
-        blob.tries[peer] = blob.tries.get(peer, 0) + 1
-        self.totals.hedged += bool(blob.requests)
         self._begin(commitment, blob, peer, now)
 
     def _candidates(self, blob: _Blob, now: float) -> list[str]:
@@ -580,6 +628,10 @@ class BlobFetch:
         return firsts if firsts and now < blob.aliases_at else blob.peers
 
     def _begin(self, commitment: bytes, blob: _Blob, peer: str, now: float) -> None:
+        blob.peers.remove(peer)
+        blob.begun = True
+        blob.tries[peer] = blob.tries.get(peer, 0) + 1
+        self.totals.hedged += bool(blob.requests) and not blob.running
         line = self._line(peer)
         link = self._links[line]
         offset, count = blob.parts.gap(peer)
@@ -597,6 +649,9 @@ class BlobFetch:
             hedge_at=now + min(wait_s, silence_s),
             mark_at=now + silence_s,
         )
+        # Of a doubted blob each peer's parts are its word; a sidecar has no length to go by.
+        plain = blob.plain or blob.running or blob.parts.doubted or not blob.parts.exact
+        plain_until = inf if plain else link.plain_until
         link.requests += 1
         link.window.asked(count, now)
         self._requests[self._next] = request
@@ -610,9 +665,28 @@ class BlobFetch:
                 exact=blob.parts.exact,
                 offset=offset,
                 count=count,
+                cut_through=plain_until <= now,
             )
         )
         self._next += 1
+
+    def _look_at_pace(self, asked: _Request, blob: _Blob, now: float) -> None:
+        """Ask another peer beside a running request that is slow where that one would not be."""
+        config = self._config
+        brought, asked.paced = asked.transfer.position - asked.paced, asked.transfer.position
+        asked.hedge_at = now + config.hedge_s
+        # One request for a blob that its sender holds is as fast as our own link, for all we know.
+        held_up = asked.arriving or self._links[asked.line].requests > 1
+        movable = blob.parts.exact and not (blob.moved or blob.parts.doubted)
+        room = len(blob.requests) == 1 and len(self._requests) < config.requests_max
+        if not (held_up and movable and room and asked.left > brought):
+            return
+        for peer in reversed([each for each in blob.peers if each not in self._same]):
+            link = self._link(peer)
+            share = (link.window.rate or 0.0) * config.hedge_s / (link.requests + 1)
+            if (not link.requests or share > FASTER * brought) and self._takes(peer, blob, now):
+                self._begin(asked.commitment, blob, peer, now)
+                return
 
     def _takes(self, peer: str, blob: _Blob, now: float) -> bool:
         """Whether a peer's link has room for what is lacking of a blob."""
@@ -624,7 +698,9 @@ class BlobFetch:
             return False
         if link.requests >= self._config.link_requests_max:
             return False
-        return not link.requests or link.window.room >= blob.parts.gap(peer)[1]
+        # What is arriving at the peer comes at the pace of its source, and may leave the link idle.
+        filling = sum(x.line == line and not x.arriving for x in self._requests.values())
+        return filling < LINK_REQUESTS_MIN or link.window.room >= blob.parts.gap(peer)[1]
 
     def _link(self, peer: str) -> _Link:
         line = self._line(peer)
@@ -685,6 +761,13 @@ class BlobFetch:
             self._actions.append(Delivered(asked.commitment, whole))
             return
         senders = blob.parts.senders(asked.peer)
+        if blob.parts.unchecked:
+            blob.plain = True
+            for peer in list(blob.parts.unchecked):
+                self._link(peer).plain_until = now + PLAIN_S
+                blob.parts.forget(peer)
+            self._again(blob, asked.peer, first=True)
+            return
         if len(senders) == 1:
             self._blame(senders[0], asked.commitment, "other bytes than the commitment says")
             return
@@ -705,7 +788,7 @@ class BlobFetch:
         """End a request that brings too little; who sent a part is asked again later."""
         asked = self._over(number, now, late=late)
         self._actions.append(DropRequest(number))
-        if asked.transfer.position:
+        if asked.transfer.position or asked.arriving:
             self._again(self._blobs[asked.commitment], asked.peer)
 
     def _again(self, blob: _Blob, peer: str, *, first: bool = False) -> None:
@@ -718,6 +801,8 @@ class BlobFetch:
         blob, link = self._blobs[asked.commitment], self._links[asked.line]
         blob.requests.remove(number)
         blob.running = blob.running and not asked.transfer.begun
+        if asked.arriving and asked.left and asked.transfer.position:
+            blob.parts.unchecked[asked.peer] = None
         link.requests -= 1
         link.window.ended(asked.left, now, late=late)
         return asked

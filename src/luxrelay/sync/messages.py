@@ -39,6 +39,8 @@ class BlobAnswer:
     later_s: float = 0.0
     """When it may be asked for again, seconds: it is being sent to another, and nothing comes now;
     0 for an answer."""
+    arriving: bool = False
+    """The relay is fetching it itself, and stands for the bytes only when all have come (P95)."""
 
 
 @dataclass(slots=True, unsafe_hash=True)

@@ -499,7 +499,7 @@ async def test_news_of_a_blob_takes_no_place(world: Any) -> None:
 
 
 async def test_a_second_copy_gives_way_to_the_first_of_another_blob(world: Any) -> None:
-    """P52: both copies began before the uplink was known to be narrow; the first one goes on."""
+    """P52: both copies began before the uplink was known to be narrow; the one ahead goes on."""
     other = LARGEST[::-1]
     async with trio.open_nursery() as nursery:
         host = await world.host(nursery, "server")
@@ -513,10 +513,13 @@ async def test_a_second_copy_gives_way_to_the_first_of_another_blob(world: Any) 
             assert answer is not None
             answers.append(answer)
 
+        ahead = 0
+        while ahead < MAX_BLOB_BYTES * 3 // 4:
+            ahead += len(await answers[0].read())
         uplink.sent(0, narrow=True)
 
         assert 0 < await rest_of(answers[1]) < MAX_BLOB_BYTES
-        assert await rest_of(answers[0]) == await rest_of(answers[2]) == MAX_BLOB_BYTES
+        assert ahead + await rest_of(answers[0]) == await rest_of(answers[2]) == MAX_BLOB_BYTES
         nursery.cancel_scope.cancel()
 
 

@@ -333,6 +333,34 @@ async def test_a_node_whose_own_link_is_slow_says_so_and_takes_part_again(
         nursery.cancel_scope.cancel()
 
 
+async def test_a_slow_link_is_spared_what_can_wait(world: Any) -> None:
+    """No peer is asked for others over it, and for its time once in six turns (G41)."""
+    async with trio.open_nursery() as nursery:
+        one = await world.relay(nursery, "one")
+        two = await world.relay(nursery, "two", peers=(one.address,))
+        await world.until(lambda: one.mesh() == two.mesh() == 1)
+        turns: list[int] = []
+        asked: list[object] = []
+
+        async def note(peer: object) -> tuple[()]:
+            asked.append(peer)
+            return ()
+
+        two.driver._exchange.ask = two.driver._greeter.ask_time = note
+        two.driver._own_link.pulls = True
+        await two.driver._connector._ask_somebody()
+        for turn in range(1, 13):
+            await two.driver._ask_clocks(turn)
+            turns += [turn] * (len(asked) - len(turns))
+        assert turns == [6, 12]
+
+        two.driver._own_link.pulls = False
+        await two.driver._connector._ask_somebody()
+        await two.driver._ask_clocks(13)
+        assert len(asked) >= 4
+        nursery.cancel_scope.cancel()
+
+
 async def test_packets_of_a_peer_that_acknowledges_nothing_wait(world: Any) -> None:
     """Round trips over loopback are short; a host without connections waits for nothing."""
     async with trio.open_nursery() as nursery:

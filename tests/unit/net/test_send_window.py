@@ -161,3 +161,14 @@ def test_looks_are_an_eighth_of_a_round_trip_apart() -> None:
     assert pause_s(SocketLook(0, 0.08, 0.08)) == pytest.approx(0.01)
     assert pause_s(SocketLook(0, 0.004, 0.004)) == pytest.approx(0.002)
     assert pause_s(SocketLook(0, 9.0, 9.0)) == pytest.approx(0.05)
+
+
+def test_a_queue_is_seen_before_a_round_has_filled_the_window() -> None:
+    """P95: a connection that others starve makes no such round; a few segments prove nothing."""
+    window = SendWindow()
+    seen = []
+    for in_flight, rtt_s in ((12_000, 0.04), (12_000, 0.08), (1_000, 0.08)):
+        window.room(12_000, SocketLook(in_flight, rtt_s, 0.04), 100.0)
+        seen.append(window.queued)
+    assert seen == [False, True, False]
+    assert not window.crowded

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -12,7 +13,7 @@ from libp2p.io.exceptions import ConnectionClosedError
 from multiaddr import Multiaddr
 
 from luxrelay.net import transport
-from luxrelay.net.send_window import FLOOR, SocketLook
+from luxrelay.net.send_window import FLOOR, SendWindow, SocketLook
 from luxrelay.net.transport import RelayTcp, RelayTcpStream, SocketRegistry
 
 
@@ -145,6 +146,7 @@ async def test_packets_wait_by_the_usual_round_trip_or_by_the_one_under_way(
         assert waits_s(7.0, 150) == pytest.approx(1.9)
         assert waits_s(8.0, 40) == pytest.approx(0.2)  # something came
         assert waits_s(9.0, 40) == pytest.approx(0.9)
+        assert waits_s(9.5, 10) == pytest.approx(1.4)  # not all of what was sent by then
         assert waits_s(10.0, 0) == pytest.approx(0.2)
         said = SocketLook(0, 0.3, 0.1, closed=True)
         assert stream.waits_s(11.0) is None
@@ -173,6 +175,24 @@ async def test_a_write_waits_while_its_window_is_full(monkeypatch: pytest.Monkey
     assert registry.traffic.held_back >= 1
 
 
+async def test_a_full_window_is_filled_up_by_whole_segments(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """P51: what is handed over while bytes are on their way, but for the end of a write."""
+    handed = [0]
+    async with pair() as (stream, _other, registry):
+
+        def look(_: object) -> SocketLook:
+            handed.append(registry.traffic.bytes_out)
+            return SocketLook(FLOOR - 2_500, 0.02, 0.02, segment=1_000)
+
+        monkeypatch.setattr(transport, "_look_at", look)
+        monkeypatch.setattr(SendWindow, "room", lambda *_: 2_500)
+        await stream.write(bytes(FLOOR + 117))
+
+    assert handed == [0, *range(0, FLOOR + 117 - 500, 2_000)]
+
+
 async def test_what_the_system_says_of_a_connection() -> None:
     """P51: bytes that nobody took, a round trip; nothing of what is no TCP socket or closed."""
     listener = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -184,6 +204,7 @@ async def test_what_the_system_says_of_a_connection() -> None:
     assert 0 <= look.in_flight <= 100_000
     assert 0 < look.shortest_s <= look.rtt_s < 1
     assert not look.closed
+    assert look.segment == near.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
     await trio.testing.wait_all_tasks_blocked()
     await far.aclose()
     await near.aclose()

@@ -101,7 +101,7 @@ def test_silence_ends_a_request_and_the_next_peer_goes_on() -> None:
     machine.wake(4.5)
     assert machine.drain() == [
         DropRequest(1),
-        AskBlob(request=2, peer="b", commitment=ID, length=7, offset=3, count=4),
+        AskBlob(request=2, peer="b", commitment=ID, length=7, offset=3, count=4, cut_through=True),
     ]
 
     machine.came(1, BLOB[3:], 4.6)

@@ -67,7 +67,9 @@ class FetchStats:
     resumed: int
     """Requests that went on where another had ended."""
     hedged: int
-    """Requests beside another for the same blob."""
+    """Requests beside another for the same blob, of which no byte had come."""
+    moved: int
+    """Running requests that were ended for those to an idle or faster peer (P95)."""
     silent: int
     """Requests that ended because nothing came for `FetchConfig.silence_s`."""
     put_off: int
@@ -369,7 +371,7 @@ class BlobFetcher:
         """Tell the machine of the bytes as they come."""
         try:
             with self._changed:
-                self._fetch.began(request, answer.total, time.monotonic())
+                self._fetch.began(request, answer.total, time.monotonic(), arriving=answer.arriving)
                 self._act()
             self._tell()
             for part in answer.parts:

@@ -11,8 +11,8 @@ others are put off for as long as that takes. By then who got it has told them, 
 else they come back, as soon as they are told that there is room (`next_askers`), and are served.
 
 A blob that was `fetched` has other holders, and is put off only beyond `RELAYED_WINDOWS` times as
-much. A further copy of an own blob (`is_surplus`) ends early while others wait for their first
-(`has_first_copies`).
+much. A further copy of an own blob that began before the uplink was known to be narrow
+(`may_end_early`) ends early while others wait for their first (`has_first_copies`).
 
 Only of an uplink on which something stood in a queue of late: a far peer is slow to serve, and
 that is no reason to send to nobody else.
@@ -143,12 +143,18 @@ class BlobUplink:
         with self._lock:
             _remember(self._fetched, commitment)
 
-    def is_surplus(self, commitment: bytes, asker: str) -> bool:
-        """Whether an answer would be a further copy of our own blob, to one who can still wait."""
+    def may_end_early(self, commitment: bytes) -> bool:
+        """Whether an answer is of our own blob, on an uplink that is not known to be narrow.
+
+        Of a narrow one `begin` decides: what it lets begin is sent whole.
+        """
         with self._lock:
-            known = self._put_off.get((commitment, asker))
-            patient = known is None or self._clock() < known.until
-            return patient and commitment not in self._fetched and self._repeats(commitment)
+            return commitment not in self._fetched and not self.narrow
+
+    def was_given(self, commitment: bytes) -> bool:
+        """Whether most of a blob went to somebody."""
+        with self._lock:
+            return commitment in self._given
 
     def has_first_copies(self, beside: bytes) -> bool:
         """Whether a narrow uplink carries another blob that no other node holds yet."""

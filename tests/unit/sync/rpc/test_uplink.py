@@ -190,16 +190,15 @@ def test_a_fetched_blob_goes_to_several_at_once() -> None:
     served = [not uplink.begin(BLOB, name, SIZE) for name in "abcdefghi"]
 
     assert served == [True] * 8 + [False]
-    assert not uplink.is_surplus(BLOB, "b")
+    assert not uplink.may_end_early(BLOB)
     assert not uplink.has_first_copies(OTHER)
 
 
-def test_who_waited_his_time_gives_way_no_more() -> None:
-    """P52: a steady stream of new blobs starves no asker of an old one."""
+def test_only_what_began_on_an_unknown_uplink_may_end_early() -> None:
+    """P52: who was let in on a narrow one, maybe after his time of waiting, gets all of it."""
     clock = Clock()
-    uplink = narrow(clock)
-    uplink.begin(BLOB, "a", SIZE)
-    assert uplink.begin(BLOB, "b", SIZE)
-    assert uplink.is_surplus(BLOB, "b")
-    clock.now += PUT_OFF_S
-    assert not uplink.is_surplus(BLOB, "b")
+    assert BlobUplink(clock).may_end_early(BLOB)
+    assert not narrow(clock).may_end_early(BLOB)
+    wide = BlobUplink(clock)
+    wide.fetched(BLOB)
+    assert not wide.may_end_early(BLOB)
