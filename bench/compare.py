@@ -37,6 +37,8 @@ BY_CPU = (
 """Runs a program to which the CPU time of its process is the clock."""
 SIZES = frozenset({"B", "bytes", "MiB", "share"})
 """Units of results that are no speeds."""
+BROKEN = ""
+"""Stands among the results of a program that failed."""
 Results = dict[str, tuple[float, str]]
 """Value and unit by name."""
 
@@ -57,7 +59,8 @@ def run(tree: Path, program: str, *, cpu: bool = False) -> Results:
     rows = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
     if done.returncode:
         sys.stderr.write(f"{program} in {tree} ended with {done.returncode}\n{done.stderr[-800:]}")
-    return {row["name"]: (row["value"], row["unit"]) for row in rows}
+    found = {row["name"]: (row["value"], row["unit"]) for row in rows}
+    return found | ({BROKEN: (done.returncode, "")} if done.returncode else {})
 
 
 def is_rate(unit: str) -> bool:
@@ -80,7 +83,7 @@ def compared(runs: Sequence[tuple[Results, Results]]) -> Iterator[tuple[str, str
     units = {name: unit for each, _ in runs for name, (_, unit) in each.items()}
     for name, unit in units.items():
         both = [(a[name][0], b[name][0]) for a, b in runs if name in a and name in b]
-        if both:
+        if both and name != BROKEN:
             parts = [(ours, theirs) if is_rate(unit) else (theirs, ours) for theirs, ours in both]
             ratios = [above / below if below else 1.0 for above, below in parts]
             theirs, ours = map(median, zip(*both, strict=True))
@@ -89,8 +92,16 @@ def compared(runs: Sequence[tuple[Results, Results]]) -> Iterator[tuple[str, str
             yield name, unit, ratio, f"{theirs:,.4g} | {ours:,.4g} | {ratio:.2f} | {spread}"
 
 
+def _complete(part: str, runs: Sequence[tuple[Results, Results]]) -> bool:
+    """Whether no run here was broken off: the rows that it lacks could be the slow ones."""
+    broken = sum(BROKEN in ours for _, ours in runs)
+    if broken:
+        print(f"broken off: {part}: {broken} of {len(runs)} runs", file=sys.stderr)
+    return not broken
+
+
 def main() -> int:
-    """Measure and print; return 1 when a part is below the floor."""
+    """Measure and print; return 1 when a part is below the floor, or was broken off."""
     parser = argparse.ArgumentParser(description="results of two trees beside each other")
     parser.add_argument("other", type=Path, help="the other tree, with a bench folder of its own")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
@@ -107,7 +118,9 @@ def main() -> int:
     for part in options.parts or PARTS:
         speeds = []
         for program in PARTS[part]:
-            for name, unit, ratio, cells in compared(pairs(options.other, program, options)):
+            runs = pairs(options.other, program, options)
+            failed |= not _complete(part, runs)
+            for name, unit, ratio, cells in compared(runs):
                 print(f"| {part}: {name} | {unit} | {cells} |", flush=True)
                 speeds += [] if unit in SIZES else [ratio]
                 if ratio < options.floor:

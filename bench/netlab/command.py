@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -78,7 +79,9 @@ def _run(chosen: Sequence[scenario.LabScenario], out: Path, jobs: int) -> int:
     for name in remove_leftovers():
         _say(f"removed {name}, which a run that was killed had left")
     results: list[CaseResult] = []
-    for cases in _results(chosen, out / "nodes", jobs):
+    alone = [each for each in chosen if each.alone and jobs > 1]
+    others = [each for each in chosen if each not in alone]
+    for cases in chain(_results(alone, out / "nodes", 1), _results(others, out / "nodes", jobs)):
         results += cases
         written = report.to_json(results, where)
         report.write(written, out)  # what was measured stays when a later scenario is broken off

@@ -89,6 +89,7 @@ def _row(result: CaseResult) -> dict[str, Any]:
         "sentence": scenario.sentence,
         "row": scenario.row,
         "seed": scenario.seed,
+        "alone": scenario.alone,
         "relays": scenario.network.relays,
         "seconds": round(result.seconds, 1),
         "held": result.held,
@@ -117,6 +118,10 @@ def to_markdown(report: Mapping[str, Any]) -> str:
     load = f"; loaded: the load average before it was {report['load']}" if report["loaded"] else ""
     if report.get("jobs", 1) > 1:
         load += f", and {report['jobs']} scenarios ran at a time"
+        alone = dict.fromkeys(
+            x["name"].partition(":")[0] for x in report["results"] if x.get("alone")
+        )
+        load += f", after {', '.join(alone)} had run alone" if alone else ""
     lines = [
         f"{report['machine']}; commit {report['commit']}{load}.",
         "",

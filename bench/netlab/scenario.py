@@ -1,7 +1,8 @@
 """A scenario of the lab: nodes, links over time, load, and what must come out; a TOML file.
 
-At the top stand `name`, `sentence`, `row` (the weakness that it is about) and `seed`. The
-tables are `NetworkPlan`, `MeasurePlan`, and any number of `LoadPlan` (`[[load]]`), `StepPlan`
+At the top stand `name`, `sentence`, `row` (the weakness that it is about), `seed`, and `alone`
+for one whose limits of speed another scenario beside it would spoil.
+The tables are `NetworkPlan`, `MeasurePlan`, and any number of `LoadPlan` (`[[load]]`), `StepPlan`
 (`[[step]]`), `RelayPlan` (`[[relay]]`), `CasePlan` (`[[case]]`) and `Expected` (`[[expect]]`).
 Times are seconds since the nodes are ready; relays are numbered from 0.
 
@@ -171,6 +172,7 @@ class LabScenario:
     sentence: str = ""
     row: str = ""
     seed: int = 1
+    alone: bool = False
     network: NetworkPlan = field(default_factory=NetworkPlan)
     measure: MeasurePlan = field(default_factory=MeasurePlan)
     relays: tuple[RelayPlan, ...] = ()
@@ -295,7 +297,13 @@ _LISTS: Final[dict[str, tuple[str, type]]] = {
     "expect": ("expected", Expected),
 }
 _TABLES: Final[dict[str, type]] = {"network": NetworkPlan, "measure": MeasurePlan}
-_VALUES: Final[dict[str, type]] = {"name": str, "sentence": str, "row": str, "seed": int}
+_VALUES: Final[dict[str, type]] = {
+    "name": str,
+    "sentence": str,
+    "row": str,
+    "seed": int,
+    "alone": bool,
+}
 
 
 def _section(item: tuple[str, Any]) -> tuple[str, Any]:

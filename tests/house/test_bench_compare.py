@@ -58,6 +58,24 @@ def test_a_result_below_the_floor_is_named(
     assert compare.main() == 1
 
 
+def test_a_program_that_is_broken_off_fails_its_part(
+    compare: ModuleType,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """However good the rows before are."""
+    other, here = tree(tmp_path / "other", 1.0, 1.0), tree(tmp_path / "here", 2.0, 1.0)
+    with (here / "bench" / "store.py").open("a") as program:
+        program.write("raise SystemExit(3)")
+    monkeypatch.setattr(compare, "HERE", here)
+    monkeypatch.setattr(compare, "PARTS", {"store": ("store",)})
+    monkeypatch.setattr(sys, "argv", ["compare", str(other), "--times", "1"])
+
+    assert compare.main() == 1
+    assert "broken off: store: 1 of 1 runs" in capsys.readouterr().err
+
+
 def test_one_lucky_run_decides_nothing(compare: ModuleType) -> None:
     """The median of the pairs counts, and their range is told."""
     runs = [({"a": (x, "x/s")}, {"a": (y, "x/s")}) for x, y in ((10, 9), (20, 10), (10, 11))]

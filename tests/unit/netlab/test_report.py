@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -126,3 +127,24 @@ def test_a_scenario_that_fails_is_an_exit_code(
     assert ("2 scenarios ran at a time" in said) == (jobs == "2")
     assert len(json.loads((tmp_path / "report.json").read_text())["results"]) == 2
     assert command.main(["--out", str(tmp_path), "nowhere"]) == 2
+
+
+def test_what_runs_alone_runs_first_and_in_no_worker(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Its figures are not those of a loaded machine, and the report says which they are."""
+    monkeypatch.setattr(command, "require_permission", lambda: None)
+    monkeypatch.setattr(command, "remove_leftovers", list)
+    monkeypatch.setattr(command, "predict", lambda *_: {"delivered_share": 1.0})
+    monkeypatch.setattr(
+        command,
+        "run_scenario",
+        lambda plan, *_: [result(scenario=plan, measures={"acknowledged": os.getpid()})],
+    )
+
+    command.main(["--out", str(tmp_path), "--jobs", "2", "calm", "blobs-burst"])
+
+    rows = json.loads((tmp_path / "report.json").read_text())["results"]
+    here = [(row["alone"], row["measures"]["acknowledged"] == os.getpid()) for row in rows]
+    assert here == [(True, True), (False, False)]
+    assert "had run alone" in capsys.readouterr().out
