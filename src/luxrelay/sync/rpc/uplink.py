@@ -11,7 +11,8 @@ others are put off for as long as that takes. By then who got it has told them, 
 else they come back, as soon as they are told that there is room (`next_askers`), and are served.
 
 A blob that was `fetched` has other holders, and is put off only beyond `RELAYED_WINDOWS` times as
-much. A further copy of an own blob that began before the uplink was known to be narrow
+much; so is an own one that was given, once no first copy is under way.
+A further copy of an own blob that began before the uplink was known to be narrow
 (`may_end_early`) ends early while others wait for their first (`has_first_copies`).
 
 Only of an uplink on which something stood in a queue of late: a far peer is slow to serve, and
@@ -159,9 +160,7 @@ class BlobUplink:
     def has_first_copies(self, beside: bytes) -> bool:
         """Whether a narrow uplink carries another blob that no other node holds yet."""
         with self._lock:
-            others = self._sending.keys() - {beside}
-            rare = (x not in self._given and x not in self._fetched for x in others)
-            return self._busy(self._clock()) and any(rare)
+            return self._busy(self._clock()) and bool(self._firsts() - {beside})
 
     def sent(self, size: int, *, narrow: bool) -> None:
         """Take note that ``size`` bytes of an answer have gone.
@@ -242,8 +241,15 @@ class BlobUplink:
         return self._window.under_way + self._handed_bytes
 
     def _full(self, commitment: bytes, now: float) -> bool:
-        windows = RELAYED_WINDOWS if commitment in self._fetched else 1
-        return self._busy(now, windows) and self._repeats(commitment)
+        self._purge(now)
+        # What the system took at once may be a first copy, and is still on its way.
+        over = commitment in self._given and not (self._firsts() or self._handed)
+        spare = over or commitment in self._fetched
+        return self._busy(now, RELAYED_WINDOWS if spare else 1) and self._repeats(commitment)
+
+    def _firsts(self) -> set[bytes]:
+        """Return the blobs being sent that no other node holds yet."""
+        return {x for x in self._sending if x not in self._given and x not in self._fetched}
 
     def _repeats(self, commitment: bytes) -> bool:
         return commitment in self._given or self._sending[commitment] > 0

@@ -202,3 +202,18 @@ def test_only_what_began_on_an_unknown_uplink_may_end_early() -> None:
     wide = BlobUplink(clock)
     wide.fetched(BLOB)
     assert not wide.may_end_early(BLOB)
+
+
+def test_once_every_first_copy_is_out_an_own_blob_goes_to_several() -> None:
+    """P52: one copy at a time leaves the uplink half idle while the last blobs go round."""
+    uplink = narrow(Clock(), rate=200_000)
+    uplink.begin(BLOB, "a", SIZE)
+    uplink.ended(BLOB, 0, most=True)
+    new = bytes([9]) * 32
+    uplink.begin(new, "a", 2 * SIZE)
+    assert uplink.begin(BLOB, "b", SIZE) > 0
+
+    uplink.sent(2 * SIZE, narrow=True)
+    uplink.ended(new, 0, most=True)
+
+    assert [uplink.begin(BLOB, name, SIZE) for name in "bcd"] == [0, 0, 0]
