@@ -8,7 +8,8 @@ second verifies both. Fan-out is measured against a process that only sends each
 socket. Growth is the CPU time of the two relays at the ends for a message, large over small.
 
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim. Of `ROUNDS` rounds the
-best counts. Usage: ``python bench/whole.py [way] [fan-out] [growth]``; all without a word.
+best counts. Usage: ``python bench/whole.py [way] [fan-out] [growth] [peers]``; all without a
+word.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))
 STORED = int(os.environ.get("LUXRELAY_BENCH_WHOLE_STORED", "1000000"))
 BATCH, MESSAGES, SINGLES = 64, 6_400, 300
 CROWD, LANES, PEERS = 200, 10_000, 40
+PACED_BATCHES = 10
 PAYLOAD = b"x" * 100
 PARENT = topic_namespace(TOPIC)
 GROWTH_MAX = 1.5
@@ -315,6 +317,21 @@ def cost_ms(net: Network, senders: int = 1, readers: int = 1) -> float:
     return min(costs)
 
 
+def paced_cost_ms(net: Network) -> float:
+    """Return the same when each batch waits until the one before was delivered.
+
+    Many relays on few cores are slow peers to a flood, and are sent a part of it only (G39).
+    """
+    signers, costs = lanes(), []
+    with net.crowd([PARENT]) as crowd:
+        for _ in range(1 + ROUNDS):
+            before = net.cpu_s()
+            for _ in range(PACED_BATCHES):
+                flood(net, crowd, signers, BATCH, 1)
+            costs.append(1000 * (net.cpu_s() - before) / (PACED_BATCHES * BATCH))
+    return min(costs[1:])
+
+
 def measure_growth() -> None:
     """Print what a message costs among many lanes, stored messages, subscribers and peers."""
     with network(2) as net:
@@ -327,10 +344,15 @@ def measure_growth() -> None:
     aim = round(1 / GROWTH_MAX, 3)
     for name, cost in large.items():
         say(f"CPU of a message, {name}", cost, "ms", against, small / cost, aim)
+
+
+def measure_peers() -> None:
+    """Print what a message costs among many peers."""
     with network(2, others=1) as net:
-        few = cost_ms(net)
+        few = paced_cost_ms(net)
     with network(2, others=PEERS - 1) as net:
-        many = cost_ms(net)
+        many = paced_cost_ms(net)
+    aim = round(1 / GROWTH_MAX, 3)
     say(f"CPU of a message, {PEERS} peers", many, "ms", f"2 peers: {few:.3f} ms", few / many, aim)
 
 
@@ -338,6 +360,7 @@ PARTS: dict[str, Callable[[], None]] = {
     "way": measure_way,
     "fan-out": measure_fan_out,
     "growth": measure_growth,
+    "peers": measure_peers,
 }
 
 if __name__ == "__main__":
