@@ -555,19 +555,10 @@ def _gossip(router: GossipStats) -> Iterable[Metric]:
 
 
 def _lazy_push(router: GossipStats) -> Iterable[Metric]:
-    for name, help_text, value in (
-        (
-            "luxrelay_gossip_lazy_pushed",
-            "Large messages forwarded as their id, once a peer (G42).",
-            router.lazy_pushed,
-        ),
-        (
-            "luxrelay_gossip_lazy_push_overdue",
-            "Of these, sent after all because the peer neither asked nor declined (G42).",
-            router.lazy_push_overdue,
-        ),
-    ):
-        yield _counter(name, help_text, value)
+    pushed = "Large messages forwarded as their id, once a peer (G42)."
+    overdue = "Of these, sent after all because the peer neither asked nor declined (G42)."
+    yield _counter("luxrelay_gossip_lazy_pushed", pushed, router.lazy_pushed)
+    yield _counter("luxrelay_gossip_lazy_push_overdue", overdue, router.lazy_push_overdue)
 
 
 def _slow_peers(router: GossipStats) -> Iterable[Metric]:
