@@ -1,14 +1,15 @@
 """CPU time of a run that brings one message, over archives of 1,500 to 10,000,000 older rows.
 
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim. The ratio is the
-cheapest size of a case over this one, and in the last line the cheapest of all over the dearest;
-the aim 0.8 means that they lie within 1.25 of each other.
+cheapest size of a case over this one, and in the last line of each way the cheapest of all over the
+dearest; the aim 0.8 means that they lie within 1.25 of each other.
 
 Each archive is made by `ingest_segments` without the check of signatures, which changes no table
 and saves half an hour. Its first 1,000,000 rows are one lane on one day, the others lie in 100
 lanes on each day before, a million a day. The one message comes from a relay through `ingest`.
-All cases take turns in one JVM; of LUXRELAY_BENCH_ROUNDS rounds (3), after one that warms, the
-least counts. The time is that of all processes: driver, JVM and its Python workers.
+All cases take turns, first as the command `luxrelay archive ingest`, which starts a JVM each time,
+then in one warm JVM, as under `--every`. Of LUXRELAY_BENCH_ROUNDS rounds (3) the least counts. The
+time is that of all processes: driver, JVM and its Python workers.
 LUXRELAY_BENCH_OLDER names the sizes, with commas.
 """
 
@@ -17,11 +18,13 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -110,8 +113,23 @@ def cpu_s() -> float:
     return total
 
 
-def runs(session: ArchiveSession, stack: ExitStack, out: Path, size: int) -> Iterator[float]:
-    """Yield the CPU time of run after run, through the cases again and again."""
+def by_command(out: Path, relay: str) -> None:
+    """Archive the one new message as a user's scheduler would."""
+    words = ["archive", "ingest", "--relay", relay, "--out", str(out), "--allow-loss", "--json"]
+    program = Path(sys.executable).with_name("luxrelay")
+    done = json.loads(subprocess.check_output([program, *words]))
+    assert (done["messages"], done["missing"]) == (1, 0)
+
+
+def in_session(session: ArchiveSession, out: Path, relay: str) -> None:
+    """Archive the one new message in a JVM that runs."""
+    done = ingest(session, relays=[relay], out=out, fail_on_data_loss=False)
+    assert done.derived is not None
+    assert (done.messages, done.derived.missing, done.derived.remade) == (1, 0, 0)
+
+
+def arrivals(stack: ExitStack, out: Path, size: int) -> Iterator[str]:
+    """Yield the address of a relay that has one more message, through the cases again and again."""
     store = stack.enter_context(RelayStore.open(out.with_suffix(".store"), now_ms=EVENING))
     server = RelaySyncServer(store, SyncServerConfig(port=0), clock_ms=lambda: EVENING)
     stack.callback(server.stop, 0)
@@ -123,18 +141,33 @@ def runs(session: ArchiveSession, stack: ExitStack, out: Path, size: int) -> Ite
         header = header_of(name, seq, EVENING + (MS_PER_DAY if case < 2 else 0))
         new = IncomingMessage(header=header, blob=BLOB, parent=name, received_at=EVENING)
         store.put_many([new], EVENING)
-        began = cpu_s()
-        done = ingest(session, relays=[relay], out=out, fail_on_data_loss=False)
-        took = cpu_s() - began
-        assert done.derived is not None
-        assert (done.messages, done.derived.missing, done.derived.remade) == (1, 0, 0)
-        yield took
+        yield relay
 
 
 def say(name: str, took: float, against: str, other: float) -> None:
     """Print one result."""
     row = {"part": "archive", "name": name, "value": took, "unit": "s CPU", "against": against}
     print(json.dumps({**row, "ratio": other / took, "aim": 0.8}), flush=True)
+
+
+def measure(
+    way: str, run: Callable[[Path, str], None], relays: Mapping[Path, Iterator[str]], warming: int
+) -> None:
+    """Print the cost of each case at each size, after so many rounds that do not count."""
+    least: dict[tuple[int, str], float] = {}
+    for number in range(warming + ROUNDS):
+        for case in CASES:
+            for out, each in relays.items():
+                relay, began = next(each), cpu_s()
+                run(out, relay)
+                took, key = cpu_s() - began, (int(out.name), case)
+                if number >= warming:
+                    least[key] = min(took, least.get(key, took))
+    for (size, case), took in sorted(least.items()):
+        cheapest = min(least[each, case] for each in SIZES)
+        say(f"one message {way} over {size:,} rows: {case}", took, "the cheapest size", cheapest)
+    dearest, cheapest = max(least.values()), min(least.values())
+    say(f"one message {way}, the dearest case", dearest, "the cheapest", cheapest)
 
 
 def main() -> None:
@@ -146,19 +179,11 @@ def main() -> None:
         with ArchiveSession(SessionConfig(quick=False, driver_memory_mb=4_096)) as session:
             for size in SIZES:
                 fill(session, work / str(size), size)
-        session = stack.enter_context(ArchiveSession())
-        each = {size: runs(session, stack, work / str(size), size) for size in SIZES}
-        least: dict[tuple[int, str], float] = {}
-        for number in range(1 + ROUNDS):
-            for case in CASES:
-                for size in SIZES:
-                    took = next(each[size])
-                    if number:
-                        least[size, case] = min(took, least.get((size, case), took))
-    for (size, case), took in sorted(least.items()):
-        cheapest = min(least[each, case] for each in SIZES)
-        say(f"one message over {size:,} rows: {case}", took, "the cheapest size", cheapest)
-    say("one message, the dearest case", max(least.values()), "the cheapest", min(least.values()))
+        relays = {work / str(size): arrivals(stack, work / str(size), size) for size in SIZES}
+        measure("by the command", by_command, relays, 0)
+        measure(
+            "in a warm JVM", partial(in_session, stack.enter_context(ArchiveSession())), relays, 1
+        )
 
 
 if __name__ == "__main__":

@@ -36,6 +36,7 @@ _FEW_ROWS: Final = {
     "spark.sql.codegen.factoryMode": "NO_CODEGEN",
     "spark.sql.adaptive.enabled": "false",
     "spark.sql.shuffle.partitions": "1",
+    "spark.databricks.delta.stats.skipping": "false",  # partitions are still left out
     "spark.databricks.delta.merge.materializeSource": "none",
     "spark.databricks.delta.merge.repartitionBeforeWrite.enabled": "false",
 }
@@ -260,15 +261,19 @@ def change_rows(run: Run, table: Table, before: Iterable[Row], after: Iterable[R
     source = run.spark.createDataFrame(pa.Table.from_pylist(changes, schema=schema)).coalesce(1)
     within = [on_days((row["date"] for row in changes), "t.date")] if table.partition_by else []
     values = ", ".join(f"{name} = s.{name}" for name in table.names)
-    clauses = (
-        f"WHEN MATCHED AND s.gone THEN DELETE WHEN MATCHED THEN UPDATE SET {values}"
-        f" WHEN NOT MATCHED AND NOT s.gone THEN {inserting(table)}"
-    )
+    # Each clause costs Spark a projection of every column, for the table and for its change feed.
+    actions = {
+        (True, True): "WHEN MATCHED AND s.gone THEN DELETE",
+        (True, False): f"WHEN MATCHED AND NOT s.gone THEN UPDATE SET {values}",
+        (False, False): f"WHEN NOT MATCHED AND NOT s.gone THEN {inserting(table)}",
+    }
+    needed = {(key(row) in old, row["gone"]) for row in changes}
     with configured(run.spark, _FEW_ROWS):
-        if any(key(row) in old for row in changes):
-            merge(source, run.folder, table, within, clauses)
-        else:
+        if needed == {(False, False)}:
             append(source, run.folder, table)
+        else:
+            clauses = " ".join(action for kind, action in actions.items() if kind in needed)
+            merge(source, run.folder, table, within, clauses)
 
 
 def _metadata(folder: ArchiveFolder) -> str:
