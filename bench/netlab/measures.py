@@ -23,7 +23,7 @@ MEANINGS: Final[dict[str, str]] = {
     "stored_share": "share of the pairs that the relay's store holds at the end, payload included",
     "delivered_share": "share of the pairs that a subscriber of the relay was told at the end",
     "live_share": "the same when the load ended",
-    "live_of_fit": "bytes told when the load ended, of those that fit through the link by then",
+    "live_of_fit": "bytes of messages told when the load ended, of those the link carries by then",
     "p50_ms": "from publishing to being told, median, milliseconds",
     "p99_ms": "the same, 99th percentile; nothing when more than 1 % never came",
     "told_twice": "messages told to an application a second time",
@@ -163,7 +163,7 @@ def quantile(values: list[float], share: float) -> float:
 def _since(record: RunRecord, plan: MeasurePlan) -> float | None:
     if plan.since:
         return record.marks.get(plan.since)
-    return min((each.at_s for each in record.sent.values()), default=None)
+    return min(record.acknowledged.values(), default=None)
 
 
 def _counted(record: RunRecord, plan: MeasurePlan) -> list[Key]:
@@ -193,8 +193,9 @@ def _deliveries(record: RunRecord, context: MeasureContext, relays: Iterable[int
     since = record.marks.get(context.plan.since)
     if context.plan.ideal_bits_s and since is not None and record.load_ended_s > since:
         fit = context.plan.ideal_bits_s / 8 * (record.load_ended_s - since)
-        came = sum(record.sent[k].size_bytes for k, r in live if record.told[r][k] >= since)
-        offered = sum(record.sent[k].size_bytes for k, _ in pairs if record.sent[k].at_s >= since)
+        sizes = {key: record.sent[key].size_bytes + HEADER_BYTES for key in acknowledged}
+        came = sum(sizes[k] for k, r in live if record.told[r][k] >= since)
+        offered = sum(sizes[k] for k, _ in pairs if record.sent[k].at_s >= since)
         found["live_of_fit"] = came / min(fit, offered) if offered else None
     return found
 
@@ -213,7 +214,10 @@ def _recovery(record: RunRecord, context: MeasureContext, relays: tuple[int, ...
         found["recovery_s"] = ends - begin
     else:
         ends = record.wire[-1].at_s if record.wire else begin
-    found["wire_bytes"] = _octets(record, record.starts.get(plan.since, begin), ends, relays)
+    # Gossip of the first message may begin before its receipt has come.
+    first_s = begin if plan.since else min(each.at_s for each in record.sent.values())
+    counts_from = record.starts.get(plan.since, first_s)
+    found["wire_bytes"] = _octets(record, counts_from, ends, relays)
     if found["useful_bytes"] and found["wire_bytes"] is not None:
         found["bytes_ratio"] = found["wire_bytes"] / found["useful_bytes"]
     if plan.ideal_bits_s:

@@ -135,7 +135,10 @@ class Watch:
                 continue
             looked_s = time.monotonic()
             if relay.running and relay.holds(record.latest()):
-                record.whole_s[index] = time.monotonic()
+                # What a subscriber was told with its payload was stored: no look is that exact.
+                now_s = time.monotonic()
+                times = (record.told[index].get(key, now_s) for key in list(record.acknowledged))
+                record.whole_s[index] = max(times, default=now_s)
                 return
 
     def _look_at_wire(self) -> None:

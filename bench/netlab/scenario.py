@@ -135,7 +135,7 @@ class MeasurePlan:
     relays: tuple[int, ...] = ()
     """The relays that are measured; all when empty."""
     since: str = ""
-    """The mark that recovery counts from; the first message when empty."""
+    """The mark that recovery counts from; the first receipt when empty."""
     fault_from: str = ""
     """The mark that `not_ready_s` counts from; that of `since` when empty."""
     backlog_from: str = ""

@@ -63,14 +63,14 @@ def test_what_is_told_after_the_load_is_not_live() -> None:
 
 
 def test_live_of_fit_is_beside_what_the_link_carries() -> None:
-    """At 4 kbit/s half of 1,000 bytes a second fit; a fifth of all came."""
+    """At 4 kbit/s 5,000 bytes fit in ten seconds; two messages came, each with its header."""
     made = record()
     made.marks["narrow"] = 0.0
     made.told[1] = {(b"lane", seq): 9.0 for seq in (1, 2)}
 
     found = measure(made, context(relays=(1,), since="narrow", ideal_bits_s=4000.0))
 
-    assert found["live_of_fit"] == pytest.approx(0.4)
+    assert found["live_of_fit"] == pytest.approx(2 * 1_210 / 5_000)
 
 
 def test_recovery_counts_from_its_mark_and_bytes_from_the_wire() -> None:
