@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -33,6 +33,8 @@ SMALL = CatchUpConfig(
     holes_max=64,
     call_lanes=3,
 )
+NARROW = replace(SMALL, turn_s=0.1, join_bytes=1_400, lists_ahead=True)
+"""As of a node whose own link is slow (P96)."""
 LIES = ("none", "withhold", "forge", "boast", "early", "late", "stall", "garbage", "dead")
 STEPS_MAX = 20_000
 
@@ -139,7 +141,8 @@ class World:
 
     def run(self) -> CatchUpReport:
         """Drive the machine to its end."""
-        machine = CatchUp(list(self.peers), parent=PARENT, config=SMALL)
+        config = self.rng.choice((SMALL, NARROW))
+        machine = CatchUp(list(self.peers), parent=PARENT, config=config)
         heads = [self.own_head(lane) for lane in self.own if self.own[lane]]
         gaps = {
             head.namespace_id: spans_of(

@@ -53,7 +53,7 @@ from luxrelay.net.config import COALESCED_BYTES
 from luxrelay.net.host import RelayHost
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.net.streams import FrameDecoder, RelayStream, encode_frame, read_frame
-from luxrelay.sync.rpc.uplink import LATER_MAX_S, BlobUplink
+from luxrelay.sync.rpc.uplink import FEW_PEERS, LATER_MAX_S, BlobUplink
 
 BLOBS: Final = "/lux/relay/blob/1.0.0"
 """The protocol of a stream with one question and its answer in one frame (G29)."""
@@ -752,11 +752,18 @@ class BlobExchange:
         """Send a range of a blob of the question's length, unless the uplink puts it off."""
         commitment, size, counters = request.commitment, request.asked, self.counters
         asker, old = peer_text(stream.peer), stream.protocol == BLOBS
+        takes = stream.protocol == BLOB_CUT_THROUGH
         if not old and self._uplink.may_end_early(commitment):
-            place.gives_way = partial(
-                self._gives_way, place, cut_through=stream.protocol == BLOB_CUT_THROUGH
-            )
-        later_s = self._uplink.begin(commitment, asker, size, must=old)
+            place.gives_way = partial(self._gives_way, place, cut_through=takes)
+        served = {each.peer for each in self._serving.values() if each.commitment}
+        later_s = self._uplink.begin(
+            commitment,
+            asker,
+            size,
+            must=old,
+            far=takes and self._host.far(stream.peer),
+            few=stream.peer not in served and len(served) < FEW_PEERS,
+        )
         if later_s:
             counters.later += 1
             self._limits.give_back_peer(stream.peer, size)

@@ -286,6 +286,8 @@ class GossipDriver:
         self.counters = DriverCounters()
         self.level: Callable[[], bool] | None = None
         """Tells whether catching up lacks nothing; None for a node that does not catch up."""
+        self.on_pull: Callable[[], None] = lambda: None
+        """Called when messages are to come by catching up from now on (G41)."""
         self._own_link = OwnLink(config)
         self._gossip = 0
         self.clocks = clocks if clocks is not None else PeerClocks()
@@ -490,6 +492,10 @@ class GossipDriver:
             return None
         return (self._host.steady_ms() - self._host.heard_ms) / 1000
 
+    def pulls(self) -> bool:
+        """Whether our own link is too slow for gossip (G41); any thread may call it."""
+        return self._own_link.pulls
+
     def objection(self) -> str:
         """Why the last peer of another network or version was none of ours; empty without one."""
         return self._greeter.objection
@@ -621,6 +627,8 @@ class GossipDriver:
         if pulls != was:
             self._told.own_link(pulls=pulls, waits_s=self._own_link.waits_s)
             self._router.pull(pulls=pulls, now=now)
+            if pulls:
+                self.on_pull()
 
     async def _judge(self) -> None:
         while True:
@@ -673,8 +681,9 @@ class GossipDriver:
         third_s = self._config.silence_max_s / 3
         while third_s:
             await trio.sleep(third_s / 2)
-            if (self.quiet_s() or 0.0) >= third_s:
-                await self._host.probe()
+            if (quiet_s := self.quiet_s() or 0.0) >= third_s:
+                # One answer is enough, and on a full link each costs messages (P96).
+                await self._host.probe(1 if self.pulls() and quiet_s < 1.5 * third_s else None)
 
     # Peers.
 

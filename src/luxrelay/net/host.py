@@ -89,7 +89,7 @@ from luxrelay.net.records import ADDRESSES_MAX, is_everywhere, nearness, seal
 from luxrelay.net.scopes import ReadyReport, shielded
 from luxrelay.net.streams import FAREWELL_S, RelayStream, StreamHandler, encode_frame
 from luxrelay.net.swarm import RelaySwarm, SwarmCounters, host_of, remote_of, went_out
-from luxrelay.net.transport import RelayTcp, SocketRegistry, is_here
+from luxrelay.net.transport import RelayTcp, RelayTcpStream, SocketRegistry, is_here
 from luxrelay.net.unread import UnreadBudget
 from luxrelay.net.yamux import GuardedStream, GuardedYamux, MuxCounters
 
@@ -700,20 +700,30 @@ class RelayHost:
         So its queue here shows how slow it is, and what is urgent overtakes what is not. On systems
         without such a bound nothing changes.
         """
-        ends = {remote_of(conn) for conn in self._swarm.get_connections(ID(peer))}
-        for stream in list(self._registry.open):
-            if stream.get_remote_address() in ends:
-                stream.narrow(_SLOW_UNSENT if slow else 0)
+        for stream in self._sockets(peer):
+            stream.narrow(_SLOW_UNSENT if slow else 0)
 
     def crowded(self, peer: PeerId) -> bool:
         """Whether what we send to a peer stands in queues: a link on the way carries no more."""
+        return any(each.crowded for each in self._sockets(peer))
+
+    def far(self, peer: PeerId) -> bool:
+        """Whether a peer is further away than a local network is long."""
+        return any(each.far for each in self._sockets(peer))
+
+    def _sockets(self, peer: PeerId) -> list[RelayTcpStream]:
         ends = {remote_of(conn) for conn in self._swarm.get_connections(ID(peer))}
-        return any(x.crowded and x.get_remote_address() in ends for x in self._registry.open)
+        return [each for each in self._registry.open if each.get_remote_address() in ends]
 
     @property
     def bytes_moved(self) -> int:
         """Bytes that came and went over all connections, with all framing."""
         return self._registry.traffic.bytes_in + self._registry.traffic.bytes_out
+
+    @property
+    def bytes_in(self) -> int:
+        """Bytes that came over all connections, also of frames that are not whole yet."""
+        return self._registry.traffic.bytes_in
 
     def waits_s(self) -> float:
         """Seconds that packets of most connections stand in queues; 0 where it is not said."""
@@ -752,13 +762,13 @@ class RelayHost:
     def _note_heard(self) -> None:
         self.heard_ms = self.steady_ms()
 
-    async def probe(self) -> None:
-        """Every connection was pinged, as far as it takes a ping at once."""
+    async def probe(self, most: int | None = None) -> None:
+        """Every connection was pinged, or ``most`` of them, as far as it takes a ping at once."""
+        muxed = [conn.muxed_conn for conns in self._swarm.connections.values() for conn in conns]
         async with trio.open_nursery() as nursery:
-            for conns in list(self._swarm.connections.values()):
-                for conn in conns:
-                    if isinstance(conn.muxed_conn, GuardedYamux):
-                        self.faults.start(nursery, "probe", conn.muxed_conn.ping)
+            for each in muxed[:most]:
+                if isinstance(each, GuardedYamux):
+                    self.faults.start(nursery, "probe", each.ping)
 
     def lost_why(self, peer: PeerId) -> str:
         """Why the last connection with the peer is over, asked once."""

@@ -28,9 +28,10 @@ from libp2p.utils.multiaddr_utils import multiaddr_from_socket
 from multiaddr import Multiaddr
 
 from luxrelay.errors import AddressError
+from luxrelay.gate import is_loopback
 from luxrelay.net.addresses import parse_address, parse_listen_address
 from luxrelay.net.guarded import Faults
-from luxrelay.net.send_window import FLOOR, SendWindow, SocketLook
+from luxrelay.net.send_window import FLOOR, NEAR_S, SendWindow, SocketLook
 
 _READ_BYTES: Final = 65_536
 _UNSENT_MAX: Final = 256 * 1024
@@ -218,6 +219,14 @@ class RelayTcpStream(ReadWriteCloser):
     def crowded(self) -> bool:
         """Whether what was sent last stood in a queue on its way."""
         return self._window.queued
+
+    @property
+    def far(self) -> bool:
+        """Whether the path is long enough to be watched (`NEAR_S`); False where it is not said."""
+        look = _look_at(self._stream.socket)
+        # Not by the shortest round trip, which may be of an earlier path. Over loopback the usual
+        # one is that of delayed acknowledgements.
+        return look is not None and look.rtt_s >= NEAR_S and not is_loopback(self.local_host)
 
     @property
     def closed(self) -> bool:

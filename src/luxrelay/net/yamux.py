@@ -10,6 +10,7 @@ Theory of operation
     ends the host.
   How: `handle_incoming` is ours. Each frame is judged by its header; data goes to its stream
     (`GuardedStream`) in pieces as they come. Windows are counted in one place, there.
+    Small frames go ahead of those that wait for a narrow link, `_AHEAD_BYTES` of them (P96).
   Bounds: `receive_window_max` a stream, `negotiation_unread_max` before its protocol is known,
     `connection_unread_max` a connection, the host's `UnreadBudget`, `connection_streams_max`
     streams, `streams_per_s` new ones, `refusals_per_s` and `pings_per_s`, which cost a write each,
@@ -37,6 +38,7 @@ import contextlib
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 import trio
@@ -270,6 +272,12 @@ _STRAY_BYTES: Final = DEFAULT_WINDOW_SIZE
 """Bytes for streams that never were which a connection may send in its life."""
 _FULL_FRAME: Final = 64
 """Bytes of data from which on a frame is not idle."""
+_SMALL_FRAME: Final = 256
+"""Bytes of a frame that may go ahead of others: a stream's opening, a question, a status."""
+_AHEAD_BYTES: Final = 4_096
+"""Bytes of such frames that wait together; further ones take their turn."""
+_STALLED_S: Final = 0.005
+"""A write that has lasted so long waits for the link."""
 _KNOWN_FLAGS: Final = FLAG_SYN | FLAG_ACK | FLAG_FIN | FLAG_RST
 
 
@@ -301,6 +309,8 @@ class MuxCounters:
     """Streams that we reset, for whatever reason."""
     window_stalls: int = 0
     """Times a write waited because the peer had given no credit."""
+    frames_ahead: int = 0
+    """Small frames that went ahead of others which waited for the link."""
 
 
 class _Pace:
@@ -381,6 +391,9 @@ class GuardedYamux(Yamux):
         self._idle = _Pace()
         self._stray_left = _STRAY_BYTES
         self._misses = 0
+        self._ahead = b""
+        """Small frames that go with the next write, in their order."""
+        self._writing_since = inf
         self._budget.join(self)
 
     # Bytes that are held.
@@ -537,19 +550,52 @@ class GuardedYamux(Yamux):
     # Frames out.
 
     async def write_frame(self, data: bytes) -> None:
-        """The frame is in the socket's buffer, or the connection is closed.
+        """The frame is in the socket's buffer or goes with the next write; or the connection ends.
+
+        Behind a narrow link each turn waits for a piece of every other stream, and a question with
+        its answer takes six frames; so small ones do not wait for their turn there (P96).
 
         Raises:
             ConnectionClosedError: It was gone, or took longer than `write_timeout_s`; a frame that
                 waits behind others does not count that, because each of them moves.
 
         """
+        small = len(data) <= min(_SMALL_FRAME, _AHEAD_BYTES - len(self._ahead))
+        stalled = small and trio.current_time() - self._writing_since >= _STALLED_S
+        # The socket is closed after a farewell, which therefore has to be in it.
+        ending = data[1] == TYPE_GO_AWAY or self.event_shutting_down.is_set()
+        if not stalled or ending or self._nursery is None:
+            await self._write_in_turn(data)
+            return
+        if not self._ahead:
+            self._nursery.start_soon(self._flush)
+        self._ahead += data
+        self._counters.frames_ahead += 1
+        await trio.lowlevel.cancel_shielded_checkpoint()
+
+    async def _flush(self) -> None:
+        with contextlib.suppress(ConnectionClosedError):
+            await self._write_in_turn(b"")
+
+    async def _write_in_turn(self, data: bytes) -> None:
         async with self._write_lock:
+            ahead, self._ahead = self._ahead, b""
+            # Each part is one Noise message: a write cancelled between two would cut a frame.
+            apart = len(ahead) + len(data) > COALESCED_BYTES
+            self._writing_since = trio.current_time()
             with trio.move_on_after(self._config.write_timeout_s) as scope:
                 try:
-                    await self.secured_conn.write(data)
+                    for part in filter(None, (ahead, data) if apart else (ahead + data,)):
+                        await self.secured_conn.write(part)
                 except BaseLibp2pError as error:
                     raise ConnectionClosedError("the connection is gone") from error
+                except trio.Cancelled:
+                    # The transport keeps the rest for the next write, and others wait for it.
+                    if ahead and self._nursery and not self.event_shutting_down.is_set():
+                        self._nursery.start_soon(self.ping)
+                    raise
+                finally:
+                    self._writing_since = inf
         if scope.cancelled_caught:
             self._counters.write_timeouts += 1
             self.cause = Cause.NOTHING_TAKEN

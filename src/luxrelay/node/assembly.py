@@ -45,6 +45,7 @@ from luxrelay.node.network_health import NetworkHealth, NetworkSources
 from luxrelay.node.peer_reputation import PeerStanding
 from luxrelay.node.peering import diversity_of, gossip_params_of, net_config_of, score_params_of
 from luxrelay.node.policies import CurrentPolicies, carried_of
+from luxrelay.node.rounds import Wakeup
 from luxrelay.node.serving import meter_of, serving_of
 from luxrelay.node.stages.deliver import Feed
 from luxrelay.node.stages.verify import Judge, JudgeConfig, StoreKnowledge
@@ -54,6 +55,7 @@ from luxrelay.node.tracing import Traces
 from luxrelay.node.tuning import read_places
 from luxrelay.store import Durability, RelayStore, RelayStoreConfig, WhenFull
 from luxrelay.store.stats import DeclaredRate
+from luxrelay.sync.handover import Handover, HandoverConfig
 from luxrelay.sync.report import PeerReport
 from luxrelay.sync.rpc.metering import SharedMeter
 from luxrelay.sync.rpc.service import RelaySyncServer
@@ -132,6 +134,7 @@ class Parts:
     server: RelaySyncServer
     streams: ReconcileStreams
     catch_up: CatchUpLoop
+    catch_up_due: Wakeup
     blame: GossipBlame
     blobs: BlobSide
     feed: Feed
@@ -200,7 +203,6 @@ def assemble(
         blamed=blame.note,
         feed=feed,
     )
-    feed.expects, driver.level = catch_up.expects, _level(config, catch_up)
     return Parts(
         store=store,
         guards=guards,
@@ -211,6 +213,7 @@ def assemble(
         server=server,
         streams=ReconcileStreams(host, server.servicer if _answers_peers(config) else None),
         catch_up=catch_up,
+        catch_up_due=_hand_over(config, host, driver, catch_up),
         blame=blame,
         blobs=blobs,
         feed=feed,
@@ -354,10 +357,19 @@ def _server(
     )
 
 
-def _level(config: NodeConfig, catch_up: CatchUpLoop) -> Callable[[], bool] | None:
-    """Return what tells whether catching up lacks nothing; None where it is no way to live."""
-    often = config.sync_peers and config.sync_interval_ms <= PULL_INTERVAL_MAX_MS
-    return catch_up.level if often else None
+def _hand_over(
+    config: NodeConfig, host: RelayHost, driver: GossipDriver, catch_up: CatchUpLoop
+) -> Wakeup:
+    """Let catching up replace gossip on a slow link, if it runs often enough; return its signal."""
+    due = Wakeup()
+    if config.sync_peers and config.sync_interval_ms <= PULL_INTERVAL_MAX_MS:
+        driver.level, driver.on_pull = catch_up.level, due.tell
+        bounds = HandoverConfig(
+            drain_ms=config.sync_limits.drain_ms,
+            slow_listing_ms=round(1000 * host.config.pull_after_s),
+        )
+        catch_up.handover = Handover(driver.pulls, lambda: host.bytes_in, steady_ms, bounds)
+    return due
 
 
 def _catch_up(
@@ -372,7 +384,7 @@ def _catch_up(
     blamed: Callable[[PeerReport], None],
     feed: Feed,
 ) -> CatchUpLoop:
-    return CatchUpLoop(
+    loop = CatchUpLoop(
         store,
         doors,
         parents=carried.caught_up,
@@ -393,6 +405,8 @@ def _catch_up(
         blamed=blamed,
         lacking=feed.lacking,
     )
+    feed.expects = loop.expects
+    return loop
 
 
 def judge_of(

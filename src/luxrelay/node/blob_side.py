@@ -39,6 +39,7 @@ from luxrelay.node.carried import CarriedNamespaces
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.hint_book import HintBook
 from luxrelay.node.missing_blobs import WantedBlobs
+from luxrelay.node.rounds import Wakeup
 from luxrelay.node.stages.global_topics import GlobalTopics
 from luxrelay.node.subscription_config import announced_topics_of, headers_only_of
 from luxrelay.store import RelayStore
@@ -259,36 +260,13 @@ class _Dropped:
         raise SyncUnreachableError("the request was dropped", where="blob stream")
 
 
-class BlobNews:
-    """Wakes whoever fetches blobs; told by any thread, waited for on the loop."""
-
-    def __init__(self) -> None:
-        """Nothing has been told."""
-        self._event = trio.Event()
-        self._token = trio.lowlevel.current_trio_token()
-
-    def tell(self) -> None:
-        """There is a blob to ask for at once."""
-        with suppress(trio.RunFinishedError):
-            self._token.run_sync_soon(self._ring, idempotent=True)
-
-    def _ring(self) -> None:
-        self._event.set()
-
-    async def wait(self, seconds: float) -> None:
-        """Return when something was told since the last call, or after so many seconds."""
-        with trio.move_on_after(seconds):
-            await self._event.wait()
-        self._event = trio.Event()
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlobSide:
     """What a node has for blobs and for the global topics."""
 
     wanted: WantedBlobs
     """Blobs that stored headers lack."""
-    news: BlobNews
+    news: Wakeup
     """Told when one of them is to be asked for at once."""
     topics: GlobalTopics
     """Claims, and what is announced on global topics."""
@@ -342,7 +320,7 @@ def blob_side_of(
 
     """
     limits, following = config.store_limits, config.following
-    news = BlobNews()
+    news = Wakeup()
     headers_alone = carried.everything and config.peering.role == NodeRole.VALIDATOR
     unheard = headers_only_of(config)
     wanted = WantedBlobs(

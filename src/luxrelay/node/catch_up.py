@@ -32,6 +32,7 @@ from luxrelay.node.totals import BLOBS
 from luxrelay.store import NamespaceHead, RelayStore, StoredMessage, TimeQuery
 from luxrelay.sync import CatchUpConfig, ClientTls, PeerHead, RelaySyncClient, WireMessage
 from luxrelay.sync.fetch import Blame, FetchConfig
+from luxrelay.sync.handover import Handover
 from luxrelay.sync.postponed import (
     DECLINED_MS,
     DeclinedMessages,
@@ -70,6 +71,10 @@ ENDS_PAUSE_MS: Final = 60_000
 """Between two times that new ends of a topic's lanes are told (P93)."""
 RECONCILE_TRIES: Final = 3
 """Peers tried for one comparison: some are away, or do not know the stream."""
+RECONCILE_SOONER: Final = 16
+"""After a comparison that brought messages the pause is so many times shorter (P97)."""
+RECONCILE_RESTS: Final = 4
+"""It is at least so many times what the comparison took: a peer can bring a message each time."""
 BESIDE_BLOBS: Final = CatchUpConfig(few_blob_bytes=INLINE_BLOB_MAX)
 """While blobs are fetched, the newest ones would come twice: in a page, and after their header."""
 _ALREADY_HERE: Final = frozenset({Code.DUPLICATE, Code.CONTENTION})
@@ -194,6 +199,8 @@ class CatchUpTotals:
 
     runs: int = 0
     """Catch-ups that ran to their end."""
+    gave_way: int = 0
+    """Catch-ups that asked for no page, since gossip still filled a slow link (P96)."""
     received: int = 0
     """Messages received."""
     stored: int = 0
@@ -265,6 +272,8 @@ class CatchUpLoop:
         """
         self.blob_latency = LatencyHistogram()
         """How long blobs took that peers sent, milliseconds."""
+        self.handover = Handover()
+        """Knows what gossip has on its way over a slow link; at first of none."""
         self._others = others
         self._fetching_config = fetching
         self._kept = kept
@@ -303,33 +312,27 @@ class CatchUpLoop:
         self._looked: object = None
         """How far the running catch-up had come at the last comparison."""
         self._looked_back = False
+        self._sooner, self._compared_ms = 1, 0
 
     def once(self) -> None:
         """Bring every namespace level with the peers, as far as they can be reached."""
         self._open()
         with self._lock:
             self._began_ms, pages = self._steady_ms(), self._sink.pages
+        self.handover.begin(level=self._complete)
         complete = answered = True
         postponed = self._sink.postponed(self._clock_ms())
         for parent in self._parents():
             if self._stopping.is_set():
                 return
             try:
-                with self._under_way():
-                    report = run_catchup(
-                        self._best_first(),
-                        self._sink,
-                        BESIDE_BLOBS if self._fetching() else None,
-                        parent=parent,
-                        windows=self._windows,
-                        postponed=postponed,
-                        cancelled=self._stopping,
-                        on_progress=self._note_progress,
-                    )
+                report = self._run(parent, postponed)
             except LuxRelayError as error:
                 log(logging.ERROR, "catch-up failed", namespace=_named(parent), error=str(error))
                 complete = answered = False
                 continue
+            if report is None:
+                return
             complete &= report.complete
             answered &= not (report.cancelled or all(peer.given_up for peer in report.peers))
             self._note(parent, report)
@@ -345,6 +348,30 @@ class CatchUpLoop:
         with self._lock:
             self._totals.runs += 1
             self._complete = complete
+
+    def _run(
+        self, parent: NamespaceId | None, postponed: Mapping[str, Spans]
+    ) -> CatchUpReport | None:
+        """Catch one parent up; None when that gave way to gossip (P96)."""
+        config = BESIDE_BLOBS if self._fetching() else CatchUpConfig()
+        with self._under_way():
+            report = run_catchup(
+                self._best_first(),
+                self._sink,
+                self.handover.listing(config),
+                parent=parent,
+                windows=self._windows,
+                postponed=postponed,
+                cancelled=self._stopping,
+                gives_way=self.handover.gives_way,
+                on_progress=self._note_progress,
+            )
+        if self.handover.pause_ms is None:
+            return report
+        with self._lock:
+            self._progress = None
+            self._totals.gave_way += 1
+        return None
 
     @contextmanager
     def _under_way(self) -> Iterator[None]:
@@ -378,9 +405,24 @@ class CatchUpLoop:
         self._open()
         candidates = [*self._clients, *others]
         self._rng.shuffle(candidates)
+        began_ms, stored = self._steady_ms(), self._totals.reconcile_stored
         for client in candidates[:RECONCILE_TRIES]:
             if self._stopping.is_set() or self._reconciled_with(client):
-                return
+                break
+        brought = self._totals.reconcile_stored > stored and not self._peers
+        self._sooner = RECONCILE_SOONER if brought else max(1, self._sooner // 2)
+        self._compared_ms = self._steady_ms() - began_ms
+
+    def reconcile_pause_s(self, usual_s: float) -> float:
+        """Return the seconds until the next comparison, at most ``usual_s``.
+
+        Without sync peers nothing else repairs what gossip left out, and one peer may have had only
+        a part; so the pause is short after one that brought messages, and doubles with each that
+        did not.
+
+        Source: decision P97.
+        """
+        return min(usual_s, max(usual_s / self._sooner, RECONCILE_RESTS * self._compared_ms / 1000))
 
     def _reconciled_with(self, client: RelaySyncClient) -> bool:
         """Compare with one peer; False when it cannot be had."""
@@ -438,7 +480,7 @@ class CatchUpLoop:
         more to give. Any thread.
         """
         with self._lock:
-            lacks = self._lag.get(parent, self._lag.get(None, 0)) > 0
+            lacks = self._lag.get(parent, self._lag.get(None, 0)) > 0 or self.handover.waits
             return bool(self._peers) and (self._running or lacks or not self._complete)
 
     def level(self) -> bool:
@@ -449,7 +491,7 @@ class CatchUpLoop:
         with self._lock:
             # What a long one will have brought is not known before its first page is whole.
             took_ms = self._steady_ms() - self._began_ms if self._running else self._took_ms
-            lacks = any(self._lag.values())
+            lacks = any(self._lag.values()) or self.handover.waits
             return self._complete and not lacks and took_ms < self._interval_ms
 
     def pause_s(self) -> float:
@@ -457,6 +499,8 @@ class CatchUpLoop:
 
         Source: decision P24.
         """
+        if self.handover.pause_ms is not None:
+            return self.handover.pause_ms / 1000
         pause_s = max(PAUSE_MIN_S, (self._interval_ms - self._took_ms) / 1000)
         return min(pause_s, PAUSE_FIRST_S) if self._doors.gate.left_ms() else pause_s
 

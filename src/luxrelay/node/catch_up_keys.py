@@ -1,6 +1,6 @@
 """Configuration keys of the wait for the first catch-up, and of what is not fetched again.
 
-Source: decisions P55, P57.
+Source: decisions P55, P57, P96.
 """
 
 from __future__ import annotations
@@ -34,6 +34,15 @@ CATCH_UP_KEYS: Final = (
         whole(1, 30 * 86_400_000),
         "How long at most a peer is not asked again for messages that came and were not kept "
         "here, for room, age or policy (P57).",
+    ),
+    Key(
+        "sync",
+        "drain_ms",
+        10_000,
+        "milliseconds",
+        whole(0, 60_000),
+        "How long at most catching up waits for what gossip still has on its way, after a node has "
+        "left the meshes for its slow link; 0 for not at all (P96).",
     ),
     Key(
         "sync",

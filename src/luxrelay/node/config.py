@@ -116,6 +116,7 @@ class SyncLimits:
     start_hold_ms: int
     start_held_max: int
     declined_ms: int
+    drain_ms: int
     reconcile_without_max: int
     reconcile_stream: bool
 

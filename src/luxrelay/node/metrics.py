@@ -482,6 +482,11 @@ def _yamux(net: NetStats) -> Iterable[Metric]:
             mux.window_stalls,
         ),
         (
+            "luxrelay_net_yamux_frames_ahead",
+            "Small frames that went ahead of others which waited for the link (P96).",
+            mux.frames_ahead,
+        ),
+        (
             "luxrelay_net_yamux_write_timeouts",
             "Connections closed because no frame could be written in time.",
             mux.write_timeouts,

@@ -610,7 +610,9 @@ class Node:
                 progress=parts.catch_up.moved,
                 cut=parts.catch_up.close,
             )
-            await trio.sleep(self._rounds.pause_s("catch-up", parts.catch_up.pause_s()))
+            await parts.catch_up_due.wait(
+                self._rounds.pause_s("catch-up", parts.catch_up.pause_s())
+            )
         await trio.sleep_forever()
 
     async def _keep_finality(self, parts: Parts) -> None:
@@ -641,7 +643,8 @@ class Node:
         pause_s = self._config.sync_limits.reconcile_interval_ms / 1000
         configured = {address.rpartition("/")[2] for address in self._config.gossip_peers}
         while pause_s:
-            pause = self._rounds.pause_s("reconcile", pause_s, 10 * pause_s)
+            wanted_s = parts.catch_up.reconcile_pause_s(pause_s)
+            pause = self._rounds.pause_s("reconcile", wanted_s, 10 * pause_s)
             # Without sync peers a comparison is the catch-up that publishers wait for, and no
             # stranger's word counts for it (P55).
             first = parts.doors.gate.left_ms() and not self._config.sync_peers

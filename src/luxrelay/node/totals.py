@@ -16,6 +16,7 @@ CATCH_UP: Final = {
     "early": "Messages that relays sent before their time, by this node's clock (G36).",
     "declined": "Messages that relays sent and this node does not keep: room, age, policy (P57).",
     "reconcile_unnamed": "Unwanted ranges beyond sync.reconcile_without_max, fetched again (P57).",
+    "gave_way": "Catch-ups that asked for no page, since gossip still filled a slow link (P96).",
     "reconciliations": "Comparisons of the whole window with a relay.",
     "reconcile_rounds": "Questions asked in reconciliations.",
     "reconcile_bytes": "Bytes of reconciliations, fetches apart.",

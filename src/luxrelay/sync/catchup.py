@@ -13,7 +13,7 @@ held and what the sink made of it.
 (one namespace) is ready (waits for a peer), asked (one page under way, never two), stuck (what is
 missing has been asked of everybody who claims it) or done (nothing missing). The **round** lists
 every peer once; a round that brought something is followed by another, because messages have been
-published meanwhile (P24).
+published meanwhile (P24); with ``lists_ahead`` already beside its last pages (P96).
 
 *Inputs and what they may cause*: ``start`` asks for heads. ``heads_received`` opens lanes in which
 a peer is ahead, and pages. ``page_stored`` closes or splits holes, and causes the next page or a
@@ -32,7 +32,7 @@ never moves our head; what it names above and does not deliver is reported as a 
 (`PageCalls`). What a call did not come to is asked for again; what came before it was cut is
 stored, and the lane goes on behind it.
 
-*Timers*: one pause for each peer after a failure, doubled each time.
+*Timers*: one pause for each peer after a failure, doubled each time; the end of a turn.
 
 *Bounds*: `CatchUpConfig`; each field names one.
 
@@ -91,6 +91,8 @@ class _Request:
     lane: LaneRecord | None = None
     page: PageRequest | None = None
     call: int = 0
+    last: bool = False
+    """The page is expected to bring all that its lane lacks."""
 
 
 class CatchUp:
@@ -273,7 +275,10 @@ class CatchUp:
         """Take note that so many bytes of the call of a page arrived."""
         asked = self._requests.get(request)
         if asked is not None and asked.call:
+            was_low = asked.peer.window.runs_low
             self._calls.came(asked.call, size, now)
+            if asked.peer.window.runs_low and not was_low:
+                self._advance(now)
 
     def passed_over(self, request: int, now: float) -> None:
         """Take back a page that its call did not come to: the call was full before."""
@@ -314,6 +319,8 @@ class CatchUp:
             and peer.retry_at > self._now
             and (self._ready if peer.listed else not peer.listing)
         ]
+        if self._ready and self._calls.turn_ends_at() > self._now:
+            waiting.append(self._calls.turn_ends_at())
         return min(waiting, default=None)
 
     @property
@@ -428,13 +435,25 @@ class CatchUp:
         while not self._finished:
             self._ask_heads()
             self._fill()
-            if self._requests or self._ready or not all(peer.settled for peer in self._peers):
+            if self._ready or not all(peer.settled for peer in self._peers):
                 return
             anybody = any(not peer.given_up for peer in self._peers)
-            if not (self._gained and anybody and self._round < self._config.rounds_max):
+            again = anybody and self._round < self._config.rounds_max
+            if self._requests:
+                if not (again and self._lists_ahead()):
+                    return
+            elif not (again and self._gained):
                 self._finish()
                 return
             self._begin_round()
+
+    def _lists_ahead(self) -> bool:
+        """Return True when the round has brought something, and its last pages are under way."""
+        return (
+            self._config.lists_ahead
+            and self._gained
+            and all(each.last for each in self._requests.values())
+        )
 
     def _finish(self) -> None:
         self._finished = True
@@ -481,7 +500,7 @@ class CatchUp:
                 if head is None or head.reach is None or overlap(hole.span, head.reach) is None:
                     continue
                 size = self._expected(peer, head, hole)
-                if not peer.ready(self._now) or not self._calls.takes(peer, *size):
+                if not peer.ready(self._now) or not self._calls.takes(peer, *size, self._now):
                     found = _Found.WAIT
                 elif best is None or self._rank(lane, peer) < self._rank(lane, best):
                     best = peer
@@ -504,11 +523,13 @@ class CatchUp:
     def _ask_page(self, lane: LaneRecord, index: int, peer: PeerRecord) -> None:
         head = peer.heads[lane.namespace_id]
         size = self._expected(peer, head, lane.holes[index])
-        page = lane.request(index, peer, self._config.join_max)
+        join_max = min(self._config.join_max, self._config.join_bytes // _each(head))
+        page = lane.request(index, peer, join_max)
         call = self._calls.ask(peer, *size, self._now)
+        last = (lane.target - page.span.first + 1) * _each(head) <= self._calls.page_bytes(peer)
         self._actions.append(
             AskPage(
-                request=self._register(_Request(peer, lane, page, call.number)),
+                request=self._register(_Request(peer, lane, page, call.number, last)),
                 peer=peer.name,
                 namespace_id=lane.namespace_id,
                 parent=page.parent,

@@ -247,6 +247,8 @@ class _Blob:
     tries: dict[str, int] = field(default_factory=dict)
     later: dict[str, float] = field(default_factory=dict)
     """Links of peers that put the question off, until when, monotonic seconds."""
+    waited: bool = False
+    """Whether a peer has put it off briefly, for the head start of another copy (P96)."""
     moved: bool = False
     """Whether a running request of it was ended for another peer's."""
     plain: bool = False
@@ -462,7 +464,7 @@ class BlobFetch:
         blob.parts.add(asked.peer, asked.offset + asked.transfer.position, data)
         asked.transfer.came(len(data), now)
         link.window.came(len(data), now)
-        link.came_at = now
+        link.came_at, link.refusals = now, 0  # it is busy with us, and has room again soon
         if asked.left:
             if now - self._looked_at >= LOOK_S:
                 self._ask(now)
@@ -507,7 +509,10 @@ class BlobFetch:
             blob.later[asked.line] = now + wait_s
             self.totals.put_off += 1
             blob.tries[asked.peer] -= 1  # it holds the blob, and is asked as often as others
-            self._again(blob, asked.peer)
+            # After a head start it is the best again; once, or two liars would take turns for ever.
+            brief = wait_s < self._config.hedge_s and not blob.waited
+            blob.waited = blob.waited or brief
+            self._again(blob, asked.peer, first=brief)
             self._ask(now)
 
     def wrong(self, request: int, why: str, now: float) -> None:

@@ -184,6 +184,8 @@ class PageRequest:
     """Lower bound as asked, exclusive; below ``span`` when a range is resumed."""
     cursor: bytes
     """Where to resume; empty at the beginning of a range."""
+    claimed: int
+    """The peer's contiguous head when it was asked; a later listing may come before the page."""
 
 
 @dataclass(slots=True)
@@ -288,8 +290,10 @@ class LaneRecord:
         self.asked = True
         if resume is not None and resume.peer is peer and resume.first == span.first:
             span = SeqRange(span.first, resume.to_seq)
-            return PageRequest(peer, head.parent_id, span, resume.from_seq, resume.cursor)
-        return PageRequest(peer, head.parent_id, span, span.first - 1, b"")
+            return PageRequest(
+                peer, head.parent_id, span, resume.from_seq, resume.cursor, head.contiguous_seq
+            )
+        return PageRequest(peer, head.parent_id, span, span.first - 1, b"", head.contiguous_seq)
 
     def _span(self, index: int, peer: PeerRecord, head: PeerHead, join_max: int) -> SeqRange:
         first = max(self.holes[index].first, head.earliest_seq)
@@ -321,26 +325,27 @@ class LaneRecord:
         self.unkept = self.unkept or Outcome.UNKEPT in outcomes
         if status.gaps:
             self.disowned.setdefault(asked.peer.bit, status.gaps[:_DISOWNED_MAX])
-        self._note_claims(asked.peer, covered, status, {seq for seq, _ in came})
+        self._note_claims(asked, covered, status, {seq for seq, _ in came})
         if status.has_more and status.next_cursor and last < asked.span.last:
             self.resume = Resume(
                 asked.peer, status.next_cursor, asked.from_seq, asked.span.last, last + 1
             )
 
     def _note_claims(
-        self, peer: PeerRecord, covered: SeqRange, status: SyncStatus, came: Collection[int]
+        self, asked: PageRequest, covered: SeqRange, status: SyncStatus, came: Collection[int]
     ) -> None:
         """Count what the peer claimed and kept back, and correct what it has forgotten since.
 
         What came and does not hold was not kept back: it may have been damaged on its way (G38).
         """
+        peer = asked.peer
         head = peer.heads.get(self.namespace_id)
         if head is None or not status.earliest_seq:
             return
         earliest = max(head.earliest_seq, status.earliest_seq)
         # A contiguous head claims nothing at or below its floor (P53).
         first = max(earliest, head.floor_seq + 1, covered.first)
-        claim = SeqRange(first, min(head.contiguous_seq, covered.last))
+        claim = SeqRange(first, min(asked.claimed, covered.last))
         if claim.first <= claim.last:
             kept = [overlap(hole.span, claim) for hole in self.holes]
             peer.withheld += sum(

@@ -7,19 +7,26 @@ Theory of operation
 address) and most namespaces lack a message or two after an absence. A call is put together during
 one pass of the machine and closed by the next. It is full at ``call_lanes`` namespaces,
 ``page_messages`` messages, or the bytes of a page, which are a quarter of the peer's window, or all
-of a small one: so a slow link is asked for a few seconds' worth.
+of a small one: so a slow link is asked for a few seconds' worth. The next call goes out when the
+window runs low, so that the link does not idle for a round trip between two (P96).
+
+*Turns* (``turn_s``): several senders overflow the queue of a slow link, so one peer is asked at a
+time. Another takes over when that one has had ``turn_s`` and runs low, or has needed that long for
+one call: neither endless lanes nor a trickle keep the others out.
 
 *Does not know*: namespaces, holes, answers. How many bytes a page may bring is told by whoever
 asks; it is a guess, from what the peer says of its own store, and a wrong one harms only the pace.
 
-*Bounds*: ``pages_max`` calls, ``peer_pages_max`` of one peer, and each peer's `LinkWindow`.
+*Bounds*: ``pages_max`` calls, ``peer_pages_max`` of one peer, and each peer's `LinkWindow`, which a
+call may exceed by a quarter.
 
-Source: decisions P24, P46, P47.
+Source: decisions P24, P46, P47, P96.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 
 from luxrelay.sync.params import CatchUpConfig
 from luxrelay.sync.peers import PeerRecord
@@ -54,6 +61,8 @@ class PageCalls:
         self._calls: dict[int, PageCall] = {}
         self._open: dict[str, PageCall] = {}
         self._next = 1
+        self._sender: PeerRecord | None = None
+        self._turn_at = self._asked_at = 0.0
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -67,13 +76,20 @@ class PageCalls:
         """True when neither a further call may begin nor another page join one."""
         return len(self._calls) >= self.config.pages_max and not self._open
 
-    def takes(self, peer: PeerRecord, rows: int, size: int) -> bool:
+    def takes(self, peer: PeerRecord, rows: int, size: int, now: float) -> bool:
         """Return True when a page of so many rows and bytes may be asked of the peer now."""
         return self._joins(peer, rows, size) or (
             len(self._calls) < self.config.pages_max
             and peer.outstanding < self.config.peer_pages_max
-            and (not peer.window.under_way or peer.window.room >= size)
+            and (peer.window.runs_low or peer.window.room >= size)
+            and self._may_send(peer, now)
         )
+
+    def turn_ends_at(self) -> float:
+        """Return when any peer may be asked although nothing more came, monotonic seconds."""
+        if self.config.turn_s is None or self._sender is None or not self._sender.outstanding:
+            return -inf
+        return self._asked_at + self.config.turn_s
 
     def ask(self, peer: PeerRecord, rows: int, size: int, now: float) -> PageCall:
         """Return the call that a page goes out in; it `takes` it."""
@@ -83,6 +99,9 @@ class PageCalls:
             call = self._calls[self._next] = self._open[peer.name] = PageCall(self._next, peer)
             self._next += 1
             peer.outstanding += 1
+            if peer is not self._sender:
+                self._sender, self._turn_at = peer, now
+            self._asked_at = now
         call.pages += 1
         call.lanes += 1
         call.rows += rows
@@ -130,7 +149,7 @@ class PageCalls:
 
     def page_bytes(self, peer: PeerRecord) -> int:
         """Return the bytes that one call asks the peer for."""
-        # Each call idles for a round trip: a quarter of a small window is one message.
+        # Each call has its own frames and status: a quarter of a small window is one message.
         least = min(peer.window.size, self.config.transfer.window_first // PAGES_A_WINDOW)
         return min(self.config.page_bytes, max(least, peer.window.page_bytes))
 
@@ -141,6 +160,12 @@ class PageCalls:
         by one.
         """
         return min(self.config.page_messages, max(1, 2 * self.page_bytes(peer) // each))
+
+    def _may_send(self, peer: PeerRecord, now: float) -> bool:
+        sender, turn_s = self._sender, self.config.turn_s
+        if turn_s is None or sender is None or sender is peer or now >= self.turn_ends_at():
+            return True
+        return sender.window.runs_low and now >= self._turn_at + turn_s
 
     def _joins(self, peer: PeerRecord, rows: int, size: int) -> bool:
         call = self._open.get(peer.name)

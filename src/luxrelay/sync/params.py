@@ -20,6 +20,8 @@ class CatchUpConfig:
     """Pages under way at once, all peers together; with `page_bytes` the memory it may take."""
     peer_pages_max: int = 4
     """Pages under way at once at one peer (P34)."""
+    turn_s: float | None = None
+    """Peers send one at a time, each so many seconds at least; None for all at once (P96)."""
     page_messages: int = 1_000
     """Messages asked for in one page (LP-6421 §2.3)."""
     page_bytes: int = 4 * 1024 * 1024
@@ -38,6 +40,8 @@ class CatchUpConfig:
     """Holes tracked in one namespace; the highest are left to the next run."""
     join_max: int = 64
     """Holes this many held messages apart, or fewer, are asked for in one page."""
+    join_bytes: int = 64 * MAX_BLOB_BYTES
+    """The same in bytes of the held messages, by the peer's word: they come again."""
     scan_max: int = 64
     """Lanes looked at in vain before a running request is waited for."""
     failures_max: int = 3
@@ -50,6 +54,8 @@ class CatchUpConfig:
     """Longest such pause, seconds."""
     rounds_max: int = 4
     """Times the heads are listed at most."""
+    lists_ahead: bool = False
+    """The next round begins beside the last pages, so that a slow link does not idle (P96)."""
     skip_peers_min: int = 1
     """Peers that must have forgotten a hole before it is given up."""
     holes_listed: int = 1_000
@@ -64,5 +70,6 @@ class CatchUpConfig:
     def __post_init__(self) -> None:
         """Refuse what cannot work."""
         for each in fields(self):
-            if each.name != "transfer" and not getattr(self, each.name) > 0:
+            value = getattr(self, each.name)
+            if each.name not in {"transfer", "lists_ahead"} and value is not None and not value > 0:
                 raise SyncArgumentError(f"{each.name} must be positive", where="CatchUpConfig")

@@ -131,6 +131,11 @@ class LinkWindow:
         return max(0, self.size - self.under_way) if self.under_way else self.size
 
     @property
+    def runs_low(self) -> bool:
+        """Whether a quarter of the window is under way at most."""
+        return self.under_way <= self.page_bytes
+
+    @property
     def page_bytes(self) -> int:
         """Bytes of one asking: a quarter of the window, so that others are on their way."""
         return max(1, self.size // PAGES_A_WINDOW)

@@ -22,7 +22,8 @@ from luxrelay.node.ingress import Doors
 from luxrelay.node.missing_blobs import WantedBlobs
 from luxrelay.node.stages.verify import Judge, JudgeConfig, StoreKnowledge
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig, WhenFull
-from luxrelay.sync import SyncClientConfig, SyncServerConfig, SyncStore
+from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig, SyncStore
+from luxrelay.sync.handover import Handover
 from luxrelay.sync.report import PeerReport
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
 from luxrelay.sync.rpc.stream_calls import StreamClient
@@ -190,6 +191,51 @@ def test_nobody_is_level_while_the_first_page_of_a_long_catch_up_is_on_its_way(
     node.loop.once()
 
     assert seen == [False]
+
+
+def test_what_gossip_still_brings_over_a_slow_link_is_not_fetched_again(
+    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+) -> None:
+    """P96: no page is asked for while bytes of gossip come beside the listing."""
+    sender = Sender()
+    messages = [sender.message(seq) for seq in range(1, 11)]
+    node = OwnNode(tmp_path / "own", [harbour.serve(harbour.store(messages), now_ms=NOW)])
+    nodes.append(node)
+    came = itertools.chain([0], itertools.repeat(48_000))
+    node.loop.handover = Handover(lambda: True, partial(next, came))
+
+    node.loop.once()
+
+    assert (node.loop.totals()["gave_way"], node.loop.pause_s()) == (1, 0)
+    assert not node.loop.level()
+    assert node.loop.expects(PARENT)
+    node.store.put_many(messages[:4], NOW)
+    node.loop.once()
+    totals = node.loop.totals()
+    assert (totals["gave_way"], totals["received"], totals["stored"]) == (1, 6, 6)
+    assert node.loop.level()
+
+
+def test_without_sync_peers_a_comparison_that_brought_messages_is_followed_soon(
+    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+) -> None:
+    """P97: the pause doubles with each that brings none, and is long after a costly one."""
+    sender = Sender()
+    theirs = harbour.store([sender.message(1)])
+    node = OwnNode(tmp_path / "own", [])
+    nodes.append(node)
+    pauses = [node.loop.reconcile_pause_s(64)]
+
+    with RelaySyncClient(harbour.serve(theirs, now_ms=NOW)) as other:
+        for _ in range(6):
+            node.loop.reconcile([other])
+            pauses.append(node.loop.reconcile_pause_s(64))
+        theirs.put_many([sender.message(2)], NOW)
+        node.steady_ms = partial(next, itertools.chain([0], itertools.repeat(5_000)))
+        node.loop.reconcile([other])
+
+    assert pauses == [64, 4, 8, 16, 32, 64, 64]
+    assert (node.loop.totals()["reconcile_stored"], node.loop.reconcile_pause_s(64)) == (2, 20)
 
 
 AHEAD_MS = 300_000

@@ -687,3 +687,93 @@ async def test_whatever_a_connection_raises_ends_that_connection(error: Exceptio
         await b.mux.event_closed.wait()
         assert b.faults.counts() == {"connection": 1}
         assert b.mux.unread == 0
+
+
+async def stalled(found: Bench, nursery: trio.Nursery) -> None:
+    """Let three streams write a piece each, of which the link has not taken the first."""
+    for stream in (1, 3, 5):
+        nursery.start_soon(found.mux.write_data, stream, bytes(1_200))
+        await trio.sleep(0.1)
+
+
+async def streams_heard(found: Bench, count: int) -> list[int]:
+    """Return of which streams the next frames are."""
+    streams = []
+    for _ in range(count):
+        kind, _, stream, length = await found.heard()
+        await found.peer.read(length if kind == DATA else 0)
+        streams.append(stream)
+    return streams
+
+
+async def test_small_frames_go_ahead_of_pieces_that_wait_for_the_link() -> None:
+    """P96: in their order, and nobody waits for them; the reader writes such frames too."""
+    async with bench(blocked=True) as found, trio.open_nursery() as nursery:
+        await stalled(found, nursery)
+
+        with trio.fail_after(1):
+            for stream in (7, 9):
+                await found.mux.write_data(stream, b"a question")
+
+        assert await streams_heard(found, 5) == [1, 7, 9, 3, 5]
+        assert found.counters.frames_ahead == 2
+
+
+async def test_small_frames_go_although_nothing_else_follows() -> None:
+    """The write that they waited behind was the last."""
+    async with bench(blocked=True) as found, trio.open_nursery() as nursery:
+        nursery.start_soon(found.mux.write_data, 1, bytes(1_200))
+        await trio.sleep(0.1)
+        await found.mux.write_data(7, b"a question")
+
+        with trio.fail_after(1):
+            assert await streams_heard(found, 2) == [1, 7]
+
+
+async def test_small_frames_for_a_peer_that_reads_nothing_are_bounded() -> None:
+    """Beyond 4 KiB their writer waits as any other."""
+    async with bench(blocked=True) as found, trio.open_nursery() as nursery:
+        await stalled(found, nursery)
+
+        with trio.move_on_after(1):
+            for _ in range(1_000):
+                await found.mux.write_data(7, bytes(116))
+
+        assert found.counters.frames_ahead == 32
+        nursery.cancel_scope.cancel()
+
+
+async def test_small_frames_are_written_before_the_connection_is_closed() -> None:
+    """A last word, such as why a peer is none of ours."""
+    async with bench(blocked=True) as found, trio.open_nursery() as nursery:
+        await stalled(found, nursery)
+        await found.mux.write_data(7, b"a last word")
+        nursery.start_soon(found.mux.close)
+        await trio.sleep(0.1)
+
+        assert await streams_heard(found, 5) == [1, 7, 3, 5, 0]
+
+
+async def test_a_writer_that_is_cancelled_with_frames_of_others_is_followed_by_a_write(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The transport sends what a cancelled write left with the next one only."""
+    begun: list[tuple[int, int]] = []
+
+    async def a_second_each(data: bytes) -> None:
+        begun.append((data[1], int.from_bytes(data[4:8])))
+        await trio.sleep(1)
+
+    async with bench() as found, trio.open_nursery() as nursery:
+        monkeypatch.setattr(found.mux.secured_conn, "write", a_second_each)
+        nursery.start_soon(found.mux.write_data, 1, bytes(1_200))
+        async with trio.open_nursery() as cancelled:
+            await trio.sleep(0.1)
+            cancelled.start_soon(found.mux.write_data, 3, bytes(1_200))
+            await trio.sleep(0.1)
+            await found.mux.write_data(7, b"a question")
+            await trio.sleep(1)
+            cancelled.cancel_scope.cancel()
+        await trio.sleep(0.1)
+
+        assert begun == [(DATA, 1), (DATA, 7), (PING, 0)]

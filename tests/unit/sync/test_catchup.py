@@ -16,7 +16,7 @@ from luxrelay.sync.heads import PeerHead, SeqRange
 from luxrelay.sync.messages import SyncStatus
 from luxrelay.sync.params import CatchUpConfig
 from luxrelay.sync.report import AcceptResult, Outcome
-from luxrelay.sync.transfer import LinkWindow
+from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
 PARENT = NamespaceId(b"p" * 20)
 CONFIG = CatchUpConfig(page_messages=10, call_lanes=1)
@@ -783,3 +783,113 @@ def test_a_peer_that_invents_lanes_hides_no_end_that_another_names() -> None:
     report = play.machine.report()
     assert (ns(), PARENT, 4, 5) in report.ends
     assert (len(report.ends), report.ends_unlisted, report.skipped) == (4, 5, ())
+
+
+def heavy(latest: int, *, lane: int = 0, contiguous: int = -1) -> PeerHead:
+    """Return a head of messages of 12 KB."""
+    found = head(latest, lane=lane, contiguous=contiguous)
+    return replace(found, messages=latest, size_bytes=12_000 * latest)
+
+
+def slow_link(*peers: str, config: CatchUpConfig) -> Play:
+    """Return a machine whose links carry eight such messages in a window."""
+    small = TransferConfig(window_first=96_000, window_max=96_000)
+    return Play(*peers, config=config, windows={peer: LinkWindow(small) for peer in peers})
+
+
+def test_the_next_call_goes_out_before_the_last_bytes_of_this_one() -> None:
+    """P96: a slow link would idle for a round trip between two calls."""
+    play = slow_link("a", config=CatchUpConfig())
+    play.start()
+    play.list(a=[heavy(50), heavy(50, lane=1)])
+    first = play.page()
+
+    play.machine.came(first.request, 60_000, play.now)
+    assert not play.take(AskPage)
+    play.machine.came(first.request, 12_000, play.now)
+
+    assert play.page().namespace_id == ns(1)
+
+
+@pytest.mark.parametrize(("turn_s", "senders"), [(15.0, 1), (None, 2)])
+def test_peers_take_turns(turn_s: float | None, senders: int) -> None:
+    """P96: two senders overflow the queue of a slow link."""
+    play = slow_link("a", "b", config=CatchUpConfig(turn_s=turn_s))
+    play.start()
+    lanes = [heavy(50), heavy(50, lane=1)]
+    play.list(a=lanes, b=lanes)
+
+    assert len({ask.peer for ask in play.take(AskPage)}) == senders
+
+
+def test_a_peer_that_trickles_loses_its_turn() -> None:
+    """P96: nothing has to come for that."""
+    play = slow_link("liar", "b", config=CatchUpConfig(turn_s=15.0))
+    play.start()
+    play.list(liar=[heavy(50)], b=[heavy(50, lane=1)])
+    assert play.page().peer == "liar"
+
+    assert play.machine.wake_at() == play.now + 15
+    play.machine.wake(play.now + 15)
+
+    assert play.page().peer == "b"
+
+
+def test_a_peer_with_endless_lanes_loses_its_turn() -> None:
+    """P96: it fills the link and always has a call under way."""
+    play = slow_link("liar", "b", config=CatchUpConfig(turn_s=15.0))
+    play.start()
+    play.list(liar=[heavy(10**6), heavy(10**6, lane=1)], b=[heavy(50, lane=2)])
+    ask, began, reached = play.page(), play.now, {ns(): 0, ns(1): 0}
+
+    while ask.peer == "liar" and play.now < began + 60:
+        play.now += 4
+        play.machine.came(ask.request, 96_000, play.now)
+        following, first = play.page(), reached[ask.namespace_id] + 1
+        reached[ask.namespace_id] += 8
+        play.serve(ask, range(first, first + 8), has_more=True, next_cursor=b"more")
+        ask = following
+
+    assert (ask.peer, 15 <= play.now - began <= 24) == ("b", True)
+
+
+@pytest.mark.parametrize(("join_bytes", "to_seq"), [(24_000, 5), (23_999, 2)])
+def test_held_messages_between_holes_come_again_only_when_they_are_small(
+    join_bytes: int, to_seq: int
+) -> None:
+    """P96: two messages of 12 KB cost a slow link a second, where another call costs a tenth."""
+    play = slow_link("a", config=CatchUpConfig(join_bytes=join_bytes))
+    play.start(heavy(6, contiguous=1), gaps={ns(): [SeqRange(2, 2), SeqRange(5, 5)]})
+    play.list(a=[heavy(6)])
+
+    assert play.page().to_seq == to_seq
+
+
+def at_the_last_page(*, lists_ahead: bool) -> tuple[Play, AskPage]:
+    """Return a machine that has got eight messages of ten, of a peer that lacks the ninth."""
+    play = slow_link("a", config=CatchUpConfig(lists_ahead=lists_ahead))
+    play.start()
+    play.list(a=[heavy(10, contiguous=8)])
+    first = play.page()
+    assert not play.take(AskHeads)
+    play.serve(first, range(1, 9), has_more=True, next_cursor=b"8", contiguous=8)
+    return play, play.page()
+
+
+@pytest.mark.parametrize("lists_ahead", [False, True])
+def test_heads_are_listed_beside_the_last_page(*, lists_ahead: bool) -> None:
+    """P96: what was published meanwhile is known when that page ends."""
+    play, _ = at_the_last_page(lists_ahead=lists_ahead)
+
+    assert len(play.take(AskHeads)) == lists_ahead
+
+
+def test_a_page_is_held_against_the_listing_that_it_was_asked_by() -> None:
+    """G38: the peer has got the ninth message since, and has withheld nothing."""
+    play, last = at_the_last_page(lists_ahead=True)
+    play.list(a=[heavy(12)])
+
+    play.serve(last, [10], contiguous=8)
+
+    assert play.machine.report().peers[0].withheld == 0
+    assert (play.page().from_seq, play.finished) == (10, False)

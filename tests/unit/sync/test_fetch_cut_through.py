@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from luxrelay.bus import sha3_commitment
 from luxrelay.sync.fetch import (
+    BUSY_S,
     PLAIN_S,
     AskBlob,
     Blame,
@@ -215,3 +216,43 @@ def answer_to(ask: AskBlob, rng: random.Random) -> tuple[bytes, bool, bool]:
     early = (false and ask.peer != "liar") or rng.random() < 0.3
     count = rng.randrange(ask.count) if early else ask.count
     return (OTHER if false else BLOB)[ask.offset : ask.offset + count], arriving, not early
+
+
+@pytest.mark.parametrize(("wait_s", "next_asked"), [(0.25, "a"), (2.0, "c")])
+def test_who_put_off_briefly_is_asked_again_before_those_who_may_not_have_it(
+    wait_s: float, next_asked: str
+) -> None:
+    """P96: a head start costs a round trip or two, and not one for each peer."""
+    machine = wanting("a", "b", "c")
+    machine.later(1, wait_s, 0.1)
+    assert asks(machine.drain())[0][0] == "b"
+
+    machine.missing(2, 0.1 + wait_s)
+
+    assert asks(machine.drain())[0][0] == next_asked
+
+
+def test_a_peer_that_is_busy_sending_to_us_is_asked_again_soon() -> None:
+    """P96: pauses that doubled left its link idle for seconds after its last answer."""
+    machine = wanting("a")
+    send(machine, 1, BLOB[:100], 0.1, arriving=False)
+    machine.want(sha3_commitment(OTHER), len(OTHER), ["a"], 0.1)
+    for turn in range(4):
+        (ask,) = machine.drain()
+        assert isinstance(ask, AskBlob)
+        machine.came(1, BLOB[100 + turn : 101 + turn], 1.0 + turn)
+        machine.busy(ask.request, 1.0 + turn)
+        machine.wake(1.0 + turn + BUSY_S)
+    assert len(asks(machine.drain())) == 1
+
+
+def test_two_peers_that_always_put_off_briefly_do_not_keep_a_third_from_being_asked() -> None:
+    """P96: one head start is believed of a blob."""
+    machine = wanting("liar", "other liar", "honest")
+    asked = []
+
+    for request in range(1, 5):
+        machine.later(request, 0.001, float(request))
+        asked += [peer for peer, *_ in asks(machine.drain())]
+
+    assert "honest" in asked

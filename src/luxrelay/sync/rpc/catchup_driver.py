@@ -135,6 +135,7 @@ def run_catchup(
     postponed: Mapping[str, Spans] | None = None,
     clock: Callable[[], float] = time.monotonic,
     cancelled: Cancelled | None = None,
+    gives_way: Callable[[], bool] | None = None,
     on_progress: Callable[[CatchUpProgress], None] | None = None,
 ) -> CatchUpReport:
     """Bring the sink level with the relays, as far as they have what is missing.
@@ -151,6 +152,7 @@ def run_catchup(
         postponed: What each relay is not asked for, by address (G36).
         clock: Monotonic seconds.
         cancelled: Set to end early, within a moment.
+        gives_way: Asked once, before the first page; True cancels the catch-up (P96).
         on_progress: Called in this thread now and then, and at the end.
 
     Raises:
@@ -173,6 +175,7 @@ def run_catchup(
         config or CatchUpConfig(),
         parent=parent,
         clock=clock,
+        gives_way=gives_way,
     )
     try:
         return run.to_end(cancelled, on_progress)
@@ -192,7 +195,9 @@ class _Run:
         *,
         parent: NamespaceId | None,
         clock: Callable[[], float],
+        gives_way: Callable[[], bool] | None,
     ) -> None:
+        self._gives_way = gives_way
         self._clients = {client.address: client for client in clients}
         self._sink = sink
         self._config = config
@@ -274,6 +279,11 @@ class _Run:
                     self._sink.skip_to(action.namespace_id, action.parent, action.seq)
                 case Finished():
                     finished = True
+        if calls and (gives_way := self._gives_way) is not None:
+            self._gives_way = None
+            if gives_way():
+                self._machine.cancel(self._clock())
+                return True
         for asks in calls.values():
             self._pool.submit(partial(self._fetch, self._lightened(asks)))
         return finished

@@ -11,12 +11,15 @@ others are put off for as long as that takes. By then who got it has told them, 
 else they come back, as soon as they are told that there is room (`next_askers`), and are served.
 
 A blob that was `fetched` has other holders, and is put off only beyond `RELAYED_WINDOWS` times as
-much; so is an own one that was given, once no first copy is under way.
+much; so is an own one that was given, once no first copy is under way, and it is not put off at all
+while `FEW_PEERS` are served: it is their links that may be full.
 A further copy of an own blob that began before the uplink was known to be narrow
 (`may_end_early`) ends early while others wait for their first (`has_first_copies`).
 
 Only of an uplink on which something stood in a queue of late: a far peer is slow to serve, and
-that is no reason to send to nobody else.
+that is no reason to send to nobody else. To find that out takes some round trips, in which two
+copies of a large blob would overflow the queue; so the first has `HEAD_START_S`, and who else asks
+is put off once, and mostly gets it by cut-through meanwhile (P96).
 
 *Does not know*: stores, streams, clocks, who is who beyond a name. It is shared by all doors that
 serve blobs, because they share the uplink.
@@ -27,7 +30,7 @@ because one peer takes little delays others that long, and no more. Of put-off q
 
 *What else to change when you change this*: ``net/blobs.py``, ``reading.py``, ``sync/fetch.py``.
 
-Source: LP-6421 §5.2; decisions P46, P52.
+Source: LP-6421 §5.2; decisions P46, P52, P96.
 """
 
 from __future__ import annotations
@@ -45,6 +48,11 @@ UPLINK: Final = TransferConfig(ahead_s=0.25, window_first=64 * 1024, window_min=
 """How much may be under way before anybody is put off: what goes in a quarter of a second."""
 RELAYED_WINDOWS: Final = 14
 """Times as much for a blob that others hold too: to find one of them takes about a second."""
+FEW_PEERS: Final = 3
+"""While fewer are served, a queue may be that of their own links, and ours may have room."""
+LARGE_BYTES: Final = 512 * 1024
+HEAD_START_S: Final = 0.25
+"""The first copy of an own blob of so many bytes has so many seconds before any further one."""
 NARROW_S: Final = 60.0
 """An uplink counts as narrow for so many seconds after something stood in a queue."""
 LATER_MIN_S: Final = 2.0
@@ -106,6 +114,8 @@ class BlobUplink:
         *,
         must: bool = False,
         measured: bool = True,
+        far: bool = False,
+        few: bool = False,
     ) -> float:
         """Return 0 when somebody is answered now, else how long he is put off, seconds.
 
@@ -117,17 +127,23 @@ class BlobUplink:
             size: Bytes of the answer.
             must: He cannot be put off.
             measured: It is told when bytes have gone (`sent`), and he can be told of room.
+            far: He takes cut-through, and the way to him is long enough to be narrow.
+            few: Fewer than `FEW_PEERS` are being served, and he is none of them.
 
         """
         key, now = (commitment, asker), self._clock()
         with self._lock:
-            full = self._full(commitment, now)
+            further = commitment in self._given and commitment not in self._fetched
+            full = self._full(commitment, now) and not (few and further)
             known = self._put_off.get(key)
             if not must and full and (known is None or now < known.until):
                 if known is None:
                     known = _PutOff(now + PUT_OFF_S, measured)
                     self._note(key, known)
                 return min(self._wait_s(now), known.until - now)
+            if far and known is None and size >= LARGE_BYTES and commitment in self._firsts():
+                self._note(key, _PutOff(now + PUT_OFF_S, measured))
+                return HEAD_START_S
             self._put_off.pop(key, None)
             self._sending[commitment] += 1
             if measured:

@@ -8,6 +8,8 @@ from luxrelay.sync.rpc import uplink as bounds
 from luxrelay.sync.rpc.uplink import (
     GIVEN_MAX,
     HANDED_MAX,
+    HEAD_START_S,
+    LARGE_BYTES,
     LATER_MAX_S,
     LATER_MIN_S,
     NARROW_S,
@@ -217,3 +219,28 @@ def test_once_every_first_copy_is_out_an_own_blob_goes_to_several() -> None:
     uplink.ended(new, 0, most=True)
 
     assert [uplink.begin(BLOB, name, SIZE) for name in "bcd"] == [0, 0, 0]
+
+
+def test_the_first_copy_of_a_large_blob_has_a_head_start() -> None:
+    """P96: who is far is put off once, before anything is known of the uplink."""
+    uplink = BlobUplink(Clock())
+    assert uplink.begin(BLOB, "a", LARGE_BYTES, far=True) == 0
+
+    assert [uplink.begin(BLOB, "b", LARGE_BYTES, far=True) for _ in range(2)] == [HEAD_START_S, 0]
+    assert uplink.begin(BLOB, "near", LARGE_BYTES) == 0
+    assert uplink.begin(BLOB, "a part", LARGE_BYTES - 1, far=True) == 0
+    uplink.fetched(OTHER)
+    assert [uplink.begin(OTHER, name, LARGE_BYTES, far=True) for name in "ab"] == [0, 0]
+
+
+def test_a_first_copy_to_one_slow_peer_does_not_hold_up_further_copies_of_other_blobs() -> None:
+    """P96: the queue may be that peer's own. A blob that nobody has yet still goes to one."""
+    uplink = narrow(Clock())
+    assert uplink.begin(BLOB, "a", SIZE) == 0
+    uplink.sent(SIZE, narrow=True)
+    uplink.ended(BLOB, 0, most=True)
+    assert uplink.begin(OTHER, "slow", SIZE) == 0
+
+    assert uplink.begin(BLOB, "b", SIZE) > 0
+    assert uplink.begin(BLOB, "b", SIZE, few=True) == 0
+    assert uplink.begin(OTHER, "c", SIZE, few=True) > 0
