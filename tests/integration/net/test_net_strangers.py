@@ -187,8 +187,9 @@ async def test_ten_relays_of_one_private_network_find_each_other(world: Any) -> 
     """Ten relays of one private /16 that know one of them mesh, with the limits of a real node."""
     bounds = {
         "loopback_exempt": False,
-        "upkeep_interval_s": 0.1,
-        "exchange_interval_s": 0.1,
+        # More often, ten relays in one process do little but ask when the machine is busy.
+        "upkeep_interval_s": 1.0,
+        "exchange_interval_s": 1.0,
         "peers_min": 9,
         "outbound_target": 9,
     }
