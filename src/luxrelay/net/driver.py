@@ -288,6 +288,8 @@ class GossipDriver:
         """Tells whether catching up lacks nothing; None for a node that does not catch up."""
         self.on_pull: Callable[[], None] = lambda: None
         """Called when messages are to come by catching up from now on (G41)."""
+        self.pulling_hosts: frozenset[str] = frozenset()
+        """IP addresses of the peers whose own links are slow (G41); any thread may read it."""
         self._own_link = OwnLink(config)
         self._gossip = 0
         self.clocks = clocks if clocks is not None else PeerClocks()
@@ -612,6 +614,8 @@ class GossipDriver:
             if was_slow != link.writer.slow:
                 self._told.slow(link, slow=link.writer.slow)
                 self._host.narrow(link.peer, slow=link.writer.slow)
+        pulling = (link.peer for link in self._links.values() if link.pulls)
+        self.pulling_hosts = frozenset(map(self._host.remote_host, pulling))
 
     def _look_at_own_link(self, looked_at: float, now: float) -> None:
         """The router knows whether our own link is slow (G41); see `level`."""

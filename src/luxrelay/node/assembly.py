@@ -362,6 +362,7 @@ def _hand_over(
 ) -> Wakeup:
     """Let catching up replace gossip on a slow link, if it runs often enough; return its signal."""
     due = Wakeup()
+    catch_up.slow_hosts = lambda: driver.pulling_hosts
     if config.sync_peers and config.sync_interval_ms <= PULL_INTERVAL_MAX_MS:
         driver.level, driver.on_pull = catch_up.level, due.tell
         bounds = HandoverConfig(

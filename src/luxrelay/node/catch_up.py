@@ -12,7 +12,7 @@ import logging
 import random
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, astuple, dataclass
 from typing import Any, Final
@@ -71,6 +71,8 @@ ENDS_PAUSE_MS: Final = 60_000
 """Between two times that new ends of a topic's lanes are told (P93)."""
 RECONCILE_TRIES: Final = 3
 """Peers tried for one comparison: some are away, or do not know the stream."""
+SPARED_TURNS: Final = 6
+"""A sync peer whose own link is slow is asked in one of so many catch-ups (P96)."""
 RECONCILE_SOONER: Final = 16
 """After a comparison that brought messages the pause is so many times shorter (P97)."""
 RECONCILE_RESTS: Final = 4
@@ -274,6 +276,8 @@ class CatchUpLoop:
         """How long blobs took that peers sent, milliseconds."""
         self.handover = Handover()
         """Knows what gossip has on its way over a slow link; at first of none."""
+        self.slow_hosts: Callable[[], Container[str]] = frozenset
+        """Returns the IP addresses of the peers of gossip that say their own links are slow."""
         self._others = others
         self._fetching_config = fetching
         self._kept = kept
@@ -556,7 +560,12 @@ class CatchUpLoop:
 
     def _best_first(self) -> list[RelaySyncClient]:
         clients = {client.address: client for client in self._clients}
-        return [clients[peer] for peer in self._standing.order(list(clients), self._steady_ms())]
+        names = list(clients)
+        # Each listing costs a full link messages; while nothing is missing it can wait.
+        if self._complete and self._totals.runs % SPARED_TURNS:
+            slow = self.slow_hosts()
+            names = [x for x in names if x.rpartition(":")[0].strip("[]") not in slow] or names
+        return [clients[peer] for peer in self._standing.order(names, self._steady_ms())]
 
     def _look_back(self) -> None:
         """Ask again, after a restart, for the blobs that stored headers lack.

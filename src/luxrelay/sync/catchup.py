@@ -92,7 +92,12 @@ class _Request:
     page: PageRequest | None = None
     call: int = 0
     last: bool = False
-    """The page is expected to bring all that its lane lacks."""
+    """The page is expected to bring all that its lane lacked when it was asked for."""
+
+    def ends_lane(self) -> bool:
+        """Return True when nothing is known to follow it: no later listing has named more."""
+        lane, page = self.lane, self.page
+        return bool(self.last and lane and page and page.span.last >= lane.target)
 
 
 class CatchUp:
@@ -146,7 +151,7 @@ class CatchUp:
         self._next_request = 1
         self._actions: list[Action] = []
         self._round = 0
-        self._gained = False
+        self._gained = self._flowed = False
         self._unlisted = 0
         self._skipped: list[tuple[NamespaceId, SeqRange]] = []
         self._skipped_messages = 0
@@ -275,6 +280,7 @@ class CatchUp:
         """Take note that so many bytes of the call of a page arrived."""
         asked = self._requests.get(request)
         if asked is not None and asked.call:
+            self._flowed = True
             was_low = asked.peer.window.runs_low
             self._calls.came(asked.call, size, now)
             if asked.peer.window.runs_low and not was_low:
@@ -425,7 +431,7 @@ class CatchUp:
 
     def _begin_round(self) -> None:
         self._round += 1
-        self._gained = False
+        self._gained = self._flowed = False
         for peer in self._peers:
             peer.listed = False
 
@@ -448,11 +454,11 @@ class CatchUp:
             self._begin_round()
 
     def _lists_ahead(self) -> bool:
-        """Return True when the round has brought something, and its last pages are under way."""
+        """Return True when the round has brought bytes, and its last pages are under way."""
         return (
             self._config.lists_ahead
-            and self._gained
-            and all(each.last for each in self._requests.values())
+            and (self._gained or self._flowed)
+            and all(each.ends_lane() for each in self._requests.values())
         )
 
     def _finish(self) -> None:

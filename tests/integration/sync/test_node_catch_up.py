@@ -216,6 +216,28 @@ def test_what_gossip_still_brings_over_a_slow_link_is_not_fetched_again(
     assert node.loop.level()
 
 
+def test_a_peer_behind_a_slow_link_is_asked_in_one_catch_up_of_six(
+    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+) -> None:
+    """P96: unless nobody else is there to ask."""
+    sender, theirs = Sender(), harbour.store([])
+    slow = harbour.serve(theirs, now_ms=NOW)
+    other = harbour.serve(harbour.store([]), now_ms=NOW).replace("127.0.0.1", "localhost")
+    nodes += [OwnNode(tmp_path / "two", [slow, other]), OwnNode(tmp_path / "one", [slow])]
+    for node in nodes:
+        node.loop.slow_hosts = lambda: {"127.0.0.1"}
+        node.loop.once()
+    theirs.put_many([sender.message(1)], NOW)
+
+    stored = []
+    for _ in range(6):
+        for node in nodes:
+            node.loop.once()
+        stored.append([node.loop.totals()["stored"] for node in nodes])
+
+    assert stored == [[0, 1]] * 5 + [[1, 1]]
+
+
 def test_without_sync_peers_a_comparison_that_brought_messages_is_followed_soon(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
 ) -> None:

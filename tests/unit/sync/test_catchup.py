@@ -893,3 +893,18 @@ def test_a_page_is_held_against_the_listing_that_it_was_asked_by() -> None:
 
     assert play.machine.report().peers[0].withheld == 0
     assert (play.page().from_seq, play.finished) == (10, False)
+
+
+def test_heads_are_listed_once_beside_a_first_page_that_runs_low() -> None:
+    """P96: what that listing names is still to be asked for, so no further one is due."""
+    play = slow_link("a", config=CatchUpConfig(lists_ahead=True))
+    play.start()
+    play.list(a=[heavy(8)])
+    ask = play.page()
+    play.machine.came(ask.request, 72_000, play.now)
+    (listing,) = play.take(AskHeads)
+
+    play.machine.came(ask.request, 12_000, play.now)
+    play.machine.heads_received(listing.request, [heavy(20)], play.now)
+
+    assert not play.take(AskHeads)
