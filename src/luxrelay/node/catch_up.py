@@ -78,7 +78,7 @@ RECONCILE_SOONER: Final = 16
 RECONCILE_RESTS: Final = 4
 """It is at least so many times what the comparison took: a peer can bring a message each time."""
 BESIDE_BLOBS: Final = CatchUpConfig(few_blob_bytes=INLINE_BLOB_MAX)
-"""While blobs are fetched, the newest ones would come twice: in a page, and after their header."""
+"""The newest blobs would come twice: in a page, and after their header."""
 _ALREADY_HERE: Final = frozenset({Code.DUPLICATE, Code.CONTENTION})
 _DECLINED: Final = frozenset(
     {
@@ -357,7 +357,8 @@ class CatchUpLoop:
         self, parent: NamespaceId | None, postponed: Mapping[str, Spans]
     ) -> CatchUpReport | None:
         """Catch one parent up; None when that gave way to gossip (P96)."""
-        config = BESIDE_BLOBS if self._fetching() else CatchUpConfig()
+        # After a complete one only the newest lack, whose headers gossip is about to bring.
+        config = BESIDE_BLOBS if self._complete or self._fetching() else CatchUpConfig()
         with self._under_way():
             report = run_catchup(
                 self._best_first(),

@@ -216,6 +216,23 @@ def test_what_gossip_still_brings_over_a_slow_link_is_not_fetched_again(
     assert node.loop.level()
 
 
+def test_the_newest_large_blob_is_left_to_the_fetcher_although_that_is_idle(
+    harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
+) -> None:
+    """P52: gossip may bring its header while the page is asked for, and it would come twice."""
+    sender, theirs = Sender(), harbour.store([])
+    node = OwnNode(tmp_path / "own", [harbour.serve(theirs, now_ms=NOW)])
+    nodes.append(node)
+    node.loop.once()
+    theirs.put_many([sender.message(1, bytes(100_000))], NOW)
+
+    node.loop.once()
+    node.now += 10_000
+    node.loop.fetch_blobs()
+
+    assert (node.loop.totals()["stored"], node.loop.totals()["blobs"]) == (1, 1)
+
+
 def test_a_peer_behind_a_slow_link_is_asked_in_one_catch_up_of_six(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
