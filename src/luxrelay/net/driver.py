@@ -290,8 +290,7 @@ class GossipDriver:
         """Called when messages are to come by catching up from now on (G41)."""
         self.pulling_hosts: frozenset[str] = frozenset()
         """IP addresses of the peers whose own links are slow (G41); any thread may read it."""
-        self._own_link = OwnLink(config)
-        self._gossip = 0
+        self._own_link, self._gossip = OwnLink(config), 0
         self.clocks = clocks if clocks is not None else PeerClocks()
         self._router = router
         self._host = host
