@@ -227,10 +227,8 @@ def test_the_newest_large_blob_is_left_to_the_fetcher_although_that_is_idle(
     theirs.put_many([sender.message(1, bytes(100_000))], NOW)
 
     node.loop.once()
-    node.now += 10_000
-    node.loop.fetch_blobs()
 
-    assert (node.loop.totals()["stored"], node.loop.totals()["blobs"]) == (1, 1)
+    assert (node.loop.totals()["stored"], node.loop.blob_stats()["asked"]) == (1, 1)
 
 
 def test_a_peer_behind_a_slow_link_is_asked_in_one_catch_up_of_six(
