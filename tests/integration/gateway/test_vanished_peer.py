@@ -6,11 +6,14 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from math import inf
 from typing import Any
 
 import pytest
 from hanging_ports import Taking
 
+from luxrelay.bus import SigningKey
+from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.node.subscription_messages import StoreFollowing
 from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncClientConfig, SyncServerConfig
@@ -33,6 +36,8 @@ class Wire:
         self._cut = threading.Event()
         self.asked = 0
         """Pings of clients that were carried."""
+        self.down_bytes_s = inf
+        """What it carries towards clients in a second."""
         self._relays: list[socket.socket] = []
         self._door = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._door.getsockname()[1]}"
@@ -57,8 +62,8 @@ class Wire:
     def _carry(self, source: socket.socket, target: socket.socket) -> None:
         tail = b""  # a ping may come in two parts
         with suppress(OSError):  # closed
-            while data := source.recv(65_536):
-                if self._cut.is_set():
+            while data := source.recv(4_096):
+                if self._cut.wait(0 if target in self._relays else len(data) / self.down_bytes_s):
                     return
                 if target in self._relays:
                     self.asked += (tail + data).count(PING)
@@ -128,3 +133,22 @@ def test_a_relay_notices_a_client_that_vanished(
         wire.cut()
 
         eventually(lambda: server.stats().active == 0, 25.0)
+
+
+def test_a_page_that_keeps_coming_outlasts_the_answer_to_a_ping(
+    stand: Stand, over_wire: Callable[..., tuple[Wire, RelaySyncServer]]
+) -> None:
+    """The answer stands behind the page for three times the timeout; bytes are signs of life."""
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    messages = [signer.sign(bytes([number]) * 10_000, now_ms()) for number in range(30)]
+    stand.publish(messages)
+    wire, _ = over_wire()
+    wire.down_bytes_s = 100_000
+
+    with RelaySyncClient(
+        wire.address, config=SyncClientConfig(keepalive_timeout_ms=1_000)
+    ) as client:
+        page = client.sync_page(signer.namespace_id)
+
+    assert wire.asked
+    assert len(page.messages) == len(messages)

@@ -30,6 +30,9 @@ from luxrelay.sync.rpc.patience import Pace, PatientChannel
 from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.tls import PROOF_METADATA, ClientTls
 
+PING_TIMEOUTS: Final = 12
+"""Times ``keepalive_timeout_ms`` that the answer to a ping may take while other bytes come."""
+
 
 class _Details(NamedTuple):
     """What gRPC asks of the details of a call."""
@@ -225,7 +228,10 @@ class RelayConnection:
             ("grpc.use_local_subchannel_pool", 1),  # two clients never share a connection's fate
             ("grpc.keepalive_time_ms", self.config.keepalive_ms),
             ("grpc.keepalive_timeout_ms", self.config.keepalive_timeout_ms),
-            ("grpc.http2.ping_timeout_ms", self.config.keepalive_timeout_ms),
+            # Any byte ends the timeout above. The answer itself stands behind the page under way,
+            # and one ping without an answer must not keep the next from being sent (P98).
+            ("grpc.http2.ping_timeout_ms", PING_TIMEOUTS * self.config.keepalive_timeout_ms),
+            ("grpc.http2.max_inflight_pings", PING_TIMEOUTS),
             ("grpc.http2.max_pings_without_data", 0),  # a subscriber sends none for hours
             ("grpc.enable_http_proxy", 0),  # a relay is dialled, never fetched through a proxy
         ]
