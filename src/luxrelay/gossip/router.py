@@ -537,6 +537,10 @@ class GossipRouter:
         """Return the mesh peers of a canonical topic; empty when we do not follow it."""
         return tuple(self._mesh.topics.get(topic, ()))
 
+    def accepted(self) -> int:
+        """Return how many messages were accepted so far; cheap, any thread may call it."""
+        return self._stats.accepted
+
     def stats(self) -> GossipStats:
         """Return a copy of all counters and sizes; cost grows with peers and topics."""
         memory = self._memory

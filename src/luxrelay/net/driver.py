@@ -497,6 +497,10 @@ class GossipDriver:
         """Whether our own link is too slow for gossip (G41); any thread may call it."""
         return self._own_link.pulls
 
+    def accepted(self) -> int:
+        """How many messages gossip has brought so far; any thread may call it."""
+        return self._router.accepted()
+
     def objection(self) -> str:
         """Why the last peer of another network or version was none of ours; empty without one."""
         return self._greeter.objection

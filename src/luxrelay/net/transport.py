@@ -12,6 +12,7 @@ import fcntl
 import socket
 import sys
 import termios
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -44,6 +45,9 @@ _INFO_MSS: Final = 16
 _INFO_RTTS: Final = (68, 148)
 _INFO_CLOSED: Final = 7
 """Of struct tcp_info: its bytes, where the round trips stand, and TCP_CLOSE in its first byte."""
+_MARK_S: Final = 0.05
+_MARKS_MAX: Final = 64
+"""When bytes were written is known to so many seconds, for so many such times back."""
 _ACCEPT_PAUSE_S: Final = 0.1
 """Seconds before a listener goes on that could not accept."""
 ACCEPT_CAPACITY: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
@@ -93,8 +97,8 @@ class RelayTcpStream(ReadWriteCloser):
         self._unsent = b""
         self._window = SendWindow()
         self._sent, self._granted = 0, FLOOR
-        self._still: tuple[int, float] | None = None
-        """Bytes that were sent by an earlier look and are not all acknowledged, and its time."""
+        self._marks: deque[tuple[int, float]] = deque(maxlen=_MARKS_MAX)
+        """Bytes that had been sent before a write, and its time."""
         self._write_lock = trio.Lock()
         self._read_lock = trio.Lock()
         self._remote = _remote_of(stream)
@@ -158,10 +162,15 @@ class RelayTcpStream(ReadWriteCloser):
                     room = self._granted - self._sent
                     sent = await self._stream.socket.send(self._unsent[:room])
                     self._unsent = self._unsent[sent:]
-                    self._sent += sent
+                    self._wrote(sent, trio.current_time())
                     self._registry.traffic.bytes_out += sent
             except (OSError, trio.ClosedResourceError) as error:
                 raise ConnectionClosedError("the connection is gone", transport="tcp") from error
+
+    def _wrote(self, count: int, now: float) -> None:
+        if not self._marks or now - self._marks[-1][1] > _MARK_S:
+            self._marks.append((self._sent, now))
+        self._sent += count
 
     async def _room(self) -> int:
         """Bytes that may be handed to the system, once there is room for some (P51)."""
@@ -186,16 +195,16 @@ class RelayTcpStream(ReadWriteCloser):
     def waits_s(self, now: float) -> float | None:
         """Seconds by which round trips are above the shortest; None if unsaid.
 
-        The usual one, or the one under way: what was sent before an earlier look is not all
-        acknowledged yet. The usual one follows slowly when little is sent.
+        The usual one, or the age of the oldest byte that is not acknowledged. The usual one follows
+        slowly when little is sent, and not at all while that is sent again and again.
         """
         look = _look_at(self._stream.socket)
         if look is None or look.closed:
             return None
-        acknowledged = self._sent - look.in_flight
-        if not look.in_flight or self._still is None or self._still[0] <= acknowledged:
-            self._still = (self._sent, now) if look.in_flight else None
-        still_s = 0.0 if self._still is None else now - self._still[1]
+        acknowledged, marks = self._sent - look.in_flight, self._marks
+        while len(marks) > 1 and marks[1][0] <= acknowledged:
+            marks.popleft()
+        still_s = now - marks[0][1] if look.in_flight and marks else 0.0
         return max(look.rtt_s, still_s) - look.shortest_s
 
     async def close(self) -> None:

@@ -367,9 +367,13 @@ def _hand_over(
         driver.level, driver.on_pull = catch_up.level, due.tell
         bounds = HandoverConfig(
             drain_ms=config.sync_limits.drain_ms,
-            slow_listing_ms=round(1000 * host.config.pull_after_s),
+            # A listing meets the queue while it grows, before packets wait that long.
+            slow_listing_ms=round(1000 * host.config.pull_after_s / 2),
+            pause_ms=round(1000 * host.config.pull_after_s),
         )
-        catch_up.handover = Handover(driver.pulls, lambda: host.bytes_in, steady_ms, bounds)
+        catch_up.handover = Handover(
+            driver.pulls, lambda: host.bytes_in, steady_ms, bounds, accepted=driver.accepted
+        )
     return due
 
 

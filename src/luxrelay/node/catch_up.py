@@ -292,6 +292,7 @@ class CatchUpLoop:
         self._steady_ms = steady_ms
         self._tls = tls
         self._away: set[str] = set()
+        self._spared: tuple[str, ...] = ()
         self._postponed = PostponedMessages(postponed_max)
         """The sink's own; only its number is looked at here."""
         self._sink = StoreSink(store, doors, self._postponed, declined_ms)
@@ -566,6 +567,7 @@ class CatchUpLoop:
         if self._complete and self._totals.runs % SPARED_TURNS:
             slow = self.slow_hosts()
             names = [x for x in names if x.rpartition(":")[0].strip("[]") not in slow] or names
+        self._spared = tuple(x for x in clients if x not in names)
         return [clients[peer] for peer in self._standing.order(names, self._steady_ms())]
 
     def _look_back(self) -> None:
@@ -631,6 +633,7 @@ class CatchUpLoop:
             "running": running,
             "publishing_waits_ms": self._doors.gate.left_ms(),
             "penalties": penalties,
+            "spared": list(self._spared),
             "postponed": len(self._postponed),
             "fetching": self._fetching(),
             **self.totals(),

@@ -11,11 +11,11 @@ it shows when the queue is empty: nothing else came while it was under way.
 *Does not know*: sockets, peers, messages. It is told how many bytes came over the connections of
 gossip, and whether the node has left the meshes (G41).
 
-*Machine*: while the node **pulls**, each catch-up gives way during whose listing a segment came,
-for ``drain_ms`` at most. **Before** that a slow listing is the first sign: one catch-up gives way,
-and never two in a row. A node that pulls asks one peer at a time, since several overflow the queue
-of its link and each then waits for what was dropped; it asks for no held message between two holes,
-and lists the heads anew beside its last pages.
+*Machine*: while the node **pulls**, each catch-up gives way during whose listing a segment came or
+a message was stored, for ``drain_ms`` at most. **Before** that a slow listing is the first sign:
+one catch-up gives way, and never two in a row. A node that pulls asks one peer at a time, since
+several overflow the queue of its link and each then waits for what was dropped; it asks for no held
+message between two holes, and lists the heads anew beside its last pages.
 
 *Bounds*: `HandoverConfig`. Whoever keeps sending delays catching up by ``drain_ms``, once for each
 time that the node leaves the meshes.
@@ -35,6 +35,8 @@ from luxrelay.sync.params import CatchUpConfig
 
 SEGMENT_BYTES: Final = 1_400
 """So much is part of a message; control frames and signs of life are less."""
+LISTING_MIN_MS: Final = 100
+"""From one listing that gave way to the next: a near peer would refuse them as too many."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,8 +45,10 @@ class HandoverConfig:
 
     drain_ms: int = 10_000
     """Longest time for which catch-ups give way after the node has left the meshes; 0 for never."""
-    slow_listing_ms: int = 500
-    """A listing that takes so much longer than before waited in a queue; also the next pause."""
+    slow_listing_ms: int = 250
+    """A listing that takes so much longer than before waited in a queue."""
+    pause_ms: int = 500
+    """Time after such a listing in which the node may find that its link is slow."""
 
 
 class Handover:
@@ -55,6 +59,7 @@ class Handover:
         bytes_in: Tells how many bytes came over the connections of gossip so far.
         steady_ms: A clock that nobody sets, milliseconds.
         config: Bounds.
+        accepted: Tells how many messages gossip has brought so far.
 
     """
 
@@ -64,10 +69,13 @@ class Handover:
         bytes_in: Callable[[], int] = lambda: 0,
         steady_ms: Callable[[], int] = lambda: 0,
         config: HandoverConfig | None = None,
+        *,
+        accepted: Callable[[], int] = lambda: 0,
     ) -> None:
+        self._accepted = accepted
         self._pulls, self._bytes_in, self._steady_ms = pulls, bytes_in, steady_ms
         self._config = config or HandoverConfig()
-        self._began_ms = self._began_bytes = self._usual_ms = 0
+        self._began_ms = self._began_bytes = self._began_accepted = self._usual_ms = 0
         self._pulling_since_ms: int | None = None
         self._may_give_way = False
         self.pause_ms: int | None = None
@@ -88,6 +96,7 @@ class Handover:
     def listing(self, config: CatchUpConfig) -> CatchUpConfig:
         """Take note that the heads of a parent are asked for; return ``config`` for this link."""
         self._began_ms, self._began_bytes = self._steady_ms(), self._bytes_in()
+        self._began_accepted = self._accepted()
         if not self._pulls():
             self._pulling_since_ms = None
             return config
@@ -98,6 +107,8 @@ class Handover:
         """Return True when the catch-up is to end before its first page."""
         now_ms, config = self._steady_ms(), self._config
         flows = self._bytes_in() - self._began_bytes >= SEGMENT_BYTES
+        # Our heads were read before the listing; the last bytes of a message may be few.
+        flows = flows or self._accepted() > self._began_accepted
         took_ms = now_ms - self._began_ms
         # Many lanes or a busy disk make every listing slow; a queue makes it slower than before.
         slower = took_ms - self._usual_ms > config.slow_listing_ms
@@ -106,8 +117,8 @@ class Handover:
             if self._pulling_since_ms is None:
                 self._pulling_since_ms = now_ms
             if flows and now_ms - self._pulling_since_ms < config.drain_ms:
-                self.pause_ms = 0
+                self.pause_ms = max(0, LISTING_MIN_MS - took_ms)
         elif flows and slower and self._may_give_way and config.drain_ms:
-            self.pause_ms = config.slow_listing_ms
+            self.pause_ms = config.pause_ms
         self.waits = self.pause_ms is not None
         return self.waits

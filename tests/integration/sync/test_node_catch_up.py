@@ -206,7 +206,7 @@ def test_what_gossip_still_brings_over_a_slow_link_is_not_fetched_again(
 
     node.loop.once()
 
-    assert (node.loop.totals()["gave_way"], node.loop.pause_s()) == (1, 0)
+    assert (node.loop.totals()["gave_way"], node.loop.pause_s()) == (1, 0.1)
     assert not node.loop.level()
     assert node.loop.expects(PARENT)
     node.store.put_many(messages[:4], NOW)
@@ -244,13 +244,15 @@ def test_a_peer_behind_a_slow_link_is_asked_in_one_catch_up_of_six(
         node.loop.once()
     theirs.put_many([sender.message(1)], NOW)
 
-    stored = []
+    stored, spared = [], []
     for _ in range(6):
         for node in nodes:
             node.loop.once()
+        spared.append(nodes[0].loop.view()["spared"])
         stored.append([node.loop.totals()["stored"] for node in nodes])
 
     assert stored == [[0, 1]] * 5 + [[1, 1]]
+    assert spared == [[slow]] * 5 + [[]]
 
 
 def test_without_sync_peers_a_comparison_that_brought_messages_is_followed_soon(

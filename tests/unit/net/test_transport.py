@@ -129,24 +129,25 @@ def test_serve_plain_tcp_only() -> None:
 async def test_packets_wait_by_the_usual_round_trip_or_by_the_one_under_way(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """G41: bytes that nobody acknowledges between two looks wait, those sent meanwhile do not."""
+    """G41: a byte that nobody acknowledges has waited since it was written, whenever one looks."""
     async with pair() as (stream, _other, _registry):
         said = SocketLook(0, 0.3, 0.1)
 
-        def waits_s(now: float, in_flight: int, sent: int = 0) -> float | None:
+        def waits_s(now: float, in_flight: int, *written_at: float) -> float | None:
             nonlocal said
-            stream._sent += sent
+            for at in written_at:
+                stream._wrote(100, at)
             said = SocketLook(in_flight, 0.3, 0.1)
             return stream.waits_s(now)
 
         monkeypatch.setattr(transport, "_look_at", lambda _: said)
         assert waits_s(0.0, 0) == pytest.approx(0.2)
-        assert waits_s(5.0, 100, 100) == pytest.approx(0.2)  # sent since the last look
-        assert waits_s(6.0, 150, 50) == pytest.approx(0.9)  # more was sent, nothing came
-        assert waits_s(7.0, 150) == pytest.approx(1.9)
-        assert waits_s(8.0, 40) == pytest.approx(0.2)  # something came
-        assert waits_s(9.0, 40) == pytest.approx(0.9)
-        assert waits_s(9.5, 10) == pytest.approx(1.4)  # not all of what was sent by then
+        assert waits_s(5.0, 100, 4.9) == pytest.approx(0.2)
+        assert waits_s(6.0, 300, 5.2, 5.9) == pytest.approx(1.0)  # more was sent, nothing came
+        assert waits_s(6.1, 200) == pytest.approx(0.8)  # the first came
+        assert waits_s(6.2, 101) == pytest.approx(0.9)  # not all of the second
+        assert waits_s(6.5, 100) == pytest.approx(0.5)
+        assert waits_s(9.0, 100, 8.2) == pytest.approx(0.7)  # at the first look after the write
         assert waits_s(10.0, 0) == pytest.approx(0.2)
         said = SocketLook(0, 0.3, 0.1, closed=True)
         assert stream.waits_s(11.0) is None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from luxrelay.sync.handover import SEGMENT_BYTES, Handover, HandoverConfig
+from luxrelay.sync.handover import LISTING_MIN_MS, SEGMENT_BYTES, Handover, HandoverConfig
 from luxrelay.sync.params import CatchUpConfig
 
 USUAL = CatchUpConfig()
@@ -44,6 +44,21 @@ def test_pages_wait_until_only_control_frames_come_beside_a_listing() -> None:
     assert (link.handover.pause_ms, link.handover.waits) == (None, False)
 
 
+def test_a_message_whose_last_bytes_come_beside_a_listing_is_not_asked_for() -> None:
+    """Our heads were read before it was stored; a quick listing is not repeated at once."""
+    accepted = iter([0, 1, 1, 1])
+    handover = Handover(lambda: True, accepted=lambda: next(accepted))
+    pauses = []
+
+    for _ in range(2):
+        handover.begin(level=True)
+        handover.listing(USUAL)
+        handover.gives_way()
+        pauses.append(handover.pause_ms)
+
+    assert pauses == [LISTING_MIN_MS, None]
+
+
 @pytest.mark.parametrize("drain_ms", [0, 3_000])
 def test_a_peer_that_keeps_sending_delays_catching_up_once(drain_ms: int) -> None:
     """By ``drain_ms``, each time that the node leaves the meshes."""
@@ -69,8 +84,8 @@ def test_before_the_node_pulls_one_slow_listing_gives_way_and_the_next_does_not(
 @pytest.mark.parametrize(
     ("listing", "level", "drain_ms", "gives_way"),
     [
-        ((501, 25_000), True, 1, True),
-        ((500, 25_000), True, 1, False),
+        ((251, 25_000), True, 1, True),
+        ((250, 25_000), True, 1, False),
         ((501, 0), True, 1, False),
         ((501, 25_000), False, 1, False),
         ((501, 25_000), True, 0, False),
