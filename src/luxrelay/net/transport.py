@@ -96,7 +96,7 @@ class RelayTcpStream(ReadWriteCloser):
         self._buffer = b""
         self._unsent = b""
         self._window = SendWindow()
-        self._sent, self._granted = 0, FLOOR
+        self._sent, self._sending, self._granted = 0, 0, FLOOR
         self._marks: deque[tuple[int, float]] = deque(maxlen=_MARKS_MAX)
         """Bytes that had been sent before a write, and its time."""
         self._write_lock = trio.Lock()
@@ -160,17 +160,26 @@ class RelayTcpStream(ReadWriteCloser):
                     if self._sent + len(self._unsent) > self._granted:
                         self._granted = self._sent + await self._room()
                     room = self._granted - self._sent
-                    sent = await self._stream.socket.send(self._unsent[:room])
+                    sent = await self._send(self._unsent[:room])
                     self._unsent = self._unsent[sent:]
-                    self._wrote(sent, trio.current_time())
                     self._registry.traffic.bytes_out += sent
             except (OSError, trio.ClosedResourceError) as error:
                 raise ConnectionClosedError("the connection is gone", transport="tcp") from error
 
-    def _wrote(self, count: int, now: float) -> None:
+    async def _send(self, chunk: bytes) -> int:
+        """Hand bytes to the system; return how many it took."""
+        now = trio.current_time()
         if not self._marks or now - self._marks[-1][1] > _MARK_S:
             self._marks.append((self._sent, now))
-        self._sent += count
+        # Other tasks run between the system's call and its return. One that looks must not take
+        # these bytes for older ones.
+        self._sending = len(chunk)
+        try:
+            sent = await self._stream.socket.send(chunk)
+        finally:
+            self._sending = 0
+        self._sent += sent
+        return sent
 
     async def _room(self) -> int:
         """Bytes that may be handed to the system, once there is room for some (P51)."""
@@ -201,7 +210,7 @@ class RelayTcpStream(ReadWriteCloser):
         look = _look_at(self._stream.socket)
         if look is None or look.closed:
             return None
-        acknowledged, marks = self._sent - look.in_flight, self._marks
+        acknowledged, marks = self._sent + self._sending - look.in_flight, self._marks
         while len(marks) > 1 and marks[1][0] <= acknowledged:
             marks.popleft()
         still_s = now - marks[0][1] if look.in_flight and marks else 0.0

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import fcntl
 import socket
+import sys
+import termios
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 import trio
@@ -133,24 +137,52 @@ async def test_packets_wait_by_the_usual_round_trip_or_by_the_one_under_way(
     async with pair() as (stream, _other, _registry):
         said = SocketLook(0, 0.3, 0.1)
 
-        def waits_s(now: float, in_flight: int, *written_at: float) -> float | None:
+        async def waits_s(now: float, in_flight: int, *written_at: float) -> float | None:
             nonlocal said
             for at in written_at:
-                stream._wrote(100, at)
+                with monkeypatch.context() as clock:
+                    clock.setattr(trio, "current_time", partial(float, at))
+                    await stream.write(bytes(100))
             said = SocketLook(in_flight, 0.3, 0.1)
             return stream.waits_s(now)
 
         monkeypatch.setattr(transport, "_look_at", lambda _: said)
-        assert waits_s(0.0, 0) == pytest.approx(0.2)
-        assert waits_s(5.0, 100, 4.9) == pytest.approx(0.2)
-        assert waits_s(6.0, 300, 5.2, 5.9) == pytest.approx(1.0)  # more was sent, nothing came
-        assert waits_s(6.1, 200) == pytest.approx(0.8)  # the first came
-        assert waits_s(6.2, 101) == pytest.approx(0.9)  # not all of the second
-        assert waits_s(6.5, 100) == pytest.approx(0.5)
-        assert waits_s(9.0, 100, 8.2) == pytest.approx(0.7)  # at the first look after the write
-        assert waits_s(10.0, 0) == pytest.approx(0.2)
+        assert await waits_s(0.0, 0) == pytest.approx(0.2)
+        assert await waits_s(5.0, 100, 4.9) == pytest.approx(0.2)
+        assert await waits_s(6.0, 300, 5.2, 5.9) == pytest.approx(1.0)  # nothing came
+        assert await waits_s(6.1, 200) == pytest.approx(0.8)  # the first came
+        assert await waits_s(6.2, 101) == pytest.approx(0.9)  # not all of the second
+        assert await waits_s(6.5, 100) == pytest.approx(0.5)
+        assert await waits_s(9.0, 100, 8.2) == pytest.approx(0.7)  # at the first look after it
+        assert await waits_s(10.0, 0) == pytest.approx(0.2)
         said = SocketLook(0, 0.3, 0.1, closed=True)
         assert stream.waits_s(11.0) is None
+
+
+async def test_a_look_during_a_write_does_not_take_a_pause_for_a_queue(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """G41: the system has the bytes a turn of the loop before the writer hears of it."""
+    async with pair() as (stream, other, _registry):
+        now, found = 0.0, []
+
+        def look(_: object) -> SocketLook:
+            unread = fcntl.ioctl(other.socket.fileno(), termios.FIONREAD, bytes(4))
+            return SocketLook(int.from_bytes(unread, sys.byteorder), 0.1, 0.1)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(transport, "_look_at", look)
+            patch.setattr(trio, "current_time", lambda: now)
+            for _ in range(50):  # tasks of one turn run in either order
+                now += 60
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(stream.write, bytes(100))
+                    while nursery.child_tasks:
+                        await trio.lowlevel.checkpoint()
+                        found.append(stream.waits_s(now))
+                await other.receive_some()
+
+        assert set(found) == {0}
 
 
 async def test_a_write_waits_while_its_window_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
