@@ -9,7 +9,7 @@ and saves half an hour. Its first 1,000,000 rows are one lane on one day, the ot
 lanes on each day before, a million a day. The one message comes from a relay through `ingest`.
 All cases take turns, first as the command `luxrelay archive ingest`, which starts a JVM each time,
 then in one warm JVM, as under `--every`. Of LUXRELAY_BENCH_ROUNDS rounds (3) the least counts. The
-time is that of all processes: driver, JVM and its Python workers.
+time is that of the whole machine, which has to be quiet: driver, JVM, its Python workers, relay.
 LUXRELAY_BENCH_OLDER names the sizes, with commas.
 """
 
@@ -22,7 +22,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -105,12 +105,12 @@ def fill(session: ArchiveSession, out: Path, size: int) -> None:
 
 
 def cpu_s() -> float:
-    """Return the CPU time of this process and all below it, seconds."""
-    total = 0.0
-    for process in (own := psutil.Process(), *own.children(recursive=True)):
-        with suppress(psutil.NoSuchProcess):
-            total += sum(process.cpu_times()[:4])
-    return total
+    """Return the CPU time of the machine, seconds.
+
+    A sum over processes would lose Spark's Python workers, for which nobody waits when they end.
+    """
+    times = psutil.cpu_times()
+    return times.user + times.nice + times.system
 
 
 def by_command(out: Path, relay: str) -> None:

@@ -38,7 +38,7 @@ ON_REQUEST = {"archive-spark", "archive-growth", "whole"}
 """Parts that are measured only when they are named: each takes ten minutes or more."""
 FLOOR = 0.7
 """Share of its aim below which a ratio is a failure: machines differ by less than that."""
-TIMEOUT_S = 2_400
+TIMEOUT_S = 5_400
 """Longest that a program may take on a machine that has other work."""
 
 

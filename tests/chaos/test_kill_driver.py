@@ -50,9 +50,10 @@ from pyspark.sql.readwriter import DataFrameWriter
 
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.session import SessionConfig
+from luxrelay.archive.tables import commits
 
 out, relays, place = sys.argv[1], sys.argv[2].split(","), sys.argv[3]
-save = DataFrameWriter.save
+save, merge_rows = DataFrameWriter.save, commits.merge_rows
 
 
 def reach(where):
@@ -65,12 +66,17 @@ def saving(writer, path, **more):
     save(writer, path, **more)
 
 
+def merging(there, table, *rows, **more):
+    reach(table.name)
+    merge_rows(there, table, *rows, **more)
+
+
 def told(batch):
     reach("stream")
     print("batch", batch.batch, flush=True)
 
 
-DataFrameWriter.save = saving
+DataFrameWriter.save, commits.merge_rows = saving, merging
 options = (  # compiling a plan is not worth it for a few rows
     ("spark.sql.codegen.wholeStage", "false"),
     ("spark.sql.codegen.factoryMode", "NO_CODEGEN"),

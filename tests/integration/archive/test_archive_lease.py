@@ -18,9 +18,9 @@ import pytest
 from object_store import ObjectStore, object_store
 
 from luxrelay.archive import ArchiveSession
-from luxrelay.archive.rows.schema import TOPICS
+from luxrelay.archive.rows.schema import GAPS, TOPICS
 from luxrelay.archive.tables import root
-from luxrelay.archive.tables.commits import append
+from luxrelay.archive.tables.commits import Run, append, change_rows
 from luxrelay.archive.tables.delta import all_rows, prepare_tables
 from luxrelay.archive.tables.folder import LOCK, open_folder, writing
 from luxrelay.archive.tables.lease import TERM_MAX_S, LeaseState, leased
@@ -102,6 +102,9 @@ def test_a_writer_that_was_paused_commits_nothing(spark: ArchiveSession, s3: Obj
             process.send_signal(signal.SIGCONT)
             with pytest.raises(ArchiveError, match="epoch 1 is lost; it is at epoch 2"):
                 append(rows, paused, TOPICS)
+            gap = dict.fromkeys(GAPS.names, 1) | {"namespace_id": b"n"}
+            with pytest.raises(ArchiveError, match="epoch 1 is lost; it is at epoch 2"):
+                change_rows(Run(spark.spark, paused, "derive", 0), GAPS, (), [gap])
             append(rows, folder, TOPICS)
     assert len(all_rows(folder, TOPICS)) == 1
 

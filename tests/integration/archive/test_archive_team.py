@@ -22,8 +22,9 @@ from pyspark.sql.readwriter import DataFrameWriter
 from luxrelay.archive import ArchiveSession, compact, ingest, retain
 from luxrelay.archive.pipeline import IngestReport, derive
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.schema import DERIVED, MESSAGES, MS_PER_DAY
-from luxrelay.archive.tables.delta import file_counts
+from luxrelay.archive.rows.schema import DERIVED, MESSAGES, MS_PER_DAY, Table
+from luxrelay.archive.tables import commits
+from luxrelay.archive.tables.delta import file_counts, merge_rows
 from luxrelay.archive.tables.derived import gap_rows
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.tables.root import Root
@@ -150,7 +151,13 @@ def test_what_a_team_sets_on_a_table_holds(team: Team) -> None:
     team.alter("DROP CONSTRAINT few")
     team.alter("ADD COLUMN note STRING")
     team.alter("SET TBLPROPERTIES (delta.appendOnly = true, delta.enableDeletionVectors = true)")
-    assert team.ingest().messages == 1
+    roots = f"ALTER TABLE delta.`{out}/roots`"
+    team.session.spark.sql(f"{roots} ADD CONSTRAINT few CHECK (messages < 3)")
+    with pytest.raises(ArchiveError, match=r"CHECK constraint few.*a rule that was set"):
+        team.ingest()
+    team.session.spark.sql(f"{roots} DROP CONSTRAINT few")
+    derive(team.session, out=out)
+    assert DeltaTable(out / "raw").count() == 3
     with pytest.raises(ArchiveError, match=r"appendOnly.*a rule that was set"):
         retain(team.session, out=out, now_ms=NOW + 99 * MS_PER_DAY)
     assert DeltaTable(out / "retired").version() == 0
@@ -181,7 +188,13 @@ def test_a_run_that_is_cut_off_at_any_commit_is_made_good(
             raise ArchiveError(f"cut off before {places.pop(0)}")
         save(writer, path, **more)
 
+    def merging(there: DeltaTable, table: Table, *rows: Any, **more: Any) -> None:
+        if places and table.name == places[0]:
+            raise ArchiveError(f"cut off before {places.pop(0)}")
+        merge_rows(there, table, *rows, **more)
+
     monkeypatch.setattr(DataFrameWriter, "save", saving)
+    monkeypatch.setattr(commits, "merge_rows", merging)
     team.say(A, 1, 3)
     team.say(A, 3, key=BEN)
     while places:

@@ -1,10 +1,11 @@
-"""Commits to the tables, all by Spark's Delta, and the receipt of the run that makes them.
+"""Commits to the tables, and the receipt of the run that makes them.
 
-Because Delta itself writes, what a team sets on a table holds: constraints, ``appendOnly``,
-deletion vectors, the change feed. Each commit first asks whether the lease is still ours, and
-carries the id of its run, which has a row in ``runs``.
+Because Spark's Delta writes, what a team sets on a table holds: constraints, ``appendOnly``,
+deletion vectors, the change feed. The one exception is a derived table on which nothing was set
+(`change_rows`). Each commit first asks whether the lease is still ours, and carries the id of its
+run, which has a row in ``runs``.
 
-Source: Delta transaction protocol, "Transaction Identifiers"; decisions P90, P91.
+Source: Delta transaction protocol, "Transaction Identifiers"; decisions P90, P91, P99.
 """
 
 from __future__ import annotations
@@ -22,8 +23,15 @@ import pyarrow as pa
 
 from luxrelay import __version__
 from luxrelay.archive.jvm_errors import failure
-from luxrelay.archive.rows.schema import RUNS, TABLES, Row, Table
-from luxrelay.archive.tables.delta import prepare_tables, version_of
+from luxrelay.archive.rows.schema import DERIVED, RUNS, TABLES, Row, Table
+from luxrelay.archive.tables.delta import (
+    changing,
+    is_as_made,
+    merge_rows,
+    open_table,
+    prepare_tables,
+    version_of,
+)
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder, writing
 from luxrelay.archive.tables.root import Root, spark_path
 
@@ -258,7 +266,16 @@ def change_rows(run: Run, table: Table, before: Iterable[Row], after: Iterable[R
     if not changes:
         return
     schema = table.arrow().append(pa.field("gone", pa.bool_()))
-    source = run.spark.createDataFrame(pa.Table.from_pylist(changes, schema=schema)).coalesce(1)
+    rows = pa.Table.from_pylist(changes, schema=schema)
+    needed = {(key(row) in old, row["gone"]) for row in changes}
+    only_new = needed == {(False, False)}
+    # Spark plans a merge for seconds, however few its rows, and a run has up to six (ADR 10).
+    if table in DERIVED and is_as_made(there := open_table(run.folder, table), table):
+        run.folder.require_lease()
+        with changing(run.folder, table):
+            merge_rows(there, table, rows, only_new=only_new, metadata=_metadata(run.folder))
+        return
+    source = run.spark.createDataFrame(rows).coalesce(1)
     within = [on_days((row["date"] for row in changes), "t.date")] if table.partition_by else []
     values = ", ".join(f"{name} = s.{name}" for name in table.names)
     # Each clause costs Spark a projection of every column, for the table and for its change feed.
@@ -267,9 +284,8 @@ def change_rows(run: Run, table: Table, before: Iterable[Row], after: Iterable[R
         (True, False): f"WHEN MATCHED AND NOT s.gone THEN UPDATE SET {values}",
         (False, False): f"WHEN NOT MATCHED AND NOT s.gone THEN {inserting(table)}",
     }
-    needed = {(key(row) in old, row["gone"]) for row in changes}
     with configured(run.spark, _FEW_ROWS):
-        if needed == {(False, False)}:
+        if only_new:
             append(source, run.folder, table)
         else:
             clauses = " ".join(action for kind, action in actions.items() if kind in needed)

@@ -1,7 +1,8 @@
 """The Delta tables without a JVM: made, given new columns, and read.
 
-delta-rs (`deltalake`) reads the same log as Spark, in milliseconds. It also makes the empty tables
-and notes names (`names`); every other row is written by Spark (`commits`).
+delta-rs (`deltalake`) reads the same log as Spark, in milliseconds. It also makes the empty tables,
+notes names (`names`), and commits the driver's rows to derived tables on which nobody has set
+anything (`merge_rows`); every other row is written by Spark (`commits`).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import date
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
@@ -22,6 +24,7 @@ from luxrelay.archive.rows.schema import (
     RETIRED,
     TABLES,
     WRITTEN,
+    ColumnKind,
     Row,
     Table,
 )
@@ -36,6 +39,8 @@ _ERROR_CHARS: Final = 200
 _BATCH_ROWS: Final = 4_096
 _BOUNDS: Final = "delta.dataSkippingStatsColumns"
 """Delta's name for the columns whose bounds stand in the log."""
+_PROTOCOL: Final = (1, 4)
+"""Reader and writer version of a table with a change feed and no other feature."""
 _NEWER: Final = "use the LuxRelay that wrote it, or a newer one"
 
 
@@ -57,8 +62,12 @@ def prepare_tables(folder: ArchiveFolder) -> dict[str, int]:
 
 @contextmanager
 def changing(folder: ArchiveFolder, table: Table) -> Iterator[None]:
-    """Turn what delta-rs raises when it cannot change a table into ``archive.failed``."""
+    """Let delta-rs change a table; what it raises becomes ``archive.failed``."""
     try:
+        # Hadoop keeps a checksum beside a local file. A commit of delta-rs may replace this one,
+        # and Spark would then take it for broken and try for three seconds at every first read.
+        if isinstance(path := folder.table(table), Path):
+            (path / "_delta_log" / "._last_checkpoint.crc").unlink(missing_ok=True)
         yield
     except _faults() as error:
         raise ArchiveError(
@@ -117,6 +126,54 @@ def txn_version(folder: ArchiveFolder, table: Table, app_id: str) -> int | None:
     """Return the last version that an application has committed to a table, if any."""
     with reading(folder, table):
         return open_table(folder, table).transaction_version(app_id)
+
+
+def is_as_made(there: DeltaTable, table: Table) -> bool:
+    """Return whether a table has our columns, properties and features, and no others."""
+    protocol, metadata = there.protocol(), there.metadata()
+    held = [(x.name, _shape(x), x.nullable, {*x.metadata}) for x in there.schema().fields]
+    return (
+        (protocol.min_reader_version, protocol.min_writer_version) == _PROTOCOL
+        and metadata.configuration == _properties(table)
+        and tuple(metadata.partition_columns) == table.partition_by
+        and held == [(x.name, _shape(x), x.nullable, {*x.metadata}) for x in _fields(table)]
+    )
+
+
+def merge_rows(
+    there: DeltaTable, table: Table, changes: pa.Table, *, only_new: bool, metadata: str
+) -> None:
+    """Insert, update and delete rows by a table's key, in one commit with its change feed (P99).
+
+    Args:
+        there: The table, which `is_as_made`.
+        table: Its description; no column of its key is ever null.
+        changes: One row a key, with the table's columns and the flag ``gone``.
+        only_new: No row has a key that the table knows.
+        metadata: The commit's ``userMetadata``.
+
+    """
+    import deltalake  # noqa: PLC0415  # with the extra only
+
+    properties = deltalake.CommitProperties(custom_metadata={"userMetadata": metadata})
+    if only_new:
+        rows = changes.select(table.names)
+        deltalake.write_deltalake(there, rows, mode="append", commit_properties=properties)
+        return
+    same = [f"t.`{name}` = s.`{name}`" for name in table.key]
+    if table.partition_by:  # so that the files of other days are not opened
+        days = ", ".join(f"'{day}'" for day in changes["date"].unique().to_pylist())
+        same.insert(0, f"t.date IN ({days})")
+    values = {f"`{name}`": f"s.`{name}`" for name in table.names}
+    # A merge marks bytes as binary_view, and PyArrow fails on bounds of that type in any filter.
+    unbounded = deltalake.ColumnProperties(statistics_enabled="NONE")
+    binary = {x.name: unbounded for x in table.columns if x.kind is ColumnKind.BINARY}
+    files = deltalake.WriterProperties(compression="SNAPPY", column_properties=binary)
+    merging = there.merge(
+        changes, " AND ".join(same), "s", "t", writer_properties=files, commit_properties=properties
+    )
+    merging = merging.when_matched_delete("s.gone").when_matched_update(values)
+    merging.when_not_matched_insert(values, "NOT s.gone").execute()
 
 
 def require_checkpoint(folder: ArchiveFolder) -> None:
@@ -275,11 +332,9 @@ def _create(folder: ArchiveFolder, table: Table) -> DeltaTable:
 
 
 def _evolve(folder: ArchiveFolder, table: Table) -> DeltaTable:
-    from deltalake import Schema  # noqa: PLC0415  # with the extra only
-
     there = open_table(folder, table)
     held = {field.name: _shape(field) for field in there.schema().fields}
-    wanted = Schema.from_arrow(_delta_schema(table)).fields
+    wanted = _fields(table)
     for field in wanted:
         if held.get(field.name, _shape(field)) != _shape(field):
             raise ArchiveError(
@@ -302,6 +357,12 @@ def _evolve(folder: ArchiveFolder, table: Table) -> DeltaTable:
     if unset := {name: value for name, value in _properties(table).items() if name not in chosen}:
         there.alter.set_table_properties(unset)
     return there
+
+
+def _fields(table: Table) -> list[Field]:
+    from deltalake import Schema  # noqa: PLC0415  # with the extra only
+
+    return Schema.from_arrow(_delta_schema(table)).fields
 
 
 def _shape(field: Field) -> str:

@@ -9,7 +9,7 @@ last run noted, as a transaction identifier of ``runs``. A summary (`summaries`)
 messages above its last sequence goes on from where it was; any other is made anew from its day.
 That makes a repeated refresh harmless: a summary that has the new messages already is made anew.
 Without a feed every row counts as changed. Spark reads messages; the driver compares the few
-derived rows with those before, and Spark commits the difference.
+derived rows with those before, and commits the difference (`commits.change_rows`).
 *Bounds*: the driver holds some numbers for each changed summary, whole days of about
 ``SUMMARIES_MAX`` summaries at a time, the changed minutes, and ``HOLES_MAX`` open gaps.
 *What else to change when you change this*: `schema`, `summaries`, `gaps`, `missing_reasons`.
