@@ -110,7 +110,7 @@ def cpu_s() -> float:
     A sum over processes would lose Spark's Python workers, for which nobody waits when they end.
     """
     times = psutil.cpu_times()
-    return times.user + times.nice + times.system
+    return float(times.user + times.nice + times.system)
 
 
 def by_command(out: Path, relay: str) -> None:

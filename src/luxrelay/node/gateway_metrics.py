@@ -57,6 +57,7 @@ def gateway_metrics(stats: GatewayStats) -> Iterable[Metric]:
         ("subscriptions", "Subscriptions begun.", streams.subscriptions),
         ("messages_told", "Messages told to subscribers.", streams.messages),
         ("messages_late", "Of those, told out of their order.", streams.late),
+        ("messages_from_memory", "Messages read for them without the disk.", streams.from_memory),
         ("gaps_told", "Gaps told to subscribers.", streams.gaps),
         ("subscribers_slow", "Streams closed because nothing was taken.", streams.slow),
         ("subscribers_failed", "Streams closed by a failure of ours.", streams.faults),

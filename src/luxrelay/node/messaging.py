@@ -342,12 +342,11 @@ class _Notes:
         self._waiting: list[ContentId] = []
         self._changed = trio.Event()
 
-    def note(self, note: Note) -> None:
-        """Learn of a stored message."""
-        if len(self._waiting) >= WAITING_MAX:
-            self._messaging.dropped += 1  # the channel above has it repaired
-            return
-        self._waiting.append(note.content_id)
+    def note(self, notes: Sequence[Note]) -> None:
+        """Learn of stored messages."""
+        taken = notes[: max(0, WAITING_MAX - len(self._waiting))]
+        self._messaging.dropped += len(notes) - len(taken)  # the channel above has them repaired
+        self._waiting += [note.content_id for note in taken]
         self._changed.set()
 
     def look_everywhere(self) -> None:

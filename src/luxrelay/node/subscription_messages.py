@@ -23,6 +23,7 @@ from typing import Final
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.errors import BusArgumentError, SyncArgumentError
+from luxrelay.node.gateway.live_runs import Run
 from luxrelay.node.gateway.subscription import (
     REMEMBERED,
     Blobs,
@@ -40,9 +41,10 @@ from luxrelay.node.gateway.subscription import (
     Told,
     Wish,
     sender_of_any,
+    singly,
 )
 from luxrelay.node.stages.deliver import Feed, Note
-from luxrelay.store import NamespaceHead, NamespaceQuery, QueryPage, RelayStore
+from luxrelay.store import NamespaceHead, NamespaceQuery, QueryPage, RelayStore, StoredMessage
 from luxrelay.sync.following import (
     Followed,
     FollowedBeyond,
@@ -250,17 +252,20 @@ class StoreFollowing:
 
     def _told(self, subscription: Subscription) -> Iterator[list[FollowEvent]]:
         while (read := subscription.next_read(time.monotonic())) is not None:
-            subscription.page(read, self._page(read), time.monotonic(), self._clock_ms())
-            if events := [_event(tell) for tell in subscription.drain()]:
+            if subscription.takes_run(read) and (newest := self._newest(read)) is not None:
+                subscription.run(read, Run(*newest))
+            else:
+                subscription.page(read, self._page(read), time.monotonic(), self._clock_ms())
+            if events := [_event(tell) for tell in singly(subscription.drain())]:
                 yield events
         more = True
         while more and (late := subscription.next_late()):
             found, missing = self._store.get_contents(late, self._clock_ms())
             self._store.mark_regressed(found)
             more = subscription.late(late, found, missing)
-            if events := [_event(tell) for tell in subscription.drain()]:
+            if events := [_event(tell) for tell in singly(subscription.drain())]:
                 yield events
-        if events := [_event(tell) for tell in subscription.drain()]:
+        if events := [_event(tell) for tell in singly(subscription.drain())]:
             yield events
 
     def _wait(
@@ -291,6 +296,10 @@ class StoreFollowing:
                 subscription.wake(time.monotonic())
             if everywhere or some or due:
                 return
+
+    def _newest(self, read: Read) -> tuple[list[StoredMessage], bool] | None:
+        lane, now_ms = read.namespace_id, self._clock_ms()
+        return self._store.newest(lane, read.after, PAGE_MESSAGES, PAGE_BYTES, now_ms=now_ms)
 
     def _page(self, read: Read) -> ReadPage:
         query = NamespaceQuery(
@@ -323,13 +332,12 @@ class _Notes:
         self._everywhere = False
         self._changed = threading.Condition()
 
-    def note(self, note: Note) -> None:
-        """Learn of one message; called on the loop."""
+    def note(self, notes: Sequence[Note]) -> None:
+        """Learn of messages; called on the loop."""
         with self._changed:
-            if len(self._some) < self._max:
-                self._some.append(note)
-            else:
-                self._everywhere = True
+            room = self._max - len(self._some)
+            self._some += notes[:room]
+            self._everywhere |= len(notes) > room
             self._changed.notify()
 
     def look_everywhere(self) -> None:

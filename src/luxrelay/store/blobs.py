@@ -26,6 +26,13 @@ def place_of(blob: bytes | None, inline_bytes_max: int) -> BlobPlace:
     return BlobPlace.INLINE if len(blob) <= inline_bytes_max else BlobPlace.APART
 
 
+def blob_in_row(row: MessageRow) -> bytes | None:
+    """Return what `blob_of` does, for a message whose blob has no row of its own."""
+    if row.place is BlobPlace.INLINE:
+        return row.inline_blob
+    return None if layout.blob_len_of(row.header) else b""
+
+
 def blob_of(slices: Slices, row: MessageRow) -> bytes | None:
     """Return the blob of a message: None when it is not here, empty when the header has none.
 
@@ -34,10 +41,8 @@ def blob_of(slices: Slices, row: MessageRow) -> bytes | None:
         StoreError: ``store.io`` or ``store.corrupt``.
 
     """
-    if row.place is BlobPlace.INLINE:
-        return row.inline_blob
-    if row.place is BlobPlace.ABSENT:
-        return None if layout.blob_len_of(row.header) else b""
+    if row.place is not BlobPlace.APART:
+        return blob_in_row(row)
     where = slices.at(row.expires_at)
     blob = None if where is None else where.get(layout.BLOBS, row.commitment)
     if where is not None and blob is None and _is_bare(where, row):

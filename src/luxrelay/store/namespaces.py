@@ -159,9 +159,12 @@ class HeldRuns:
         return found
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class NamespaceHead:
-    """How far a namespace reaches; all zero for one the store does not know."""
+    """How far a namespace reaches; all zero for one the store does not know.
+
+    A value; not frozen, which would make it cost four times as much for each lane of a batch.
+    """
 
     namespace_id: NamespaceId
     """The namespace."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
-from itertools import islice
+from dataclasses import replace
+from itertools import islice, takewhile
 from typing import Any
 
 import pytest
@@ -20,7 +22,9 @@ from luxrelay.client import (
     Waiting,
     subscribe,
 )
+from luxrelay.node.gateway import live_runs
 from luxrelay.node.gateway.websocket import LANES_AT_ONCE
+from luxrelay.sync import PublishItem
 from luxrelay.sync.report import LaneEnd
 
 from .conftest import PARENT, Stand, now_ms
@@ -38,7 +42,9 @@ def live(stack: ExitStack, stand: Stand, blobs: str) -> Iterator[Event]:
     return events
 
 
-@pytest.mark.parametrize("size", [10, 60_000], ids=["small", "more than a page holds"])
+@pytest.mark.parametrize(
+    "size", [10, 5_000, 60_000], ids=["small", "of the database", "more than a page holds"]
+)
 def test_subscribers_at_one_place_share_a_read_and_keep_their_wishes(
     stand: Stand, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
@@ -56,8 +62,68 @@ def test_subscribers_at_one_place_share_a_read_and_keep_their_wishes(
                 MsgHeader.decode(each.header): None if WISHES[number] == "none" else each.blob
                 for each in sent
             }
-    if size < 100:  # a socket that is full sets its subscriber back, and it reads by itself
-        assert len(asked) < 3 * len(signers)
+    from_memory = stand.service.stats().streams.from_memory
+    if size < 100:
+        assert (asked, from_memory) == ([], len(WISHES) * len(signers))
+    elif size < 10_000:  # a socket that is full sets its subscriber back, and it reads by itself
+        assert (len(signers) <= len(asked) < 3 * len(signers), from_memory) == (True, 0)
+
+
+def test_memory_and_database_take_turns_in_one_lane(stand: Stand) -> None:
+    """More than a page, with large blobs between; over WebSocket and as events."""
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    count = stand.config.subscription_page + 40
+    sent = [signer.sign(bytes(5_000 if n % 290 == 3 else 9), now_ms()) for n in range(count)]
+    path = f"/v1/events?namespace={PARENT.hex()}&format=ndjson"
+    with ExitStack() as stack:
+        streams = [live(stack, stand, "held") for _ in range(2)]
+        stand.publish(sent[:5])
+        for events in streams:
+            assert seqs(events, 5) == [1, 2, 3, 4, 5]
+        stand.publish(sent[5:])
+        for events in streams:
+            assert seqs(events, count - 5) == list(range(6, count + 1))
+    assert stand.service.stats().streams.from_memory > count
+    lines = map(json.loads, stand.fetch(f"{path}&follow=false").body.splitlines())
+    told = [each["header"]["seq"] for each in lines if each["type"] == "message"]
+    assert told == list(range(1, count + 1))
+
+
+def seqs(events: Iterator[Event], count: int) -> list[int]:
+    """Return the sequences of the next events, which are messages; a late one is negative."""
+    told = [each for each in islice(events, count) if isinstance(each, Message)]
+    return [-each.header.seq if each.late else each.header.seq for each in told]
+
+
+def test_a_rival_of_what_memory_gave_is_told_late(stand: Stand) -> None:
+    """Also when its note stands in one run with new messages."""
+    ann, ben = SigningKey.generate(), SigningKey.generate()
+    plain = MsgHeader.decode(LaneSigner(ann, PARENT).sign(b"x", now_ms()).header)
+
+    def publish(key: SigningKey, *numbers: int) -> None:
+        headers = (key.sign_header(replace(plain, namespace_id=PARENT, seq=n)) for n in numbers)
+        items = [PublishItem(header=each.encode(), blob=b"x") for each in headers]
+        assert all(receipt.stored for receipt in stand.doors.publish(items))
+
+    with ExitStack() as stack:
+        events = live(stack, stand, "held")
+        publish(ann, 1, 2)
+        assert (seqs(events, 2), stand.service.stats().streams.from_memory) == ([1, 2], 2)
+        publish(ben, 1, 2, 3)
+        assert sorted(seqs(events, 3)) == [-2, -1, 3]
+
+
+def test_a_newcomer_is_given_no_run_of_before_it_came(
+    stand: Stand, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., Any]
+) -> None:
+    """While nobody follows, nothing is noted, and no turn passes."""
+    monkeypatch.setattr(live_runs, "SHARED_MS", 3_600_000)
+    signer, wanted = stand.store_line(1), Subscribe(namespaces=[PARENT])
+    for count in (1, 2):
+        with stand.client() as client, closing(subscribe(client, wanted, retry=NO_RETRY)) as told:
+            assert len(list(takewhile(lambda each: not isinstance(each, Live), told))) == count
+        eventually(lambda: not stand.feed.followers)
+        stand.publish([signer.sign(b"x", now_ms())])
 
 
 def test_live_is_told_behind_every_lane_of_a_replay(stand: Stand) -> None:

@@ -29,6 +29,7 @@ Source: LP-6490; ADR 0004; docs/reference/http.md; architecture, rule 4.
 from __future__ import annotations
 
 import logging
+import os
 import re
 import socket
 import ssl
@@ -157,6 +158,13 @@ class PaidReads(trio.abc.Stream):
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send; what is sent is charged by whoever made it."""
         await self._raw.send_all(data)
+
+    def send_now(self, data: bytes) -> int:
+        """Return how much of it the socket has taken at once; a failure is left to `send_all`."""
+        try:
+            return os.write(self._raw.socket.fileno(), data)
+        except OSError:
+            return 0
 
     def expect_acknowledgements(self, within_ms: int) -> None:
         """Have Linux end the connection when what was sent is not acknowledged in time."""

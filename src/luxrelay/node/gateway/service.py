@@ -22,13 +22,14 @@ from luxrelay.node.gateway.bounds import Bodies
 from luxrelay.node.gateway.calls import Param, Request, Response, Route, Scope, as_json
 from luxrelay.node.gateway.http import Gateway, GatewayParts
 from luxrelay.node.gateway.http_auth import RoutedApp
+from luxrelay.node.gateway.live_runs import LiveRuns
 from luxrelay.node.gateway.routes import public_routes, read
 from luxrelay.node.gateway.rpc import GatewayRpc
 from luxrelay.node.gateway.schemas import SCHEMAS
 from luxrelay.node.gateway.server import HttpServer, ServerCounters
 from luxrelay.node.gateway.store_and_archive import OlderStats, StoreAndArchive
 from luxrelay.node.gateway.tokens import TokenFile
-from luxrelay.node.gateway.websocket import StreamCounters, StreamParts, Streams
+from luxrelay.node.gateway.websocket import READ_BYTES, StreamCounters, StreamParts, Streams
 from luxrelay.node.listeners import named
 from luxrelay.node.stages.deliver import Feed
 
@@ -187,6 +188,9 @@ class GatewayService:
                 store=parts.store,
                 holdings=holdings,
                 feed=feed,
+                runs=LiveRuns(
+                    parts.store, messages_max=config.subscription_page, bytes_max=READ_BYTES
+                ),
                 publish=parts.publish,
                 work=parts.work,
                 rates=parts.rates,

@@ -10,7 +10,7 @@ Source: RFC 6455; ADR 0004.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import trio
@@ -107,6 +107,8 @@ class WebSocket:
             else min(config.body_bytes_max, config.asking_bytes_max)
         )
         self._stream = stream
+        self._send_now: Callable[[bytes], int] | None = getattr(stream, "send_now", None)
+        """Of a plain socket; TLS has none."""
         self._caller = caller
         self._config = config
         self._frames = Connection(ConnectionType.SERVER, trailing_data=received)
@@ -216,11 +218,23 @@ class WebSocket:
         """
         await self.send_framed(map(framed, messages))
 
-    async def send_framed(self, frames: Iterable[bytes]) -> None:
-        """Send what `framed` has made, in one write; errors are those of `send`."""
+    async def send_framed(self, frames: Iterable[bytes], *, last: bool = False) -> None:
+        """Send what `framed` has made, in one write; errors are those of `send`.
+
+        Args:
+            frames: Whole frames.
+            last: The caller waits for something next, so the write need not give the loop a turn.
+                That turn and a deadline are half of what it costs to wake a subscriber.
+
+        """
         if self._frames.state is not ConnectionState.OPEN:
             raise SocketOverError(NORMAL)
-        await self._send(b"".join(frames))
+        data = b"".join(frames)
+        if last and self._send_now is not None and not self._sending.locked():
+            self.sent_bytes += (sent := self._send_now(data))
+            if not (data := data[sent:]):
+                return
+        await self._send(data)
 
     async def _send(self, data: bytes) -> None:
         view = memoryview(data)

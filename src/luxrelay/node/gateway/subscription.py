@@ -43,7 +43,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from operator import itemgetter
@@ -62,6 +62,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import inside, without
 from luxrelay.errors import BusArgumentError, KeyFormatError
+from luxrelay.node.gateway.live_runs import Run
 from luxrelay.store import StoredMessage
 
 GAPS_MAX: Final = 1024
@@ -137,6 +138,13 @@ class Told:
     """It was told before without its blob."""
 
 
+class ToldRun(NamedTuple):
+    """Messages for a subscriber that wants all of them as they are."""
+
+    run: Run
+    parent: NamespaceId
+
+
 @dataclass(frozen=True, slots=True)
 class TellLive:
     """Everything that was stored before is told."""
@@ -190,6 +198,16 @@ class TellWaiting:
 
 
 Tell = Told | Gap | TellLive | TellDropped | TellBeyond | TellRefused | TellWaiting
+
+
+def singly(tells: Iterable[Tell | ToldRun]) -> Iterator[Tell]:
+    """Yield what is to be told with each message by itself."""
+    for tell in tells:
+        if isinstance(tell, ToldRun):
+            yield from (Told(message, tell.parent) for message in tell.run.messages)
+        else:
+            yield tell
+
 
 InOrder = Callable[[MsgHeader, NamespaceId, int, int | None], Verdict]
 """Says whether a header is the next one of a lane, given parent, position and the time there."""
@@ -288,6 +306,10 @@ class _RecentSlots:
         """Note that a message was told."""
         self._noted.append((header.namespace_id, header.seq, header.content_id))
 
+    def add_run(self, run: Run) -> None:
+        """Note that its messages were told."""
+        self._noted.extend(run.slots)
+
     def of(self, namespace_id: NamespaceId, seq: int) -> tuple[ContentId, ...]:
         """Return what was told of a slot; nothing when it is not remembered."""
         return self._indexed().get((namespace_id, seq), ())
@@ -326,7 +348,7 @@ class Subscription:
         """Lanes with something in a told gap."""
         self.not_carried: frozenset[NamespaceId] = frozenset()
         """Set by the driver before the first page."""
-        self._wish = wish
+        self._wish, self._wants_all = wish, wish == EVERYTHING
         self._no_blobs, self._later_blobs = wish.blobs is Blobs.NONE, wish.blobs is Blobs.LATER
         self._tokens = float(wish.max_rate)
         self._filled_at = float("-inf")
@@ -357,12 +379,17 @@ class Subscription:
         self._lost_late = 0
         self._searching = False
         self._live = False
-        self._out: list[Tell] = []
+        self._out: list[Tell | ToldRun] = []
 
     @property
     def positions(self) -> dict[NamespaceId, int]:
         """Where each lane stands: everything up to it was told."""
         return {each: lane.position for each, lane in self._lanes.items()}
+
+    @property
+    def unread(self) -> bool:
+        """Whether there are lanes to read."""
+        return bool(self._dirty or self._late_lanes or self._queued or self._late)
 
     def follow(self, namespace_id: NamespaceId, parent: NamespaceId, after: int) -> bool:
         """Follow a lane from behind ``after``; False when there are too many."""
@@ -449,6 +476,10 @@ class Subscription:
                 self._late.append(content_id)
             else:
                 self._lost_late += 1
+
+    def will_read(self, namespace_id: NamespaceId, seq: int) -> bool:
+        """Whether the lane is read from ``seq`` on anyway, so that later ones need no `note`."""
+        return namespace_id in self._dirty and seq > self._lanes[namespace_id].position
 
     def lacks(self, namespace_id: NamespaceId, first: int, last: int) -> None:
         """Peers name these sequences at the end of a lane, and the node has not got them."""
@@ -673,6 +704,24 @@ class Subscription:
         self._late.extendleft(each for each in reversed(wanted) if each not in answered)
         return bool(answered) and bool(self._late)
 
+    def takes_run(self, read: Read) -> bool:
+        """Whether a read may be answered by `run`: it asks for all that comes next, unjudged."""
+        return self._in_order is None and not (read.cursor or read.to or read.limit)
+
+    def run(self, read: Read, run: Run) -> None:
+        """Tell what stands right behind a lane's position, in place of its `page`."""
+        lane = self._lanes[read.namespace_id]
+        lane.waits_until = None
+        if not self._wants_all:
+            for message in run.messages:
+                self._tell(lane, message, whole=True)
+        elif run.messages:
+            self._out.append(ToldRun(run, lane.parent))
+            self._recent.add_run(run)
+            lane.position, lane.partial = run.slots[-1][1], 0
+        if run.more:
+            self._dirty[lane.namespace_id] = None
+
     def page(self, read: Read, page: ReadPage, now: float, now_ms: int) -> None:
         """Tell a page.
 
@@ -801,7 +850,7 @@ class Subscription:
             if lane.waits_until is not None and lane.waits_until <= now:
                 self._dirty[namespace_id] = None
 
-    def drain(self) -> list[Tell]:
+    def drain(self) -> list[Tell | ToldRun]:
         """Return what is to be told, in order."""
         if self._ends and (self._live or not self._dirty):
             self._tell_ends()

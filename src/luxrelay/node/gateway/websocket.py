@@ -16,6 +16,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import takewhile
 from typing import Any, Final, NamedTuple, cast
 
 import trio
@@ -46,6 +47,7 @@ from luxrelay.node.gateway.config import GatewayConfig
 from luxrelay.node.gateway.events import NDJSON_TYPE, SSE_TYPE, EventStream, Positions
 from luxrelay.node.gateway.guests import Guest, Guests, group_of
 from luxrelay.node.gateway.http_auth import Rates
+from luxrelay.node.gateway.live_runs import Encoded, LiveRuns
 from luxrelay.node.gateway.problem import problem
 from luxrelay.node.gateway.sockets import (
     CROWDED,
@@ -71,14 +73,16 @@ from luxrelay.node.gateway.subscription import (
     TellRefused,
     TellWaiting,
     Told,
+    ToldRun,
     Wish,
     sender_of_any,
+    singly,
 )
 from luxrelay.node.stages.deliver import Feed, Note
 from luxrelay.node.subscription_messages import LATEST, beginnings, read_lane, take_note
 from luxrelay.store import NamespaceHead, NamespaceQuery, QueryPage, RelayStore, StoredMessage
 from luxrelay.sync import PublishItem, PublishReceipt
-from luxrelay.sync.cost import Price, price_of_refused
+from luxrelay.sync.cost import Price, price_of_bytes, price_of_refused
 from luxrelay.sync.following import RATE_MAX, SENDERS_MAX
 
 _ID_MAX: Final = 64
@@ -94,8 +98,6 @@ LANES_AT_ONCE: Final = 64
 """Lanes read in one turn of a thread: a topic of many senders has a message or two in each."""
 _ROWS_MIN: Final = 8
 """Room below which no further page is begun: it would cut a slot's candidates apart."""
-_Encoded = dict[tuple[object, ...], str | bytes]
-"""Messages as they are sent, by their form."""
 
 
 class _Stored(NamedTuple):
@@ -115,6 +117,7 @@ class StreamParts:
     store: RelayStore
     holdings: StoreAndArchive
     feed: Feed
+    runs: LiveRuns
     publish: Callable[[Sequence[PublishItem]], Sequence[PublishReceipt]]
     work: Work
     rates: Rates
@@ -125,7 +128,7 @@ class StreamParts:
     """Judges for ordered views; None gives none."""
     carries: Callable[[NamespaceId], bool] = lambda _: True
     """Whether the node takes what comes of a namespace; may wait for the disk."""
-    reads: SharedReads[tuple[list[_Stored], _Encoded]] = field(default_factory=SharedReads)
+    reads: SharedReads[tuple[list[_Stored], Encoded]] = field(default_factory=SharedReads)
     """Pages that are being read; the subscribers that share them encode each message once."""
 
 
@@ -139,6 +142,8 @@ class StreamCounters:
     """Subscriptions begun."""
     messages: int = 0
     """Messages told to subscribers."""
+    from_memory: int = 0
+    """Messages read for subscribers from the store's memory, told or not."""
     gaps: int = 0
     """Gaps told."""
     late: int = 0
@@ -352,18 +357,22 @@ class _Session:
 
     # What the feed calls.
 
-    def note(self, note: Note) -> None:
-        """Learn of a stored message."""
-        if self._subscription is None or not (self._lanes or note.namespace_id in self._followed):
+    def note(self, notes: Sequence[Note]) -> None:
+        """Learn of stored messages of one lane."""
+        subscription, lane = self._subscription, notes[0].namespace_id
+        if subscription is None or not (self._lanes or lane in self._followed):
             return
         if not self._ready:
             # The heads are still being read; whatever is noted meanwhile is read after them.
-            if note.blob or note.lacking:
-                take_note(self._subscription, note)
+            if notes[0].blob or notes[0].lacking:
+                take_note(subscription, notes[0])
             elif len(self._early) < self._parts.config.subscription_lanes_max:
-                self._early[note.namespace_id] = note
+                self._early[lane] = notes[-1]
             return
-        take_note(self._subscription, note)
+        for note in notes:
+            take_note(subscription, note)
+            if subscription.will_read(lane, note.seq):
+                break
         self._wake.set()
 
     def look_everywhere(self) -> None:
@@ -524,6 +533,8 @@ class _Session:
         rates, caller = self._parts.rates, self._request.caller
         bound = self._parts.config.subscription_page * Price.ROW
         await rates.patience(caller, bound)
+        if await self._runs(subscription, reads, bound):
+            return
         # Who was told of a later message asks in another turn, so no shared page is stale (P94).
         # Strangers have a queue of their own for a thread; nobody with a token waits in it.
         key = tuple(reads), bool(caller.name), self._parts.feed.turns
@@ -544,6 +555,27 @@ class _Session:
         rates.settle(caller, rows * Price.ROW - bound)
         await self._send(tells, encoded)
 
+    async def _runs(self, subscription: Subscription, reads: Sequence[Read], paid: float) -> bool:
+        """Tell the first lanes from the store's memory; False when the very first is not there."""
+        parts = self._parts
+        positions = ((x.namespace_id, x.after) for x in takewhile(subscription.takes_run, reads))
+        runs = parts.runs.behind(positions, parts.feed.turns, parts.clock_ms())
+        if not runs:
+            return False
+        rows = 0
+        for read, run in zip(reads, runs, strict=False):
+            subscription.run(read, run)
+            rows += len(run.messages)
+        subscription.put_back(reads[len(runs) :])
+        self._counters.from_memory += rows
+        # No thread has measured this reading, so it has its price.
+        parts.rates.settle(self._request.caller, (len(runs) + 2 * rows) * Price.ROW - paid)
+        if tells := subscription.drain():
+            await self._send(tells, parts.runs.encoded)
+        else:  # who wants none of many messages would keep the loop
+            await trio.lowlevel.checkpoint()
+        return True
+
     def _search(self) -> list[LaneStart]:
         """Return what is there to follow now; a worker."""
         return beginnings(
@@ -563,7 +595,7 @@ class _Session:
         subscription.wake(trio.current_time())
         self._wake.set()
 
-    def _read_some(self, reads: Sequence[Read]) -> tuple[list[_Stored], _Encoded]:
+    def _read_some(self, reads: Sequence[Read]) -> tuple[list[_Stored], Encoded]:
         """Return the first pages, which hold no more together than one may; a worker."""
         store, now_ms, found = self._parts.store, self._parts.clock_ms(), list[_Stored]()
         rows, size = self._parts.config.subscription_page, READ_BYTES
@@ -592,40 +624,47 @@ class _Session:
         self._parts.store.mark_regressed(found)
         return found, missing
 
-    async def _send(self, tells: Sequence[Tell], encoded: _Encoded | None = None) -> None:
+    async def _send(self, tells: Sequence[Tell | ToldRun], encoded: Encoded | None = None) -> None:
         if tells:
-            shown = self._encode(tells, {} if encoded is None else encoded)
-            rates, caller = self._parts.rates, self._request.caller
-            rates.settle(caller, len(shown) * Price.ROW)
-            rates.sent(caller, sum(map(len, shown)))
+            encoded = {} if encoded is None else encoded
+            count = sum([len(x.run.messages) if isinstance(x, ToldRun) else 1 for x in tells])
+            if not isinstance(self._socket, WebSocket):  # each event has an id of its own
+                tells = list(singly(tells))
+            shown = [self._encode(tell, encoded) for tell in tells]
+            cost = count * Price.ROW + price_of_bytes(sum(map(len, shown)))
+            self._parts.rates.settle(self._request.caller, cost)
             await self._write(shown, tells)
 
-    def _encode(self, tells: Sequence[Tell], encoded: _Encoded) -> list[str | bytes]:
-        """Return events as they are sent; a message that ``encoded`` has is not encoded again."""
-        websocket, shown = isinstance(self._socket, WebSocket), []
-        for tell in tells:
-            key = None
-            if isinstance(tell, Told):
-                self._counters.messages += 1
-                self._counters.late += tell.late
-                message, marks = tell.message, (tell.parent, tell.late, tell.completes)
-                key = message.header_bytes, message.blob is None, marks, self._binary, websocket
-                if (known := encoded.get(key)) is not None:
-                    shown.append(known)
-                    continue
-            shown.append(framed(self._shown(tell)) if websocket else self._shown(tell))
-            if key is not None:
-                encoded[key] = shown[-1]
-        return shown
+    def _encode(self, tell: Tell | ToldRun, encoded: Encoded) -> str | bytes:
+        """Return an event as it is sent; what ``encoded`` has is not encoded again."""
+        key: tuple[object, ...]
+        if isinstance(tell, ToldRun):
+            self._counters.messages += len(tell.run.messages)
+            key = *tell, self._binary
+            if (known := encoded.get(key)) is None:
+                known = encoded[key] = b"".join([framed(self._shown(x)) for x in singly([tell])])
+            return known
+        websocket = isinstance(self._socket, WebSocket)
+        if not isinstance(tell, Told):
+            return framed(self._shown(tell)) if websocket else self._shown(tell)
+        self._counters.messages += 1
+        self._counters.late += tell.late
+        message, marks = tell.message, (tell.parent, tell.late, tell.completes)
+        key = message.header_bytes, message.blob is None, marks, self._binary, websocket
+        if (known := encoded.get(key)) is None:
+            known = encoded[key] = framed(self._shown(tell)) if websocket else self._shown(tell)
+        return known
 
     async def _confirm(self, text: str, subscription: Subscription) -> None:
         del subscription
         await self._socket.send([text])
 
-    async def _write(self, shown: Sequence[str | bytes], tells: Sequence[Tell]) -> None:
+    async def _write(self, shown: Sequence[str | bytes], tells: Sequence[Tell | ToldRun]) -> None:
         del tells
         assert isinstance(self._socket, WebSocket), "an event stream has its own"
-        await self._socket.send_framed(cast("Sequence[bytes]", shown))
+        assert self._subscription is not None, "only it is told of"
+        frames = cast("Sequence[bytes]", shown)
+        await self._socket.send_framed(frames, last=not self._subscription.unread)
 
     def _shown(self, tell: Tell) -> str | bytes:
         if isinstance(tell, Told):
@@ -700,8 +739,8 @@ class _EventSession(_Session):
     async def _confirm(self, text: str, subscription: Subscription) -> None:
         await self._stream.tell([(text, self._wanted.positions | subscription.positions)])
 
-    async def _write(self, shown: Sequence[str | bytes], tells: Sequence[Tell]) -> None:
-        await self._stream.tell(zip(shown, map(_reached, tells), strict=True))
+    async def _write(self, shown: Sequence[str | bytes], tells: Sequence[Tell | ToldRun]) -> None:
+        await self._stream.tell(zip(shown, map(_reached, singly(tells)), strict=True))
         if not self._request.values["follow"] and any(isinstance(t, TellLive) for t in tells):
             await self._stream.close(NORMAL, "everything that is held was told")
             raise SocketOverError(NORMAL)

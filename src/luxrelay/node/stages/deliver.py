@@ -101,8 +101,8 @@ class Glimpse:
 class Follower(Protocol):
     """Whoever wants to know."""
 
-    def note(self, note: Note) -> None:
-        """Learn of one message; called on the loop."""
+    def note(self, notes: Sequence[Note]) -> None:
+        """Learn of consecutive sequences of one lane, or of one other thing; called on the loop."""
 
     def look_everywhere(self) -> None:
         """Learn that notes were dropped; called on the loop."""
@@ -136,7 +136,7 @@ class Feed:
         self.stored_total = 0
         """Messages told of since the start."""
         self.turns = 0
-        """Times that followers were told; a read that began in this turn has all that they know."""
+        """Times that followers came or were told; a read of this turn has all that they know."""
         self.overflows = 0
         """Times that notes were dropped and every follower was told to look everywhere."""
 
@@ -199,6 +199,7 @@ class Feed:
     def follow(self, namespaces: Sequence[NamespaceId], follower: Follower) -> None:
         """Tell ``follower`` of these namespaces and their lanes from now on."""
         with self._lock:
+            self.turns += 1  # it has no note of what was stored since an earlier read
             for each in namespaces:
                 self._followers.setdefault(each, {})[follower] = None
 
@@ -228,19 +229,36 @@ class Feed:
             pending, self._pending = self._pending, []
             overflow, self._overflow = self._overflow, False
             self._asked = False
-            followers = {ns: tuple(found) for ns, found in self._followers.items()}
-        self.turns += 1
+            self.turns += 1
+            named = {name for note in pending for name in (note.namespace_id, note.parent)}
+            known = self._followers.keys() if overflow else self._followers.keys() & named
+            followers = {name: tuple(self._followers[name]) for name in known}
         if overflow:
             for follower in {id(f): f for found in followers.values() for f in found}.values():
                 follower.look_everywhere()
-        for note in pending:
-            told = followers.get(note.namespace_id, ())
+        for notes in _runs(pending):
+            lane, parent = notes[0].namespace_id, notes[0].parent
+            told = followers.get(lane, ())
             for follower in told:
-                follower.note(note)
-            if note.parent != note.namespace_id:
-                for follower in followers.get(note.parent, ()):
+                follower.note(notes)
+            if parent != lane:
+                for follower in followers.get(parent, ()):
                     if follower not in told:
-                        follower.note(note)
+                        follower.note(notes)
+
+
+def _runs(notes: Sequence[Note]) -> list[list[Note]]:
+    """Return the notes with consecutive messages of a lane together; each lane keeps its order."""
+    runs: list[list[Note]] = []
+    growing: dict[NamespaceId, list[Note]] = {}
+    for note in notes:
+        run, plain = growing.pop(note.namespace_id, None), not (note.blob or note.lacking)
+        if not (plain and run and run[-1].seq + 1 == note.seq and run[-1].parent == note.parent):
+            runs.append(run := [])
+        run.append(note)
+        if plain:
+            growing[note.namespace_id] = run
+    return runs
 
 
 def _note(candidate: Candidate, *, blob: bool = False) -> Note:

@@ -455,6 +455,34 @@ def read_messages(
     return IdAnswer(found, missing, hits, misses)
 
 
+def read_newest(
+    hot: HotCache, state: NamespaceState, after: int, bounds: PageBounds, now_ms: int
+) -> list[StoredMessage]:
+    """Return the messages behind ``after`` up to the first that the hot cache has not whole.
+
+    They are marked as by `mark_regressed`; none when the time of their predecessor is not here.
+    """
+    name, before_ms = state.namespace_id, 0
+    if after >= state.earliest:
+        if (value := hot.get(layout.slot_name(layout.slot_key(name, after)), now_ms)) is None:
+            return []
+        before_ms = layout.timestamp_of(layout.decode_row(value).header)
+    messages: list[StoredMessage] = []
+    room = bounds.bytes
+    for seq in range(after + 1, min(state.latest, after + bounds.messages) + 1):
+        if (value := hot.get(layout.slot_name(layout.slot_key(name, seq)), now_ms)) is None:
+            break
+        row = layout.decode_row(value)
+        room -= len(row.header) + row.blob_len
+        if row.place is BlobPlace.APART or row.expires_at <= now_ms or (messages and room < 0):
+            break
+        message = stored_message(row, blobs.blob_in_row(row))
+        timestamp = layout.timestamp_of(row.header)
+        message.regressed, before_ms = timestamp < before_ms, timestamp
+        messages.append(message)
+    return messages
+
+
 def _slot_rows(slices: Slices, wanted: MessageId) -> Iterator[MessageRow]:
     slot = slices.get(layout.SLOTS, wanted)
     if slot is not None:

@@ -38,10 +38,12 @@ from luxrelay.store.reading.indexes import (
 )
 from luxrelay.store.reading.query import (
     NamespaceQuery,
+    PageBounds,
     QueryPage,
     mark_regressed,
     read_gaps,
     read_messages,
+    read_newest,
     read_page,
     read_predecessor,
     slot_holders,
@@ -75,6 +77,38 @@ class StoreReading:
             state = self._ledger.states.get(query.namespace_id)
             read = read_descending if query.descending else read_page
             return read(self._ledger.slices, state, self.config, query, now_ms)
+
+    def newest(
+        self, namespace_id: NamespaceId, after: int, limit: int, max_bytes: int, *, now_ms: int
+    ) -> tuple[list[StoredMessage], bool] | None:
+        """Return the next messages from memory alone, and whether the namespace has further ones.
+
+        It reads no file and takes no lock, so an event loop may call it. The messages are the
+        first of what `query` and `mark_regressed` give, of consecutive sequences, each alone in
+        its slot. There are none only when ``after`` is the latest sequence.
+
+        Args:
+            namespace_id: The namespace.
+            after: Only sequences above this one.
+            limit: As in `NamespaceQuery`.
+            max_bytes: As in `NamespaceQuery`.
+            now_ms: Wall clock, Unix milliseconds.
+
+        Returns:
+            None when memory does not say what comes next; `query` does then.
+
+        Source: LP-6421 §1.1; P45, P100.
+
+        """
+        ledger = self._ledger
+        state = ledger.states.get(namespace_id)
+        if state is None or not state.floor <= after <= state.latest:
+            return None
+        if after == state.latest:
+            return [], False
+        bounds = PageBounds.of(self.config, limit, max_bytes)
+        found = read_newest(ledger.hot, state, after, bounds, now_ms)
+        return (found, after + len(found) < state.latest) if found else None
 
     def query_time(self, query: TimeQuery, now_ms: int) -> IndexPage:
         """Return one page of all namespaces, in order of timestamp.

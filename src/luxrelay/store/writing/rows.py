@@ -318,6 +318,9 @@ class Rows:
     def warm(self, hot: HotCache, slots: Mapping[bytes, Mapping[ContentId, bytes]]) -> None:
         """The hot cache has the slots of this batch as they stand now."""
         due = min([part.due for part in self._parts.values()], default=NEVER)
+        # Readers take no lock: none may find a new candidate as if it were alone in its slot.
+        for name, _ in self._touched.values():
+            self._fresh.pop(name, None)
         hot.keep_all(self._fresh, due)
         for slot, (name, came) in self._touched.items():
             rows = slots[slot]

@@ -68,7 +68,11 @@ class Recent:
 
     def mark(self, sequence: int, ledger: Ledger, *, clean: bool = False) -> Mark:
         """Return the mark of the present moment."""
-        heads = {name: ledger.head(name).latest_seq for name in self._names}
+        states = ledger.states  # under the writer's lock, so no head is made that need not be
+        heads = {
+            name: states[name].latest if name in states else ledger.head(name).latest_seq
+            for name in self._names
+        }
         return Mark(
             sequence=sequence,
             messages=ledger.messages,

@@ -1,0 +1,100 @@
+"""The next messages of a lane, from the store's memory; read and encoded once for all who follow.
+
+A subscriber that keeps up asks for what was committed a moment ago, and that is in the hot cache.
+So it is served on the loop, without a thread and without the database. A `Run` is the simple case
+alone: consecutive sequences, one message in each, small blobs. Holes, rivals, large blobs and
+whatever is older are read as pages (`subscription`).
+
+*Sharing*: subscribers at one position get the same `Run` within one turn of the feed and for
+``SHARED_MS`` at most. Whoever learns of a later change does so in a later turn.
+*Bounds*: runs that are kept hold ``SHARED_BYTES_MAX`` of messages, beside their encodings.
+
+Source: decisions P94, P100.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.store import RelayStore, StoredMessage
+
+SHARED_MS: Final = 100
+"""How long a run is given to further subscribers, milliseconds; a message may expire meanwhile."""
+SHARED_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Bytes of kept runs beyond which all are forgotten."""
+_RUN_BYTES: Final = 512
+"""What a run costs beside its messages."""
+
+Encoded = dict[tuple[object, ...], str | bytes]
+"""Messages and runs as they are sent, by their form."""
+
+
+@dataclass(slots=True, eq=False)
+class Run:
+    """Messages of consecutive sequences of a lane, each alone in its slot; may be none."""
+
+    messages: list[StoredMessage]
+    more: bool
+    """The lane holds something above them."""
+    slots: list[tuple[NamespaceId, int, ContentId]] = field(init=False)
+    """Lane, sequence and content of each."""
+    size_bytes: int = field(init=False)
+    """Of headers and blobs."""
+
+    def __post_init__(self) -> None:
+        """Take out what every subscriber asks of them."""
+        headers = [each.header for each in self.messages]
+        self.slots = [(each.namespace_id, each.seq, each.content_id) for each in headers]
+        self.size_bytes = sum([len(x.header_bytes) + len(x.blob or b"") for x in self.messages])
+
+
+class LiveRuns:
+    """Runs that were read in this turn of the feed; on the loop."""
+
+    def __init__(self, store: RelayStore, *, messages_max: int, bytes_max: int) -> None:
+        """Read ``store``; an answer has so many messages and bytes, or one message."""
+        self._store = store
+        self._messages_max = messages_max
+        self._bytes_max = bytes_max
+        self._runs: dict[tuple[NamespaceId, int], Run] = {}
+        self._turn = self._since_ms = self._size_bytes = 0
+        self.encoded: Encoded = {}
+        """What subscribers have made of these runs; forgotten with them."""
+
+    def behind(
+        self, positions: Iterable[tuple[NamespaceId, int]], turn: int, now_ms: int
+    ) -> list[Run]:
+        """Return the run behind each position, up to the first that has none or does not fit.
+
+        Args:
+            positions: Lanes, each with the sequence up to which it was told.
+            turn: `Feed.turns`.
+            now_ms: Unix milliseconds.
+
+        """
+        young = 0 <= now_ms - self._since_ms < SHARED_MS
+        if turn != self._turn or not young or self._size_bytes > SHARED_BYTES_MAX:
+            self._runs, self.encoded = {}, {}
+            self._turn, self._since_ms, self._size_bytes = turn, now_ms, 0
+        found: list[Run] = []
+        rows, size = self._messages_max, self._bytes_max
+        for position in positions:
+            run = self._runs.get(position) or self._read(position, now_ms)
+            if run is None:
+                break
+            rows, size = rows - len(run.messages), size - run.size_bytes
+            if found and (rows < 0 or size < 0):
+                break
+            found.append(run)
+        return found
+
+    def _read(self, position: tuple[NamespaceId, int], now_ms: int) -> Run | None:
+        newest = self._store.newest(*position, self._messages_max, self._bytes_max, now_ms=now_ms)
+        if newest is None:
+            return None
+        run = self._runs[position] = Run(*newest)
+        self._size_bytes += _RUN_BYTES + run.size_bytes
+        return run
