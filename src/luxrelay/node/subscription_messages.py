@@ -23,7 +23,7 @@ from typing import Final
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.errors import BusArgumentError, SyncArgumentError
-from luxrelay.node.gateway.live_runs import Run
+from luxrelay.node.gateway.live_runs import LiveRun
 from luxrelay.node.gateway.subscription import (
     REMEMBERED,
     Blobs,
@@ -253,7 +253,7 @@ class StoreFollowing:
     def _told(self, subscription: Subscription) -> Iterator[list[FollowEvent]]:
         while (read := subscription.next_read(time.monotonic())) is not None:
             if subscription.takes_run(read) and (newest := self._newest(read)) is not None:
-                subscription.run(read, Run(*newest))
+                subscription.run(read, LiveRun(*newest))
             else:
                 subscription.page(read, self._page(read), time.monotonic(), self._clock_ms())
             if events := [_event(tell) for tell in singly(subscription.drain())]:

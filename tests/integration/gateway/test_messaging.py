@@ -124,7 +124,7 @@ def test_notes_of_a_node_subscriber_are_bounded(stand: Stand) -> None:
         notes = _Notes(messaging)
         note = Note(namespace_id=PARENT, parent=PARENT, seq=1, content_id=bytes(32))  # type: ignore[arg-type]
         for _ in range(WAITING_MAX + 3):
-            notes.note(note)
+            notes.note([note])
         assert len(await notes.next()) <= WAITING_MAX
         return messaging.dropped
 

@@ -1,11 +1,12 @@
 """The next messages of a lane, from the store's memory; read and encoded once for all who follow.
 
 A subscriber that keeps up asks for what was committed a moment ago, and that is in the hot cache.
-So it is served on the loop, without a thread and without the database. A `Run` is the simple case
-alone: consecutive sequences, one message in each, small blobs. Holes, rivals, large blobs and
-whatever is older are read as pages (`subscription`).
+So it is served on the loop, without a thread and without the database. A `LiveRun` is the simple
+case alone: consecutive sequences, one message in each, small blobs. Holes, rivals, large blobs and
+whatever is older are read as pages (`subscription`); so is the first message of a lane that was
+quiet for ``hot_ttl_ms``, because the time of its predecessor is no longer in memory.
 
-*Sharing*: subscribers at one position get the same `Run` within one turn of the feed and for
+*Sharing*: subscribers at one position get the same `LiveRun` within one turn of the feed and for
 ``SHARED_MS`` at most. Whoever learns of a later change does so in a later turn.
 *Bounds*: runs that are kept hold ``SHARED_BYTES_MAX`` of messages, beside their encodings.
 
@@ -33,7 +34,7 @@ Encoded = dict[tuple[object, ...], str | bytes]
 
 
 @dataclass(slots=True, eq=False)
-class Run:
+class LiveRun:
     """Messages of consecutive sequences of a lane, each alone in its slot; may be none."""
 
     messages: list[StoredMessage]
@@ -59,14 +60,14 @@ class LiveRuns:
         self._store = store
         self._messages_max = messages_max
         self._bytes_max = bytes_max
-        self._runs: dict[tuple[NamespaceId, int], Run] = {}
+        self._runs: dict[tuple[NamespaceId, int], LiveRun] = {}
         self._turn = self._since_ms = self._size_bytes = 0
         self.encoded: Encoded = {}
         """What subscribers have made of these runs; forgotten with them."""
 
     def behind(
         self, positions: Iterable[tuple[NamespaceId, int]], turn: int, now_ms: int
-    ) -> list[Run]:
+    ) -> list[LiveRun]:
         """Return the run behind each position, up to the first that has none or does not fit.
 
         Args:
@@ -79,7 +80,7 @@ class LiveRuns:
         if turn != self._turn or not young or self._size_bytes > SHARED_BYTES_MAX:
             self._runs, self.encoded = {}, {}
             self._turn, self._since_ms, self._size_bytes = turn, now_ms, 0
-        found: list[Run] = []
+        found: list[LiveRun] = []
         rows, size = self._messages_max, self._bytes_max
         for position in positions:
             run = self._runs.get(position) or self._read(position, now_ms)
@@ -91,10 +92,10 @@ class LiveRuns:
             found.append(run)
         return found
 
-    def _read(self, position: tuple[NamespaceId, int], now_ms: int) -> Run | None:
+    def _read(self, position: tuple[NamespaceId, int], now_ms: int) -> LiveRun | None:
         newest = self._store.newest(*position, self._messages_max, self._bytes_max, now_ms=now_ms)
         if newest is None:
             return None
-        run = self._runs[position] = Run(*newest)
+        run = self._runs[position] = LiveRun(*newest)
         self._size_bytes += _RUN_BYTES + run.size_bytes
         return run

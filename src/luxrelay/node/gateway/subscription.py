@@ -62,7 +62,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import inside, without
 from luxrelay.errors import BusArgumentError, KeyFormatError
-from luxrelay.node.gateway.live_runs import Run
+from luxrelay.node.gateway.live_runs import LiveRun
 from luxrelay.store import StoredMessage
 
 GAPS_MAX: Final = 1024
@@ -141,7 +141,7 @@ class Told:
 class ToldRun(NamedTuple):
     """Messages for a subscriber that wants all of them as they are."""
 
-    run: Run
+    run: LiveRun
     parent: NamespaceId
 
 
@@ -306,7 +306,7 @@ class _RecentSlots:
         """Note that a message was told."""
         self._noted.append((header.namespace_id, header.seq, header.content_id))
 
-    def add_run(self, run: Run) -> None:
+    def add_run(self, run: LiveRun) -> None:
         """Note that its messages were told."""
         self._noted.extend(run.slots)
 
@@ -708,7 +708,7 @@ class Subscription:
         """Whether a read may be answered by `run`: it asks for all that comes next, unjudged."""
         return self._in_order is None and not (read.cursor or read.to or read.limit)
 
-    def run(self, read: Read, run: Run) -> None:
+    def run(self, read: Read, run: LiveRun) -> None:
         """Tell what stands right behind a lane's position, in place of its `page`."""
         lane = self._lanes[read.namespace_id]
         lane.waits_until = None

@@ -631,6 +631,7 @@ class _Session:
             if not isinstance(self._socket, WebSocket):  # each event has an id of its own
                 tells = list(singly(tells))
             shown = [self._encode(tell, encoded) for tell in tells]
+            del encoded  # a subscriber that stalls would keep what all the others were sent
             cost = count * Price.ROW + price_of_bytes(sum(map(len, shown)))
             self._parts.rates.settle(self._request.caller, cost)
             await self._write(shown, tells)
@@ -650,7 +651,9 @@ class _Session:
         self._counters.messages += 1
         self._counters.late += tell.late
         message, marks = tell.message, (tell.parent, tell.late, tell.completes)
-        key = message.header_bytes, message.blob is None, marks, self._binary, websocket
+        # What may change between two reads of one turn is part of the key.
+        state = message.blob is None, message.sidecar_len, message.finality, message.regressed
+        key = message.header_bytes, state, marks, self._binary, websocket
         if (known := encoded.get(key)) is None:
             known = encoded[key] = framed(self._shown(tell)) if websocket else self._shown(tell)
         return known

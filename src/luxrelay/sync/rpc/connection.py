@@ -32,6 +32,8 @@ from luxrelay.sync.rpc.tls import PROOF_METADATA, ClientTls
 
 PING_TIMEOUTS: Final = 12
 """Times ``keepalive_timeout_ms`` that the answer to a ping may take while other bytes come."""
+PINGS_IN_FLIGHT: Final = 12
+"""Pings that may wait for their answers at once."""
 
 
 class _Details(NamedTuple):
@@ -231,7 +233,7 @@ class RelayConnection:
             # Any byte ends the timeout above. The answer itself stands behind the page under way,
             # and one ping without an answer must not keep the next from being sent (P98).
             ("grpc.http2.ping_timeout_ms", PING_TIMEOUTS * self.config.keepalive_timeout_ms),
-            ("grpc.http2.max_inflight_pings", PING_TIMEOUTS),
+            ("grpc.http2.max_inflight_pings", PINGS_IN_FLIGHT),
             ("grpc.http2.max_pings_without_data", 0),  # a subscriber sends none for hours
             ("grpc.enable_http_proxy", 0),  # a relay is dialled, never fetched through a proxy
         ]
