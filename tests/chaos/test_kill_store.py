@@ -72,7 +72,9 @@ while True:
 """
 
 
-def run_and_kill(folder: Path, durability: str, batch: int, delay_s: float) -> list[str]:
+def run_and_kill(
+    folder: Path, durability: str, batch: int, delay_s: float, *, after_receipt: bool
+) -> list[str]:
     """Return the complete lines a child printed before it was killed."""
     child = subprocess.Popen(
         [sys.executable, "-c", CHILD, str(folder), durability, str(batch)],
@@ -80,9 +82,10 @@ def run_and_kill(folder: Path, durability: str, batch: int, delay_s: float) -> l
     )
     assert child.stdout is not None
     assert child.stdout.readline() == b"open\n"
+    first = child.stdout.readline() if after_receipt else b""
     killer = threading.Timer(delay_s, child.send_signal, (signal.SIGKILL,))
     killer.start()
-    output = child.stdout.read()
+    output = first + child.stdout.read()
     killer.join()
     child.stdout.close()
     assert child.wait(30) == -signal.SIGKILL
@@ -119,8 +122,10 @@ def test_kill_loses_nothing_acknowledged(tmp_path: Path, durability: str, batch:
     rng = random.Random(f"{durability} {batch}")
     acknowledged = 0
 
-    for _ in range(ROUNDS):
-        lines = run_and_kill(tmp_path / "store", durability, batch, rng.uniform(0.02, 0.4))
+    for number in range(ROUNDS):
+        # On a busy disk the first sync outlasts any delay, so every other round waits for it.
+        delay_s, waits = rng.uniform(0.02, 0.4), number % 2 == 0
+        lines = run_and_kill(tmp_path / "store", durability, batch, delay_s, after_receipt=waits)
         acknowledged = max([acknowledged, *(int(line) for line in lines if line.isdigit())])
         with RelayStore.open(tmp_path / "store", RelayStoreConfig.small(), now_ms=NOW) as store:
             assert store.verify() == []

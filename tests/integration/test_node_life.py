@@ -73,7 +73,7 @@ def test_sighup_takes_over_what_can_change(
     node.process.send_signal(signal.SIGHUP)
     (line,) = eventually(lambda: heard("reloaded"))
     assert set(line["changed"]) == {"limits", "log_levels"}
-    (line,) = heard("these need a restart")
+    (line,) = eventually(lambda: heard("these need a restart"))
     assert line["keys"] == ["ttl_ms"]
     capsys.readouterr()
     assert main([*publish, "--no-wait", *(f"n{n}" for n in range(20))]) == 1
