@@ -10,7 +10,7 @@ lanes on each day before, a million a day. The one message comes from a relay th
 All cases take turns, first as the command `luxrelay archive ingest`, which starts a JVM each time,
 then in one warm JVM, as under `--every`. Of LUXRELAY_BENCH_ROUNDS rounds (3) the least counts. The
 time is that of the whole machine, which has to be quiet: driver, JVM, its Python workers, relay.
-LUXRELAY_BENCH_OLDER names the sizes, with commas.
+LUXRELAY_BENCH_OLDER names the sizes, with commas. The word ``warm`` leaves the command out.
 """
 
 from __future__ import annotations
@@ -180,7 +180,8 @@ def main() -> None:
             for size in SIZES:
                 fill(session, work / str(size), size)
         relays = {work / str(size): arrivals(stack, work / str(size), size) for size in SIZES}
-        measure("by the command", by_command, relays, 0)
+        if sys.argv[1:] != ["warm"]:
+            measure("by the command", by_command, relays, 0)
         measure(
             "in a warm JVM", partial(in_session, stack.enter_context(ArchiveSession())), relays, 1
         )
