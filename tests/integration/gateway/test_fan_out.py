@@ -118,7 +118,8 @@ def test_a_newcomer_is_given_no_run_of_before_it_came(
 ) -> None:
     """While nobody follows, nothing is noted, and no turn passes."""
     monkeypatch.setattr(live_runs, "SHARED_MS", 3_600_000)
-    signer, wanted = stand.store_line(1), Subscribe(namespaces=[PARENT])
+    signer = stand.store_line(1)
+    wanted = Subscribe(namespaces=[signer.namespace_id])  # its parent has nothing in memory
     for count in (1, 2):
         with stand.client() as client, closing(subscribe(client, wanted, retry=NO_RETRY)) as told:
             assert len(list(takewhile(lambda each: not isinstance(each, Live), told))) == count
