@@ -163,7 +163,7 @@ class HeldRuns:
 class NamespaceHead:
     """How far a namespace reaches; all zero for one the store does not know.
 
-    A value; not frozen, which would make it cost four times as much for each lane of a batch.
+    A value; not frozen, because one is made for each lane of a batch.
     """
 
     namespace_id: NamespaceId

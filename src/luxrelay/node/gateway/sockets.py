@@ -224,7 +224,6 @@ class WebSocket:
         Args:
             frames: Whole frames.
             last: The caller waits for something next, so the write need not give the loop a turn.
-                That turn and a deadline are half of what it costs to wake a subscriber.
 
         """
         if self._frames.state is not ConnectionState.OPEN:
