@@ -8,8 +8,8 @@ second verifies both. Fan-out is measured against a process that only sends each
 socket. Growth is the CPU time of the two relays at the ends for a message, large over small.
 
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim. Of `ROUNDS` rounds the
-best counts. Usage: ``python bench/whole.py [way] [fan-out] [growth] [peers]``; all without a
-word.
+best counts. Usage: ``python bench/whole.py [way] [fan-out] [growth] [peers] [sustained]``; all
+without a word.
 """
 
 from __future__ import annotations
@@ -47,6 +47,8 @@ STORED = int(os.environ.get("LUXRELAY_BENCH_WHOLE_STORED", "1000000"))
 BATCH, MESSAGES, SINGLES = 64, 6_400, 300
 CROWD, LANES, PEERS = 200, 10_000, 40
 PACED_BATCHES = 10
+SUSTAINED_S = 200
+"""Longer than a router remembers a message."""
 PAYLOAD = b"x" * 100
 PARENT = topic_namespace(TOPIC)
 GROWTH_MAX = 1.5
@@ -356,11 +358,31 @@ def measure_peers() -> None:
     say(f"CPU of a message, {PEERS} peers", many, "ms", f"2 peers: {few:.3f} ms", few / many, aim)
 
 
+def measure_sustained() -> None:
+    """Print what a message costs once the routers forget as many messages as they learn."""
+    with network(2) as net, net.crowd([PARENT]) as crowd:
+        signers, costs, sent = lanes(), [], 0
+        until = time.monotonic() + SUSTAINED_S
+        while time.monotonic() < until:
+            before = net.cpu_s()
+            flood(net, crowd, signers, MESSAGES, 1)
+            costs.append(1000 * (net.cpu_s() - before) / MESSAGES)
+            sent += MESSAGES
+    part = max(1, len(costs) // 4)
+    first, last = statistics.mean(costs[:part]), statistics.mean(costs[-part:])
+    say(
+        f"CPU of a message, last quarter of {SUSTAINED_S} s of flood", last, "ms",
+        f"first quarter of {sent:,} messages: {first:.3f} ms", first / last,
+        round(1 / GROWTH_MAX, 3),
+    )  # fmt: skip
+
+
 PARTS: dict[str, Callable[[], None]] = {
     "way": measure_way,
     "fan-out": measure_fan_out,
     "growth": measure_growth,
     "peers": measure_peers,
+    "sustained": measure_sustained,
 }
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ each door wraps `ValueError` in its own error.
 
 from __future__ import annotations
 
-import re
 from struct import Struct
 from typing import Final
 
@@ -18,7 +17,6 @@ from luxrelay.errors import RemoteError
 _U16: Final = Struct(">H")
 _U32: Final = Struct(">I")
 _U64: Final = Struct(">Q")
-_HEX: Final = re.compile(r"(?:0x)?((?:[0-9a-fA-F]{2})*)", re.ASCII)
 VARINT_BYTES_MAX: Final = 10
 """Bytes of the longest varint, one of 64 bits."""
 _VARINTS: Final = tuple(
@@ -37,10 +35,13 @@ def from_hex(text: str, length: int | None = None) -> bytes:
         ValueError: it is something else; the message says what is expected.
 
     """
-    found = _HEX.fullmatch(text)
-    if found is None:
+    digits = text.removeprefix("0x")
+    try:
+        value = bytes.fromhex(digits)
+    except ValueError:
+        value = b""
+    if 2 * len(value) != len(digits):  # also white space, which `fromhex` passes over
         raise ValueError("expected hex digits in pairs")
-    value = bytes.fromhex(found[1])
     if length is not None and len(value) != length:
         raise ValueError(f"expected {length} bytes ({2 * length} hex digits), found {len(value)}")
     return value

@@ -18,6 +18,7 @@ Source: LP-6413; decisions J9, P40, S19.
 from __future__ import annotations
 
 import hashlib
+from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import IntEnum
@@ -222,7 +223,7 @@ class StatementOracle:
         self._numbers = dict.fromkeys(signers, 0)
         self._rows_max = rows_max
         self._namespaces_max = namespaces_max
-        self._states: dict[tuple[NamespaceId, int, bytes], FinalityState] = {}
+        self._states: OrderedDict[tuple[NamespaceId, int, bytes], FinalityState] = OrderedDict()
         self._final: dict[tuple[NamespaceId, int], bytes] = {}
         self._heads: dict[NamespaceId, int] = {}
 

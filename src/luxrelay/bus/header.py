@@ -188,7 +188,8 @@ class MsgHeader:
 
         Source: LP-6411 §1.2.
         """
-        if self._raw is None:
+        raw = self._raw
+        if raw is None:
             parts = [
                 self.preimage,
                 _U16.pack(len(self.sender_pub_key)),
@@ -200,9 +201,8 @@ class MsgHeader:
             ]
             if self.tfhe_sidecar is not None:
                 parts.append(_SIDECAR.pack(self.tfhe_sidecar.commitment, self.tfhe_sidecar.epoch))
-            object.__setattr__(self, "_raw", b"".join(parts))
-        assert self._raw is not None
-        return self._raw
+            _keep_raw(self, raw := b"".join(parts))
+        return raw
 
     @classmethod
     def decode(cls, data: bytes) -> MsgHeader:
@@ -264,10 +264,10 @@ class MsgHeader:
     @property
     def header_hash(self) -> bytes:
         """SHA3-256 of the 106-byte preimage: what the sender signs (LP-6411 §2.8)."""
-        if self._hash is None:
-            object.__setattr__(self, "_hash", hashlib.sha3_256(self.preimage).digest())
-        assert self._hash is not None
-        return self._hash
+        found = self._hash
+        if found is None:
+            _keep_hash(self, found := hashlib.sha3_256(self.preimage).digest())
+        return found
 
     @property
     def epoch(self) -> int:
@@ -277,19 +277,19 @@ class MsgHeader:
     @property
     def digest(self) -> Digest:
         """SHA3-256 over all bytes, the ones that are not signed included (H3)."""
-        if self._digest is None:
-            object.__setattr__(self, "_digest", Digest(hashlib.sha3_256(self.encode()).digest()))
-        assert self._digest is not None
-        return self._digest
+        found = self._digest
+        if found is None:
+            _keep_digest(self, found := Digest(hashlib.sha3_256(self.encode()).digest()))
+        return found
 
     @property
     def content_id(self) -> ContentId:
         """SHA3-256(headerHash ‖ senderPubKey): one id for what is signed and who signed (J11)."""
-        if self._content is None:
+        found = self._content
+        if found is None:
             joined = hashlib.sha3_256(self.header_hash + self.sender_pub_key).digest()
-            object.__setattr__(self, "_content", ContentId(joined))
-        assert self._content is not None
-        return self._content
+            _keep_content(self, found := ContentId(joined))
+        return found
 
     @property
     def message_id(self) -> MessageId:
@@ -359,6 +359,12 @@ class MsgHeader:
         except BusArgumentError as error:
             raise HeaderError(error.what, where=error.where) from error
         return cls.decode(header.encode())
+
+
+# The setters of the slots themselves: a frozen class has no other, but for ``object.__setattr__``.
+_keep_raw, _keep_hash, _keep_digest, _keep_content = (
+    vars(MsgHeader)[name].__set__ for name in ("_raw", "_hash", "_digest", "_content")
+)
 
 
 class _Draft:

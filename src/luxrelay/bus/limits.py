@@ -9,6 +9,8 @@ worth; both are looked at, then both are taken, so a message that fails on bytes
 token (S9). A message larger than a bucket never fits.
 *Order* (G20): ``admit_peer`` before anything is parsed; ``peek`` before the signature, which takes
 nothing; ``charge`` after it, so that nobody spends another sender's tokens by claiming its key.
+*Groups* (P101): ``fits`` and ``charge_all`` ask each bucket once for the sum of many messages. They
+say yes only where each message in turn would get a yes, so after a no the caller asks for each.
 *Reputation*: 0.5 for a stranger, each event pulls it to 0.5 by 1 % and adds its impact, and time
 pulls it to 0.5 too (S8). Above 0.8 the sender's limit doubles, below 0.3 it halves.
 *Bounds*: ``keys_max`` buckets a layer. A bucket is dropped only when it is full again, and then
@@ -26,6 +28,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections import OrderedDict
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
@@ -175,17 +178,17 @@ class TokenBucket:
         self._messages = messages if messages < sizes[0] else sizes[0]  # noqa: FURB136
         self._bytes = size if size < sizes[1] else sizes[1]  # noqa: FURB136
 
-    def holds(self, size: int) -> bool:
-        """Return True when one message of ``size`` bytes fits both buckets."""
-        return self._messages >= 1 and self._bytes >= size
+    def holds(self, size: int, count: int = 1) -> bool:
+        """Return True when ``count`` messages of ``size`` bytes in all fit both buckets."""
+        return self._messages >= count and self._bytes >= size
 
     def short(self, size: int) -> tuple[float, float]:
         """Return the messages and the bytes that one message of ``size`` bytes lacks."""
         return max(0.0, 1 - self._messages), max(0.0, size - self._bytes)
 
-    def take(self, size: int) -> None:
-        """Take one message of ``size`` bytes, which `holds` has allowed."""
-        self._messages -= 1
+    def take(self, size: int, count: int = 1) -> None:
+        """Take what `holds` has allowed."""
+        self._messages -= count
         self._bytes -= size
 
     def give_back(self, size: int, sizes: tuple[float, float]) -> None:
@@ -211,6 +214,23 @@ def _wait_s(lacking: float, needed: float, holds: float, per_s: float) -> float:
     return lacking / per_s if needed <= holds and per_s > 0 else math.inf
 
 
+class _Claim:
+    """The sum of what several messages ask of one bucket."""
+
+    __slots__ = ("count", "rate", "scale", "size")
+
+    def __init__(self, rate: Rate, count: int = 0, size: int = 0) -> None:
+        self.rate = rate
+        self.scale = 1.0
+        self.count = count
+        self.size = size
+        """Bytes."""
+
+
+Weighed = tuple[bytes, bytes, int, Rate | None]
+"""A message as `RateLimiter.peek` takes it: namespace, sender, bytes, its policy's rate."""
+
+
 class _Table:
     """The buckets of one layer, oldest use first."""
 
@@ -227,6 +247,35 @@ class _Table:
             return sizes[0] >= 1 and sizes[1] >= size
         row[0].refill(rate, sizes, scale, now)
         return row[0].holds(size)
+
+    def holds_all(self, claims: dict[bytes, _Claim], now: float) -> bool:
+        """Whether each claim fits a bucket that its key has to itself, or would get."""
+        rows, factor = self._rows, self._config.burst_factor
+        room = self._config.keys_max - len(rows)
+        for key, claim in claims.items():
+            sizes = claim.rate.sizes(factor, claim.scale)
+            row = rows.get(key)
+            if row is None:
+                room -= 1
+                if room < 0 or sizes[0] < claim.count or sizes[1] < claim.size:
+                    return False
+            else:
+                row[0].refill(claim.rate, sizes, claim.scale, now)
+                if not row[0].holds(claim.size, claim.count):
+                    return False
+        return True
+
+    def take_all(self, claims: dict[bytes, _Claim], now: float) -> None:
+        """Take what `holds_all` has allowed."""
+        rows = self._rows
+        for key, claim in claims.items():
+            row = rows.pop(key, None)
+            if row is None:
+                bucket = TokenBucket(claim.rate.sizes(self._config.burst_factor, claim.scale), now)
+            else:
+                bucket = row[0]
+            bucket.take(claim.size, claim.count)
+            rows[key] = (bucket, claim.rate, claim.scale)
 
     def lack(
         self, key: bytes, rate: Rate, scale: float, size: int, now: float
@@ -321,6 +370,14 @@ class RateLimiter:
         table.take(peer, rate, 1.0, size, now)
         return True
 
+    def admit_all(self, peer: bytes, count: int, size: int, now: float) -> bool:
+        """Take ``count`` messages of ``size`` bytes in all from a peer's bucket, or none."""
+        claims = {peer: _Claim(self._config.peer, count, size)}
+        if not self._peers.holds_all(claims, now):
+            return False
+        self._peers.take_all(claims, now)
+        return True
+
     def give_back_peer(self, peer: bytes, size: int) -> None:
         """Return bytes that `admit_peer` took and nobody sent; the message stays counted."""
         self._peers.give_back(peer, self._config.peer, size)
@@ -363,6 +420,57 @@ class RateLimiter:
         for table, key, rate, scale in layers:
             table.take(key, rate, scale, size, now)
         return None
+
+    def fits(self, messages: Iterable[Weighed], now: float) -> bool:
+        """Return True when `charge_all` would take the messages; nothing is taken."""
+        return self._claims(messages, now) is not None
+
+    def charge_all(self, messages: Iterable[Weighed], now: float) -> bool:
+        """Take the messages from every layer and count them as accepted (S8); or take none."""
+        found = self._claims(messages, now)
+        if found is None:
+            return False
+        for table, claims in found.items():
+            table.take_all(claims, now)
+        for sender, claim in found[self._senders].items():
+            self.reputation.record(sender, IMPACT_ACCEPTED, now, claim.count)
+        return True
+
+    def _claims(
+        self, messages: Iterable[Weighed], now: float
+    ) -> dict[_Table, dict[bytes, _Claim]] | None:
+        """Return what the messages ask of each layer; None unless all of it fits."""
+        config = self._config
+        namespaces: dict[bytes, _Claim] = {}
+        senders: dict[bytes, _Claim] = {}
+        for namespace_id, sender, size, given in messages:
+            rate = given or config.namespace
+            shared = namespaces.get(namespace_id)
+            if shared is None:
+                shared = namespaces[namespace_id] = _Claim(rate)
+            elif shared.rate is not rate:  # two policies are in force
+                return None
+            own = senders.get(sender)
+            if own is None:
+                own = senders[sender] = _Claim(config.sender)
+                own.scale = self.reputation.scale(sender, now)
+            shared.count += 1
+            shared.size += size
+            own.count += 1
+            own.size += size
+        whole = _Claim(config.everything)
+        for shared in namespaces.values():
+            whole.count += shared.count
+            whole.size += shared.size
+        found = {
+            self._everything: {b"": whole},
+            self._namespaces: namespaces,
+            self._senders: senders,
+        }
+        for table, claims in found.items():
+            if not table.holds_all(claims, now):
+                return None
+        return found
 
     def shortfall(
         self,
@@ -422,11 +530,12 @@ class Reputation:
         halves = max(0.0, now - updated) / self._config.half_life_s
         return NEUTRAL + float(distance * 0.5**halves)
 
-    def record(self, sender: bytes, impact: float, now: float) -> float:
-        """Return the sender's reputation after an event; it stays between 0 and 1."""
-        distance = self.value(sender, now) - NEUTRAL
-        changed = NEUTRAL + distance * self._config.event_decay + impact
-        value = min(1.0, max(0.0, changed))
+    def record(self, sender: bytes, impact: float, now: float, count: int = 1) -> float:
+        """Return the sender's reputation after ``count`` such events; it stays from 0 to 1."""
+        value, decay = self.value(sender, now), self._config.event_decay
+        for _ in range(count):
+            value = NEUTRAL + (value - NEUTRAL) * decay + impact
+        value = min(1.0, max(0.0, value))
         if sender not in self._rows and len(self._rows) >= self._config.keys_max:
             oldest = islice(self._rows, _LOOK)
             del self._rows[min(oldest, key=lambda key: abs(self.value(key, now) - NEUTRAL))]

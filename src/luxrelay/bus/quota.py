@@ -30,6 +30,7 @@ Source: LP-6422 §4; decision S7.
 from __future__ import annotations
 
 import heapq
+from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
@@ -125,8 +126,10 @@ class QuotaLedger:
         self._config = config or LedgerConfig()
         self._accounts: dict[bytes, _Account] = {}
         self._ends: list[tuple[int, bytes]] = []
-        self._over: dict[bytes, int] = {}  # since when each is over, steady; the oldest first
-        self._flights: dict[bytes, _Reservation] = {}
+        self._over: OrderedDict[bytes, int] = (
+            OrderedDict()
+        )  # since when each is over, steady; the oldest first
+        self._flights: OrderedDict[bytes, _Reservation] = OrderedDict()
         self.forgotten_ms = -1
         """The latest end of an account that was forgotten, Unix milliseconds; -1 for none."""
 

@@ -17,7 +17,8 @@ right elsewhere; a validator takes the next one only and rejects the rest (H16, 
 *Deviations from the specification*: ±30 s holds for live messages only (H14), and so does the order
 of timestamps: history that goes back is taken and marked (H13); an unknown policy is ignored by
 relays, not rejected (H19).
-*What else to change when you change this*: the verdict table in docs/reference/verdicts.md.
+*What else to change when you change this*: `are_plain`, which says yes to the usual case without
+asking the rows; the verdict table in docs/reference/verdicts.md.
 
 Source: LP-6411 §3.2; decisions H14–H29, G20, G28, J6, J11 and the verdict table.
 """
@@ -61,9 +62,9 @@ class SlotRival(NamedTuple):
     """The senderPubKey field."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class ValidationContext:
-    """All that a verdict depends on besides the header."""
+    """All that a verdict depends on besides the header; a value, not frozen for its cost."""
 
     now_ms: int
     """The reference clock, Unix milliseconds; a validator gives the median of its peers'."""
@@ -540,6 +541,66 @@ def check_context(
         if rule.broken(header, context):
             return rule.verdict(header, context)
     return ACCEPTED
+
+
+def are_plain(headers: Iterable[MsgHeader], context: ValidationContext, *, live: bool) -> bool:
+    """Return True when no rule needs to be asked of these headers, but for rate and signature.
+
+    That is the usual case: free messages without sidecar under an open policy, in time and in
+    order. False says nothing; `check_context` names what is broken, if anything is.
+
+    Args:
+        headers: Of one context.
+        context: Theirs; ``over_limit`` is not asked.
+        live: Stands for `LIVE_RULES`, else for `SYNC_RULES`; either with `PROVEN_RULES`.
+
+    Source: P101.
+
+    """
+    if context.fees is not FREE_ONLY or context.duplicate or context.slot:
+        return False
+    last_ms = context.now_ms + context.tolerance_ms
+    first_ms = context.now_ms - context.tolerance_ms - (0 if live else context.ttl_ms)
+    first_seq, last_seq = 1, c.MAX_U64
+    if live:
+        first_ms = max(first_ms, context.predecessor_ms or 0)
+        first_seq, last_seq = context.finalized_seq + 1, context.contiguous_seq + context.ahead_max
+    asked = None
+    for header in headers:
+        if not (first_ms <= header.timestamp <= last_ms and first_seq <= header.seq <= last_seq):
+            return False
+        origin = (
+            header.namespace_id, header.sender_pub_key, header.policy_hash, header.flags,
+            header.fee_proof,
+        )  # fmt: skip
+        if origin != asked and not _has_plain_origin(header, context):
+            return False
+        asked = origin
+    return True
+
+
+def _has_plain_origin(header: MsgHeader, context: ValidationContext) -> bool:
+    """Whether namespace, sender, policy, flags and fee are those of a plain header."""
+    key, policy = header.sender_pub_key, _policy(header, context)
+    return (
+        header.policy_hash in context.policy_hashes
+        and header.fee_proof == c.FEE_NONE
+        and not header.flags & (c.FLAG_KZG_COMMITMENT | c.FLAG_TFHE_SIDECAR)
+        and key[0] in context.schemes
+        and (
+            header.namespace_id == context.parent
+            or header.namespace_id == lane(context.parent, key)
+        )
+        and (
+            policy is None
+            or (
+                policy.writers_mode is WritersMode.OPEN
+                and policy.prepaid_issuers is None
+                and allowed_scheme(policy, key)
+                and sidecar_fits(policy, header)
+            )
+        )
+    )
 
 
 def validate(

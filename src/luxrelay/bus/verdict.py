@@ -7,7 +7,7 @@ Source: decisions G19 and the verdict table; S11, J10, P56, P65.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, Self
 
@@ -102,11 +102,12 @@ class Verdict:
     """For people: what was wrong, with the section that says so."""
     retry_after_ms: int = 0
     """Milliseconds after which the same message may be taken; 0 when time alone changes nothing."""
+    accepted: bool = field(init=False, repr=False, compare=False)
+    """True when the message may be stored and forwarded; no property, for every stage asks."""
 
-    @property
-    def accepted(self) -> bool:
-        """True when the message may be stored and forwarded."""
-        return self.kind is VerdictKind.ACCEPT
+    def __post_init__(self) -> None:
+        """Derive `accepted`."""
+        object.__setattr__(self, "accepted", self.kind is VerdictKind.ACCEPT)
 
 
 ACCEPTED: Final = Verdict(VerdictKind.ACCEPT)
@@ -123,6 +124,8 @@ def reject(code: Code, reason: str) -> Verdict:
     return Verdict(VerdictKind.REJECT, code, reason)
 
 
+_KIND_NAMES: Final = {int(kind): kind.name.lower() for kind in VerdictKind}
+_KINDS: Final = {kind.name.lower(): kind for kind in VerdictKind}
 _CODE_NAMES: Final = {int(code): code.name.lower() for code in Code}
 
 
@@ -164,7 +167,7 @@ class Receipt:
     def to_json(self) -> dict[str, Any]:
         """Return it as JSON, with the names of verdict and code; a newer node's code has none."""
         return {
-            "verdict": VerdictKind(self.verdict).name.lower(),
+            "verdict": _KIND_NAMES[self.verdict],
             "code": int(self.code),
             "codeName": _CODE_NAMES.get(self.code, ""),
             "reason": self.reason,
@@ -183,7 +186,7 @@ class Receipt:
     def of(cls, value: Mapping[str, Any]) -> Self:
         """Return the receipt of a JSON object; raises what a wrong form raises."""
         return cls(
-            verdict=VerdictKind[str(value["verdict"]).upper()],
+            verdict=_KINDS[str(value["verdict"]).lower()],
             code=int(value["code"]),
             reason=str(value["reason"]),
             stored=value["stored"] is True,
@@ -203,4 +206,4 @@ def _hex(value: bytes) -> str | None:
 
 
 def _bytes(value: object) -> bytes:
-    return from_hex(str(value or ""))
+    return from_hex(str(value)) if value else b""

@@ -14,6 +14,7 @@ Source: SDS (incoming buffer, sweep); decision C6.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -66,12 +67,12 @@ class Incoming:
         self._journal = journal
         self._waiting: dict[str, WaitingMessage] = {}
         self._dependents: dict[str, set[str]] = {}
-        self._missing: dict[str, Missing] = {}
+        self._missing: OrderedDict[str, Missing] = OrderedDict()
         self._fetches = Schedule()
         self._fetching: set[str] = set()
         self._size = 0
-        self._recent: dict[str, None] = {}
-        self.lost: dict[str, None] = {}
+        self._recent: OrderedDict[str, None] = OrderedDict()
+        self.lost: OrderedDict[str, None] = OrderedDict()
         """Ids nobody waits for any more."""
         self._overlooked = False
 
@@ -261,7 +262,7 @@ class Incoming:
         """Count the time that each was missing before a restart."""
         for name, missing in self._missing.items():
             missing.since -= waited_s(name.encode())
-        self._missing = dict(sorted(self._missing.items(), key=lambda each: each[1].since))
+        self._missing = OrderedDict(sorted(self._missing.items(), key=lambda each: each[1].since))
 
     def restore_lost(self, rows: Iterable[Row]) -> None:
         """Have the lost ids that were kept; other rows are not looked at."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import OrderedDict
 from typing import Final
 
 from luxrelay.channel.params import SdsConfig
@@ -32,7 +33,7 @@ class InstanceCheck:
 
     def __init__(self, config: SdsConfig) -> None:
         self._config = config
-        self._nonces: dict[str, None] = {}
+        self._nonces: OrderedDict[str, None] = OrderedDict()
         self._response = ""
         self._quiet_until = -math.inf
 

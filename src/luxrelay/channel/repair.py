@@ -22,6 +22,7 @@ Source: SDS-R.
 from __future__ import annotations
 
 import hashlib
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
 from luxrelay.channel.params import RepairConfig
@@ -68,7 +69,7 @@ class Repair:
         self._missing: dict[str, HistoryEntry] = {}
         self._requests = Schedule()
         self._answers = Schedule()
-        self._answered: dict[str, float] = {}
+        self._answered: OrderedDict[str, float] = OrderedDict()
         self.evicted = 0
         """Missing messages and requests that gave way to others."""
         self.short = False

@@ -13,6 +13,7 @@ Source: reliable-channel-api (ReliableSendId); decision C2.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -82,7 +83,7 @@ class Requests:
         self._segments: dict[str, _Segment] = {}
         self._open: dict[ReliableSendId, dict[str, _Segment]] = {}
         self._names: dict[ReliableSendId, dict[str, int]] = {}
-        self._ended: dict[ReliableSendId, tuple[SegmentRequest, ...]] = {}
+        self._ended: OrderedDict[ReliableSendId, tuple[SegmentRequest, ...]] = OrderedDict()
         self._remembered = 0
 
     def __len__(self) -> int:

@@ -38,6 +38,7 @@ Source: SDS; SDS (Lamport clock); docs/explanation/channel.md; decisions C5, C6,
 from __future__ import annotations
 
 import heapq
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from luxrelay.channel.actions import (
@@ -142,7 +143,7 @@ class Sds:
         self._rng = rng
         self._clock = LamportClock(config, journal, now_ms)
         self._instances = InstanceCheck(config)
-        self._stale: dict[str, None] = {}
+        self._stale: OrderedDict[str, None] = OrderedDict()
         self._bloom = (
             RollingBloom(config.bloom_capacity, config.bloom_error_rate)
             if config.bloom_capacity

@@ -33,6 +33,7 @@ Source: segmentation specification, revisions B and C; decision C4.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
@@ -121,8 +122,8 @@ class Reassembly:
     def __init__(self, config: SegmentationConfig, journal: Journal) -> None:
         self._config = config
         self._journal = journal
-        self._sets: dict[bytes, _Set] = {}
-        self._marks: dict[bytes, int] = {}
+        self._sets: OrderedDict[bytes, _Set] = OrderedDict()
+        self._marks: OrderedDict[bytes, int] = OrderedDict()
         self._size = 0
         self.stats = SegmentationStats()
 

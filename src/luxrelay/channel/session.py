@@ -32,6 +32,7 @@ Source: reliable-channel-api; decisions C1, C2, C6, C7.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import chain
@@ -169,7 +170,7 @@ class ChannelSession:
         self._announcer = Announcer(config, self._journal)
         self._last_seen_ms = 0
         self._unflushed: int | None = None
-        self._echoes: dict[int, None] = {}
+        self._echoes: OrderedDict[int, None] = OrderedDict()
         self._actions: list[SessionAction] = []
         self.stats = SessionStats()
 

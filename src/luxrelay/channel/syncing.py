@@ -15,6 +15,7 @@ Source: SDS (sync messages).
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
@@ -41,7 +42,7 @@ class SyncPlan:
         self._config = config
         self._log = log
         self._rng = rng
-        self._to_acknowledge: dict[str, None] = {}
+        self._to_acknowledge: OrderedDict[str, None] = OrderedDict()
         self._acknowledge_at: float | None = None
         self._answer_at = math.inf
         self._idle_s = config.sync_interval_ms / 1000

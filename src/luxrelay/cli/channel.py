@@ -15,6 +15,7 @@ import hashlib
 import json
 import os
 import sys
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -462,7 +463,7 @@ class _Files:
     def __init__(self, folder: Path | None, *, open_max: int = 16) -> None:
         self._folder = folder
         self._open_max = open_max
-        self._open: dict[tuple[str, str], set[int]] = {}
+        self._open: OrderedDict[tuple[str, str], set[int]] = OrderedDict()
 
     def take(self, sender: str, message: bytes) -> str:
         """Keep a part; return what to tell once a file is whole, else nothing."""

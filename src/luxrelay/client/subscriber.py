@@ -15,7 +15,7 @@ Source: docs/how-to/errors-and-retries.md; P48, P74; user-01.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
@@ -163,7 +163,7 @@ class AsyncSubscriber(TopicUser):
         self._checkpoints: Checkpoints = {}
         self._file_name = str(position or "")
         self._gaps = ToldGaps()
-        self._late: dict[ContentId, None] = {}
+        self._late: OrderedDict[ContentId, None] = OrderedDict()
         self._queue: deque[Event] = deque()
         self._in_hand: Message | None = None
         self._unsaved = 0

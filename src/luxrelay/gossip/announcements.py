@@ -63,6 +63,8 @@ INLINE_BLOB_MAX: Final = 48 * 1024
 _U16: Final = Struct(">H")
 _U32: Final = Struct(">I")
 _U64: Final = Struct(">Q")
+_BEHIND_HEADER: Final = Struct(">H38sQH64s")
+"""Peer id, time and signature, as every relay with an Ed25519 identity writes them (G7, G8)."""
 
 
 @dataclass(slots=True, kw_only=True, unsafe_hash=True)
@@ -119,10 +121,16 @@ class HeaderAnnouncement:
             GossipArgumentError: a field is beyond its limit.
 
         """
-        _check("header", len(self.header_bytes), FIXED_BYTES, MAX_HEADER_BYTES)
-        _check("source", len(self.source), 1, PEER_ID_MAX)
-        _check("timestamp_ms", self.timestamp_ms, 0, MAX_U64)
-        _check("signature", len(self.signature), 0, SIGNATURE_MAX)
+        if not (
+            FIXED_BYTES <= len(self.header_bytes) <= MAX_HEADER_BYTES
+            and 1 <= len(self.source) <= PEER_ID_MAX
+            and 0 <= self.timestamp_ms <= MAX_U64
+            and len(self.signature) <= SIGNATURE_MAX
+        ):  # which one is looked for only now: every published message is here
+            _check("header", len(self.header_bytes), FIXED_BYTES, MAX_HEADER_BYTES)
+            _check("source", len(self.source), 1, PEER_ID_MAX)
+            _check("timestamp_ms", self.timestamp_ms, 0, MAX_U64)
+            _check("signature", len(self.signature), 0, SIGNATURE_MAX)
         return b"".join(
             (
                 _U16.pack(len(self.header_bytes)),
@@ -143,6 +151,9 @@ class HeaderAnnouncement:
             EnvelopeError: the bytes are not exactly one announcement within the limits.
 
         """
+        usual = _usual_announcement(data)
+        if usual is not None and usual[1] == len(data):
+            return usual[0]
         reader = _reader_of(data)
         announcement = _read_announcement(reader)
         reader.end()
@@ -168,6 +179,11 @@ def decode_header_with_blob(
         EnvelopeError: the bytes are not exactly that, or the blob is longer than ``blob_max``.
 
     """
+    if (usual := _usual_announcement(payload)) is not None:
+        announcement, end = usual
+        size = len(payload) - end - _U32.size
+        if 0 <= size <= blob_max and _U32.unpack_from(payload, end)[0] == size:
+            return announcement, payload[end + _U32.size :]
     reader = _reader_of(payload)
     announcement = _read_announcement(reader)
     blob = reader.take(reader.u32("blobLen"), "blob", 0, blob_max)
@@ -309,6 +325,26 @@ class BlockAnnouncement:
 
 def _reader_of(payload: bytes) -> ByteReader:
     return ByteReader(payload, EnvelopeError, "payload")
+
+
+def _usual_announcement(payload: bytes) -> tuple[HeaderAnnouncement, int] | None:
+    """Return an announcement of an Ed25519 peer and where it ends; None leaves it to the reader."""
+    header_len = int.from_bytes(payload[:2])
+    end = 2 + header_len + _BEHIND_HEADER.size
+    if end > len(payload) or not FIXED_BYTES <= header_len <= MAX_HEADER_BYTES:
+        return None
+    source_len, source, timestamp_ms, signature_len, signature = _BEHIND_HEADER.unpack_from(
+        payload, 2 + header_len
+    )
+    if source_len != len(source) or signature_len != len(signature):
+        return None
+    announcement = HeaderAnnouncement(
+        header_bytes=payload[2 : 2 + header_len],
+        source=source,
+        timestamp_ms=timestamp_ms,
+        signature=signature,
+    )
+    return announcement, end
 
 
 def _read_announcement(reader: ByteReader) -> HeaderAnnouncement:

@@ -348,6 +348,13 @@ class RelayMessage:
             topic = self.topic.encode("ascii")
         except UnicodeEncodeError:
             raise GossipArgumentError("the topic is not ASCII", where="RelayMessage") from None
+        if (
+            self.version == VERSION
+            and 1 <= len(topic) <= TOPIC_MAX
+            and len(self.payload) <= PAYLOAD_MAX
+            and len(self.signature) <= SIGNATURE_MAX
+        ):
+            return topic
         for name, value, low, high in (
             ("version", self.version, VERSION, VERSION),
             ("topic", len(topic), 1, TOPIC_MAX),

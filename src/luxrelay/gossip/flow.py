@@ -232,6 +232,14 @@ class Flow:
                 count += 1
         return count
 
+    def needs_global(self, topic: str) -> bool:
+        """Return False when all who follow ``headers/global`` take a header by ``topic`` (G34)."""
+        name = self._headers_of(topic)
+        # A copy, because other threads ask. Without followers it is kept for the first to come.
+        followers = list(self._peers.subscribers(name).values())
+        covered = followers and all(state.has_beside(topic) for state in followers)
+        return not (covered and topic in self._mesh.topics)
+
     def malformed(self, state: PeerState, count: int = 1, topic: str = UNREADABLE) -> None:
         """Count frames or messages that could not be read."""
         self._stats.malformed += count

@@ -37,6 +37,7 @@ Source: LP-6420 §1.2, §4.1, §5.3; decisions G13, G14, G16, G21, G26; gossipsu
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Mapping
 from statistics import median
 from typing import TYPE_CHECKING
@@ -61,7 +62,7 @@ class Backoffs:
 
     def __init__(self, entries_max: int) -> None:
         self._entries_max = entries_max
-        self._entries: dict[tuple[str, PeerId], float] = {}
+        self._entries: OrderedDict[tuple[str, PeerId], float] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._entries)

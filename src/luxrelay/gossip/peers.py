@@ -7,6 +7,7 @@ Source: LP-6420 §1, §8; decisions G5, G21, G25; LP-6420 §4.2; 20-58.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import inf
@@ -320,7 +321,7 @@ class PeerState:
         """How long it takes for what it is asked, smoothed, seconds."""
         self.took_at = -inf
         """When it delivered last what it was asked for."""
-        self.declined: dict[bytes, int] = {}
+        self.declined: OrderedDict[bytes, int] = OrderedDict()
         """Ids it does not want, each with the heartbeat in which it said so; the oldest first."""
         self.takes_lazy_push = False
         """It said that it asks for large messages that are forwarded as their id (G42)."""

@@ -476,6 +476,13 @@ class GossipRouter:
         self._start(now)
         return self._flow.publish(fold_topic(topic) or parse_topic(topic).name, data, now)
 
+    def needs_global(self, topic: str) -> bool:
+        """Return whether a header of ours on a namespace's topic is needed on ``headers/global``.
+
+        Any thread may call it. Source: G34.
+        """
+        return self._flow.needs_global(topic)
+
     def validated(self, token: int, kind: VerdictKind, now: float) -> None:
         """Let the verdict on a `Validate` have its effect; an unknown token is counted only."""
         self._start(now)

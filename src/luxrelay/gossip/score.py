@@ -32,6 +32,7 @@ Source: LP-6420 §5; decisions G16, G17, G18, G19 and the table of score default
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
@@ -167,9 +168,11 @@ class Scores:
         self._topics_max = topics_max
         self._live: dict[PeerId, PeerLedger] = {}
         # When it was kept, until when, and what; in order of age.
-        self._kept: dict[PeerId, tuple[float, float, PeerLedger]] = {}
+        self._kept: OrderedDict[PeerId, tuple[float, float, PeerLedger]] = OrderedDict()
         self._at_address: dict[str, int] = {}
-        self._window: dict[EnvelopeDigest, tuple[float, tuple[str, ...], set[PeerId]]] = {}
+        self._window: OrderedDict[EnvelopeDigest, tuple[float, tuple[str, ...], set[PeerId]]] = (
+            OrderedDict()
+        )
         self._decayed_at: float | None = None
 
     def __len__(self) -> int:

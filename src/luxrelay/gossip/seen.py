@@ -61,7 +61,8 @@ class SeenSet:
         self._entries_max = entries_max
         self._digests_max = digests_max
         # Flat tuples of numbers and bytes: the garbage collector does not have to visit them.
-        self._slots: dict[Slot, tuple[float, tuple[EnvelopeDigest, ...]]] = {}
+        # Ordered, since a plain dict finds its oldest entry by walking over all it has deleted.
+        self._slots: OrderedDict[Slot, tuple[float, tuple[EnvelopeDigest, ...]]] = OrderedDict()
         self._digests: dict[EnvelopeDigest, Slot] = {}
 
     def __len__(self) -> int:
@@ -135,7 +136,7 @@ class OnceSet:
     def __init__(self, *, ttl_s: float, entries_max: int) -> None:
         self._ttl_s = ttl_s
         self._entries_max = entries_max
-        self._entries: dict[MessageId, float] = {}
+        self._entries: OrderedDict[MessageId, float] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -173,7 +174,7 @@ class FailureCache:
 
     def __init__(self, *, entries_max: int) -> None:
         self._entries_max = entries_max
-        self._entries: dict[EnvelopeDigest, tuple[float, VerdictKind]] = {}
+        self._entries: OrderedDict[EnvelopeDigest, tuple[float, VerdictKind]] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._entries)

@@ -23,6 +23,7 @@ Source: LP-6420 §1.2; decisions G21, G40.
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final
@@ -78,7 +79,7 @@ class AddressNews:
         self._kept = frozenset(kept)
         self._greeted = greeted
         self._follow = follow
-        self._numbers: dict[PeerId, int] = {}
+        self._numbers: OrderedDict[PeerId, int] = OrderedDict()
         self._told_at: dict[PeerId, float] = {}
         self._brought: dict[PeerId, int] = {}
         self._until = 0.0

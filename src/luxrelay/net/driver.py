@@ -501,6 +501,10 @@ class GossipDriver:
         """How many messages gossip has brought so far; any thread may call it."""
         return self._router.accepted()
 
+    def needs_global(self, topic: str) -> bool:
+        """As `GossipRouter.needs_global`; any thread may call it."""
+        return self._router.needs_global(topic)
+
     def objection(self) -> str:
         """Why the last peer of another network or version was none of ours; empty without one."""
         return self._greeter.objection

@@ -21,6 +21,7 @@ Source: LP-6420 §1.2; decisions G21; requirement 20-04.
 from __future__ import annotations
 
 import hashlib
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from importlib import import_module
@@ -110,7 +111,7 @@ class PeerFinder:
         self._config = config
         self._rng = rng
         self._connector = connector
-        self._known: dict[PeerId, tuple[int, bytes]] = {}
+        self._known: OrderedDict[PeerId, tuple[int, bytes]] = OrderedDict()
         if config.dht:
             import_module("libp2p.kad_dht")  # seconds: now, not while messages wait
         rate = Rate(config.dht_requests_per_s)

@@ -39,6 +39,7 @@ import math
 import os
 import socket
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -420,7 +421,7 @@ class RelayHost:
 
     def _begin_records(self) -> None:
         self.addresses: tuple[str, ...] = ()
-        self._lost: dict[PeerId, str] = {}
+        self._lost: OrderedDict[PeerId, str] = OrderedDict()
         self._number, self._record = 0, b""
         self._sealed: list[str] = []
         self._locals: set[str] = set()

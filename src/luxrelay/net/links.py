@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -284,8 +285,8 @@ class PeerLog:
     ) -> None:
         self._clock = clock
         self._log = log or _write
-        self._lost_at: dict[PeerId, float] = {}
-        self._said: dict[tuple[str, PeerId], tuple[float, int]] = {}
+        self._lost_at: OrderedDict[PeerId, float] = OrderedDict()
+        self._said: OrderedDict[tuple[str, PeerId], tuple[float, int]] = OrderedDict()
         self._minute, self._lines = float("-inf"), 0
 
     def met(self, link: Link) -> None:

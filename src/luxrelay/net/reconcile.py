@@ -21,6 +21,7 @@ Implications".
 from __future__ import annotations
 
 import time
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, fields, replace
@@ -145,7 +146,7 @@ class ReconcileStreams:
         self._host = host
         self._servicer = servicer
         self._config = config or ReconcileStreamConfig()
-        self._places: dict[int, _Place] = {}
+        self._places: OrderedDict[int, _Place] = OrderedDict()
         """Streams that are answered, the oldest first."""
         self._number = 0
         self._limits = ConnectionLimits(

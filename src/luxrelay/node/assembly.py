@@ -188,6 +188,7 @@ def assemble(
     )
     doors.gate = _start_gate(config, store)
     driver = spread.driver = _driver(config, net_config, host, doors, rng=rng, clocks=clocks)
+    blobs.topics.needed = driver.needs_global
     carried.told = _follower(config, driver, policies, blobs.news.tell)
     blame = GossipBlame(driver.app_score, steady_ms)
     followed = StoreFollowing(store, feed, wall_ms, in_order=judge.in_order, carries=carried.asked)

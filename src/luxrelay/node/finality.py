@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -52,7 +53,7 @@ class FinalityFile:
         self._lock = threading.Lock()
         self._seen: tuple[int, int, int] | None = None
         self._taken = 0
-        self._waiting: dict[tuple[NamespaceId, int, bytes], FinalityRow] = {}
+        self._waiting: OrderedDict[tuple[NamespaceId, int, bytes], FinalityRow] = OrderedDict()
         self._waiting_max = waiting_max
         self.applied = 0
         """Statements taken over."""
@@ -82,7 +83,7 @@ class FinalityFile:
         rows = list(self._waiting.values())
         if rows:
             heads = {row.namespace_id: self.finalized_seq(row.namespace_id) for row in rows}
-            self._waiting = {row[:3]: row for row in apply(rows, heads)}
+            self._waiting = OrderedDict((row[:3], row) for row in apply(rows, heads))
         return len(self._waiting)
 
     def refresh(self, *, starting: bool = False) -> int:

@@ -35,7 +35,7 @@ import logging
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -53,7 +53,6 @@ from luxrelay.bus import (
     SigningKey,
     Verdict,
     VerdictKind,
-    message_id,
 )
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS, NAMESPACE_BYTES
 from luxrelay.bus.semantics import LIVE_RULES, SYNC_RULES, ContextRule
@@ -142,6 +141,21 @@ class ReceiptBook:
                 self._shown.pop(digest, None)
                 self._traces.pop(digest, None)
             return self._standing(receipt)
+
+    @contextmanager
+    def expecting(self, digests: Mapping[bytes, bytes]) -> Iterator[None]:
+        """Count who shows messages that are noted inside; ``digests`` are by message id."""
+        with self._lock:
+            self._by_slot.update(digests)
+        try:
+            yield
+        finally:
+            with self._lock:
+                for name, digest in digests.items():
+                    if digest not in self._receipts:
+                        self._shown.pop(digest, None)
+                        if self._by_slot.get(name) == digest:
+                            del self._by_slot[name]
 
     def trace(self, digest: bytes) -> MessageTrace | None:
         """Return what finds a message in the store; None for one that is not remembered."""
@@ -359,6 +373,9 @@ class FirstStays:
         return final
 
 
+_LOST: Final = frozenset({Code.CONTENTION, Code.SEQUENCE_GAP})
+"""Codes after which a publisher is told the sequence that is free."""
+_STORED: Final = Fate.STORED.value
 _COMPLAIN_MS: Final = 60_000
 """Time between two log lines about a disk that refuses writes, milliseconds."""
 
@@ -477,17 +494,29 @@ class Doors:
 
     def gossip(self, batch: Sequence[Validate]) -> list[VerdictKind]:
         """Return the verdict kinds on a batch from peers; accepted ones are durable."""
-        found = [self._arrived(item) for item in batch]
+        admitted = self._admitted(batch)
+        found = [self._arrived(item, paid=item.peer in admitted) for item in batch]
         verdicts = self._copies.judged(found, [item.topic for item in batch])
         now_ms = self._clock_ms()
+        stamps: dict[bytes, int] = {}
+        counted: dict[bool, list[Verdict]] = {True: [], False: []}
+        ages_ms = []
         for item, entry, verdict in zip(batch, found, verdicts, strict=True):
-            around = entry.announcement if isinstance(entry, Candidate) else None
-            if around is not None and around.source == item.peer:
-                self._announced(item.peer, around.timestamp_ms)
-            self.counts.add("claims" if item.message.type in CLAIMS else "gossip", verdict)
-            self.refused.add(item.peer, verdict)
-            if verdict.code is Code.OK and isinstance(entry, Candidate):
-                self.latency.observe(now_ms - entry.header.timestamp)
+            counted[item.message.type in CLAIMS].append(verdict)
+            if not verdict.accepted:
+                self.refused.add(item.peer, verdict)
+            if isinstance(entry, Candidate):
+                around = entry.announcement
+                if around is not None and around.source == item.peer:
+                    # The latest has waited least, so it tells the peer's clock best.
+                    stamps[item.peer] = max(around.timestamp_ms, stamps.get(item.peer, 0))
+                if verdict.code is Code.OK:
+                    ages_ms.append(now_ms - entry.header.timestamp)
+        for peer, stamp_ms in stamps.items():
+            self._announced(peer, stamp_ms)
+        self.counts.add_all("claims", counted[True])
+        self.counts.add_all("gossip", counted[False])
+        self.latency.observe_all(ages_ms)
         return [verdict.kind for verdict in verdicts]
 
     def publish(self, items: Sequence[PublishItem]) -> list[PublishReceipt]:
@@ -500,7 +529,8 @@ class Doors:
         """
         found = [self._published(item) for item in items]
         if not (self.gate.passed or (early := self.gate.hold()).accepted):
-            return [self._put_off(entry, early) for entry in found]
+            put_off = [entry if isinstance(entry, Verdict) else early for entry in found]
+            return self._answers(found, put_off, ())
         candidates = [entry for entry in found if isinstance(entry, Candidate)]
         judged = iter(self._pass("publish", candidates, LIVE_RULES))
         verdicts = [entry if isinstance(entry, Verdict) else next(judged) for entry in found]
@@ -509,28 +539,33 @@ class Doors:
             for entry, verdict in zip(found, verdicts, strict=True)
             if verdict.accepted and isinstance(entry, Candidate)
         ]
-        for candidate in fresh:  # before it is spread: a peer may show it at once
-            self.book.note(self._receipt(candidate, ACCEPTED, 0))
         if self._demanded is not None:
             self._demand(fresh, self._demanded)
-        peers = iter(self._announce(fresh))
-        return [
-            self._answer(entry, verdict, next(peers) if verdict.accepted else 0)
-            for entry, verdict in zip(found, verdicts, strict=True)
-        ]
+        names = [candidate.header.message_id for candidate in fresh]
+        digests = [candidate.header.digest for candidate in fresh]
+        # Before they are spread: a peer may show them at once.
+        with self.book.expecting(dict(zip(names, digests, strict=True))):
+            return self._answers(found, verdicts, zip(names, self._announce(fresh), strict=True))
 
-    def _answer(self, entry: Candidate | Verdict, verdict: Verdict, sent: int) -> PublishReceipt:
-        """Return a receipt, counted and remembered."""
-        self.counts.add("publish", verdict)
-        trace = (
-            MessageTrace.of(entry.header, self._clock_ms())
-            if isinstance(entry, Candidate)
-            else None
-        )
-        return self.book.note(self._receipt(entry, verdict, sent), trace)
-
-    def _put_off(self, entry: Candidate | Verdict, early: Verdict) -> PublishReceipt:
-        return self._answer(entry, entry if isinstance(entry, Verdict) else early, 0)
+    def _answers(
+        self,
+        found: Sequence[Candidate | Verdict],
+        verdicts: Sequence[Verdict],
+        spread: Iterable[tuple[bytes, int]],
+    ) -> list[PublishReceipt]:
+        """Return receipts, counted and remembered; ``spread`` has id and peers of the accepted."""
+        self.counts.add_all("publish", verdicts)
+        now_ms, accepted, receipts = self._clock_ms(), iter(spread), []
+        for entry, verdict in zip(found, verdicts, strict=True):
+            if isinstance(entry, Verdict):
+                kind, code, reason = verdict.kind, verdict.code, verdict.reason
+                receipts.append(PublishReceipt(verdict=kind, code=code, reason=reason))
+                continue
+            header = entry.header
+            name, sent = next(accepted) if verdict.accepted else (header.message_id, 0)
+            receipt = self._receipt(header, verdict, name, sent)
+            receipts.append(self.book.note(receipt, MessageTrace.of(header, now_ms)))
+        return receipts
 
     def receipts(self, digests: Sequence[bytes]) -> list[PublishReceipt]:
         """Return what has become of published messages, as the store has it now (P56).
@@ -594,9 +629,18 @@ class Doors:
         """
         return self._fault
 
-    def _arrived(self, item: Validate) -> Candidate | Verdict:
+    def _admitted(self, batch: Sequence[Validate]) -> set[bytes]:
+        """Return the peers whose rates have taken all that they brought at once (G20, P101)."""
+        brought: dict[bytes, list[int]] = {}
+        for item in batch:
+            sums = brought.get(item.peer) or brought.setdefault(item.peer, [0, 0])
+            sums[0] += keys_of(item.message)
+            sums[1] += len(item.data)
+        return {peer for peer, sums in brought.items() if self._judge.admit_all(peer, *sums)}
+
+    def _arrived(self, item: Validate, *, paid: bool) -> Candidate | Verdict:
         size = len(item.data)
-        for _ in range(keys_of(item.message)):
+        for _ in () if paid else range(keys_of(item.message)):
             admitted = self._judge.admit(item.peer, size)
             if not admitted.accepted:
                 return admitted
@@ -731,7 +775,8 @@ class Doors:
     def _announce(self, candidates: Sequence[Candidate]) -> list[int]:
         """Spread what was published; return to how many peers of its namespace each went."""
         own, others = [], []
-        now_ms = self._clock_ms()
+        now_ms, globals_ = self._clock_ms(), self._globals
+        needed: dict[str, bool] = {}
         for candidate in candidates:
             header_bytes, blob = candidate.header.encode(), candidate.blob or b""
             announcement = HeaderAnnouncement.signed(
@@ -746,17 +791,16 @@ class Doors:
                 else announcement.encode(),
             )
             own.append((message.topic, message.encode()))
-            if self._globals is not None and self._globals.announces:
-                others += self._globals.announcements(candidate, message, now_ms=now_ms)
+            if globals_ is not None and globals_.announces:
+                if (need := needed.get(message.topic)) is None:
+                    need = needed[message.topic] = globals_.needed(message.topic)
+                others += globals_.announcements(candidate, message, now_ms=now_ms, needed=need)
         return self._spread([*own, *others])[: len(own)]
 
     def _receipt(
-        self, entry: Candidate | Verdict, verdict: Verdict, peers_sent: int
+        self, header: MsgHeader, verdict: Verdict, name: bytes, peers_sent: int
     ) -> PublishReceipt:
-        if isinstance(entry, Verdict):
-            return PublishReceipt(verdict=verdict.kind, code=verdict.code, reason=verdict.reason)
-        header = entry.header
-        lost = verdict.code in {Code.CONTENTION, Code.SEQUENCE_GAP}
+        lost = verdict.code in _LOST
         expected = self._store.head(header.namespace_id).latest_seq + 1 if lost else 0
         # Publishing again after a long time meets another rule first, and is still safe.
         stored = verdict.accepted or verdict.code is Code.DUPLICATE or self._holds(header)
@@ -768,9 +812,9 @@ class Doors:
             code=verdict.code,
             reason=self._told_reason(header, verdict),
             stored=stored,
-            fate=Fate.STORED.value if stored else "",
+            fate=_STORED if stored else "",
             peers_sent=peers_sent,
-            message_id=message_id(header.namespace_id, header.seq),
+            message_id=name,
             expected_seq=expected,
             digest=header.digest,
             retry_after_ms=verdict.retry_after_ms,

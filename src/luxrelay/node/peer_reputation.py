@@ -8,6 +8,7 @@ Source: 21-27, 21-28; decision P26.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
@@ -41,7 +42,7 @@ class PeerStanding:
 
     def __init__(self) -> None:
         """Start without a penalty."""
-        self._penalties: dict[str, tuple[float, int]] = {}
+        self._penalties: OrderedDict[str, tuple[float, int]] = OrderedDict()
 
     def note(self, report: PeerReport, now_ms: int, cause: Cause = Cause.ANSWER_FORGED) -> float:
         """Take in what a peer did; return what that added.

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -28,6 +28,7 @@ from luxrelay.bus.limits import (
     LimitConfig,
     Rate,
     RateLimiter,
+    Weighed,
 )
 from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.verdict import ignore
@@ -67,6 +68,21 @@ class NodeRates:
             if not admitted:
                 self._refused[Layer.PEER.value] += 1
         return admitted
+
+    def admit_all(self, peer: bytes, count: int, size: int) -> bool:
+        """Take so many messages of ``size`` bytes in all; after False, `admit` decides each."""
+        with self._lock:
+            return self._limiter.admit_all(peer, count, size, self._clock())
+
+    def fits(self, messages: Sequence[Weighed]) -> bool:
+        """Return True when none is `over`, for all fit together; nothing is taken."""
+        with self._lock:
+            return self._limiter.fits(messages, self._clock())
+
+    def charge_all(self, messages: Sequence[Weighed]) -> bool:
+        """Take and `record` proven messages; after False nothing is, and `charge` decides each."""
+        with self._lock:
+            return self._limiter.charge_all(messages, self._clock())
 
     def peer_answer(self, peer: bytes, size: int) -> Verdict:
         """Return why `admit` refused: how much the peer may send, and when again."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import random
+from collections import OrderedDict
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -133,7 +134,7 @@ class TrafficJudge:
 
     def __init__(self, known_max: int = 65_536) -> None:
         self._known_max = known_max
-        self._known: dict[bytes, tuple[VerdictKind, NamespaceId, int]] = {}
+        self._known: OrderedDict[bytes, tuple[VerdictKind, NamespaceId, int]] = OrderedDict()
 
     def verdict(self, data: bytes) -> VerdictKind:
         """Return the verdict on the bytes of an envelope."""

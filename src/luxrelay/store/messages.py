@@ -84,9 +84,11 @@ class MessageTrace(NamedTuple):
         return cls(*slot, header.content_id, header.sender_pub_key, header.timestamp, received_at)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class IncomingMessage:
     """A validated message; the store checks forms and lengths, neither signature nor hash.
+
+    A value: nobody changes one. Not frozen, for its cost.
 
     Raises:
         StoreArgumentError: a field is out of range.

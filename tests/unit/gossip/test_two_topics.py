@@ -171,3 +171,25 @@ def test_a_header_on_the_namespace_s_topic_counts_on_both() -> None:
         return desk.router._peers.get(peer).ledger.topics[GLOBAL].mesh  # type: ignore[union-attr]
 
     assert (mesh(one), mesh(two)) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("both", "alone", "plain", "needed"),
+    [
+        ([0, 1, 2], [], [], False),
+        ([0, 1], [2], [], True),
+        ([0, 1, 2], [], [2], True),
+        ([1, 2], [0], [], True),
+        ([0], [], [], True),
+    ],
+)
+def test_a_publisher_knows_whether_the_second_announcement_is_needed(
+    both: list[int], alone: list[int], plain: list[int], *, needed: bool
+) -> None:
+    """Only where it and all its followers of ``headers/global`` have the other one, it is not."""
+    world = World(3, plain=plain)
+    world.connect(0, 1)
+    world.connect(0, 2)
+    islands(world, both, alone)
+
+    assert world.routers[0].needs_global(ROOM) is needed

@@ -123,6 +123,19 @@ def test_nobody_spends_tokens_by_claiming_a_key(store: RelayStore, clock: Clock)
     assert all(v.accepted for v in honest)
 
 
+def test_a_group_that_fits_is_charged_for_its_proven_messages(
+    store: RelayStore, clock: Clock
+) -> None:
+    """Forged ones in it cost nothing, and the others their tokens (G20, P101)."""
+    rates = NodeRates(limited(sender=Rate(1, burst_messages=5)), clock)
+    judge, key = judge_with(store, rates), SigningKey.generate()
+    mixed = judge.judge([message(key, seq, broken=seq > 2) for seq in range(1, 6)], LIVE_RULES)
+    later = judge.judge([message(key, seq) for seq in range(3, 7)], LIVE_RULES)
+    judge.close()
+    assert [v.code for v in mixed] == [Code.OK] * 2 + [Code.INVALID_SIGNATURE] * 3
+    assert [v.code for v in later] == [Code.OK] * 3 + [Code.RATE_LIMITED]
+
+
 def test_one_sender_does_not_use_up_another(store: RelayStore, clock: Clock) -> None:
     """Each sender has a bucket of its own; the namespace's bounds them together."""
     rates = NodeRates(

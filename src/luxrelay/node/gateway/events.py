@@ -20,6 +20,7 @@ from __future__ import annotations
 import json
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
@@ -75,7 +76,7 @@ class EventIds:
         self.lanes_max = lanes_max
         self._count = 0
         self._positions: dict[NamespaceId, int] = {}
-        self._entries: dict[NamespaceId, str] = {}
+        self._entries: OrderedDict[NamespaceId, str] = OrderedDict()
 
     def __len__(self) -> int:
         """Lanes that have a position, named or not."""

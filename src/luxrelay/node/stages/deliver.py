@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import ContentId, NamespaceId, sender_address
 from luxrelay.node.stages.verify import Candidate
 from luxrelay.sync.report import LaneEnd
 
@@ -42,10 +42,15 @@ class LatencyHistogram:
 
     def observe(self, value_ms: int) -> None:
         """Count one value; a negative one, from a peer's clock ahead of ours, counts as 0."""
-        value = max(0, value_ms)
+        self.observe_all((value_ms,))
+
+    def observe_all(self, values_ms: Sequence[int]) -> None:
+        """Count several."""
         with self._lock:
-            self._counts[bisect_left(BUCKETS_MS, value)] += 1
-            self._sum += value
+            for value in values_ms:
+                self._counts[bisect_left(BUCKETS_MS, value)] += 1
+                if value > 0:
+                    self._sum += value
 
     def snapshot(self) -> tuple[list[tuple[str, int]], int]:
         """Return cumulative (upper bound, count) pairs ending with ``+Inf``, and the sum in ms."""
@@ -90,12 +95,17 @@ class Glimpse:
     timestamp: int
     stored_at: int
     """Unix milliseconds."""
-    sender: bytes
+    sender_pub_key: bytes
     blob_len: int
     preview: bytes | None
     """The first bytes of the blob; None when it is not here."""
     door: str
     """``gossip``, ``publish`` or ``sync``."""
+
+    @property
+    def sender(self) -> bytes:
+        """The sender's address; hashed when somebody looks."""
+        return sender_address(self.sender_pub_key)
 
 
 class Follower(Protocol):
@@ -280,7 +290,7 @@ def _glimpse(candidate: Candidate, door: str, now_ms: int) -> Glimpse:
         seq=header.seq,
         timestamp=header.timestamp,
         stored_at=now_ms,
-        sender=header.sender_address,
+        sender_pub_key=header.sender_pub_key,
         blob_len=header.blob_len,
         preview=None if blob is None else blob[:PREVIEW_BYTES],
         door=door,

@@ -93,6 +93,8 @@ class GlobalTopics:
         self._announces_blobs = self._hints_topic in announced
         self.announces = self._announces_headers or self._announces_blobs
         """Whether anything that is published here goes to a global topic."""
+        self.needed: Callable[[str], bool] = lambda _: True
+        """Whether a peer lacks on ``headers/global`` what goes to a namespace's topic (G34)."""
         self._proposers = proposers
         self._operators = tuple(operators)
         self._hinted = hinted
@@ -133,7 +135,7 @@ class GlobalTopics:
         return verdict
 
     def announcements(
-        self, candidate: Candidate, message: RelayMessage, *, now_ms: int
+        self, candidate: Candidate, message: RelayMessage, *, now_ms: int, needed: bool = True
     ) -> list[tuple[str, bytes]]:
         """Return what goes to the global topics when a message is published here.
 
@@ -141,10 +143,11 @@ class GlobalTopics:
             candidate: The message, stored.
             message: Its announcement on the namespace's topic, maybe with its blob.
             now_ms: Unix milliseconds.
+            needed: What `needed` says of its topic.
 
         """
         found = []
-        if self._announces_headers:
+        if self._announces_headers and needed:
             copy = for_headers_global(message, parse_topic(message.topic))
             found.append((self._headers_topic, copy.encode()))
         inline = message.type is MessageType.HEADER_WITH_BLOB

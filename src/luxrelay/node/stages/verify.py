@@ -5,6 +5,9 @@ blob, the announcer's signature, the sender's signature, the order of timestamps
 and then what may be asked of a proven sender only. Signatures of a large group are shared among
 threads, because libsodium releases the GIL.
 
+The usual group is asked as one: rules by `are_plain`, rates by their sums. Where that does not say
+yes, each candidate is asked by itself, and that alone refuses (P101).
+
 A `Candidate` is a message on its way through the stages.
 
 Source: LP-6411 §3.2; G8, G9, G20 and the verdict table.
@@ -18,7 +21,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby
 from typing import Final, Protocol
 
 from luxrelay.bus import (
@@ -37,20 +39,24 @@ from luxrelay.bus import (
 from luxrelay.bus.bound import verify_header_bound
 from luxrelay.bus.constants import MAX_U64, SIDECAR_BYTES
 from luxrelay.bus.finality import FinalityOracle
+from luxrelay.bus.limits import Weighed
 from luxrelay.bus.registry import PolicyRecord, PolicySource
 from luxrelay.bus.semantics import (
     FREE_ONLY,
+    LIVE_RULES,
     ORDER_RULES,
     PROVEN_RULES,
+    SYNC_RULES,
     VIEW_RULES,
     ContextRule,
+    are_plain,
     check_context,
     signature_verdict,
 )
 from luxrelay.bus.verdict import ignore, reject
 from luxrelay.gossip import HeaderAnnouncement
 from luxrelay.node.fees import FeeDesk
-from luxrelay.node.rates import NodeRates
+from luxrelay.node.rates import NodeRates, policy_rate, size_of
 from luxrelay.store import RelayStore
 
 
@@ -85,10 +91,18 @@ class VerdictCounts:
 
     def add(self, door: str, verdict: Verdict) -> None:
         """Count one verdict; ``door`` is ``gossip``, ``claims``, ``publish`` or ``sync``."""
+        self.add_all(door, (verdict,))
+
+    def add_all(self, door: str, verdicts: Sequence[Verdict]) -> None:
+        """Count verdicts of one door."""
+        others = [verdict for verdict in verdicts if verdict is not ACCEPTED]
         with self._lock:
-            self._counts[door, verdict.kind, verdict.code] += 1
-            if verdict.reason:
-                self._reasons[door, verdict.code] = verdict.reason
+            if len(others) < len(verdicts):
+                self._counts[door, ACCEPTED.kind, ACCEPTED.code] += len(verdicts) - len(others)
+            for verdict in others:
+                self._counts[door, verdict.kind, verdict.code] += 1
+                if verdict.reason:
+                    self._reasons[door, verdict.code] = verdict.reason
 
     def reason(self, door: str, code: Code) -> str:
         """Return the reason that a door gave last with a code; empty for none."""
@@ -151,6 +165,16 @@ _GROUP_MIN: Final = 32
 """Fewer signatures than this are not worth a second thread."""
 
 
+@dataclass(slots=True)
+class _Run:
+    """Neighbours of one lane under the same policies and behind one predecessor."""
+
+    context: ValidationContext
+    new: bool
+    """They are above the newest message of their lane: the store need not be asked."""
+    candidates: list[Candidate]
+
+
 class KnownMessages(Protocol):
     """What judging asks of a store."""
 
@@ -186,11 +210,7 @@ class StoreKnowledge:
         self.has_payload = store.has_payload
         self.encoded_header = store.encoded_header
         self.predecessor = store.predecessor
-        self._head = store.head
-
-    def contiguous_seq(self, namespace_id: NamespaceId) -> int:
-        """Return the contiguous head of a namespace."""
-        return self._head(namespace_id).contiguous_seq
+        self.contiguous_seq = store.contiguous_seq
 
 
 ANNOUNCEMENT_AGE_MAX_MS: Final = 60_000
@@ -263,6 +283,10 @@ class Judge:
             return ACCEPTED
         return self._rates.peer_answer(peer, size)
 
+    def admit_all(self, peer: bytes, count: int, size: int) -> bool:
+        """Return True when a peer may bring so many of ``size`` bytes in all; else ask `admit`."""
+        return self._rates is None or self._rates.admit_all(peer, count, size)
+
     def judge(
         self,
         candidates: Sequence[Candidate],
@@ -287,26 +311,26 @@ class Judge:
                 for a rate, the later ones of its lane wait too, so that no hole is made (P77).
 
         """
-        now_ms = self._clock_ms()
         taken: list[int] = [] if reserved is None else reserved
         ordered = tuple(rules)
         rates = self._rates if live else None
-        # Nothing is written meanwhile, so a namespace of the group is looked up once.
-        names = {candidate.header.namespace_id for candidate in candidates}
-        reached = {name: self._known.contiguous_seq(name) for name in names}
-        tops = {name: self._known.predecessor(name, MAX_U64) for name in names}
-        above = [_is_above(each.header, tops) for each in candidates]
+        runs = self._runs(candidates, rates, live=live)
+        weighed = [] if rates is None else _weighed(runs)
+        usual = ordered == (LIVE_RULES if live else SYNC_RULES) and (
+            rates is None or rates.fits(weighed)
+        )
         contexts: list[ValidationContext] = []
-        # Neighbours of one lane under the same policies and behind one predecessor share a context.
-        for (_, before), run in groupby(
-            zip(candidates, above, strict=True), partial(self._alike, tops, live=live)
-        ):
-            alike = [candidate for candidate, _ in run]
-            contexts += [self._context(alike[0], now_ms, rates, reached, before)] * len(alike)
-        verdicts = [
-            self._cheap(candidate, context, ordered, new=new)
-            for candidate, context, new in zip(candidates, contexts, above, strict=True)
-        ]
+        verdicts: list[Verdict] = []
+        all_plain = usual
+        for run in runs:
+            context, new = run.context, run.new
+            plain = usual and are_plain(
+                [each.header for each in run.candidates], context, live=live
+            )
+            asked = () if plain else ordered
+            verdicts += [self._cheap(each, context, asked, new=new) for each in run.candidates]
+            contexts += [context] * len(run.candidates)
+            all_plain = all_plain and plain and not run.candidates[0].judged
         # Signatures last and together: one costs more than all cheap rules, and a large group of
         # them is shared among threads. Rates are charged behind them, or a forger would spend a
         # sender's.
@@ -316,8 +340,39 @@ class Judge:
             verdicts[index] = verdict
         if live:
             _keep_order(candidates, contexts, verdicts)
-        self._charge(candidates, contexts, verdicts, rates, taken, published=published)
+        if not (all_plain and self._fees is None and _charged(rates, weighed, verdicts)):
+            self._charge(candidates, contexts, verdicts, rates, taken, published=published)
         return verdicts
+
+    def _runs(
+        self, candidates: Sequence[Candidate], rates: NodeRates | None, *, live: bool
+    ) -> list[_Run]:
+        """Return the candidates in their order, with one context for those that are alike."""
+        now_ms, known = self._clock_ms(), self._known
+        # Nothing is written meanwhile, so a namespace of the group is looked up once.
+        names = {candidate.header.namespace_id for candidate in candidates}
+        reached = {name: known.contiguous_seq(name) for name in names}
+        tops = {name: known.predecessor(name, MAX_U64) for name in names}
+        runs: list[_Run] = []
+        last: tuple[object, ...] = ()
+        moment: tuple[object, ...] = ()
+        records: tuple[PolicyRecord, ...] = ()
+        for candidate in candidates:
+            header, parent = candidate.header, candidate.parent
+            name, seq = header.namespace_id, header.seq
+            top = tops[name]
+            new = top is not None and top[0] < seq < MAX_U64
+            before = None  # history has no predecessor
+            if live:
+                before = top if new else known.predecessor(name, seq)
+            if (asked := (parent, name == parent and seq, header.timestamp)) != moment:
+                moment, records = asked, self._records(candidate)
+            if (alike := (name, parent, records, candidate.judged, before, new)) != last:
+                context = self._context(candidate, records, now_ms, rates, (reached[name], before))
+                runs.append(_Run(context, new, []))
+                last = alike
+            runs[-1].candidates.append(candidate)
+        return runs
 
     def _charge(
         self,
@@ -347,16 +402,6 @@ class Judge:
                 waiting.setdefault(header.namespace_id, (header.seq, verdict))
             verdicts[index] = verdict
 
-    def _alike(
-        self, tops: Mapping[NamespaceId, Before], entry: tuple[Candidate, bool], *, live: bool
-    ) -> tuple[tuple[object, ...], Before]:
-        """Return all that the context of a candidate depends on; history has no predecessor."""
-        candidate, above = entry
-        name, before = candidate.header.namespace_id, None
-        if live:
-            before = tops[name] if above else self._known.predecessor(name, candidate.header.seq)
-        return (name, candidate.parent, self._records(candidate), candidate.judged), before
-
     def _records(self, candidate: Candidate) -> tuple[PolicyRecord, ...]:
         if self._registry is None:
             return ()
@@ -367,13 +412,15 @@ class Judge:
     def _context(
         self,
         candidate: Candidate,
+        records: Sequence[PolicyRecord],
         now_ms: int,
         rates: NodeRates | None,
-        reached: Mapping[NamespaceId, int],
-        before: Before,
+        place: tuple[int, Before],
     ) -> ValidationContext:
+        """Return the context of a candidate; ``place`` is contiguous head and predecessor."""
         header, parent = candidate.header, candidate.parent
-        policies = {record.policy_hash: record.policy for record in self._records(candidate)}
+        reached, before = place
+        policies = {record.policy_hash: record.policy for record in records}
         hashes = self._policies.get(parent, frozenset()).union(policies)
 
         def over_limit(header: MsgHeader) -> bool:
@@ -394,7 +441,7 @@ class Judge:
             parent=parent,
             policy_hashes=hashes,
             policies=policies,
-            contiguous_seq=reached[header.namespace_id],
+            contiguous_seq=reached,
             ahead_max=self._config.ahead_max,
             ttl_ms=self._config.ttl_ms,
             predecessor_ms=before_ms,
@@ -415,8 +462,7 @@ class Judge:
         new: bool,
     ) -> Verdict:
         header, now_ms = candidate.header, context.now_ms
-        verdict = check_context(header, context, rules)
-        if not verdict.accepted:
+        if rules and not (verdict := check_context(header, context, rules)).accepted:
             return verdict
         if header.tfhe_sidecar is not None and not self._signs_sidecars():
             return UNSIGNED_SIDECAR
@@ -450,8 +496,8 @@ class Judge:
 
         """
         candidate = Candidate(header=header, blob=None, parent=parent)
-        reached = {header.namespace_id: position}
-        context = self._context(candidate, header.timestamp, None, reached, None)
+        records = self._records(candidate)
+        context = self._context(candidate, records, header.timestamp, None, (position, None))
         context = replace(context, predecessor_ms=before_ms, predecessor_seq=position)
         return check_context(header, context, VIEW_RULES)
 
@@ -561,10 +607,39 @@ class Judge:
         return verdict
 
 
-def _is_above(header: MsgHeader, tops: Mapping[NamespaceId, Before]) -> bool:
-    """Return True for a message above the newest of its lane: the store need not be asked."""
-    top = tops[header.namespace_id]
-    return top is not None and top[0] < header.seq < MAX_U64
+def _weighed(runs: Iterable[_Run]) -> list[Weighed]:
+    """Return what each candidate asks of the rates."""
+    found: list[Weighed] = []
+    for run in runs:
+        parent, policies = run.context.parent, run.context.policies
+        for candidate in run.candidates:
+            header = candidate.header
+            policy = policies.get(header.policy_hash)
+            rate = None if policy is None else policy_rate(policy)
+            found.append((parent, header.sender_pub_key, size_of(header), rate))
+    return found
+
+
+def _charged(
+    rates: NodeRates | None, weighed: Sequence[Weighed], verdicts: Sequence[Verdict]
+) -> bool:
+    """Charge the accepted ones of a group at once; False when that did not fit."""
+    if rates is None:
+        return True
+    proven = [each for each, verdict in zip(weighed, verdicts, strict=True) if verdict.accepted]
+    return not proven or rates.charge_all(proven)
+
+
+def _ascends(candidates: Iterable[Candidate]) -> bool:
+    """Whether in each lane sequences rise and timestamps do not fall."""
+    last: dict[NamespaceId, MsgHeader] = {}
+    for candidate in candidates:
+        header = candidate.header
+        before = last.get(header.namespace_id)
+        if before is not None and (header.seq <= before.seq or header.timestamp < before.timestamp):
+            return False
+        last[header.namespace_id] = header
+    return True
 
 
 def _keep_order(
@@ -577,6 +652,8 @@ def _keep_order(
     The predecessor is the one that the store will have: the nearest accepted sequence below, and in
     its slot the lowest content id. One that is refused here is nobody's predecessor.
     """
+    if _ascends(candidates):
+        return
     lanes: dict[NamespaceId, list[int]] = {}
     for index, verdict in enumerate(verdicts):
         if verdict.accepted:

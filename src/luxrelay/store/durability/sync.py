@@ -70,10 +70,12 @@ class FairLock:
 class CallGate:
     """Lets calls through until it is shut; shutting waits for those inside."""
 
-    __slots__ = ("_inside", "_open", "_passage", "_paused", "_state")
+    __slots__ = ("_inside", "_lock", "_open", "_passage", "_paused", "_state")
 
     def __init__(self) -> None:
-        self._state = threading.Condition()
+        self._lock = threading.RLock()
+        """That of the condition, which takes it by way of Python: every read is here twice."""
+        self._state = threading.Condition(self._lock)
         self._passage = StoreSession(self)
         self._inside = 0
         self._open = True
@@ -90,13 +92,14 @@ class CallGate:
 
     def enter(self) -> None:
         """Be inside until `leave`; `passage` does both."""
-        with self._state:
-            self._await_pass()
+        with self._lock:
+            if self._paused or not self._open:
+                self._await_pass()
             self._inside += 1
 
     def leave(self) -> None:
         """Be outside again."""
-        with self._state:
+        with self._lock:
             self._inside -= 1
             if not self._inside and (self._paused or not self._open):
                 self._state.notify_all()

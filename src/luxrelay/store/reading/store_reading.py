@@ -381,6 +381,13 @@ class StoreReading:
         with self._gate.passage():
             return self._ledger.head(namespace_id)
 
+    def contiguous_seq(self, namespace_id: NamespaceId) -> int:
+        """Return that of `head`, without making one."""
+        with self._gate.passage():
+            ledger = self._ledger
+            state = ledger.states.get(namespace_id) or ledger.remembered(namespace_id)
+            return 0 if state is None else state.contiguous
+
     def heads(
         self, parent: NamespaceId | None, cursor: bytes, limit: int
     ) -> tuple[list[NamespaceHead], bytes]:

@@ -43,7 +43,9 @@ class PendingRequests:
         self._address_max = address_max
         self._waiting_max = waiting_max
         self._changed = threading.Condition()
-        self._calls: dict[str, OrderedDict[int, tuple[float, Callable[[], object]]]] = {}
+        self._calls: OrderedDict[str, OrderedDict[int, tuple[float, Callable[[], object]]]] = (
+            OrderedDict()
+        )
         self._next = 0
         self._closed = False
         self._idle = False
