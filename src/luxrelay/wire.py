@@ -35,7 +35,7 @@ def from_hex(text: str, length: int | None = None) -> bytes:
         ValueError: it is something else; the message says what is expected.
 
     """
-    digits = text.removeprefix("0x")
+    digits = str.removeprefix(text, "0x")  # a TypeError for what is no text, as JSON may hold
     try:
         value = bytes.fromhex(digits)
     except ValueError:

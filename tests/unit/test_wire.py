@@ -45,6 +45,12 @@ def test_what_is_no_hex_is_refused(text: str) -> None:
         from_hex(text)
 
 
+def test_what_is_no_text_is_a_type_error() -> None:
+    """Readers of JSON files hand in what they find, and catch this."""
+    with pytest.raises(TypeError):
+        from_hex(None)  # type: ignore[arg-type]
+
+
 def test_hex_of_another_length_is_refused_with_both() -> None:
     """What was expected and what came."""
     with pytest.raises(ValueError, match=r"expected 20 bytes \(40 hex digits\), found 1"):

@@ -186,9 +186,8 @@ def assemble(
         carried=carried,
         announced=lambda peer, stamp_ms: clocks.announced(peer, stamp_ms, steady_ms()),
     )
-    doors.gate = _start_gate(config, store)
     driver = spread.driver = _driver(config, net_config, host, doors, rng=rng, clocks=clocks)
-    blobs.topics.needed = driver.needs_global
+    doors.gate, blobs.topics.needed = _start_gate(config, store), driver.needs_global
     carried.told = _follower(config, driver, policies, blobs.news.tell)
     blame = GossipBlame(driver.app_score, steady_ms)
     followed = StoreFollowing(store, feed, wall_ms, in_order=judge.in_order, carries=carried.asked)

@@ -142,21 +142,6 @@ class ReceiptBook:
                 self._traces.pop(digest, None)
             return self._standing(receipt)
 
-    @contextmanager
-    def expecting(self, digests: Mapping[bytes, bytes]) -> Iterator[None]:
-        """Count who shows messages that are noted inside; ``digests`` are by message id."""
-        with self._lock:
-            self._by_slot.update(digests)
-        try:
-            yield
-        finally:
-            with self._lock:
-                for name, digest in digests.items():
-                    if digest not in self._receipts:
-                        self._shown.pop(digest, None)
-                        if self._by_slot.get(name) == digest:
-                            del self._by_slot[name]
-
     def trace(self, digest: bytes) -> MessageTrace | None:
         """Return what finds a message in the store; None for one that is not remembered."""
         with self._lock:
@@ -539,13 +524,13 @@ class Doors:
             for entry, verdict in zip(found, verdicts, strict=True)
             if verdict.accepted and isinstance(entry, Candidate)
         ]
+        names = [candidate.header.message_id for candidate in fresh]
+        # Before it is spread: a peer may show it at once, and its publisher may ask meanwhile.
+        for candidate, name in zip(fresh, names, strict=True):
+            self.book.note(self._receipt(candidate.header, ACCEPTED, name, 0))
         if self._demanded is not None:
             self._demand(fresh, self._demanded)
-        names = [candidate.header.message_id for candidate in fresh]
-        digests = [candidate.header.digest for candidate in fresh]
-        # Before they are spread: a peer may show them at once.
-        with self.book.expecting(dict(zip(names, digests, strict=True))):
-            return self._answers(found, verdicts, zip(names, self._announce(fresh), strict=True))
+        return self._answers(found, verdicts, zip(names, self._announce(fresh), strict=True))
 
     def _answers(
         self,

@@ -11,6 +11,7 @@ import pytest
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, lane, topic_namespace
 from luxrelay.bus.limits import LimitConfig, Rate
 from luxrelay.bus.policy import default_policy
+from luxrelay.bus.registry import PolicyRecord, record_of
 from luxrelay.bus.semantics import LIVE_RULES, SYNC_RULES
 from luxrelay.node.rates import LAYERS, NodeRates, policy_rate, rate_of, size_of
 from luxrelay.node.stages.verify import Candidate, Judge, JudgeConfig, StoreKnowledge
@@ -134,6 +135,36 @@ def test_a_group_that_fits_is_charged_for_its_proven_messages(
     judge.close()
     assert [v.code for v in mixed] == [Code.OK] * 2 + [Code.INVALID_SIGNATURE] * 3
     assert [v.code for v in later] == [Code.OK] * 3 + [Code.RATE_LIMITED]
+
+
+@pytest.mark.parametrize(("allowed", "otherwise"), [(1, 100), (8, 1)])
+def test_a_header_of_another_policy_leaves_the_namespace_s_rate_alone(
+    store: RelayStore, clock: Clock, allowed: int, otherwise: int
+) -> None:
+    """Unsigned and ignored, it neither fills the bucket at the node's own rate nor shrinks it."""
+    policy = replace(POLICY, messages_per_second=allowed, burst_messages=allowed)
+
+    class Registry:
+        def in_force(self, *_: object) -> tuple[PolicyRecord, ...]:
+            return (record_of(policy),)
+
+    rates = NodeRates(limited(namespace=Rate(otherwise)), clock)
+    config, key = JudgeConfig(ttl_ms=600_000), SigningKey.generate()
+    judge = Judge(StoreKnowledge(store), {}, config, lambda: NOW, registry=Registry(), rates=rates)
+    batch = [message(key, seq) for seq in range(1, 11)]
+    for each in batch:
+        each.header = key.sign_header(replace(each.header, policy_hash=policy.policy_hash))
+    taken = []
+    for _ in range(3):
+        clock.now += 1
+        (junk,) = judge.judge([message(key, 1, broken=True)], LIVE_RULES)
+        assert junk.code is Code.POLICY_VIOLATION
+        taken.append(sum(verdict.accepted for verdict in judge.judge(batch, LIVE_RULES)))
+        clock.now += 0.125
+        judge.judge([message(key, 1, broken=True)], LIVE_RULES)
+        taken.append(sum(verdict.accepted for verdict in judge.judge(batch, LIVE_RULES)))
+    judge.close()
+    assert taken == [allowed, allowed // 8] * 3
 
 
 def test_one_sender_does_not_use_up_another(store: RelayStore, clock: Clock) -> None:

@@ -67,17 +67,3 @@ def test_bound_the_peers_of_a_message() -> None:
         book.shown(bytes([number]), [MessageId(b"\x01" * 32)])
 
     assert book.receipts([b"\x65" * 32])[0].seen_back == 2
-
-
-def test_who_shows_a_message_before_its_receipt_counts() -> None:
-    """And nothing stays of a message that was expected and never noted."""
-    book, first, second = ReceiptBook(), receipt(1), receipt(2)
-    names = [MessageId(first.message_id), MessageId(second.message_id)]
-
-    with book.expecting({each.message_id: each.digest for each in (first, second)}):
-        book.shown(b"a", names)
-        assert book.note(first).seen_back == 1
-    book.shown(b"b", names)
-
-    assert book.receipts([first.digest])[0].seen_back == 2
-    assert book.note(second).seen_back == 0

@@ -21,6 +21,7 @@ from luxrelay.archive.tables.delta import (
     all_rows,
     changing,
     erased_senders,
+    is_as_made,
     open_table,
     prepare_tables,
 )
@@ -100,13 +101,24 @@ def add_names(
 
 
 def _upsert(folder: ArchiveFolder, table: Table, rows: list[Row]) -> None:
-    """Merge rows by delta-rs's own writer, which keeps to a table's rules or refuses it."""
-    if rows:
-        (key,) = table.key
-        source = pa.Table.from_pylist([*{x[key]: x for x in rows}.values()], schema=table.arrow())
-        folder.require_lease()
-        with changing(folder, table):
-            merging = open_table(folder, table).merge(source, f"t.{key} = s.{key}", "s", "t")
+    """Write rows by delta-rs, which keeps to a table's rules or refuses it."""
+    import deltalake  # noqa: PLC0415  # with the extra only
+
+    if not rows:
+        return
+    (key,) = table.key
+    folder.require_lease()
+    with changing(folder, table):
+        there = open_table(folder, table)
+        # A merge marks its columns as views, and PyArrow's filters fail on those. So the table,
+        # which is small, is written anew, unless its keeper has added something to it.
+        anew = is_as_made(there, table)
+        latest = {x[key]: x for x in (*(all_rows(folder, table) if anew else ()), *rows)}
+        source = pa.Table.from_pylist([*latest.values()], schema=table.arrow())
+        if anew:
+            deltalake.write_deltalake(there, source, mode="overwrite")
+        else:
+            merging = there.merge(source, f"t.{key} = s.{key}", "s", "t")
             merging.when_matched_update_all().when_not_matched_insert_all().execute()
 
 

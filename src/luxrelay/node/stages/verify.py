@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import compress
 from typing import Final, Protocol
 
 from luxrelay.bus import (
@@ -174,6 +175,11 @@ class _Run:
     """They are above the newest message of their lane: the store need not be asked."""
     candidates: list[Candidate]
 
+    def is_plain(self, *, live: bool) -> bool:
+        """Whether no rule needs to be asked of them, and each is still to be charged."""
+        headers = [each.header for each in self.candidates]
+        return not self.candidates[0].judged and are_plain(headers, self.context, live=live)
+
 
 class KnownMessages(Protocol):
     """What judging asks of a store."""
@@ -315,22 +321,18 @@ class Judge:
         ordered = tuple(rules)
         rates = self._rates if live else None
         runs = self._runs(candidates, rates, live=live)
-        weighed = [] if rates is None else _weighed(runs)
-        usual = ordered == (LIVE_RULES if live else SYNC_RULES) and (
-            rates is None or rates.fits(weighed)
-        )
+        usual = ordered == (LIVE_RULES if live else SYNC_RULES)
+        plain = [usual and run.is_plain(live=live) for run in runs]
+        # Only plain ones: a look fills a bucket at the rate of the policy that the header names.
+        weighed = [] if rates is None else _weighed(compress(runs, plain))
+        if rates is not None and weighed and not rates.fits(weighed):
+            plain = [False] * len(runs)
         contexts: list[ValidationContext] = []
         verdicts: list[Verdict] = []
-        all_plain = usual
-        for run in runs:
-            context, new = run.context, run.new
-            plain = usual and are_plain(
-                [each.header for each in run.candidates], context, live=live
-            )
-            asked = () if plain else ordered
-            verdicts += [self._cheap(each, context, asked, new=new) for each in run.candidates]
+        for run, known_good in zip(runs, plain, strict=True):
+            context, asked = run.context, () if known_good else ordered
+            verdicts += [self._cheap(x, context, asked, new=run.new) for x in run.candidates]
             contexts += [context] * len(run.candidates)
-            all_plain = all_plain and plain and not run.candidates[0].judged
         # Signatures last and together: one costs more than all cheap rules, and a large group of
         # them is shared among threads. Rates are charged behind them, or a forger would spend a
         # sender's.
@@ -340,7 +342,7 @@ class Judge:
             verdicts[index] = verdict
         if live:
             _keep_order(candidates, contexts, verdicts)
-        if not (all_plain and self._fees is None and _charged(rates, weighed, verdicts)):
+        if not (all(plain) and self._fees is None and _charged(rates, weighed, verdicts)):
             self._charge(candidates, contexts, verdicts, rates, taken, published=published)
         return verdicts
 

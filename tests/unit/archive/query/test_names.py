@@ -13,7 +13,7 @@ ALICE, BOB = b"a" * 20, b"b" * 20
 
 
 def test_names_are_found_by_pyarrow_filters(tmp_path: Path) -> None:
-    """By each column, also after a merge has written the file anew."""
+    """By each column, also after a name was replaced."""
     with writing(tmp_path):
         pass
     add_names(tmp_path, topics=["/chat/1/a"], people={ALICE: "alice", BOB: "bob"})
