@@ -412,8 +412,8 @@ def test_a_blob_that_comes_after_the_last_message_is_kept(
     entry = first.start()
     second.sections["gossip"]["peers"] = [entry.gossip[0]]
     other = second.start()
-    with client_of(second, other) as client:
-        eventually(lambda: client.described("/v1/peers")["peers"], seconds=60)
+    with RelayClient(entry.gateway) as client:  # a connected peer has not subscribed yet
+        eventually(lambda: min(client.described("/v1/peers")["mesh"].values()), seconds=60)
     alice = read_key_file(tmp_path / "alice.pem")
     quota = issue("quota", "--messages", 3, "--bytes", 300_000)
     signer = LaneSigner(alice, PARENT, fee=PrepaidPayer(alice, read_quotas(quota)))
