@@ -257,6 +257,22 @@ def test_a_validator_three_relays_away_gets_every_header_once(
     eventually(lambda: all(_payloads(far, each) == 8 for each in lanes), seconds=60)
 
 
+def test_a_validator_beside_the_publisher_gets_its_headers(
+    doors: Callable[..., Doors], eventually: Callable[..., Any]
+) -> None:
+    """Nobody else can make them for it, so the publisher does not skip its own (G34)."""
+    entry = doors("entry").start()
+    near = follower_of(entry, doors, "near", carry="open", role="validator")
+    near.node.sections["sync"] |= {"reconcile_interval_ms": 0}
+    near.start()
+    eventually(lambda: entry.status()["mesh"].get("/lux/test/relay/headers/global"), seconds=30)
+
+    author = signer()
+    entry.client.publish([author.next(b"one"), author.next(b"two")])
+
+    eventually(lambda: near.reached(author.namespace_id) == 2, seconds=20)
+
+
 def _payloads(place: Doors, lane: NamespaceId) -> int:
     page = place.client.page(Query(namespace_id=lane))
     return sum(message.blob is not None for message in page.messages)

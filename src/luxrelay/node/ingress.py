@@ -599,8 +599,7 @@ class Doors:
         candidates = [entry for entry in found if isinstance(entry, Candidate)]
         judged = iter(self._pass("sync", candidates, SYNC_RULES, live=False))
         verdicts = [entry if isinstance(entry, Verdict) else next(judged) for entry in found]
-        for verdict in verdicts:
-            self.counts.add("sync", verdict)
+        self.counts.add_all("sync", verdicts)
         return verdicts
 
     def policy_hashes(self, parent: NamespaceId) -> frozenset[bytes]:

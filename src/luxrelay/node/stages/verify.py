@@ -90,12 +90,8 @@ class VerdictCounts:
         self._counts: Counter[tuple[str, VerdictKind, Code]] = Counter()
         self._reasons: dict[tuple[str, Code], str] = {}
 
-    def add(self, door: str, verdict: Verdict) -> None:
-        """Count one verdict; ``door`` is ``gossip``, ``claims``, ``publish`` or ``sync``."""
-        self.add_all(door, (verdict,))
-
     def add_all(self, door: str, verdicts: Sequence[Verdict]) -> None:
-        """Count verdicts of one door."""
+        """Count verdicts; ``door`` is ``gossip``, ``claims``, ``publish`` or ``sync``."""
         others = [verdict for verdict in verdicts if verdict is not ACCEPTED]
         with self._lock:
             if len(others) < len(verdicts):
