@@ -29,7 +29,7 @@ from luxrelay.node.missing_blobs import WantedBlobs
 from luxrelay.node.peer_reputation import PeerStanding
 from luxrelay.node.stages.deliver import LatencyHistogram
 from luxrelay.node.totals import BLOBS
-from luxrelay.store import NamespaceHead, RelayStore, StoredMessage, TimeQuery
+from luxrelay.store import NamespaceHead, RelayStore
 from luxrelay.sync import CatchUpConfig, ClientTls, PeerHead, RelaySyncClient, WireMessage
 from luxrelay.sync.fetch import Blame, FetchConfig
 from luxrelay.sync.handover import Handover
@@ -57,8 +57,9 @@ from luxrelay.sync.rpc.stream_kinds import PREFIX
 from luxrelay.sync.transfer import LinkWindow
 
 _HEADS_READ: Final = 1_000
+_ROWS_READ: Final = 1_000
 LOOK_BACK_MAX: Final = 1_000_000
-"""Messages looked at after a start for blobs they lack."""
+"""Messages looked at after a start for blobs they lack, the latest to expire first."""
 WINDOWS_MAX: Final = 256
 """Peers whose links are remembered for comparisons; the one compared with longest ago is not."""
 PAUSE_MIN_S: Final = 0.1
@@ -579,18 +580,17 @@ class CatchUpLoop:
             done, self._looked_back = self._looked_back, True
         if done or self._store.config.blob_bound() is not None:
             return
-        cursor, more, looked = b"", True, 0
-        while more and looked < LOOK_BACK_MAX and not self._stopping.is_set():
-            now_ms = self._clock_ms()
-            page = self._store.query_time(
-                TimeQuery(from_time=max(0, now_ms - self._plan.ttl_ms), cursor=cursor), now_ms
-            )
-            for message in page.messages:
-                for sidecar in _lacks(message):
-                    parent = self._store.head(message.namespace_id).parent
-                    self._wanted.add(message.header, parent, sidecar=sidecar)
-            looked += len(page.messages)
-            more, cursor = page.has_more, page.next_cursor
+        cursor = b""
+        for _ in range(0, LOOK_BACK_MAX, _ROWS_READ):
+            found, cursor = self._store.lacking(cursor, _ROWS_READ, self._clock_ms())
+            for header, sidecar in found:
+                parent = self._store.head(header.namespace_id).parent
+                self._wanted.add(header, parent, sidecar=sidecar)
+            if not cursor or self._stopping.is_set():
+                return
+        log(
+            logging.WARNING, "older messages are not searched for missing blobs", seen=LOOK_BACK_MAX
+        )
 
     def close(self) -> None:
         """Close the connections to the peers; the next round opens others."""
@@ -817,12 +817,3 @@ def _outcome(verdict: Verdict) -> Outcome:
         return Outcome.REJECTED
     # A time that does not fit is nobody's fault (verdict table): our clock may be the slow one.
     return Outcome.DUPLICATE if verdict.code in _ALREADY_HERE else Outcome.UNKEPT
-
-
-def _lacks(message: StoredMessage) -> Iterator[bool]:
-    """Yield False when a stored message lacks its blob, True when it lacks its sidecar."""
-    header = message.header
-    if header.blob_len and message.blob is None:
-        yield False
-    if header.tfhe_sidecar is not None and not message.sidecar_len:
-        yield True

@@ -291,6 +291,14 @@ def blob_bytes_of(value: bytes) -> int:
     return int.from_bytes(value[18:22], "big") + int.from_bytes(sidecar, "big")
 
 
+def is_whole(value: bytes) -> bool:
+    """Return True for an encoded ``headers`` row that has its blob and refers to no sidecar."""
+    if len(value) <= _ROW_BYTES or not value[17]:
+        return False
+    flags_at = _ROW_BYTES + value[22] + 1
+    return flags_at < len(value) and not value[flags_at] & c.FLAG_TFHE_SIDECAR
+
+
 def decode_row(value: bytes) -> MessageRow:
     """Return the row that ``value`` encodes.
 

@@ -15,8 +15,10 @@ Which contents the store holds in a span of time, without reading the messages.
 
 For reconciliation between relays: one index row an id, so a million ids take a second or two.
 
+Which messages lack a blob or a sidecar, for a node that has started.
+
 Source: LP-6421 §4.2; 21-34, 21-35; retention document, "Sync Soft-Filter"; decisions P6, P7, P8,
-P14, P18, P19, P38, J4, J11, J5.
+P14, P18, P19, P38, J4, J11, J5, J7.
 """
 
 from __future__ import annotations
@@ -24,12 +26,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from luxrelay.bus import ContentId, NamespaceId, sender_address
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId, sender_address
 from luxrelay.bus import constants as c
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import blobs, layout
@@ -357,3 +359,36 @@ def _check_bounds(limit: int, max_bytes: int, cursor: bytes, cursor_bytes: int) 
 
 def _bad(field_name: str, fault: str) -> StoreArgumentError:
     return StoreArgumentError(f"{field_name} {fault}", where=field_name)
+
+
+class LackingPage(NamedTuple):
+    """Messages that are stored without something their headers name."""
+
+    found: list[tuple[MsgHeader, bool]]
+    """Each header, with False for its blob and True for its sidecar."""
+    cursor: bytes
+    """Where to go on; empty at the end."""
+
+
+def read_lacking(slices: Slices, cursor: bytes, rows: int, now_ms: int) -> LackingPage:
+    """Return what so many header rows lack; they are read in the order of the disk, no blob is."""
+    found: list[tuple[MsgHeader, bool]] = []
+    end_ms = layout.read_u64(cursor[:8]) if cursor else c.MAX_U64
+    for each in reversed(slices.live):
+        if each.first_ms > end_ms or each.end_ms <= now_ms:
+            continue
+        start = cursor[8:] if cursor and end_ms < each.end_ms else b""
+        for key, value in each.table.scan(start, b"", layout.HEADERS):
+            if rows <= 0:
+                return LackingPage(found, layout.u64(each.first_ms) + key)
+            rows -= 1
+            if not layout.is_whole(value) and layout.expires_at_of(value) > now_ms:
+                found += _lacks(layout.decode_row(value))
+    return LackingPage(found, b"")
+
+
+def _lacks(row: layout.MessageRow) -> list[tuple[MsgHeader, bool]]:
+    blob = not row.place and layout.blob_len_of(row.header)
+    sidecar = not row.sidecar_len and row.header[1] & c.FLAG_TFHE_SIDECAR
+    lacking = [kind for kind, lacks in ((False, blob), (True, sidecar)) if lacks]
+    return [(MsgHeader.decode(row.header), kind) for kind in lacking]

@@ -27,6 +27,7 @@ from luxrelay.store.reading.descending import read_descending
 from luxrelay.store.reading.indexes import (
     BucketQuery,
     IndexPage,
+    LackingPage,
     SenderQuery,
     Stamps,
     TimeQuery,
@@ -35,6 +36,7 @@ from luxrelay.store.reading.indexes import (
     read_by_sender,
     read_by_time,
     read_contents,
+    read_lacking,
 )
 from luxrelay.store.reading.query import (
     NamespaceQuery,
@@ -204,6 +206,23 @@ class StoreReading:
         if row is None:
             return False
         return bool(row.sidecar_len) if sidecar else row.place is not layout.BlobPlace.ABSENT
+
+    def lacking(self, cursor: bytes, rows: int, now_ms: int) -> LackingPage:
+        """Look at so many rows for messages without their blob or sidecar, the latest slice first.
+
+        Args:
+            cursor: Empty, or what the previous call gave.
+            rows: How many to look at, one at least.
+            now_ms: Pass over messages expired by then, Unix milliseconds.
+
+        Raises:
+            StoreError: ``store.io``, ``store.corrupt`` or ``store.closed``.
+
+        Source: J7.
+
+        """
+        with self._gate.passage():
+            return read_lacking(self._ledger.slices, cursor, rows, now_ms)
 
     def _row_of(self, content_id: ContentId) -> layout.MessageRow | None:
         with self._gate.passage():

@@ -1,6 +1,8 @@
 """Pages by time and by sender, across namespaces."""
 
 from collections.abc import Callable
+from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import pytest
@@ -129,3 +131,34 @@ def test_refuse_queries_that_mean_nothing(make: Callable[[], Any]) -> None:
     """Wrong lengths, ranges and seconds are the caller's fault (21-54)."""
     with pytest.raises(StoreArgumentError):
         make()
+
+
+@pytest.mark.parametrize("rows", [1, 5, 1_000])
+def test_what_lacks_a_blob_or_sidecar_is_found_once(
+    forge: Any, open_store: Opener, now: int, rows: int
+) -> None:
+    """In three slices, the latest first, however the pages cut them; nothing expired (J7)."""
+    store, wanted, seq = open_store(), list[tuple[int, bool]](), 0
+    forms = product((b"", b"small", bytes(20_000)), (None, b"opaque"), (True, False), (True, False))
+    for at, (blob, ciphertext, has_blob, has_sidecar) in product((-500_000, -250_000, 0), forms):
+        whole = forge.message(seq := seq + 1, at=now + at, blob=blob, ciphertext=ciphertext)
+        part = replace(
+            whole,
+            blob=whole.blob if has_blob else None,
+            sidecar=whole.sidecar if has_sidecar else None,
+        )
+        store.put_many([part], now)
+        if at > -500_000:
+            wanted += [(seq, False)] * bool(blob and not has_blob)
+            wanted += [(seq, True)] * bool(ciphertext and not has_sidecar)
+    assert (store.stats().messages, len(store._ledger.slices.live)) == (seq, 3)
+
+    found, cursor, pages = list[tuple[int, bool]](), b"", 0
+    while cursor or not pages:
+        page, cursor = store.lacking(cursor, rows, now + 100_000)
+        found += [(header.seq, sidecar) for header, sidecar in page]
+        pages += 1
+
+    assert sorted(found) == wanted
+    assert found[0][0] > 48 >= found[-1][0]
+    assert 48 <= pages * rows < 72 + rows
