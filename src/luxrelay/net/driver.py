@@ -322,6 +322,7 @@ class GossipDriver:
         self._finder = PeerFinder(host, config, rng=rng, connector=self._connector)
         self._inbox = VerdictInbox(validate, config, self.counters)
         self._busy_tokens: list[int] = []
+        self._publishing = False
         self._progress = trio.Event()
         self._rearm = trio.Event()
         self._sleeping_until = float("-inf")
@@ -441,14 +442,33 @@ class GossipDriver:
 
         """
         sent: list[int] = []
-        for batch in slices(items, self._config.publish_batch_max, lambda item: len(item[1])):
-            now = self._clock()
-            try:
-                sent.extend(self._router.publish(topic, data, now) for topic, data in batch)
-                self._host.charges.accepted += len(batch)
-            finally:
-                self._act()
+        if self._pressed():  # `publish_now` has not waited
             await self._wait_for_room()
+        for batch in self._batches(items):
+            sent += self._publish(batch)
+            await self._wait_for_room()
+        return sent
+
+    def publish_now(self, items: Sequence[tuple[str, bytes]]) -> list[int] | None:
+        """As `publish`, and written at once; None, with nothing done, where that would wait."""
+        if self._pressed() or len(list(self._batches(items))) > 1:
+            return None
+        self._publishing = True
+        try:
+            return self._publish(items)
+        finally:
+            self._publishing = False
+
+    def _batches(self, items: Sequence[tuple[str, bytes]]) -> Iterator[Sequence[tuple[str, bytes]]]:
+        return slices(items, self._config.publish_batch_max, lambda item: len(item[1]))
+
+    def _publish(self, batch: Sequence[tuple[str, bytes]]) -> list[int]:
+        now = self._clock()
+        try:
+            sent = [self._router.publish(topic, data, now) for topic, data in batch]
+            self._host.charges.accepted += len(batch)
+        finally:
+            self._act()
         return sent
 
     async def ban(self, peer: PeerId, seconds: float, reason: str) -> None:
@@ -543,7 +563,7 @@ class GossipDriver:
         if (
             link is None
             or link.writer is None
-            or not link.writer.offer(action.data, urgent=action.urgent)
+            or not link.writer.offer(action.data, urgent=action.urgent, last=self._publishing)
         ):
             self.counters.unsendable += 1
             return
@@ -649,7 +669,8 @@ class GossipDriver:
                 for item, kind in part:
                     self._router.validated(item.token, kind, now)
                 self._act()
-                await self._wait_for_room()
+                if len(part) < len(judged) or self._pressed():  # else `take` is the next turn
+                    await self._wait_for_room()
             taken = Counter(item.peer for item, kind in judged if kind is VerdictKind.ACCEPT)
             for peer, number in Counter(item.peer for item, _ in judged).items():
                 link = self._links.get(peer)
@@ -659,12 +680,15 @@ class GossipDriver:
     async def _wait_for_room(self) -> None:
         while True:
             await trio.lowlevel.checkpoint()
-            now = trio.current_time()
-            writers = [link.writer for link in self._links.values() if link.writer is not None]
-            if not any(writer.pressed(now) for writer in writers):
+            if not self._pressed():
                 return
             with trio.move_on_after(_ROOM_POLL_S):
                 await self._progress.wait()
+
+    def _pressed(self) -> bool:
+        """Whether a peer's queue is so full that whoever makes more should wait."""
+        now, links = trio.current_time(), self._links.values()
+        return any(link.writer is not None and link.writer.pressed(now) for link in links)
 
     def _note_progress(self) -> None:
         self._progress.set()

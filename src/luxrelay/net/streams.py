@@ -104,6 +104,11 @@ class RelayStream:
         except (BaseLibp2pError, KeyError) as error:
             raise trio.BrokenResourceError(str(error)) from error
 
+    def send_now(self, data: bytes) -> bool:
+        """Whether the bytes are on their way without any wait; when not, none of them is."""
+        muxed = getattr(self._stream, "muxed_stream", None)
+        return isinstance(muxed, GuardedStream) and muxed.write_now(data)
+
     def park(self, count: int) -> None:
         """So many bytes that were received are the beginning of something and wait for the rest."""
         muxed = getattr(self._stream, "muxed_stream", None)
@@ -260,11 +265,10 @@ class FrameReader:
             FrameError: The peer's bytes are no frames.
 
         """
-        while True:
-            frames = self._decoder.take(self._batch_max)
-            if frames:
-                await trio.lowlevel.checkpoint()
-                return frames
+        frames = self._decoder.take(self._batch_max)
+        if frames:
+            await trio.lowlevel.checkpoint()
+        while not frames:
             self._park(self._decoder.unfinished)
             data = await self._stream.receive_some(_READ_BYTES)
             if not data:
@@ -272,6 +276,8 @@ class FrameReader:
                     raise FrameCutError("The stream ended inside a frame")
                 return []
             self._decoder.feed(data)
+            frames = self._decoder.take(self._batch_max)
+        return frames
 
 
 async def read_frame(stream: ByteStream, frame_max: int) -> bytes:
@@ -333,6 +339,7 @@ class PeerWriter:
         self, stream: ByteStream, config: NetConfig, clock: Callable[[], float] = trio.current_time
     ) -> None:
         self._stream = stream
+        self._send_now: Callable[[bytes], bool] = getattr(stream, "send_now", lambda _: False)
         self._config = config
         self._clock = clock
         self._frames: deque[_Waiting] = deque()
@@ -419,11 +426,21 @@ class PeerWriter:
         elif self._pressed_since is None:
             self._pressed_since = self._clock()
 
-    def offer(self, payload: bytes, *, urgent: bool = False) -> bool:
-        """Whether the payload waits to be sent; an urgent one that does not ends the writer."""
+    def offer(self, payload: bytes, *, urgent: bool = False, last: bool = False) -> bool:
+        """Whether the payload waits to be sent, or has gone; an urgent one that does not ends it.
+
+        Args:
+            payload: An RPC.
+            urgent: It goes before messages.
+            last: Nothing follows that could share its write, so it goes at once where it can.
+
+        """
         if self._overflowed:
             return False
         frame = encode_frame(payload)
+        if last and not self._frames and self._writing_since is None and self._at_once(frame):
+            self.frames_out += 1
+            return True
         config = self._config
         size, count = self.queued_bytes - self._urgent_bytes, len(self._frames) - self._urgent
         if urgent:
@@ -463,8 +480,11 @@ class PeerWriter:
                 self._wake = trio.Event()
                 await self._wake.wait()
                 continue
-            self._writing_since = self._frames[0].since
-            chunk = self._gather()
+            since, chunk = self._frames[0].since, self._gather()
+            if not self._frames and self._at_once(chunk):  # the wait above gives the loop its turn
+                self.on_progress()
+                continue
+            self._writing_since = since
             began = self._clock()
             with trio.move_on_after(self._config.write_stall_s) as self._write_scope:
                 try:
@@ -476,6 +496,14 @@ class PeerWriter:
             self._write_scope = self._writing_since = None
             self._note_written(len(chunk), self._clock() - began)
             self.on_progress()
+
+    def _at_once(self, chunk: bytes) -> bool:
+        """Whether the bytes have gone without a deadline and a turn of the loop (P102)."""
+        # How long writes to a slow peer take tells what it may be sent.
+        if self.slow or not self._send_now(chunk):
+            return False
+        self._note_written(len(chunk), 0.0)
+        return True
 
     def _note_written(self, count: int, seconds: float) -> None:
         self.bytes_out += count

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import os
 import socket
 import sys
 import termios
@@ -35,6 +36,8 @@ from luxrelay.net.guarded import Faults
 from luxrelay.net.send_window import FLOOR, NEAR_S, SendWindow, SocketLook
 
 _READ_BYTES: Final = 65_536
+READS_A_TURN: Final = 32
+"""Reads from the buffer after which the loop gets a turn: a peer may send very short messages."""
 _UNSENT_MAX: Final = 256 * 1024
 """Bytes that cancelled writes may leave behind before the connection is given up."""
 _UNBOUNDED: Final = 2**31 - 1
@@ -100,7 +103,7 @@ class RelayTcpStream(ReadWriteCloser):
         self._marks: deque[tuple[int, float]] = deque(maxlen=_MARKS_MAX)
         """Bytes that had been sent before a write, and its time."""
         self._write_lock = trio.Lock()
-        self._read_lock = trio.Lock()
+        self._reads = 0
         self._remote = _remote_of(stream)
         self.local_host = _local_of(stream)
         """IP address of this machine that the connection is from; empty when it cannot be told."""
@@ -111,17 +114,20 @@ class RelayTcpStream(ReadWriteCloser):
         registry.open.add(self)
 
     async def read(self, n: int | None = None) -> bytes:
-        """Up to ``n`` bytes, or whatever is there; empty at the end."""
+        """Up to ``n`` bytes, or whatever is there; empty at the end. One task reads."""
         if n == 0:
             return b""
-        async with self._read_lock:
-            if not self._buffer:
-                self._buffer = await self._receive()
-            if n is None or len(self._buffer) <= n:
-                chunk, self._buffer = self._buffer, b""
-            else:
-                chunk, self._buffer = self._buffer[:n], self._buffer[n:]
-            return chunk
+        if not self._buffer:
+            self._buffer, self._reads = await self._receive(), 0
+        elif self._reads >= READS_A_TURN:
+            self._reads = 0
+            await trio.lowlevel.checkpoint()
+        self._reads += 1
+        if n is None or len(self._buffer) <= n:
+            chunk, self._buffer = self._buffer, b""
+        else:
+            chunk, self._buffer = self._buffer[:n], self._buffer[n:]
+        return chunk
 
     async def _receive(self) -> bytes:
         if self.before_read is not None:
@@ -166,11 +172,30 @@ class RelayTcpStream(ReadWriteCloser):
             except (OSError, trio.ClosedResourceError) as error:
                 raise ConnectionClosedError("the connection is gone", transport="tcp") from error
 
-    async def _send(self, chunk: bytes) -> int:
-        """Hand bytes to the system; return how many it took."""
+    def has_room(self, size: int) -> bool:
+        """Whether so many bytes may go by `write_now`: none wait, and the window has room (P51)."""
+        return not self._unsent and self._sent + size <= self._granted and not self.closed
+
+    def write_now(self, data: bytes) -> bool:
+        """Whether the system took all of it; the rest, and a failure, are the next `write`'s."""
+        self._mark()
+        try:
+            sent = os.write(self._stream.socket.fileno(), data)
+        except OSError:
+            sent = 0
+        self._sent += sent
+        self._registry.traffic.bytes_out += sent
+        self._unsent = data[sent:]
+        return not self._unsent
+
+    def _mark(self) -> None:
         now = trio.current_time()
         if not self._marks or now - self._marks[-1][1] > _MARK_S:
             self._marks.append((self._sent, now))
+
+    async def _send(self, chunk: bytes) -> int:
+        """Hand bytes to the system; return how many it took."""
+        self._mark()
         # Other tasks run between the system's call and its return. One that looks must not take
         # these bytes for older ones.
         self._sending = len(chunk)

@@ -11,6 +11,7 @@ Theory of operation
   How: `handle_incoming` is ours. Each frame is judged by its header; data goes to its stream
     (`GuardedStream`) in pieces as they come. Windows are counted in one place, there.
     Small frames go ahead of those that wait for a narrow link, `_AHEAD_BYTES` of them (P96).
+    Data that has nothing to wait for may be encrypted and written in one call (`write_now`, P102).
   Bounds: `receive_window_max` a stream, `negotiation_unread_max` before its protocol is known,
     `connection_unread_max` a connection, the host's `UnreadBudget`, `connection_streams_max`
     streams, `streams_per_s` new ones, `refusals_per_s` and `pings_per_s`, which cost a write each,
@@ -18,7 +19,8 @@ Theory of operation
     `keepalive_interval_s` times `keepalive_misses_max` without a sign of life. Data for streams
     that are gone is passed over as far as the peer had credit for it, and no further.
   What else to change: this relies on the library's `streams`, `stream_buffers`, `stream_events`,
-    `_cleanup_on_error` and `_finalize_stream_locked`; the version is pinned for that.
+    `_cleanup_on_error` and `_finalize_stream_locked`, and on how a Noise session holds its socket
+    (`_below`); the version is pinned for that.
 
 A Yamux stream that holds no more than it was granted.
 
@@ -46,6 +48,7 @@ from libp2p.abc import ISecureConn
 from libp2p.exceptions import BaseLibp2pError
 from libp2p.io.exceptions import ConnectionClosedError
 from libp2p.peer.id import ID
+from libp2p.security.noise.io import NoiseTransportReadWriter
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError, MuxedStreamReset
 from libp2p.stream_muxer.yamux.yamux import (
     DEFAULT_WINDOW_SIZE,
@@ -70,6 +73,7 @@ from luxrelay.net.charging import account
 from luxrelay.net.config import COALESCED_BYTES, NetConfig
 from luxrelay.net.guarded import Faults
 from luxrelay.net.scopes import shielded
+from luxrelay.net.transport import RelayTcpStream
 from luxrelay.net.unread import UnreadBudget
 
 CREDIT_BYTES: Final = 64 * 1024
@@ -242,6 +246,15 @@ class GuardedStream(YamuxStream):
             sent += len(part)
             await self.mux.write_data(self.stream_id, part)
 
+    def write_now(self, data: bytes) -> bool:
+        """Whether it is on its way, as one frame; when not, nothing has happened."""
+        if self.send_closed or self.closed or len(data) > min(self.send_window, COALESCED_BYTES):
+            return False
+        if not self.mux.write_now(self.stream_id, data):
+            return False
+        self.send_window -= len(data)
+        return True
+
     async def _wait_credit(self) -> None:
         self._credit = trio.Event()
         self.mux.note_stall()
@@ -278,6 +291,8 @@ _AHEAD_BYTES: Final = 4_096
 """Bytes of such frames that wait together; further ones take their turn."""
 _STALLED_S: Final = 0.005
 """A write that has lasted so long waits for the link."""
+_WRAPPED_BYTES: Final = HEADER_SIZE + 2 + 16
+"""Bytes around data on the wire: the frame's header, and length and tag of its Noise message."""
 _KNOWN_FLAGS: Final = FLAG_SYN | FLAG_ACK | FLAG_FIN | FLAG_RST
 
 
@@ -343,6 +358,15 @@ def _frame(kind: int, flags: int, stream_id: int, length: int = 0) -> bytes:
     return _HEADER.pack(0, kind, flags, stream_id, length)
 
 
+def _below(secured: ISecureConn) -> tuple[NoiseTransportReadWriter, RelayTcpStream] | None:
+    """The cipher and the socket of a Noise session over our TCP; None for any other."""
+    noise = getattr(secured, "conn", None)
+    if not isinstance(noise, NoiseTransportReadWriter):
+        return None
+    socket = getattr(noise.read_writer.read_write_closer, "stream", None)
+    return (noise, socket) if isinstance(socket, RelayTcpStream) else None
+
+
 class GuardedYamux(Yamux):
     """A Yamux connection whose peer cannot make it hold more, or wait longer, than configured.
 
@@ -394,6 +418,7 @@ class GuardedYamux(Yamux):
         self._ahead = b""
         """Small frames that go with the next write, in their order."""
         self._writing_since = inf
+        self._below = _below(secured_conn)
         self._budget.join(self)
 
     # Bytes that are held.
@@ -610,6 +635,28 @@ class GuardedYamux(Yamux):
 
         """
         await self.write_frame(_frame(TYPE_DATA, 0, stream_id, len(data)) + data)
+
+    def write_now(self, stream_id: int, data: bytes) -> bool:
+        """Whether the data is on its way as one frame; False when it would have to wait.
+
+        Args:
+            stream_id: Its stream, which has the credit.
+            data: `COALESCED_BYTES` at most.
+
+        """
+        if self._below is None or self._nursery is None or self.event_shutting_down.is_set():
+            return False
+        noise, socket = self._below
+        # Who waits for the lock has the earlier frame, and who holds it the earlier nonce.
+        waiting = self._ahead or self._write_lock.locked()
+        if waiting or not socket.has_room(len(data) + _WRAPPED_BYTES):
+            return False
+        message = noise.encrypt(_frame(TYPE_DATA, 0, stream_id, len(data)) + data)
+        if not socket.write_now(noise.read_writer.encode_msg(message)):
+            # The rest leaves with the next write, within its deadline: a frame that says nothing.
+            self._nursery.start_soon(self._flush)
+            self._ahead = _frame(TYPE_WINDOW_UPDATE, 0, stream_id)
+        return True
 
     async def _write_frame(self, data: bytes) -> None:
         await self.write_frame(data)

@@ -58,6 +58,7 @@ def gateway_metrics(stats: GatewayStats) -> Iterable[Metric]:
         ("messages_told", "Messages told to subscribers.", streams.messages),
         ("messages_late", "Of those, told out of their order.", streams.late),
         ("messages_from_memory", "Messages read for them without the disk.", streams.from_memory),
+        ("messages_at_once", "Of those, written without waking a task.", streams.at_once),
         ("gaps_told", "Gaps told to subscribers.", streams.gaps),
         ("subscribers_slow", "Streams closed because nothing was taken.", streams.slow),
         ("subscribers_failed", "Streams closed by a failure of ours.", streams.faults),

@@ -913,7 +913,8 @@ class LoopSpread:
         if not items or self.driver is None:
             return [0] * len(items)
         try:
-            return trio.from_thread.run(self.driver.publish, items, trio_token=self._token)
+            sent = trio.from_thread.run_sync(self.driver.publish_now, items, trio_token=self._token)
+            return sent or trio.from_thread.run(self.driver.publish, items, trio_token=self._token)
         except (trio.RunFinishedError, trio.Cancelled):
             # The node is stopping: the messages are stored, and peers will ask for them.
             return [0] * len(items)

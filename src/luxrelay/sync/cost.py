@@ -196,7 +196,7 @@ class Budget:
         if not self.rate:
             return 0.0
         self._refill(now)
-        return max(0.0, -self.level / self.rate)
+        return -self.level / self.rate if self.level < 0 else 0.0
 
     def owed(self, now: float) -> float:
         """Return what is owed."""
@@ -220,9 +220,9 @@ class CostMeter:
     def take(self, payer: Payer, cost_us: float, now: float) -> float:
         """Charge ``cost_us`` and return 0, or return the seconds to wait and charge nothing."""
         buckets = self._of(payer, now)
-        wait = max((each.wait(now) for each in buckets), default=0.0)
-        if wait > 0:
-            return wait
+        for bucket in buckets:
+            if bucket.wait(now):
+                return max(each.wait(now) for each in buckets)
         self._charge(payer, buckets, cost_us, now)
         return 0.0
 

@@ -6,10 +6,11 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from itertools import islice, takewhile
+from itertools import chain, islice, repeat, takewhile
 from typing import Any
 
 import pytest
+import trio
 
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.client import (
@@ -23,6 +24,8 @@ from luxrelay.client import (
     subscribe,
 )
 from luxrelay.node.gateway import live_runs
+from luxrelay.node.gateway.http_auth import Rates
+from luxrelay.node.gateway.server import PaidReads
 from luxrelay.node.gateway.websocket import LANES_AT_ONCE
 from luxrelay.sync import PublishItem
 from luxrelay.sync.report import LaneEnd
@@ -148,3 +151,80 @@ def test_an_end_is_told_although_its_note_was_dropped(stand: Stand) -> None:
         stand.feed._pending_max = 0
         stand.feed.lacking([LaneEnd(lane, PARENT, 1, 3)])
         assert (next(events), stand.feed.overflows) == (Waiting(lane, 1, 3), 1)
+
+
+def test_who_has_everything_is_written_to_at_once(stand: Stand) -> None:
+    """Message by message; not who wants less, and a rival that follows is still told late."""
+    ann, ben = SigningKey.generate(), SigningKey.generate()
+    plain = MsgHeader.decode(LaneSigner(ann, PARENT).sign(b"x", now_ms()).header)
+
+    def publish(key: SigningKey, seq: int) -> None:
+        header = key.sign_header(replace(plain, namespace_id=PARENT, seq=seq))
+        assert stand.doors.publish([PublishItem(header=header.encode(), blob=b"x")])[0].stored
+
+    with ExitStack() as stack:
+        streams = {blob: live(stack, stand, "held" if blob else "none") for blob in (b"x", None)}
+        for seq in range(1, 21):
+            publish(ann, seq)
+            for blob, events in streams.items():
+                told = next(events)
+                assert isinstance(told, Message)
+                assert (told.header.seq, told.blob) == (seq, blob)
+        counted = stand.on_loop(lambda: replace(stand.service.stats().streams))
+        assert counted.messages == 40
+        assert 10 < counted.at_once <= 20  # the first may find the task still awake
+        publish(ben, 20)
+        assert [seqs(events, 1) for events in streams.values()] == [[-20], [-20]]
+
+
+@pytest.mark.parametrize("taken", [0, 7])
+def test_what_a_socket_does_not_take_at_once_follows_in_order(
+    stand: Stand, monkeypatch: pytest.MonkeyPatch, taken: int
+) -> None:
+    """The rest of a frame, and of an answer, is sent without a further message (P102)."""
+    send_now = PaidReads.send_now
+    monkeypatch.setattr(PaidReads, "send_now", lambda self, data: send_now(self, data[:taken]))
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    with ExitStack() as stack, stand.client("publish") as client:
+        events = live(stack, stand, "held")
+        for seq in range(1, 11):
+            assert client.publish([signer.sign(b"x", now_ms())])[0].stored
+            assert seqs(events, 1) == [seq]
+    assert stand.service.stats().streams.at_once
+
+
+def test_who_owes_is_not_written_to_at_once(stand: Stand, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It waits in its task until it may cost more, and loses nothing (P33)."""
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    with ExitStack() as stack:
+        events = live(stack, stand, "held")
+        answers: Iterator[float] = repeat(0.0)
+        monkeypatch.setattr(Rates, "begin", lambda *_: next(answers))
+        for seq in range(1, 6):
+            answers = chain((0.001, 0.001), repeat(0.0))
+            stand.publish([signer.sign(b"x", now_ms())])
+            assert seqs(events, 1) == [seq]
+    assert stand.service.stats().streams.at_once == 0
+
+
+def test_a_fault_in_the_feeds_turn_does_not_end_the_loop(
+    stand: Stand, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The subscriber's own task reads again."""
+    signer, newest = LaneSigner(SigningKey.generate(), PARENT), stand.store.newest
+    faults = 0
+
+    def failing(*asked: Any, **more: Any) -> Any:
+        nonlocal faults
+        if "run_sync_soon" in trio.lowlevel.current_task().name:
+            faults += 1
+            raise RuntimeError
+        return newest(*asked, **more)
+
+    with ExitStack() as stack:
+        events = live(stack, stand, "held")
+        monkeypatch.setattr(stand.store, "newest", failing)
+        for seq in range(1, 6):
+            stand.publish([signer.sign(b"x", now_ms())])
+            assert seqs(events, 1) == [seq]
+    assert faults

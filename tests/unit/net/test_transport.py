@@ -45,6 +45,17 @@ async def test_small_reads_come_from_buffer() -> None:
         assert await stream.read(None) == b"f"
 
 
+async def test_many_small_reads_give_the_loop_turns() -> None:
+    """One system call may bring thousands of empty Noise messages."""
+    async with pair() as (stream, other, _registry):
+        await other.send_all(bytes(1_000))
+        await stream.read(1)
+        for _ in range(10):
+            with trio.testing.assert_checkpoints():
+                for _ in range(transport.READS_A_TURN):
+                    assert await stream.read(1)
+
+
 async def test_end_is_empty() -> None:
     """The end of the peer's bytes, and our own closing, read as nothing."""
     async with pair() as (stream, other, _registry):

@@ -18,7 +18,7 @@ import math
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import lru_cache, partial
 from hashlib import sha1
 from ipaddress import ip_address
 from typing import Final
@@ -55,6 +55,8 @@ _HINTS: Final = {
 _IPV4_BYTES: Final = 4
 _PREFIX_BYTES: Final = 8
 """Bytes of an IPv6 /64."""
+PAYERS_KEPT: Final = 4_096
+"""Callers whose payer is not made anew for each charge."""
 _LOOK_AGAIN_S: Final = 1.0
 _HANDSHAKE: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
@@ -171,12 +173,17 @@ def _too_fast(why: str, wait_s: float) -> GatewayError:
 
 def payer_of(caller: HttpCaller) -> Payer:
     """Return what a caller's work is charged to: its token, or its address."""
-    if caller.name:
-        return Payer(f"token:{caller.key.hex()}", known=True)
-    if len(caller.key) == _IPV4_BYTES:
-        return Payer.at(str(ip_address(caller.key)))
-    if len(caller.key) == _PREFIX_BYTES:
-        return Payer.at(str(ip_address(caller.key + bytes(8))))
+    return _payer(caller.key, bool(caller.name))
+
+
+@lru_cache(maxsize=PAYERS_KEPT)
+def _payer(key: bytes, known: bool) -> Payer:
+    if known:
+        return Payer(f"token:{key.hex()}", known=True)
+    if len(key) == _IPV4_BYTES:
+        return Payer.at(str(ip_address(key)))
+    if len(key) == _PREFIX_BYTES:
+        return Payer.at(str(ip_address(key + bytes(8))))
     return Payer.at("")
 
 

@@ -37,7 +37,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from http import HTTPStatus
 from ipaddress import ip_address
 from typing import Final, Protocol
@@ -204,6 +204,8 @@ SPARE_DESCRIPTORS: Final = 4
 """Connections that give way when descriptors have run out; other listeners want some too."""
 HEADERS_MAX: Final = 100
 """Most headers of one request."""
+HEADS_KEPT: Final = 64
+"""Heads of answers that are kept as h11 has checked them: receipts have the same few."""
 
 
 _ODD_LINE: Final = re.compile(rb"(?<!\r)\n|\r(?=[^\n])|\n[ \t]")
@@ -535,7 +537,9 @@ class _Connection:
         """The socket below it."""
         self._peer = peer
         self._seat = seat
-        self._owner = client_key(peer), False
+        self._key = client_key(peer)
+        self._proxied = server.proxies.trusts(peer)
+        self._owner = self._key, False
         """Who asked last, and whether with a token."""
         self._config = server.config
         self._http = h11.Connection(
@@ -557,8 +561,8 @@ class _Connection:
                     event = await self._first_bytes()
                 if event is None:
                     return
-                with trio.fail_after(self._config.request_ms / 1000):
-                    request = event if isinstance(event, h11.Request) else await self._event()
+                due = trio.current_time() + self._config.request_ms / 1000
+                request = event if isinstance(event, h11.Request) else await self._event(due)
             except trio.TooSlowError:
                 # An idle connection ends in silence, a request that never ends with a word.
                 if self._http.trailing_data[0]:
@@ -566,7 +570,7 @@ class _Connection:
                 return
             except h11.RemoteProtocolError as error:
                 try:
-                    self._server.app.charge(client_key(self._peer))
+                    self._server.app.charge(self._key)
                 except LuxRelayError:
                     await trio.sleep(REFUSED_PAUSE_S)
                 await self._complain(_malformed(error, self._config.head_bytes_max))
@@ -589,6 +593,8 @@ class _Connection:
 
     def _address(self, request: h11.Request) -> bytes:
         """Return what the client of a request is counted under."""
+        if not self._proxied:
+            return self._key
 
         def all_of(wanted: bytes) -> list[str]:
             return [value.decode("latin-1") for name, value in request.headers if name == wanted]
@@ -642,9 +648,11 @@ class _Connection:
             event = self._http.next_event()
         return event  # type: ignore[return-value]  # NEED_DATA: a part of the head is there
 
-    async def _event(self) -> h11.Event:
+    async def _event(self, due: float) -> h11.Event:
+        """Return the next event; `trio.TooSlowError` when it has not come by ``due``."""
         while (event := self._http.next_event()) is h11.NEED_DATA:
-            self._take(await self._stream.receive_some(CHUNK_BYTES))
+            with trio.fail_at(due):  # only here: most requests come whole
+                self._take(await self._stream.receive_some(CHUNK_BYTES))
         return event  # type: ignore[return-value]  # never NEED_DATA
 
     async def _one(self, request: h11.Request) -> bool:
@@ -716,33 +724,34 @@ class _Connection:
                 where="Content-Length",
                 code="gateway.size",
             )
+        due = trio.current_time() + self._config.request_ms / 1000
         try:
-            with trio.fail_after(self._config.request_ms / 1000):
-                if self._http.they_are_waiting_for_100_continue and admission.body_bytes_max:
+            if self._http.they_are_waiting_for_100_continue and admission.body_bytes_max:
+                with trio.fail_at(due):
                     await self._write(
                         self._http.send(h11.InformationalResponse(status_code=100, headers=[]))
                     )
-                while not isinstance(event := await self._event(), h11.EndOfMessage):
-                    if not isinstance(event, h11.Data):
-                        raise h11.RemoteProtocolError("the client went away")
-                    if len(body) + len(event.data) > admission.body_bytes_max:
-                        raise GatewayError(
-                            f"the body is above {admission.body_bytes_max} bytes",
-                            where="body",
-                            code="gateway.size",
-                        )
-                    self._server.bodies.hold(len(event.data), known=admission.known)
-                    held += len(event.data)
-                    body += event.data
+            while not isinstance(event := await self._event(due), h11.EndOfMessage):
+                if not isinstance(event, h11.Data):
+                    raise h11.RemoteProtocolError("the client went away")
+                if len(body) + len(event.data) > admission.body_bytes_max:
+                    raise GatewayError(
+                        f"the body is above {admission.body_bytes_max} bytes",
+                        where="body",
+                        code="gateway.size",
+                    )
+                self._server.bodies.hold(len(event.data), known=admission.known)
+                held += len(event.data)
+                body += event.data
             return await admission.answer(bytes(body))
         finally:
             self._server.bodies.let_go(held, known=admission.known)
 
     async def _upgrade(self, response: Response, head: RequestHead) -> None:
         """Send the 101 of a request that has no body."""
-        with trio.fail_after(self._config.request_ms / 1000):
-            if not isinstance(await self._event(), h11.EndOfMessage):
-                raise h11.RemoteProtocolError("a handshake has no body")
+        due = trio.current_time() + self._config.request_ms / 1000
+        if not isinstance(await self._event(due), h11.EndOfMessage):
+            raise h11.RemoteProtocolError("a handshake has no body")
         self._server.app.decorate(head, response)
         self._server.counters.answered(101)
         await self._write(
@@ -783,11 +792,15 @@ class _Connection:
         if close or self._http.their_state not in _AT_END:
             close = True
             headers.append(("Connection", "close"))
-        data = self._http.send(h11.Response(status_code=response.status, headers=headers)) or b""
+        data = self._http.send(_response(response.status, tuple(headers))) or b""
         if not with_body or response.status in {204, 304}:
             await self._write(data)
         elif len(response.body) <= CHUNK_BYTES:
-            await self._write(data + (self._http.send(h11.Data(data=response.body)) or b""))
+            data += self._http.send(h11.Data(data=response.body)) or b""
+            # A request that stands behind this one is answered in a later turn of the loop.
+            at_once = self._stream is self._reads and not self._http.trailing_data[0]
+            if data := data[self._reads.send_now(data) if at_once else 0 :]:
+                await self._write(data)
         else:
             await self._write_long(data, response.body)
         self._http.send(h11.EndOfMessage())
@@ -836,6 +849,11 @@ class _Connection:
             raise trio.BrokenResourceError from error
 
 
+@lru_cache(maxsize=HEADS_KEPT)
+def _response(status: int, headers: tuple[tuple[str, str], ...]) -> h11.Response:
+    return h11.Response(status_code=status, headers=list(headers))
+
+
 def _malformed(error: Exception, head_bytes_max: int) -> GatewayError:
     hint = getattr(error, "error_status_hint", 0)
     if hint == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
@@ -850,12 +868,13 @@ def _malformed(error: Exception, head_bytes_max: int) -> GatewayError:
 
 
 def _head(request: h11.Request, address: bytes, bytes_max: int) -> RequestHead:
-    size = sum(len(name) + len(value) for name, value in request.headers)
+    lines = [(name.lower(), value) for name, value in request.headers.raw_items()]
+    size = sum([len(name) + len(value) for name, value in lines])
     if len(request.target) + size > bytes_max:
         raise h11.RemoteProtocolError("the head is too large", error_status_hint=431)
-    if len(request.headers) > HEADERS_MAX:
+    if len(lines) > HEADERS_MAX:
         raise GatewayError(f"more than {HEADERS_MAX} headers", where="headers")
-    _check_framing(request)
+    _check_framing(request, dict(lines))
     try:
         authority, path_text, query_text = _target(request.target.decode("ascii"))
         path = unquote_to_bytes(path_text).decode()
@@ -872,7 +891,7 @@ def _head(request: h11.Request, address: bytes, bytes_max: int) -> RequestHead:
     if len(query) != len(fields):
         raise GatewayError("a parameter is given twice", where="query")
     headers: dict[str, str] = {}
-    for name, value in request.headers:
+    for name, value in lines:
         key, text = name.decode("ascii"), value.decode("latin-1")
         headers[key] = f"{headers[key]}, {text}" if key in headers else text
     return RequestHead(
@@ -886,7 +905,7 @@ def _head(request: h11.Request, address: bytes, bytes_max: int) -> RequestHead:
     )
 
 
-def _check_framing(request: h11.Request) -> None:
+def _check_framing(request: h11.Request, names: Mapping[bytes, bytes]) -> None:
     """Refuse what two readers could take for two different requests.
 
     Raises:
@@ -895,10 +914,8 @@ def _check_framing(request: h11.Request) -> None:
             the answer.
 
     """
-    names = {name for name, _ in request.headers}
-    for name, value in request.headers:
-        if name == b"host" and not _HOST_TEXT.fullmatch(value.decode("latin-1")):
-            raise h11.RemoteProtocolError("Host is none")
+    if not _HOST_TEXT.fullmatch(names.get(b"host", b"").decode("latin-1")):  # h11 takes one only
+        raise h11.RemoteProtocolError("Host is none")
     if request.method == b"CONNECT":
         raise h11.RemoteProtocolError("no tunnels here", error_status_hint=501)
     if not request.http_version.startswith(b"1."):

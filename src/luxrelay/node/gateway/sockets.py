@@ -115,6 +115,8 @@ class WebSocket:
         self._charged = self._parsed = 0
         """Frames that the last bytes may hold, and that were found in them."""
         self._sending = trio.Lock()
+        self._unsent = b""
+        """What the socket did not take of an `offer`; it goes before anything else."""
         self._answered = trio.current_time()
         self.sent_bytes = 0
         """Bytes sent."""
@@ -229,19 +231,39 @@ class WebSocket:
         if self._frames.state is not ConnectionState.OPEN:
             raise SocketOverError(NORMAL)
         data = b"".join(frames)
-        if last and self._send_now is not None and not self._sending.locked():
-            self.sent_bytes += (sent := self._send_now(data))
-            if not (data := data[sent:]):
-                return
-        await self._send(data)
+        if last and self.idle:
+            self.offer(data)
+            await self.flush()
+        else:
+            await self._send(data)
+
+    @property
+    def idle(self) -> bool:
+        """Whether `offer` may be called: a plain socket that is open, with nothing under way."""
+        busy = self._send_now is None or self._unsent or self._sending.locked()
+        return not busy and self._frames.state is ConnectionState.OPEN
+
+    def offer(self, frames: bytes) -> bool:
+        """Write whole frames without waiting; False when a rest is left for `flush`."""
+        assert self._send_now is not None, "only an idle socket is offered anything"
+        sent = self._send_now(frames)
+        self.sent_bytes += sent
+        self._unsent = frames[sent:]
+        return not self._unsent
+
+    async def flush(self) -> None:
+        """Send what an `offer` has left; errors are those of `send`."""
+        if self._unsent:
+            await self._send(b"")
 
     async def _send(self, data: bytes) -> None:
-        view = memoryview(data)
         try:
             if self._sending.locked():
                 await self._sending.acquire()
             else:  # without a turn of the loop: the write has one
                 self._sending.acquire_nowait()
+            data, self._unsent = self._unsent + data, b""
+            view = memoryview(data)
             try:
                 for start in range(0, len(view), RECEIVE_BYTES):
                     with trio.move_on_after(self._config.stall_ms / 1000) as scope:

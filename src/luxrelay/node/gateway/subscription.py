@@ -708,6 +708,22 @@ class Subscription:
         """Whether a read may be answered by `run`: it asks for all that comes next, unjudged."""
         return self._in_order is None and not (read.cursor or read.to or read.limit)
 
+    def level_at(self, namespace_id: NamespaceId, seq: int) -> bool:
+        """Whether all is told, of a lane up to ``seq``, and the next messages are told unjudged."""
+        lane = self._lanes.get(namespace_id)
+        if lane is None or lane.position != seq or lane.cursor or self.unread:
+            return False
+        return self._live and self._wants_all and self._in_order is None
+
+    def told(self, namespace_id: NamespaceId, run: LiveRun) -> None:
+        """The driver has told the messages behind `level_at` by itself, in place of their notes."""
+        lane = self._lanes[namespace_id]
+        self._lanes.move_to_end(namespace_id)
+        self._recent.add_run(run)
+        lane.position, lane.partial = run.slots[-1][1], 0
+        if run.more:
+            self._dirty[namespace_id] = None
+
     def run(self, read: Read, run: LiveRun) -> None:
         """Tell what stands right behind a lane's position, in place of its `page`."""
         lane = self._lanes[read.namespace_id]

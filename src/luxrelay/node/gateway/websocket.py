@@ -3,10 +3,11 @@
 The client sends JSON as text, or messages to publish as bytes; docs/reference/http.md lists both
 sides' messages. A session has three tasks: one reads, one tells, one pings. The store is read a
 page at a time, only after the page before was taken, so a slow subscriber holds nothing but its
-place; `Subscription` decides what comes next. ``/v1/events`` is the same session with a reader
-that only listens (`luxrelay.node.gateway.events`).
+place; `Subscription` decides what comes next. A subscriber that has everything is written to by the
+feed's own call, and its task sleeps on. ``/v1/events`` is the same session with a reader that only
+listens (`luxrelay.node.gateway.events`).
 
-Source: docs/reference/http.md; user-01, user-02, user-05.
+Source: docs/reference/http.md; user-01, user-02, user-05; decisions P100, P102.
 """
 
 from __future__ import annotations
@@ -144,6 +145,8 @@ class StreamCounters:
     """Messages told to subscribers."""
     from_memory: int = 0
     """Messages read for subscribers from the store's memory, told or not."""
+    at_once: int = 0
+    """Of those, written to subscribers without waking their tasks."""
     gaps: int = 0
     """Gaps told."""
     late: int = 0
@@ -335,6 +338,10 @@ class _Session:
         self._ready = False
         self._early: dict[NamespaceId, Note] = {}
         self._wake = trio.Event()
+        self._asleep = False
+        """`_tell` waits, without a timer and with nothing in its hands."""
+        self._told_in = 0
+        """The turn of the feed in which it was written to at once."""
         self._subscribed = subscribed
 
     async def run(self) -> None:
@@ -369,11 +376,43 @@ class _Session:
             elif len(self._early) < self._parts.config.subscription_lanes_max:
                 self._early[lane] = notes[-1]
             return
+        if self._asleep and not self._wake.is_set() and self._tell_now(subscription, notes):
+            return
         for note in notes:
             take_note(subscription, note)
             if subscription.will_read(lane, note.seq):
                 break
         self._wake.set()
+
+    def _tell_now(self, subscription: Subscription, notes: Sequence[Note]) -> bool:
+        """Write the next messages of a lane; False, with nothing told, when that is `_tell`'s."""
+        parts, socket, first = self._parts, self._socket, notes[0]
+        lane, after, turn = first.namespace_id, first.seq - 1, parts.feed.turns
+        # Once a turn: the task gathers further lanes into one write.
+        if first.blob or first.lacking or turn == self._told_in:
+            return False
+        if not (isinstance(socket, WebSocket) and socket.idle):
+            return False
+        if not subscription.level_at(lane, after):
+            return False
+        try:
+            runs = parts.runs.behind(((lane, after),), turn, parts.clock_ms())
+            if not runs or (count := len(runs[0].messages)) < len(notes):
+                return False
+            frames = self._frames_of(ToldRun(runs[0], first.parent), parts.runs.encoded)
+        except Exception:  # noqa: BLE001  here it would end the loop; `_tell` meets it again
+            return False
+        cost = (1 + 3 * count) * Price.ROW + price_of_bytes(len(frames))  # as `_runs` and `_send`
+        if parts.rates.begin(self._request.caller, cost):
+            return False
+        subscription.told(lane, runs[0])
+        self._told_in = turn
+        self._counters.messages += count
+        self._counters.from_memory += count
+        self._counters.at_once += count
+        if not socket.offer(frames) or runs[0].more:
+            self._wake.set()
+        return True
 
     def look_everywhere(self) -> None:
         """Learn that notes were dropped."""
@@ -507,11 +546,14 @@ class _Session:
 
     async def _tell(self) -> None:
         while True:
+            self._asleep = True
             await self._wake.wait()
-            self._wake = trio.Event()
+            self._wake, self._asleep = trio.Event(), False
             subscription = self._subscription
             if subscription is None or not self._ready:
                 continue
+            if isinstance(self._socket, WebSocket):
+                await self._socket.flush()
             rates, caller = self._parts.rates, self._request.caller
             if self._lanes and subscription.next_search():
                 await rates.patience(caller, Price.TURN)
@@ -638,13 +680,9 @@ class _Session:
 
     def _encode(self, tell: Tell | ToldRun, encoded: Encoded) -> str | bytes:
         """Return an event as it is sent; what ``encoded`` has is not encoded again."""
-        key: tuple[object, ...]
         if isinstance(tell, ToldRun):
             self._counters.messages += len(tell.run.messages)
-            key = *tell, self._binary
-            if (known := encoded.get(key)) is None:
-                known = encoded[key] = b"".join([framed(self._shown(x)) for x in singly([tell])])
-            return known
+            return self._frames_of(tell, encoded)
         websocket = isinstance(self._socket, WebSocket)
         if not isinstance(tell, Told):
             return framed(self._shown(tell)) if websocket else self._shown(tell)
@@ -656,6 +694,12 @@ class _Session:
         key = message.header_bytes, state, marks, self._binary, websocket
         if (known := encoded.get(key)) is None:
             known = encoded[key] = framed(self._shown(tell)) if websocket else self._shown(tell)
+        return known
+
+    def _frames_of(self, tell: ToldRun, encoded: Encoded) -> bytes:
+        key = *tell, self._binary
+        if not isinstance(known := encoded.get(key), bytes):
+            known = encoded[key] = b"".join([framed(self._shown(x)) for x in singly([tell])])
         return known
 
     async def _confirm(self, text: str, subscription: Subscription) -> None:

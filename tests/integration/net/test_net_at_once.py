@@ -1,0 +1,91 @@
+"""Frames that have nothing to wait for are written in the call that makes them (P102)."""
+
+from __future__ import annotations
+
+import os
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from luxrelay.net import transport
+
+pytestmark = pytest.mark.slow
+
+
+async def pair(world: Any, nursery: trio.Nursery, **bounds: Any) -> tuple[Any, Any]:
+    """Return two relays in one mesh."""
+    one = await world.relay(nursery, "one", **bounds)
+    two = await world.relay(nursery, "two", peers=(one.address,))
+    await world.meshed(one, two)
+    return one, two
+
+
+async def test_a_publication_is_in_the_socket_when_its_call_returns(world: Any) -> None:
+    """Over a real Noise session, so a library that holds its socket otherwise is noticed."""
+    async with trio.open_nursery() as nursery:
+        one, two = await pair(world, nursery)
+        at_once = 0
+        for seq in range(1, 21):
+            before = one.host.bytes_moved
+            assert one.driver.publish_now([(world.topic, world.envelope(seq))]) == [1]
+            at_once += one.host.bytes_moved > before
+            await world.until(lambda seq=seq: len(two.delivered) == seq)
+        assert at_once > 10  # a heartbeat's frame may be waiting
+        assert two.delivered == [world.envelope(seq) for seq in range(1, 21)]
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("taken", [0, 1, 100])
+async def test_the_rest_of_a_noise_message_follows_without_another(
+    world: Any, monkeypatch: pytest.MonkeyPatch, taken: int
+) -> None:
+    """The socket takes a part; what is published next stands behind the rest."""
+    cut = []
+
+    def write(descriptor: int, data: bytes) -> int:
+        cut.append(len(data) > taken)
+        if not taken:
+            raise BlockingIOError
+        return os.write(descriptor, data[:taken])
+
+    async with trio.open_nursery() as nursery:
+        one, two = await pair(world, nursery, keepalive_interval_s=3_600.0)
+        monkeypatch.setattr(transport, "os", SimpleNamespace(write=write))
+        (socket,) = one.host._sockets(two.host.peer_id)
+        sent = [world.envelope(seq) for seq in range(1, 11)]
+        for count, data in enumerate(sent[:5], 1):
+            one.driver.publish_now([(world.topic, data)])
+            (connection,) = one.host.connections(two.host.peer_id)
+            assert connection.muxed_conn._ahead or not socket._unsent, "nobody sends the rest"
+            await world.until(lambda count=count: len(two.delivered) == count)
+        for data in sent[5:]:
+            one.driver.publish_now([(world.topic, data)])
+        await world.until(lambda: len(two.delivered) == len(sent))
+        assert (two.delivered, any(cut)) == (sent, True)
+        nursery.cancel_scope.cancel()
+
+
+async def test_credit_is_used_up_by_what_goes_at_once(world: Any) -> None:
+    """More than a stream's window, without a turn of the loop: the peer resets nothing."""
+    async with trio.open_nursery() as nursery:
+        one, two = await pair(world, nursery)
+        for seq in range(1, 41):
+            one.driver.publish_now([(world.topic, world.envelope(seq, size=8_000))])
+        await world.until(lambda: len(two.delivered) == 40 or two.host.mux_counters.window_exceeded)
+        assert two.host.mux_counters.window_exceeded == 0
+        nursery.cancel_scope.cancel()
+
+
+async def test_what_would_wait_is_left_to_publish(world: Any) -> None:
+    """More than one batch; and anything while a peer's queue is half full."""
+    async with trio.open_nursery() as nursery:
+        one, two = await pair(world, nursery, publish_batch_max=4, queue_frames_max=8)
+        items = [(world.topic, world.envelope(seq, size=8_000)) for seq in range(1, 51)]
+        assert one.driver.publish_now(items[:5]) is None
+        taken = next(n for n, item in enumerate(items) if not one.driver.publish_now([item]))
+        assert await one.driver.publish(items[taken:]) == [1] * (len(items) - taken)
+        await world.until(lambda: len(two.delivered) == len(items))
+        assert one.driver.counters.unsendable == 0
+        nursery.cancel_scope.cancel()
