@@ -23,8 +23,8 @@ ROOT = Path(__file__).resolve().parents[2]
 BASE = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXCLUDED = BASE["tool"]["hatch"]["build"]["targets"]["wheel"]["exclude"]
 NEED_MORE = {
-    "archive", "completion", "demo", "dev", "head", "node", "publish", "query", "sim", "store",
-    "sync", "vectors",
+    "archive", "completion", "demo", "dev", "head", "node", "query", "sim", "store", "sync",
+    "vectors",
 }  # fmt: skip
 """Commands that the base alone does not have."""
 IMPORT_ALL = """
@@ -116,6 +116,9 @@ def test_the_help_says_which_commands_need_more(base: Path) -> None:
     lines = [line.split() for line in done.stdout.replace("\n      ", " ").splitlines()]
     marked = {words[0] for words in lines if words[1:2] == ["needs"]}
     assert marked == NEED_MORE, done.stderr
+    # The help goes by a table; the whole parser tries to load each command.
+    tried = "from luxrelay.cli.main import build_parser; build_parser().print_help()"
+    assert done.stdout == python(base, "-c", tried).stdout
 
 
 @pytest.mark.parametrize(

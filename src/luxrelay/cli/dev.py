@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.loading import lasting_imports
 from luxrelay.client.connection import Contexts, RelayContext, file_errors
 from luxrelay.errors import GatewayError, LuxRelayError, UsageError
 from luxrelay.files import make_folder, read_bounded, write_whole
@@ -86,7 +87,8 @@ def _text(port: int) -> bytes:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from luxrelay.node.node import run_node  # noqa: PLC0415  libp2p takes seconds to import
+    with lasting_imports():
+        from luxrelay.node.node import run_node  # noqa: PLC0415  libp2p takes seconds to import
 
     Contexts.read().put(arguments.name, RelayContext("localhost"))  # fails before anything is made
     home = Path(os.environ.get("XDG_DATA_HOME") or "~/.local/share").expanduser()

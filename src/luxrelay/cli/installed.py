@@ -17,12 +17,23 @@ _EXTRAS: Final = {
     **dict.fromkeys(("delta", "deltalake", "pandas", "pyarrow", "pyspark"), f"{NODE}[archive]"),
 }
 """By the name that a library is imported with."""
+_OF_THE_NODE: Final = frozenset(
+    {"archive", "demo", "dev", "head", "node", "query", "sim", "store", "sync", "vectors"}
+)
+"""Commands whose modules do not load without luxrelay-node."""
 
 
 def has_node() -> bool:
     """Return whether luxrelay-node is installed, without loading it."""
     spec = find_spec("luxrelay.node")
     return spec is not None and spec.origin is not None  # uninstalling may leave an empty folder
+
+
+def missing_for(command: str) -> str:
+    """Return what to install before a command loads, without loading it; empty for nothing."""
+    if command == "completion" and find_spec("shtab") is None:
+        return _EXTRAS["shtab"]
+    return NODE if command in _OF_THE_NODE and not has_node() else ""
 
 
 def requirement_of(error: ImportError) -> str:

@@ -10,48 +10,55 @@ import errno
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from importlib import import_module
 from typing import Final
 
 from luxrelay import __version__
-from luxrelay.cli.installed import not_installed, requirement_of
+from luxrelay.cli.installed import missing_for, not_installed, requirement_of
+from luxrelay.cli.loading import lasting_imports
 from luxrelay.cli.output import printable
 from luxrelay.errors import LuxRelayError
-from luxrelay.files import PRIVATE_UMASK
 from luxrelay.signals import early_signals
 
 _COMMANDS: Final = {
-    "dev": "dev",
-    "pub": "pubsub",
-    "sub": "pubsub",
-    "context": "context",
-    "demo": "demo",
-    "node": "node",
-    "keys": "keys",
-    "header": "header",
-    "policy": "policy",
-    "namespace": "namespace",
-    "fees": "fees",
-    "finality": "finality",
-    "publish": "publish",
-    "subscribe": "subscribe",
-    "query": "query",
-    "head": "query",
-    "peers": "peers",
-    "sync": "sync",
-    "channel": "channel",
-    "store": "store",
-    "archive": "archive",
-    "verify": "verify",
-    "sim": "sim",
-    "vectors": "vectors",
-    "doctor": "doctor",
-    "completion": "completion",
+    "dev": ("dev", "run a relay for development on this machine, and make it the current context"),
+    "pub": ("pubsub", "publish messages and wait until they are stored"),
+    "sub": ("pubsub", "print the messages of a topic, stored ones first"),
+    "context": ("context", "name relays and choose the one to speak to"),
+    "demo": ("demo", "run the main job here: relays, an outage, a rogue peer, and the archive"),
+    "node": ("node", "make a relay's file, check it, run the relay"),
+    "keys": ("keys", "make and show message keys"),
+    "header": ("header", "encode, decode, sign and verify message headers"),
+    "policy": ("policy", "encode, decode and sign namespace policies"),
+    "namespace": ("namespace", "derive namespace ids; have a node follow namespaces"),
+    "fees": ("fees", "issue, attach and show prepaid quotas"),
+    "finality": ("finality", "sign statements of what consensus has decided"),
+    "publish": ("publish", "sign messages and publish them in the sender's lane of a namespace"),
+    "subscribe": ("subscribe", "follow a namespace live, from any sequence on"),
+    "query": ("query", "list messages of one namespace, in order of sequence"),
+    "head": ("query", "show how far a relay has come in a namespace and its lanes"),
+    "peers": ("peers", "list a node's peers with their scores in gossip, term by term"),
+    "sync": (
+        "sync",
+        "catch a node's store up from relays while the node is stopped; --dry-run only compares",
+    ),
+    "channel": ("channel", "talk and send files over a reliable channel"),
+    "store": ("store", "look into a relay's folder, check it, clean it"),
+    "archive": ("archive", "keep what leaves the relays; ask it, audit it"),
+    "verify": ("verify", "check a file of `archive prove` offline; 1 when it does not hold"),
+    "sim": ("sim", "simulate a network of many nodes"),
+    "vectors": ("vectors", "write and check the conformance vectors"),
+    "doctor": (
+        "doctor",
+        "check this installation, or find out why nothing arrives at a relay; say what to do",
+    ),
+    "completion": ("completion", "print the completion of this command for a shell"),
 }
-"""Each command and the module that has it. One command loads one module: together they take a
-second to import."""
+"""Each command, the module that has it, and the line that this module gives it in the help.
 
+One command loads one module, and the list of them none: together they take seconds to import.
+"""
 
 _FOR_TEAMS: Final = frozenset({"archive", "demo", "sim", "vectors", "policy", "completion"})
 """Commands that write tables and reports for others; what the rest write is their user's only."""
@@ -60,29 +67,55 @@ _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
 
 def build_parser(only: str = "") -> argparse.ArgumentParser:
     """Return the parser of the whole command, or one that knows a single command of it."""
-    parser = argparse.ArgumentParser(
-        prog="luxrelay",
-        description="A message bus without a master: relays, their store, and their archive.",
-        epilog="example: luxrelay demo --messages 500 --out demo-out",
-    )
-    parser.add_argument("--version", action="version", version=f"luxrelay {__version__}")
+    parser = _empty_parser()
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
-    for name in dict.fromkeys(_COMMANDS.values() if only not in _COMMANDS else [_COMMANDS[only]]):
+    homes = {name: home for name, (home, _) in _COMMANDS.items()}
+    for name in dict.fromkeys([homes[only]] if only in homes else homes.values()):
         try:
             module = import_module(f"luxrelay.cli.{name}")
         except ImportError as error:
-            if only in _COMMANDS:
+            if only in homes:
                 raise
-            for command in (each for each, home in _COMMANDS.items() if home == name):
+            for command in (each for each, home in homes.items() if home == name):
                 commands.add_parser(command, help=f"needs {requirement_of(error)}")
         else:
             module.register(commands)
     return parser
 
 
+def _empty_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="luxrelay",
+        description="A message bus without a master: relays, their store, and their archive.",
+        epilog="example: luxrelay demo --messages 500 --out demo-out",
+    )
+    parser.add_argument("--version", action="version", version=f"luxrelay {__version__}")
+    return parser
+
+
+def _command_of(words: Sequence[str]) -> str:
+    """Return the command that the words name, without loading it.
+
+    Raises:
+        SystemExit: they name none; help, version or what is wrong has been printed.
+
+    """
+    if words and words[0] in _COMMANDS:
+        return words[0]
+    parser = _empty_parser()
+    commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
+    for name, (_, summary) in _COMMANDS.items():
+        wanted = missing_for(name)
+        commands.add_parser(name, help=f"needs {wanted}" if wanted else summary, add_help=False)
+    command: str = parser.parse_known_args(words)[0].command
+    return command
+
+
 @contextmanager
 def _private_files(command: str) -> Iterator[None]:
     """Make what a command writes readable by its user only; the caller's mask comes back."""
+    from luxrelay.files import PRIVATE_UMASK  # noqa: PLC0415  the help does without
+
     if command in _FOR_TEAMS:
         yield
         return
@@ -106,7 +139,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             if list(words[:2]) == ["node", "run"] or list(words[:1]) == ["dev"]:
                 # before its libraries, which take seconds
                 early = stack.enter_context(early_signals())
-            arguments = build_parser(words[0] if words else "").parse_args(words)
+            with nullcontext() if early is None else lasting_imports():
+                parser = build_parser(_command_of(words))
+            arguments = parser.parse_args(words)
             arguments.early = early
             stack.enter_context(_private_files(arguments.command))
             if "prepare" in arguments:

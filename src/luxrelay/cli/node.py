@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import gc
 import os
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Final
 
 from luxrelay.cli import token
 from luxrelay.cli.arguments import SubParsers, add_command, local_path
+from luxrelay.cli.loading import lasting_imports
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import ConfigError, NodeError, UsageError
 from luxrelay.node.config import NodeConfig, load_config, problems_of
@@ -63,12 +63,8 @@ def register(commands: SubParsers) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    gc.disable()  # imports make next to no garbage, and each full collection walks all of them
-    try:
+    with lasting_imports():
         from luxrelay.node.node import run_node  # noqa: PLC0415  libp2p takes seconds to import
-    finally:
-        gc.freeze()
-        gc.enable()
 
     def read() -> NodeConfig:
         return load_config(arguments.config, os.environ)

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from luxrelay.bus import (
     MsgHeader,
@@ -51,10 +51,12 @@ from luxrelay.cli.gateway import (
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.quotas import add_quota, chosen_payer
-from luxrelay.client import CountedQuota, Outgoing, RelayClient, calls
+from luxrelay.client import CountedQuota, Head, Outgoing, Receipt, RelayClient, calls
 from luxrelay.client.http import TIMEOUT_S
 from luxrelay.errors import ClientRefusedError, InputError, QuotaError, SyncRemoteError, UsageError
-from luxrelay.sync import PeerHead, PublishItem, PublishReceipt, RelaySyncClient
+
+if TYPE_CHECKING:
+    from luxrelay.sync import RelaySyncClient
 
 _BATCH: Final = 256
 _BATCH_BYTES: Final = 4 * 1024 * 1024
@@ -71,7 +73,7 @@ _ATTEMPTS: Final = 3
 """Times a message is signed again when another process took its sequence."""
 
 Result = TypeVar("Result")
-Sent = tuple[MsgHeader, PublishReceipt]
+Sent = tuple[MsgHeader, Receipt]
 """A message that was sent, and what became of it."""
 
 
@@ -172,29 +174,45 @@ def _run(arguments: argparse.Namespace) -> int:
     return _tell_missing(shown, ended=pace.over)
 
 
+class _SyncPort:
+    """The calls that publishing needs, over gRPC."""
+
+    def __init__(self, client: RelaySyncClient) -> None:
+        self._client = client
+        self.close = client.close
+        self.get_head = client.get_head
+        self.get_quotas = client.get_quotas
+
+    def publish(self, items: Sequence[Outgoing]) -> list[Receipt]:
+        from luxrelay.sync import PublishItem  # noqa: PLC0415  gRPC, for those who ask
+
+        return self._client.publish(
+            [
+                PublishItem(
+                    header=each.header, blob=each.blob, parent_id=each.parent, sidecar=each.sidecar
+                )
+                for each in items
+            ]
+        )
+
+
 class _Gateway:
-    """The calls of a sync port that publishing needs, at the port that `subscribe` speaks to."""
+    """The same calls at the port that `subscribe` speaks to."""
 
     def __init__(self, client: RelayClient, wait_max_s: float) -> None:
         self._client = client
         self._wait_max_s = wait_max_s
         self.close = client.close
 
-    def get_head(self, namespace_id: NamespaceId) -> PeerHead:
+    def get_head(self, namespace_id: NamespaceId) -> Head:
         return self._patiently(calls.head(namespace_id))
 
     def get_quotas(self, accounts: Sequence[bytes]) -> list[CountedQuota]:
         return [self._patiently(calls.quota(each)) for each in accounts]
 
-    def publish(self, items: Sequence[PublishItem]) -> list[PublishReceipt]:
-        messages = [
-            Outgoing(
-                header=each.header, blob=each.blob, parent=each.parent_id, sidecar=each.sidecar
-            )
-            for each in items
-        ]
+    def publish(self, items: Sequence[Outgoing]) -> list[Receipt]:
         try:
-            return self._patiently(calls.publish(messages))
+            return self._patiently(calls.publish(items))
         except ClientRefusedError as error:
             if error.status != 413 or len(items) == 1:
                 raise
@@ -212,15 +230,16 @@ class _Gateway:
                     raise
 
 
-def _open(arguments: argparse.Namespace) -> RelaySyncClient | _Gateway:
+def _open(arguments: argparse.Namespace) -> _SyncPort | _Gateway:
     """Return the gateway where one, a context or a token is known, else the sync port (P75)."""
     if any((arguments.relay, arguments.tls_ca, arguments.tls_certificate, arguments.tls_key)):
         if arguments.gateway or arguments.context:
             raise UsageError("--relay and --tls-* are for gRPC, --gateway and --context for HTTP")
         # The variable of the environment is for gateways: a sync port elsewhere asks for no token.
-        return open_relay(arguments, chosen_token(arguments) if arguments.token_file else "")
+        token = chosen_token(arguments) if arguments.token_file else ""
+        return _SyncPort(open_relay(arguments, token))
     if not use_context(arguments) and not chosen_token(arguments):
-        return open_relay(arguments)
+        return _SyncPort(open_relay(arguments))
     client = RelayClient(
         arguments.gateway,
         token=chosen_token(arguments),
@@ -230,7 +249,7 @@ def _open(arguments: argparse.Namespace) -> RelaySyncClient | _Gateway:
     return _Gateway(client, arguments.wait_max_s)
 
 
-def _follow_quotas(relay: RelaySyncClient | _Gateway, fee: PrepaidPayer) -> None:
+def _follow_quotas(relay: _SyncPort | _Gateway, fee: PrepaidPayer) -> None:
     """Count what the relay has counted of the quotas; one of an older version does not tell."""
     try:
         found = relay.get_quotas([each.account for each in fee.quotas])
@@ -345,7 +364,7 @@ class LanePublisher:
         self.next_seq = 1
         self._clock = HybridClock()
 
-    def follow(self, head: PeerHead) -> None:
+    def follow(self, head: Head) -> None:
         """Go on behind what the relay has: in sequence, and never back in time (J1)."""
         self.next_seq = max(self.next_seq, head.latest_seq + 1)
         self._clock.follow(pack_stamp(head.latest_timestamp, 0))
@@ -378,7 +397,7 @@ class LanePublisher:
         return signed
 
     def publish(
-        self, relay: RelaySyncClient | _Gateway, blobs: Iterable[bytes], pace: PublishPace
+        self, relay: _SyncPort | _Gateway, blobs: Iterable[bytes], pace: PublishPace
     ) -> Iterator[tuple[int, Sent]]:
         """Yield the place of each message with its header and receipt, in the order of settling.
 
@@ -396,7 +415,7 @@ class LanePublisher:
             places = list(waiting)[:group]
             self._refresh(waiting, places)
             receipts = relay.publish([self._item(*waiting[place]) for place in places])
-            refused: list[PublishReceipt] = []
+            refused: list[Receipt] = []
             for place, answer in zip(places, receipts, strict=True):
                 header, receipt = self._settle(relay, *waiting[place], answer)
                 if receipt.stored or not (receipt.retry_after_ms or _grew_old(header, receipt)):
@@ -445,11 +464,11 @@ class LanePublisher:
 
     def _settle(
         self,
-        relay: RelaySyncClient | _Gateway,
+        relay: _SyncPort | _Gateway,
         header: MsgHeader,
         blob: bytes,
-        receipt: PublishReceipt,
-    ) -> tuple[MsgHeader, PublishReceipt]:
+        receipt: Receipt,
+    ) -> tuple[MsgHeader, Receipt]:
         for _ in range(_ATTEMPTS):
             if receipt.stored or not receipt.expected_seq:
                 break
@@ -461,16 +480,14 @@ class LanePublisher:
             (receipt,) = relay.publish([self._item(header, blob)])
         return header, receipt
 
-    def _item(self, header: MsgHeader, blob: bytes) -> PublishItem:
+    def _item(self, header: MsgHeader, blob: bytes) -> Outgoing:
         sidecar = b""
         if self._ciphertext is not None:  # the same bytes as before it was signed
             _, sidecar = attach_sidecar(header, self._ciphertext)
-        return PublishItem(
-            header=header.encode(), blob=blob, parent_id=self._parent, sidecar=sidecar
-        )
+        return Outgoing(header=header.encode(), blob=blob, parent=self._parent, sidecar=sidecar)
 
 
-def _grew_old(header: MsgHeader, receipt: PublishReceipt) -> bool:
+def _grew_old(header: MsgHeader, receipt: Receipt) -> bool:
     """Whether the relay refused the time of a header that was right when it was signed."""
     old = _now_ms() - header.timestamp > _SIGNATURE_AGE_MS
     return old and receipt.code == Code.TIMESTAMP_INVALID
@@ -497,7 +514,7 @@ def _batches(blobs: Iterable[bytes], size: int) -> Iterator[list[bytes]]:
         yield batch
 
 
-def _as_json(header: MsgHeader, receipt: PublishReceipt) -> dict[str, object]:
+def _as_json(header: MsgHeader, receipt: Receipt) -> dict[str, object]:
     return {
         "namespaceId": "0x" + header.namespace_id.hex(),
         "seq": header.seq,

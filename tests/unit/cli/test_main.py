@@ -109,6 +109,24 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert second == first
 
 
+@pytest.mark.parametrize(
+    "line",
+    ["", "--help", "-h node", "--vers", "nod run", "--no", "--no keys new a", "--no keys -h", "--"],
+)
+def test_the_list_of_commands_answers_as_the_whole_parser(
+    line: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Help and errors are the same to the letter, whether the commands are loaded or not."""
+    with pytest.raises(SystemExit) as whole:
+        build_parser().parse_args(line.split())
+    expected = capsys.readouterr()
+
+    with pytest.raises(SystemExit) as listed:
+        main(line.split())
+
+    assert (listed.value.code, capsys.readouterr()) == (whole.value.code, expected)
+
+
 def test_one_command_loads_one_module() -> None:
     """Each name in the table is a command of the module that stands beside it."""
     for name in commands_of(build_parser()):

@@ -5,7 +5,8 @@ import pytest
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, VerdictKind
 from luxrelay.bus.verdict import Code
 from luxrelay.cli.publish import _BATCH_BYTES, LanePublisher, PublishPace, _batches
-from luxrelay.sync import PeerHead, PublishItem, PublishReceipt
+from luxrelay.client import Outgoing
+from luxrelay.sync import PeerHead, PublishReceipt
 
 
 def test_groups_are_bounded_in_number_and_bytes() -> None:
@@ -75,7 +76,7 @@ class Relay:
         self.now_ms, self.held_ms, self.skew_ms = now_ms, held_ms, skew_ms
         self.calls = 0
 
-    def publish(self, items: list[PublishItem]) -> list[PublishReceipt]:
+    def publish(self, items: list[Outgoing]) -> list[PublishReceipt]:
         """Refuse what is more than 30 s behind this relay's clock."""
         self.calls += 1
         self.now_ms[0] += self.held_ms
