@@ -1,7 +1,13 @@
 """Reliable channels: the public names for applications.
 
 They send bytes of any size and learn honestly whether another participant has them.
+
+The names of `luxrelay.channel.runtime` load on first use: a relay reads the parameters of channels
+from its file, and opens none.
 """
+
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 from luxrelay.channel.encryption import Encryption, SealedBoxEncryption, SharedKeyEncryption
 from luxrelay.channel.events import (
@@ -32,20 +38,24 @@ from luxrelay.channel.params import (
     SegmentRevision,
 )
 from luxrelay.channel.requests import SegmentRequest
-from luxrelay.channel.runtime.application import AsyncChannel, Channel
-from luxrelay.channel.runtime.channel import ReliableChannel
-from luxrelay.channel.runtime.emitter import MessageEvents
-from luxrelay.channel.runtime.messaging import (
-    ChannelReceipt,
-    Envelope,
-    Messaging,
-    MessagingNode,
-    Subscription,
-)
-from luxrelay.channel.runtime.opening import ChannelOpening, create_reliable_channel
-from luxrelay.channel.runtime.persistence import MemoryPersistence
-from luxrelay.channel.runtime.sqlite import SqlitePersistence
 from luxrelay.channel.state import ChannelScope, Persistence, Row, RowStore, StateTable
+
+if TYPE_CHECKING:
+    from luxrelay.channel.runtime import (
+        AsyncChannel,
+        Channel,
+        ChannelOpening,
+        ChannelReceipt,
+        Envelope,
+        MemoryPersistence,
+        MessageEvents,
+        Messaging,
+        MessagingNode,
+        ReliableChannel,
+        SqlitePersistence,
+        Subscription,
+        create_reliable_channel,
+    )
 
 __all__ = [
     "EVENT_NAMES",
@@ -96,3 +106,15 @@ __all__ = [
     "Subscription",
     "create_reliable_channel",
 ]
+
+
+def __getattr__(name: str) -> object:
+    """Load all that runs a channel when the first name of it is used."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.runtime"), name)
+
+
+def __dir__() -> list[str]:
+    """Return the public names, also those that were not used yet."""
+    return sorted({*globals(), *__all__})

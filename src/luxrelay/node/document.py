@@ -163,22 +163,22 @@ class Document:
                 self.report(
                     ConfigError(f"unknown key {name!r}", where=where, hint=_nearest(name, keys))
                 )
-        return {
-            name: self._value(key, table, self.where(section, name, occurrence))
-            for name, key in keys.items()
-        }
+        return {name: self._value(key, table, occurrence) for name, key in keys.items()}
 
-    def _value(self, key: Key, table: Mapping[str, Any], where: str) -> Any:
+    def _value(self, key: Key, table: Mapping[str, Any], occurrence: int) -> Any:
+        """Return the value of a key; its line is looked for only when there is a mistake in it."""
         place = (key.section, key.name)
         default = self._profile.get(place, key.default)
         value = self._overrides.get(place, table.get(key.name, default))
         if value is None:
+            where = self.where(*place, occurrence)
             self.report(ConfigError(f"{key.name} is missing", where=where, hint=key.sentence))
             return ""
         expected = key.check(value)
         if expected is None:
             return value
         problem = f"{key.name} = {value!r} does not fit"
+        where = self.where(*place, occurrence)
         self.report(ConfigError(problem, where=where, hint=f"expected {expected}"))
         return "" if default is None else default
 
@@ -201,13 +201,14 @@ class Document:
         prefixes = tuple(f"{ENVIRONMENT_PREFIX}{key.section.upper()}_" for key in keys.values())
         values = {}
         for name, text in environ.items():
-            near = get_close_matches(name, keys, n=1, cutoff=_NEAR)
             if name in keys:
                 key = keys[name]
                 values[key.section, key.name] = _typed(text, key.default)
-            elif _not_ours(name):
                 continue
-            elif name.startswith(prefixes) or near:
+            if _not_ours(name):
+                continue
+            near = get_close_matches(name, keys, n=1, cutoff=_NEAR)
+            if name.startswith(prefixes) or near:
                 problem = f"no key is called {name}"
                 hint = "variables are LUXRELAY_ with section and key, such as LUXRELAY_STORE_TTL_MS"
                 hint = f"did you mean {near[0]}?" if near else hint
