@@ -8,6 +8,7 @@ Source: LP-6421 §2.3; decisions P25, P48.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -84,7 +85,7 @@ class ToldGaps:
     ranges: dict[NamespaceId, list[tuple[int, int]]] = field(default_factory=dict)
     """By namespace, ascending; `GAPS_MAX` of each, the oldest are forgotten."""
     _filled: tuple[NamespaceId, int] | None = None
-    _read: dict[int, None] = field(default_factory=dict, compare=False, repr=False)
+    _read: OrderedDict[int, None] = field(default_factory=OrderedDict, compare=False, repr=False)
     """Hashes of the last `READ_MAX` headers that the subscriber has read into gaps itself."""
 
     def read(self, header: bytes) -> None:

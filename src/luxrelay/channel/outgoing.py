@@ -17,6 +17,7 @@ Source: SDS (acknowledgement, outgoing sweep); decisions C2, C5.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import islice
@@ -63,7 +64,7 @@ class OutgoingMessages:
     def __init__(self, config: SdsConfig, journal: Journal) -> None:
         self._config = config
         self._journal = journal
-        self._messages: dict[str, Unacknowledged] = {}
+        self._messages: OrderedDict[str, Unacknowledged] = OrderedDict()
         self._due = Schedule()
         self._size = 0
 

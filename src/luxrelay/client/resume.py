@@ -12,6 +12,7 @@ Source: docs/how-to/errors-and-retries.md; LP-6411 §2.3.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
@@ -20,7 +21,7 @@ from luxrelay.bus.answers import Gap, Head
 from luxrelay.client.session import LANES_MAX, Place
 from luxrelay.client.values import Beyond, Event, Message
 
-Checkpoints = dict[NamespaceId, tuple[int, int]]
+Checkpoints = OrderedDict[NamespaceId, tuple[int, int]]
 """Lane to the highest sequence and the newest timestamp (Unix milliseconds) of its messages."""
 
 

@@ -17,6 +17,7 @@ Source: docs/reference/http.md; RFC 6455; user-01.
 from __future__ import annotations
 
 import json
+from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -66,11 +67,15 @@ class Place:
     """Where a subscription stands; a copy of ``positions`` is all that resuming needs."""
 
     positions: dict[NamespaceId, int] = field(default_factory=dict)
-    """Namespace or lane to the sequence up to which everything came."""
+    """Namespace or lane to the sequence up to which everything came; what is given is copied."""
     gaps: ToldGaps = field(default_factory=ToldGaps)
     """Told gaps that may be filled still; `subscribe` reads them again after it was away."""
     _slot: dict[NamespaceId, tuple[int, list[ContentId]]] = field(default_factory=dict)
     _kept: frozenset[NamespaceId] = field(default=frozenset(), compare=False)
+
+    def __post_init__(self) -> None:
+        """Keep the positions in a table that finds its oldest lane at once (P101)."""
+        self.positions = OrderedDict(self.positions)
 
     def named(self, namespaces: Sequence[NamespaceId]) -> dict[NamespaceId, int]:
         """Return the positions to subscribe with: of ``namespaces``, and those that moved last."""

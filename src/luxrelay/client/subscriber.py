@@ -160,7 +160,7 @@ class AsyncSubscriber(TopicUser):
         self._file = StateFile(position, "positions", self._parent)
         self._saving = anyio.Lock()
         self._positions: dict[NamespaceId, int] = {}
-        self._checkpoints: Checkpoints = {}
+        self._checkpoints: Checkpoints = OrderedDict()
         self._file_name = str(position or "")
         self._gaps = ToldGaps()
         self._late: OrderedDict[ContentId, None] = OrderedDict()
@@ -352,14 +352,14 @@ class AsyncSubscriber(TopicUser):
         self._away = True
 
     async def _read(self) -> None:
-        place = _WatchedPlace(dict(self._positions))
+        place = _WatchedPlace(self._positions)
         place.began = self._began
         latest = self._wanted.after == LATEST and not self._positions
         heads = await self._heads() if latest or self._positions else None
         for lane, head in (heads or {}).items():  # for positions that no message has led to
             if head.latest_seq and (latest or head.latest_seq == self._positions.get(lane)):
                 self._checkpoints.setdefault(lane, (head.latest_seq, head.latest_timestamp))
-        check = ResumeCheck(place, dict(self._checkpoints))
+        check = ResumeCheck(place, self._checkpoints.copy())
         if heads is not None:
             self._queue += check.compare(heads)  # not `_put`: nobody makes room before the opening
         del heads

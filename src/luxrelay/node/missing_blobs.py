@@ -18,6 +18,7 @@ Source: LP-6421 §2.2; decisions J7, P28.
 from __future__ import annotations
 
 import threading
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -350,7 +351,7 @@ class _Shares:
     def __init__(self, sender_max: int) -> None:
         self._max = sender_max
         self._entries: dict[bytes, dict[Lack, None]] = {}
-        self._ranks: list[dict[bytes, None]] = [{}]
+        self._ranks: list[OrderedDict[bytes, None]] = [OrderedDict()]
         """Senders by their number of entries; the last one is not empty, except rank 0."""
 
     def of(self, sender: bytes) -> Iterable[Lack]:
@@ -363,7 +364,7 @@ class _Shares:
 
     def largest(self, sender: bytes) -> bytes:
         """Return who has the most entries: ``sender``, else the one that has as many longest."""
-        first = self._ranks[-1]
+        first: OrderedDict[bytes, None] = self._ranks[-1]
         return sender if sender in first else next(iter(first))
 
     def add(self, sender: bytes, content: Lack) -> None:
@@ -385,7 +386,7 @@ class _Shares:
             del self._ranks[before][sender]
         if after:
             while len(self._ranks) <= after:
-                self._ranks.append({})
+                self._ranks.append(OrderedDict())
             self._ranks[after][sender] = None
         while len(self._ranks) > 1 and not self._ranks[-1]:
             self._ranks.pop()

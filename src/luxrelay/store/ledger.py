@@ -106,7 +106,7 @@ class HotCache:
             if len(self._rows) - len(oldest) >= self._messages_max:
                 self._drop_batch()
             else:
-                self.drop(next(iter(oldest)))
+                self._trim(oldest)
 
     def drop(self, message_id: bytes) -> None:
         """The slot is not here."""
@@ -129,19 +129,36 @@ class HotCache:
     def forget_old(self, now_ms: int) -> None:
         """The oldest entries are younger than hot_ttl_ms."""
         while self._rows:
-            rows = self._oldest().values()
-            if now_ms - layout.read_u64(next(reversed(rows))) >= self._ttl_ms:
+            rows = self._oldest()
+            if now_ms - layout.read_u64(next(reversed(rows.values()))) >= self._ttl_ms:
                 self._drop_batch()
                 continue
-            if now_ms - layout.read_u64(next(iter(rows))) < self._ttl_ms:
-                break
-            self.drop(next(iter(self._batches[0])))
+            old = []
+            for message_id, row in rows.items():
+                if now_ms - layout.read_u64(row) < self._ttl_ms:
+                    break
+                old.append(message_id)
+            for message_id in old:
+                self.drop(message_id)
+            return
 
     def _oldest(self) -> dict[bytes, bytes]:
         """Return the oldest batch that has an entry; there is one."""
         while not self._batches[0]:
             self._batches.popleft()
         return self._batches[0]
+
+    def _trim(self, rows: dict[bytes, bytes]) -> None:
+        """Drop the first of a batch until the bounds hold or it is empty, in one walk (P101)."""
+        count, size = len(self._rows) - self._messages_max, self.size_bytes - self._size_max
+        gone = []
+        for message_id, row in rows.items():
+            if count <= 0 and size <= 0:
+                break
+            gone.append(message_id)
+            count, size = count - 1, size - ENTRY_BYTES - len(row)
+        for message_id in gone:
+            self.drop(message_id)
 
     def _drop_batch(self) -> None:
         rows = self._batches.popleft()
