@@ -287,7 +287,9 @@ class NodeProcess:
 Found = TypeVar("Found")
 
 
-def eventually(look: Callable[[], Found | None], seconds: float = 180.0) -> Found:
+def eventually(
+    look: Callable[[], Found | None], seconds: float = 180.0, *, every_s: float = 0.02
+) -> Found:
     """Return the first true value of ``look``; fail when none comes in time."""
     deadline = time.monotonic() + seconds
     while True:
@@ -295,7 +297,7 @@ def eventually(look: Callable[[], Found | None], seconds: float = 180.0) -> Foun
         if found:
             return found
         assert time.monotonic() < deadline, f"not within {seconds} s"
-        time.sleep(0.02)
+        time.sleep(every_s)
 
 
 @pytest.fixture(name="eventually")

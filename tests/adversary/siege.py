@@ -23,6 +23,8 @@ PARENT = topic_namespace(TOPIC)
 FAULT = re.compile(r'a module failed|Traceback|"level": ?"(error|critical)"')
 PATIENCE_S = 120.0
 """Within this time an honest client is served on any machine."""
+Held = dict[str, int]
+"""How many descriptors, threads and tasks a process has."""
 
 
 def now_ms() -> int:
@@ -181,7 +183,7 @@ class Watch:
         fields = (self._proc / "stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
-    def held(self) -> dict[str, int]:
+    def held(self) -> Held:
         """Descriptors, threads and tasks now."""
         tasks = re.search(r"^luxrelay_process_tasks (\S+)$", self.page("/metrics"), re.MULTILINE)
         assert tasks is not None
@@ -191,14 +193,23 @@ class Watch:
             "tasks": int(float(tasks[1])),
         }
 
-    def settled(self) -> dict[str, int]:
-        """The same, once three looks in a row agree or a minute has gone."""
-        looks = [self.held()]
-        for _ in range(60):
-            time.sleep(1)
+    def until(self, enough: Callable[[list[Held]], bool], seconds: float) -> Held:
+        """The same, looked at each second until the looks are enough; fails after ``seconds``."""
+        looks: list[Held] = []
+
+        def look() -> bool:
             looks.append(self.held())
-            if len(looks) > 12 and all(
-                max(look[name] for look in looks[-3:]) - looks[-1][name] <= 1 for name in looks[-1]
-            ):
-                break
+            return enough(looks)
+
+        self._eventually(look, seconds, every_s=1.0)
         return looks[-1]
+
+    def settled(self) -> Held:
+        """The same, once nothing falls any more: in the last three of more than twelve looks."""
+
+        def calm(looks: list[Held]) -> bool:
+            return len(looks) > 12 and all(
+                max(look[name] for look in looks[-3:]) - now <= 1 for name, now in looks[-1].items()
+            )
+
+        return self.until(calm, PATIENCE_S)

@@ -20,7 +20,7 @@ from hostile_bytes import Sequence
 from hostile_play import OPENINGS, ByteSiege, Order
 from hostile_rpc import half_open, one_call_each
 from hostile_web import WebAttack
-from siege import FAULT, Honest, Watch, now_ms, valid_messages
+from siege import FAULT, PATIENCE_S, Held, Honest, Watch, now_ms, valid_messages
 
 from luxrelay.node.gateway.tokens import TokenFile
 
@@ -251,12 +251,14 @@ class Besieged:
         )
         limit = GROWTH_MAX_KIB if self.full else 4 * GROWTH_MAX_KIB
         assert growth < limit, f"memory grew by {growth} KiB over the last half"
-        assert not self._more(before, after), f"before {before}, after {after}"
         assert not (contained := stand.contained()), contained
 
     def _fill_pools(self) -> None:
         """Have the threads made that gRPC makes for calls that come at once, and keeps."""
-        threads = self.stand.watch.held()["threads"]
+
+        def full(looks: list[Held]) -> bool:
+            return len(looks) > 1 and looks[-1]["threads"] <= looks[-2]["threads"]
+
         with ExitStack() as held:
             for name in ("sync", "grpc", "grpc_admin"):
                 host, _, port = self.stand.places()[name].rpartition(":")
@@ -265,9 +267,7 @@ class Besieged:
                     line.bind((f"127.200.{rank}.1", 0))
                     line.connect((host, int(port)))
                     line.sendall(half_open(rank))
-            while (now := self.stand.watch.held()["threads"]) > threads:
-                threads = now
-                time.sleep(1)
+            threads = self.stand.watch.until(full, PATIENCE_S)["threads"]
         print(f"  {threads} threads when every pool is full")
 
     def _fill_tables(self) -> None:
@@ -286,18 +286,18 @@ class Besieged:
                         heard += len(data)
         print(f"  {CALLERS} callers are remembered")
 
-    def _more(self, before: dict[str, int], after: dict[str, int]) -> list[str]:
+    def _more(self, before: Held, after: Held) -> list[str]:
         return [name for name in before if after[name] > before[name] + SLACK[name]]
 
-    def _rested(self, before: dict[str, int]) -> dict[str, int]:
-        """What the node holds once it is as before, or after a minute and a half."""
-        deadline = time.monotonic() + 90
-        while (more := self._more(before, after := self.stand.watch.held())) and (
-            time.monotonic() < deadline
-        ):
-            print("  not at rest:", *(f"{after[each]} {each}" for each in more))
-            time.sleep(3)
-        return after
+    def _rested(self, before: Held) -> Held:
+        """What the node holds once it is as before; fails after a minute and a half."""
+
+        def as_before(looks: list[Held]) -> bool:
+            if more := self._more(before, after := looks[-1]):
+                print("  not at rest:", *(f"{after[x]} {x} (before {before[x]})" for x in more))
+            return not more
+
+        return self.stand.watch.until(as_before, 90)
 
     def _keep(self, crew: Crew) -> None:
         for line in self.stand.faults()[:5]:
