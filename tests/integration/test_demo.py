@@ -101,6 +101,22 @@ def test_each_broken_message_is_accounted_for(tmp_path: Path, corrupt: int) -> N
 
 
 @pytest.mark.trial
+def test_six_relays_of_one_machine_have_their_meshes(tmp_path: Path) -> None:
+    """Each has more peers at one address than a score allows by default (G23)."""
+    done = subprocess.run(
+        demo_of_the_core(
+            "--messages", "30", "--relays", "6", "--corrupt", "6", "--out", str(tmp_path / "out"),
+        ),
+        capture_output=True,
+        text=True,
+        timeout=850,
+        check=False,
+    )  # fmt: skip
+
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.trial
 def test_demo_without_the_extra_ends_before_the_archive(tmp_path: Path) -> None:
     """The rest runs and holds, the exit code is 0, and every report says how to get the archive."""
     out = tmp_path / "out"

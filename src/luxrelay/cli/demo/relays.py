@@ -189,6 +189,7 @@ class RelayProcess:
             "[gossip]",
             'listen = ["/ip4/127.0.0.1/tcp/0"]',
             f"peers = {json.dumps([peer.gossip[0] for peer in peers])}",
+            "exempt_loopback = true  # else five peers at one address are a crowd, in no mesh",
             "[store]",
             "ttl_ms = 3600000  # an hour, so that nothing ages while the demo runs",
             f"max_storage_bytes = {_STORAGE_BYTES}  # and nothing has to make room",
