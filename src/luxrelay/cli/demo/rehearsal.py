@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
@@ -25,6 +25,7 @@ from luxrelay.cli.demo.relays import RelayProcess, Sampler
 from luxrelay.cli.demo.rogue import Rogue
 from luxrelay.cli.output import Progress
 from luxrelay.errors import DemoError, LuxRelayError
+from luxrelay.gossip import GossipParams
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 
 _TIMESTAMP = slice(c.OFFSET_TIMESTAMP, c.OFFSET_TIMESTAMP + 8)
@@ -162,6 +163,18 @@ class Course:
         return {f"p{share}": percentile(self.latencies_ms, share / 100) for share in (50, 95, 99)}
 
 
+def _lack(status: Mapping[str, Any] | None, others: int) -> str:
+    """Return what keeps a relay from gossip with so many others; empty for nothing."""
+    if status is None:
+        return "does not answer"
+    if len(status["peers"]) < others:
+        return f"is connected to {len(status['peers'])} of {others} others"
+    wanted = min(others, GossipParams().d_lo)  # a mesh of that size grafts no more
+    if (least := min(status["mesh"].values(), default=0)) < wanted:
+        return f"has {least} of {wanted} peers in the mesh of a topic"
+    return ""
+
+
 class Rehearsal:
     """Runs a plan; the relays stay up until `close`, so that the archive can read them."""
 
@@ -238,19 +251,32 @@ class Rehearsal:
         for relay in self.relays:
             relay.start(self.relays)
             relay.wait_ready()
-        self._wait_meshed()
+        self.wait_meshed()
 
-    def _wait_meshed(self) -> None:
-        """Wait until every relay is connected to every other, so that latencies mean gossip."""
-        patience, connected = DemoPatience(IDLE_S), [0]
-        while not patience.lost(connected):
+    def wait_meshed(self) -> None:
+        """Wait until all relays are connected and have their meshes, so that latencies mean gossip.
+
+        A peer that is connected may not have subscribed yet, and gets nothing until it has.
+
+        Raises:
+            DemoError: a relay has ended, or nothing has changed for `IDLE_S`.
+
+        """
+        patience = DemoPatience(IDLE_S)
+        while True:
             self._require_alive()
-            states = [relay.status() for relay in self.relays]
-            connected = [0 if s is None else len(s["peers"]) for s in states]
-            if all(count >= len(self.relays) - 1 for count in connected):
+            lacks = [
+                f"{relay.name} {lack}"
+                for relay in self.relays
+                if (lack := _lack(relay.status(), len(self.relays) - 1))
+            ]
+            if not lacks:
                 return
+            if patience.lost(lacks):
+                raise DemoError(
+                    f"the relays are not ready for gossip: {'; '.join(lacks)}", where="demo"
+                )
             time.sleep(_POLL_S)
-        raise DemoError("the relays did not connect to each other", where="demo")
 
     def _publish(self, publisher: DemoPublisher, sampler: Sampler) -> _Attack:
         messages, total = self._plan.messages, len(self._plan.messages)

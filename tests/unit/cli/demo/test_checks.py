@@ -1,6 +1,15 @@
-"""Figures of the demonstration."""
+"""Figures of the demonstration, and what it waits for."""
 
-from luxrelay.cli.demo.rehearsal import Holdings, caught_up_s, latencies_ms, percentile
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from luxrelay.cli.demo import rehearsal
+from luxrelay.cli.demo.rehearsal import Holdings, Rehearsal, caught_up_s, latencies_ms, percentile
+from luxrelay.cli.demo.relays import RelayProcess
+from luxrelay.errors import DemoError
 
 
 def test_percentile_is_nearest_rank() -> None:
@@ -28,3 +37,32 @@ def test_catching_up_is_measured_from_the_return() -> None:
     assert caught_up_s(samples, published, 4.5) == 3.5
     assert caught_up_s([(1.0, 10), (5.0, 12), (6.0, 30)], published, 4.5) == 1.5  # it never did
     assert caught_up_s([], published, 4.5) == 0.0
+
+
+@pytest.mark.parametrize(
+    ("relays", "peers", "mesh", "lack"),
+    [
+        (1, 0, [0, 0], ""),
+        (3, 2, [2, 2], ""),
+        (16, 15, [4, 6], ""),
+        (3, 1, [1, 1], "relay-1 is connected to 1 of 2 others"),
+        (3, 2, [2, 1], "relay-1 has 1 of 2 peers in the mesh of a topic"),
+        (3, 2, [], "relay-1 has 0 of 2 peers in the mesh of a topic"),
+    ],
+)
+def test_publishing_waits_for_the_mesh_of_every_topic(
+    monkeypatch: pytest.MonkeyPatch, relays: int, peers: int, mesh: list[int], lack: str
+) -> None:
+    """Connections are not enough; when patience ends, the relay and what it lacks are named."""
+    status = {"peers": dict.fromkeys(range(peers)), "mesh": dict(enumerate(mesh))}
+    monkeypatch.setattr(RelayProcess, "status", lambda _: status)
+    monkeypatch.setattr(rehearsal, "IDLE_S", 0.0)
+    plan: Any = SimpleNamespace(messages=[], relays=relays, folder=Path("unused"))
+    silent: Any = None
+    made = Rehearsal(plan, silent)
+
+    if lack:
+        with pytest.raises(DemoError, match=lack):
+            made.wait_meshed()
+    else:
+        made.wait_meshed()
