@@ -6,6 +6,7 @@ import argparse
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import anyio
+import psutil
 import pytest
 from forked import run_command
 from hanging_ports import GATEWAYS, RELAYS, Encrypted, Listener, opened
@@ -201,6 +203,15 @@ def test_a_command_ends_and_says_what_it_waited_for(path: tuple[str, ...], folde
             assert " s" in said, (kind, said)
 
 
+def is_connected(pid: int, port: int) -> bool:
+    """Return whether a process itself has a connection to a port."""
+    try:
+        ends = psutil.Process(pid).net_connections("tcp")
+    except psutil.Error:  # it has just ended
+        return False
+    return any(each.raddr and each.raddr.port == port for each in ends)
+
+
 @pytest.mark.trial
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda each: each.name)
@@ -213,13 +224,17 @@ def test_a_signal_ends_a_waiting_command_at_once(
 ) -> None:
     """Whatever it waits for; exit code 130 after Ctrl-C, and no traceback."""
     with opened(GATEWAYS["silence"]) as port:
+        # Others may come to the port too, such as a node that dials a peer who had it before.
+        # A signal sent on their connection would meet an interpreter without a handler.
+        at = int(port.address.rpartition(":")[2])
+        socket.create_connection(("127.0.0.1", at)).close()
         words = command(path, port.address, folder)
         for option in ("--timeout-s", "--connect-s"):
             if option in words:
                 words[words.index(option) + 1] = "3600"
         process = start(*words)
         try:
-            eventually(lambda: port.taken or process.poll() is not None)
+            eventually(lambda: process.poll() is not None or is_connected(process.pid, at))
             process.send_signal(number)
             began = time.monotonic()
             process.wait(AT_ONCE_S)
