@@ -10,11 +10,11 @@ from math import inf
 from typing import Any
 
 import pytest
-from hanging_ports import Taking
+from hanging_ports import HEADERS, SETTINGS, Listener, Taking, h2_frame, opened
 
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner
-from luxrelay.errors import SyncUnreachableError
+from luxrelay.errors import LuxRelayError, SyncUnreachableError
 from luxrelay.node.subscription_messages import StoreFollowing
 from luxrelay.sync import RelaySyncClient, RelaySyncServer, SyncClientConfig, SyncServerConfig
 from luxrelay.sync.following import SubscribeWanted
@@ -152,3 +152,31 @@ def test_a_page_that_keeps_coming_outlasts_the_answer_to_a_ping(
 
     assert wire.asked
     assert len(page.messages) == len(messages)
+
+
+def test_a_ping_without_an_answer_does_not_hold_back_the_next() -> None:
+    """A keepalive ping is answered with data alone, and gRPC's ping on that data goes out (P98).
+
+    gRPC has one ping of each of these kinds under way, so two is as far as `PINGS_IN_FLIGHT` shows.
+    """
+    heard = bytearray()
+    part = h2_frame(0, b"\x00" + (65_536).to_bytes(4, "big") + bytes(100), stream=1)
+    reset = h2_frame(3, (2).to_bytes(4, "big"), stream=1)
+    answers = [HEADERS + part, reset]  # to the first ping and to the second
+
+    def says(data: bytes) -> bytes:
+        if not data:
+            return SETTINGS + h2_frame(4, flags=1)
+        before = heard.count(PING)
+        heard.extend(data)
+        return b"".join(answers[before : heard.count(PING)])
+
+    config = SyncClientConfig(keepalive_ms=100, keepalive_timeout_ms=2_000)
+    with (
+        opened(lambda: Listener(says)) as port,
+        RelaySyncClient(port.address, config=config) as client,
+        pytest.raises(LuxRelayError, match="RST_STREAM"),
+    ):
+        next(client.subscribe(QUIET))
+
+    assert heard.count(PING) == 2
