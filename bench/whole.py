@@ -8,8 +8,8 @@ second verifies both. Fan-out is measured against a process that only sends each
 socket. Growth is the CPU time of the two relays at the ends for a message, large over small.
 
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim. Of `ROUNDS` rounds the
-best counts. Usage: ``python bench/whole.py [way] [fan-out] [growth] [peers] [sustained]``; all
-without a word.
+best counts. Usage: ``python bench/whole.py [way] [fan-out] [growth] [peers] [sustained]
+[start]``; all without a word.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import count, cycle, islice
@@ -36,6 +37,7 @@ from nacl import bindings
 from node import Arrivals, fill
 from peers_nats import nats_cluster
 from relays import TOPIC, Relay
+from start import measure_start
 
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
@@ -44,6 +46,7 @@ from luxrelay.node.gateway.tokens import TokenFile
 
 ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))
 STORED = int(os.environ.get("LUXRELAY_BENCH_WHOLE_STORED", "1000000"))
+CORES = len(os.sched_getaffinity(0))
 BATCH, MESSAGES, SINGLES = 64, 6_400, 300
 CROWD, LANES, PEERS = 200, 10_000, 40
 PACED_BATCHES = 10
@@ -140,19 +143,26 @@ def lanes(parents: Sequence[Any] = (PARENT,)) -> Iterator[LaneSigner]:
     return cycle([LaneSigner(SigningKey.generate(), parent) for parent in parents])
 
 
-def signature_floor() -> float:
-    """Return the messages a second at which all cores only sign twice and verify three times."""
+def sign_and_verify(messages: int) -> None:
+    """Sign twice and verify three times for each of so many messages."""
     public, secret = bindings.crypto_sign_keypair()
-    signed, least = bindings.crypto_sign(bytes(32), secret), float("inf")
-    for _ in range(20):
+    for _ in range(messages):
+        for _ in range(2):
+            signed = bindings.crypto_sign(bytes(32), secret)
+        for _ in range(3):
+            bindings.crypto_sign_open(signed, public)
+
+
+def signature_floor() -> float:
+    """Return the messages a second of all cores together when they do nothing else.
+
+    As many messages as in a round, and on all cores at once: a shared machine is faster for a
+    moment, and with one core busy, than it is under a relay's load. libsodium releases the GIL.
+    """
+    with ThreadPoolExecutor(CORES) as pool:
         began = time.perf_counter()
-        for _ in range(50):
-            for _ in range(2):
-                bindings.crypto_sign(bytes(32), secret)
-            for _ in range(3):
-                bindings.crypto_sign_open(signed, public)
-        least = min(least, (time.perf_counter() - began) / 50)
-    return len(os.sched_getaffinity(0)) / least
+        list(pool.map(sign_and_verify, [MESSAGES // CORES] * CORES))
+        return MESSAGES / (time.perf_counter() - began)
 
 
 class Figures(NamedTuple):
@@ -236,10 +246,11 @@ def measure_way() -> None:
     """Print rate, latency and cost between two relays."""
     with network(2) as net:
         arrivals = Arrivals(net.places[-1].gateway)
-        ours = best([our_round(net, arrivals) for _ in range(ROUNDS)])
-    name, floor = "publish to a subscriber of another relay, 64 a batch", signature_floor()
+        rounds = [(signature_floor(), our_round(net, arrivals)) for _ in range(ROUNDS)]
+    floor, ours = max(each for each, _ in rounds), best([each for _, each in rounds])
+    name = "publish to a subscriber of another relay, 64 a batch"
     say(name, ours.rate, "messages/s", f"signatures alone: {floor:,.0f}/s", ours.rate / floor, 0.5)
-    signatures_ms = 1000 * len(os.sched_getaffinity(0)) / floor
+    signatures_ms = 1000 * CORES / floor
     say(
         "CPU of a message in a batch, both relays", ours.batched_cpu_ms, "ms",
         f"its five signatures: {signatures_ms:.3f} ms", signatures_ms / ours.batched_cpu_ms, None,
@@ -383,6 +394,7 @@ PARTS: dict[str, Callable[[], None]] = {
     "growth": measure_growth,
     "peers": measure_peers,
     "sustained": measure_sustained,
+    "start": measure_start,
 }
 
 if __name__ == "__main__":

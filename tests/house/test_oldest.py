@@ -12,6 +12,7 @@ import ast
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -23,7 +24,7 @@ EXCUSED = {
     "archive/source/relays.py: wanted": "nothing is deleted from it",
     "channel/clock.py: origins": "small: clock_witnesses_max",
     "channel/segmentation.py: found.parity": "small: the parity of one set",
-    "client/session.py: self.positions": "takes any dict; __post_init__ makes it ordered",
+    "client/session.py: self.positions": "ordered unless the caller gives a dict of its own",
     "gossip/flow.py: pending.senders": "nothing is deleted from it",
     "gossip/lazy.py: want.holders": "small: peers_max",
     "gossip/mesh.py: state.topics": "the topics of one peer, once for a renewal",
@@ -131,9 +132,11 @@ def test_what_is_not_declared_is_suspect() -> None:
     assert not plain_queues("next(each for each in a if each)")
 
 
-def test_a_place_orders_the_positions_that_it_is_given() -> None:
+def test_a_place_has_ordered_positions_or_those_of_its_caller() -> None:
     """Its field is declared a dict for its callers, so the search cannot tell."""
-    assert isinstance(Place({}).positions, OrderedDict)
+    assert isinstance(Place().positions, OrderedDict)
+    saved: dict[Any, int] = {}
+    assert Place(saved).positions is saved
 
 
 @pytest.mark.slow

@@ -410,7 +410,6 @@ def message_id(namespace_id: NamespaceId, seq: int) -> MessageId:
     return MessageId(hashlib.sha3_256(namespace_id + _SEQ.pack(seq)).digest())
 
 
-@lru_cache(maxsize=4096)
 def sender_address(key_field: bytes) -> bytes:
     """Return the 20-byte address of a senderPubKey field.
 
@@ -421,6 +420,10 @@ def sender_address(key_field: bytes) -> bytes:
         BusArgumentError: the field is empty, or of secp256k1 and no compressed point.
 
     """
+    return (_of_short_key if len(key_field) <= _SHORT_KEY_BYTES else _of_long_key)(key_field)
+
+
+def _address_of(key_field: bytes) -> bytes:
     if not key_field:
         raise BusArgumentError("an empty key has no address", where="senderPubKey")
     if key_field[0] == SignatureScheme.SECP256K1:
@@ -431,6 +434,11 @@ def sender_address(key_field: bytes) -> bytes:
         return keccak256(point)[-c.ADDRESS_BYTES :]
     return keccak256(key_field[1:])[-c.ADDRESS_BYTES :]
 
+
+_SHORT_KEY_BYTES: Final = 34
+"""A key field of Ed25519 or secp256k1; the others have kilobytes, so fewer of them are kept."""
+_of_short_key: Final = lru_cache(maxsize=32_768)(_address_of)
+_of_long_key: Final = lru_cache(maxsize=4_096)(_address_of)
 
 _JSON_KEYS: Final = frozenset(
     {

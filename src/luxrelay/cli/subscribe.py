@@ -6,6 +6,7 @@ import argparse
 import json
 import sys
 from base64 import b64encode
+from collections import OrderedDict
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -242,7 +243,8 @@ def _read_place(path: Path | None) -> Place:
         return Place()
     try:
         loaded = parse_json(read_bounded(path, _PLACE_BYTES_MAX))
-        return Place({NamespaceId(from_hex(lane)): int(seq) for lane, seq in loaded.items()})
+        lanes = ((NamespaceId(from_hex(lane)), int(seq)) for lane, seq in loaded.items())
+        return Place(OrderedDict(lanes))
     except (OSError, ValueError, TypeError, AttributeError) as error:
         raise InputError("the file holds no positions", where=str(path)) from error
 

@@ -66,16 +66,13 @@ class Began:
 class Place:
     """Where a subscription stands; a copy of ``positions`` is all that resuming needs."""
 
-    positions: dict[NamespaceId, int] = field(default_factory=dict)
-    """Namespace or lane to the sequence up to which everything came; what is given is copied."""
+    positions: dict[NamespaceId, int] = field(default_factory=OrderedDict)
+    """Namespace or lane to the sequence up to which everything came; a given dict is kept up to
+    date. Give an `OrderedDict` for more than `LANES_MAX` lanes: it finds its oldest at once."""
     gaps: ToldGaps = field(default_factory=ToldGaps)
     """Told gaps that may be filled still; `subscribe` reads them again after it was away."""
     _slot: dict[NamespaceId, tuple[int, list[ContentId]]] = field(default_factory=dict)
     _kept: frozenset[NamespaceId] = field(default=frozenset(), compare=False)
-
-    def __post_init__(self) -> None:
-        """Keep the positions in a table that finds its oldest lane at once (P101)."""
-        self.positions = OrderedDict(self.positions)
 
     def named(self, namespaces: Sequence[NamespaceId]) -> dict[NamespaceId, int]:
         """Return the positions to subscribe with: of ``namespaces``, and those that moved last."""

@@ -174,7 +174,13 @@ class RelayTcpStream(ReadWriteCloser):
 
     def has_room(self, size: int) -> bool:
         """Whether so many bytes may go by `write_now`: none wait, and the window has room (P51)."""
-        return not self._unsent and self._sent + size <= self._granted and not self.closed
+        if self._unsent or self.closed:
+            return False
+        if self._sent + size > self._granted and (look := _look_at(self._stream.socket)):
+            room = self._window.room(self._sent, look, trio.current_time())
+            if room >= size:
+                self._granted = self._sent + room
+        return self._sent + size <= self._granted
 
     def write_now(self, data: bytes) -> bool:
         """Whether the system took all of it; the rest, and a failure, are the next `write`'s."""

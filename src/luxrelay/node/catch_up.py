@@ -59,7 +59,7 @@ from luxrelay.sync.transfer import LinkWindow
 _HEADS_READ: Final = 1_000
 _ROWS_READ: Final = 1_000
 LOOK_BACK_MAX: Final = 1_000_000
-"""Messages looked at after a start for blobs they lack, the latest to expire first."""
+"""Newest messages looked at after a start for blobs they lack, and the rest of their slice."""
 WINDOWS_MAX: Final = 256
 """Peers whose links are remembered for comparisons; the one compared with longest ago is not."""
 PAUSE_MIN_S: Final = 0.1
@@ -581,16 +581,18 @@ class CatchUpLoop:
         if done or self._store.config.blob_bound() is not None:
             return
         cursor = b""
-        for _ in range(0, LOOK_BACK_MAX, _ROWS_READ):
-            found, cursor = self._store.lacking(cursor, _ROWS_READ, self._clock_ms())
+        while not self._stopping.is_set():
+            # The oldest first: a list of wanted blobs that is full forgets its first.
+            found, cursor, older = self._store.lacking(
+                cursor, _ROWS_READ, LOOK_BACK_MAX, self._clock_ms()
+            )
+            if older:
+                log(logging.WARNING, "older messages are not searched for blobs", messages=older)
             for header, sidecar in found:
                 parent = self._store.head(header.namespace_id).parent
                 self._wanted.add(header, parent, sidecar=sidecar)
-            if not cursor or self._stopping.is_set():
+            if not cursor:
                 return
-        log(
-            logging.WARNING, "older messages are not searched for missing blobs", seen=LOOK_BACK_MAX
-        )
 
     def close(self) -> None:
         """Close the connections to the peers; the next round opens others."""

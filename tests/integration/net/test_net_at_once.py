@@ -58,7 +58,8 @@ async def test_the_rest_of_a_noise_message_follows_without_another(
         for count, data in enumerate(sent[:5], 1):
             one.driver.publish_now([(world.topic, data)])
             (connection,) = one.host.connections(two.host.peer_id)
-            assert connection.muxed_conn._ahead or not socket._unsent, "nobody sends the rest"
+            mux = connection.muxed_conn
+            assert mux._ahead or mux._write_lock.locked() or not socket._unsent, "the rest stays"
             await world.until(lambda count=count: len(two.delivered) == count)
         for data in sent[5:]:
             one.driver.publish_now([(world.topic, data)])
@@ -81,7 +82,9 @@ async def test_credit_is_used_up_by_what_goes_at_once(world: Any) -> None:
 async def test_what_would_wait_is_left_to_publish(world: Any) -> None:
     """More than one batch; and anything while a peer's queue is half full."""
     async with trio.open_nursery() as nursery:
-        one, two = await pair(world, nursery, publish_batch_max=4, queue_frames_max=8)
+        one, two = await pair(
+            world, nursery, publish_batch_max=4, queue_frames_max=8, patience_s=60.0
+        )
         items = [(world.topic, world.envelope(seq, size=8_000)) for seq in range(1, 51)]
         assert one.driver.publish_now(items[:5]) is None
         taken = next(n for n, item in enumerate(items) if not one.driver.publish_now([item]))

@@ -472,24 +472,29 @@ def test_a_missing_blob_is_asked_for_after_a_restart(
     harbour.eventually(lambda: counted() == 1)
 
 
-def test_a_search_for_missing_blobs_that_ends_early_says_so(
+def test_the_newest_missing_blobs_are_asked_for_after_a_restart(
     nodes: list[OwnNode],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """J7: beyond its bound, messages keep lacking their blobs."""
+    """J7: more lack than the list holds, in three slices; the oldest is beyond the search."""
     monkeypatch.setattr("luxrelay.node.catch_up.LOOK_BACK_MAX", 4)
     monkeypatch.setattr("luxrelay.node.catch_up._ROWS_READ", 2)
     sender, node = Sender(), OwnNode(tmp_path / "own", [])
     nodes.append(node)
-    bare = [replace(sender.message(seq, b"%d" % seq), blob=None) for seq in range(1, 7)]
+    node.wanted._max = 2
+    bare = [
+        replace(sender.message(seq, b"%d" % seq), blob=None, received_at=NOW - age_ms)
+        for seq, age_ms in enumerate((500_000, 250_000, 250_000, 0, 0), 1)
+    ]
     node.store.put_many(bare, NOW)
 
     node.loop.fetch_blobs()
 
-    assert len(node.wanted) == 4
-    assert "older messages are not searched for missing blobs" in caplog.text
+    wanted = [each.header.blob_commitment in node.wanted.named for each in bare]
+    assert (wanted, node.wanted.forgotten) == ([False, False, False, True, True], 2)
+    assert "older messages are not searched for blobs" in caplog.text
 
 
 def test_blobs_that_made_room_do_not_come_back_with_a_restart(

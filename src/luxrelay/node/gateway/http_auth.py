@@ -68,7 +68,7 @@ class Rates:
         """Start with full buckets; ``meter`` counts what callers cost at all doors."""
         self._config = config
         self._meter = meter
-        self._limiters: dict[Rate, RateLimiter] = {}
+        self._limiters: dict[tuple[float, float], RateLimiter] = {}
 
     def request(self, caller: HttpCaller, now: float) -> None:
         """Take one request.
@@ -80,7 +80,7 @@ class Rates:
         per_s = caller.requests_per_s or self._config.requests_per_s
         if not caller.name:
             per_s = min(per_s, self._config.anonymous_requests_per_s)
-        self._take(Rate(per_s), caller, 0, now)
+        self._take((per_s, math.inf), caller, 0, now)
         wait_s = self.begin(caller, Price.CALL)
         if wait_s and self._meter is not None:
             raise _too_fast(self._meter.refuse(payer_of(caller), wait_s), wait_s)
@@ -149,12 +149,13 @@ class Rates:
 
         """
         bytes_per_s = caller.publish_bytes_per_s or self._config.publish_bytes_per_s
-        self._take(Rate(float("inf"), bytes_per_s), caller, size, now)
+        self._take((math.inf, bytes_per_s), caller, size, now)
 
-    def _take(self, rate: Rate, caller: HttpCaller, size: int, now: float) -> None:
+    def _take(self, rate: tuple[float, float], caller: HttpCaller, size: int, now: float) -> None:
+        """Take from the bucket of so many requests and bytes a second."""
         limiter = self._limiters.get(rate)
         if limiter is None:
-            limits = LimitConfig(peer=rate, keys_max=self._config.rate_keys_max)
+            limits = LimitConfig(peer=Rate(*rate), keys_max=self._config.rate_keys_max)
             limiter = self._limiters[rate] = RateLimiter(limits)
         if not limiter.admit_peer(caller.key, size, now):
             what = "bytes" if size else "requests"

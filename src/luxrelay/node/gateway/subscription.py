@@ -708,12 +708,12 @@ class Subscription:
         """Whether a read may be answered by `run`: it asks for all that comes next, unjudged."""
         return self._in_order is None and not (read.cursor or read.to or read.limit)
 
-    def level_at(self, namespace_id: NamespaceId, seq: int) -> bool:
+    def level_at(self, namespace_id: NamespaceId, parent: NamespaceId, seq: int) -> bool:
         """Whether all is told, of a lane up to ``seq``, and the next messages are told unjudged."""
         lane = self._lanes.get(namespace_id)
-        if lane is None or lane.position != seq or lane.cursor or self.unread:
+        if lane is None or (lane.position, lane.parent, lane.cursor) != (seq, parent, b""):
             return False
-        return self._live and self._wants_all and self._in_order is None
+        return self._live and self._wants_all and self._in_order is None and not self.unread
 
     def told(self, namespace_id: NamespaceId, run: LiveRun) -> None:
         """The driver has told the messages behind `level_at` by itself, in place of their notes."""

@@ -393,7 +393,7 @@ class _Session:
             return False
         if not (isinstance(socket, WebSocket) and socket.idle):
             return False
-        if not subscription.level_at(lane, after):
+        if not subscription.level_at(lane, first.parent, after):
             return False
         try:
             runs = parts.runs.behind(((lane, after),), turn, parts.clock_ms())

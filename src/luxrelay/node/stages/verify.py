@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from luxrelay.bus import (
     ACCEPTED,
@@ -41,6 +41,7 @@ from luxrelay.bus.bound import verify_header_bound
 from luxrelay.bus.constants import MAX_U64, SIDECAR_BYTES
 from luxrelay.bus.finality import FinalityOracle
 from luxrelay.bus.limits import Weighed
+from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.registry import PolicyRecord, PolicySource
 from luxrelay.bus.semantics import (
     FREE_ONLY,
@@ -175,6 +176,15 @@ class _Run:
         """Whether no rule needs to be asked of them, and each is still to be charged."""
         headers = [each.header for each in self.candidates]
         return not self.candidates[0].judged and are_plain(headers, self.context, live=live)
+
+
+class _Terms(NamedTuple):
+    """What contexts of all lanes under the same policies share."""
+
+    policies: Mapping[bytes, NamespacePolicy]
+    hashes: frozenset[bytes]
+    over_limit: Callable[[MsgHeader], bool] | None
+    rate_answer: Callable[[MsgHeader], Verdict] | None
 
 
 class KnownMessages(Protocol):
@@ -354,6 +364,7 @@ class Judge:
         runs: list[_Run] = []
         last: tuple[object, ...] = ()
         moment: tuple[object, ...] = ()
+        policed: tuple[object, ...] = ()
         records: tuple[PolicyRecord, ...] = ()
         for candidate in candidates:
             header, parent = candidate.header, candidate.parent
@@ -365,8 +376,10 @@ class Judge:
                 before = top if new else known.predecessor(name, seq)
             if (asked := (parent, name == parent and seq, header.timestamp)) != moment:
                 moment, records = asked, self._records(candidate)
-            if (alike := (name, parent, records, candidate.judged, before, new)) != last:
-                context = self._context(candidate, records, now_ms, rates, (reached[name], before))
+            if (under := (parent, records, candidate.judged)) != policed:
+                policed, terms = under, self._terms(candidate, records, rates)
+            if (alike := (name, under, before, new)) != last:
+                context = self._context(candidate, terms, now_ms, (reached[name], before))
                 runs.append(_Run(context, new, []))
                 last = alike
             runs[-1].candidates.append(candidate)
@@ -407,29 +420,27 @@ class Judge:
         seq = header.seq if header.namespace_id == parent else None  # a lane counts for itself
         return self._registry.in_force(parent, seq, header.timestamp)
 
+    def _terms(
+        self, candidate: Candidate, records: Sequence[PolicyRecord], rates: NodeRates | None
+    ) -> _Terms:
+        parent = candidate.parent
+        policies = {record.policy_hash: record.policy for record in records}
+        hashes = self._policies.get(parent, frozenset()).union(policies)
+        if rates is None or candidate.judged:
+            return _Terms(policies, hashes, None, None)
+        return _Terms(
+            policies,
+            hashes,
+            lambda header: rates.over(header, parent, policies.get(header.policy_hash)),
+            lambda header: rates.answer(header, parent, policies.get(header.policy_hash)),
+        )
+
     def _context(
-        self,
-        candidate: Candidate,
-        records: Sequence[PolicyRecord],
-        now_ms: int,
-        rates: NodeRates | None,
-        place: tuple[int, Before],
+        self, candidate: Candidate, terms: _Terms, now_ms: int, place: tuple[int, Before]
     ) -> ValidationContext:
         """Return the context of a candidate; ``place`` is contiguous head and predecessor."""
         header, parent = candidate.header, candidate.parent
         reached, before = place
-        policies = {record.policy_hash: record.policy for record in records}
-        hashes = self._policies.get(parent, frozenset()).union(policies)
-
-        def over_limit(header: MsgHeader) -> bool:
-            return rates is not None and rates.over(
-                header, parent, policies.get(header.policy_hash)
-            )
-
-        def rate_answer(header: MsgHeader) -> Verdict:
-            assert rates is not None, "only what rates refuse is answered"
-            return rates.answer(header, parent, policies.get(header.policy_hash))
-
         finalized = 0
         if self._finality is not None:
             finalized = self._finality.finalized_seq(header.namespace_id)
@@ -437,8 +448,8 @@ class Judge:
         return ValidationContext(
             now_ms=now_ms,
             parent=parent,
-            policy_hashes=hashes,
-            policies=policies,
+            policy_hashes=terms.hashes,
+            policies=terms.policies,
             contiguous_seq=reached,
             ahead_max=self._config.ahead_max,
             ttl_ms=self._config.ttl_ms,
@@ -446,8 +457,8 @@ class Judge:
             predecessor_seq=before_seq,
             predecessor_final=0 < before_seq <= finalized,
             finalized_seq=finalized,
-            over_limit=None if rates is None or candidate.judged else over_limit,
-            rate_answer=None if rates is None or candidate.judged else rate_answer,
+            over_limit=terms.over_limit,
+            rate_answer=terms.rate_answer,
             fees=FREE_ONLY if self._fees is None else self._fees.verifiers,
         )
 
@@ -494,8 +505,8 @@ class Judge:
 
         """
         candidate = Candidate(header=header, blob=None, parent=parent)
-        records = self._records(candidate)
-        context = self._context(candidate, records, header.timestamp, None, (position, None))
+        terms = self._terms(candidate, self._records(candidate), None)
+        context = self._context(candidate, terms, header.timestamp, (position, None))
         context = replace(context, predecessor_ms=before_ms, predecessor_seq=position)
         return check_context(header, context, VIEW_RULES)
 

@@ -368,23 +368,27 @@ class LackingPage(NamedTuple):
     """Each header, with False for its blob and True for its sidecar."""
     cursor: bytes
     """Where to go on; empty at the end."""
+    passed_over: int
+    """Messages of the oldest slices that are not looked at; only a first page has any."""
 
 
-def read_lacking(slices: Slices, cursor: bytes, rows: int, now_ms: int) -> LackingPage:
+def read_lacking(slices: Slices, cursor: bytes, rows: int, newest: int, now_ms: int) -> LackingPage:
     """Return what so many header rows lack; they are read in the order of the disk, no blob is."""
+    from_ms = layout.read_u64(cursor[:8]) if cursor else 0
+    live = [each for each in slices.live if each.end_ms > max(from_ms, now_ms)]
+    held = whole = sum(each.messages for each in live)
+    while not cursor and live and held - live[0].messages >= newest:
+        held -= live.pop(0).messages
     found: list[tuple[MsgHeader, bool]] = []
-    end_ms = layout.read_u64(cursor[:8]) if cursor else c.MAX_U64
-    for each in reversed(slices.live):
-        if each.first_ms > end_ms or each.end_ms <= now_ms:
-            continue
-        start = cursor[8:] if cursor and end_ms < each.end_ms else b""
+    for each in live:
+        start = cursor[8:] if each.first_ms <= from_ms else b""
         for key, value in each.table.scan(start, b"", layout.HEADERS):
             if rows <= 0:
-                return LackingPage(found, layout.u64(each.first_ms) + key)
+                return LackingPage(found, layout.u64(each.first_ms) + key, whole - held)
             rows -= 1
             if not layout.is_whole(value) and layout.expires_at_of(value) > now_ms:
                 found += _lacks(layout.decode_row(value))
-    return LackingPage(found, b"")
+    return LackingPage(found, b"", whole - held)
 
 
 def _lacks(row: layout.MessageRow) -> list[tuple[MsgHeader, bool]]:

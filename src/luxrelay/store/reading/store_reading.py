@@ -207,12 +207,13 @@ class StoreReading:
             return False
         return bool(row.sidecar_len) if sidecar else row.place is not layout.BlobPlace.ABSENT
 
-    def lacking(self, cursor: bytes, rows: int, now_ms: int) -> LackingPage:
-        """Look at so many rows for messages without their blob or sidecar, the latest slice first.
+    def lacking(self, cursor: bytes, rows: int, newest: int, now_ms: int) -> LackingPage:
+        """Look at so many rows for messages without their blob or sidecar, the oldest slice first.
 
         Args:
             cursor: Empty, or what the previous call gave.
             rows: How many to look at, one at least.
+            newest: Begin with the latest slice from which on so many messages are held.
             now_ms: Pass over messages expired by then, Unix milliseconds.
 
         Raises:
@@ -222,7 +223,7 @@ class StoreReading:
 
         """
         with self._gate.passage():
-            return read_lacking(self._ledger.slices, cursor, rows, now_ms)
+            return read_lacking(self._ledger.slices, cursor, rows, newest, now_ms)
 
     def _row_of(self, content_id: ContentId) -> layout.MessageRow | None:
         with self._gate.passage():

@@ -29,6 +29,7 @@ from luxrelay.store.rocks import Batch
 from luxrelay.store.slices import NEVER, Slice, Slices
 
 _INLINE: Final = bytes([BlobPlace.INLINE])
+_NO_SHARE: Final = Share()
 _STAMP: Final = layout.SLOT_BYTES
 _EXPIRY: Final = layout.SLOT_BYTES + 8
 
@@ -81,6 +82,7 @@ class Part:
         "first",
         "last",
         "messages",
+        "sender_rows",
         "senders",
         "size_bytes",
         "where",
@@ -93,6 +95,8 @@ class Part:
         """Bytes of blobs more or fewer."""
         self.senders: dict[bytes, int] = {}
         """Messages more or fewer, by senderPubKey field."""
+        self.sender_rows: list[tuple[bytes, int]] = []
+        """Their keys and new numbers, once the batch is finished."""
         self.due = NEVER
         """The earliest expires_at among what was added."""
 
@@ -159,7 +163,7 @@ class Rows:
         namespace = slot[: c.NAMESPACE_BYTES]
         part = self._parts.get((where.number, namespace))
         if part is None:
-            share = where.shares.get(NamespaceId(namespace), Share())
+            share = where.shares.get(NamespaceId(namespace), _NO_SHARE)
             part = self._parts[where.number, namespace] = Part(where, share)
         return part
 
@@ -284,7 +288,7 @@ class Rows:
         """The batch is written: slices and the store's tree show it; under the ledger's lock."""
         for (_, name), part in self._parts.items():
             namespace, where = NamespaceId(name), part.where
-            before = where.shares.get(namespace, Share())
+            before = where.shares.get(namespace, _NO_SHARE)
             where.messages += part.messages - before.messages
             where.size_bytes += part.size_bytes - before.size_bytes
             where.blob_bytes += part.blob_bytes
@@ -292,7 +296,7 @@ class Rows:
                 where.shares[namespace] = part.share()
             else:
                 where.shares.pop(namespace, None)
-            for key, count in _senders(namespace, part):
+            for key, count in part.sender_rows:
                 if count:
                     where.senders[key] = count
                 else:
@@ -348,13 +352,15 @@ class Rows:
             rows.append((layout.SHARES + namespace, layout.encode_share(part.share())))
         else:
             doomed.append(layout.SHARES + namespace)
-        for key, count in _senders(namespace, part):
+        part.sender_rows = _senders(namespace, part)
+        for key, count in part.sender_rows:
             if count:
                 rows.append((layout.SENDERS + key, layout.u64(count)))
             else:
                 doomed.append(layout.SENDERS + key)
         self._batch.put_rows(table, rows)
-        self._batch.delete_rows(table, doomed)
+        if doomed:
+            self._batch.delete_rows(table, doomed)
 
 
 def _sidecar_rows(key: bytes, row: MessageRow) -> list[bytes]:

@@ -137,7 +137,7 @@ def test_refuse_queries_that_mean_nothing(make: Callable[[], Any]) -> None:
 def test_what_lacks_a_blob_or_sidecar_is_found_once(
     forge: Any, open_store: Opener, now: int, rows: int
 ) -> None:
-    """In three slices, the latest first, however the pages cut them; nothing expired (J7)."""
+    """In three slices, the oldest first, however the pages cut them; nothing expired (J7)."""
     store, wanted, seq = open_store(), list[tuple[int, bool]](), 0
     forms = product((b"", b"small", bytes(20_000)), (None, b"opaque"), (True, False), (True, False))
     for at, (blob, ciphertext, has_blob, has_sidecar) in product((-500_000, -250_000, 0), forms):
@@ -155,10 +155,11 @@ def test_what_lacks_a_blob_or_sidecar_is_found_once(
 
     found, cursor, pages = list[tuple[int, bool]](), b"", 0
     while cursor or not pages:
-        page, cursor = store.lacking(cursor, rows, now + 100_000)
+        page, cursor, _ = store.lacking(cursor, rows, 1_000, now + 100_000)
         found += [(header.seq, sidecar) for header, sidecar in page]
         pages += 1
 
-    assert sorted(found) == wanted
-    assert found[0][0] > 48 >= found[-1][0]
+    assert found == wanted
     assert 48 <= pages * rows < 72 + rows
+    passed_over = [store.lacking(b"", rows, newest, now).passed_over for newest in (24, 25, 49)]
+    assert passed_over == [48, 24, 0]
