@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import multiprocessing
 import os
 import shutil
 import statistics
@@ -23,9 +24,10 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import count, cycle, islice
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -54,7 +56,7 @@ SUSTAINED_S = 200
 """Longer than a router remembers a message."""
 PAYLOAD = b"x" * 100
 PARENT = topic_namespace(TOPIC)
-GROWTH_MAX = 1.5
+GROWTH_MAX, FAN_OUT_AIM = 1.5, 0.3
 
 
 def say(  # noqa: PLR0917  the columns of a result
@@ -143,26 +145,32 @@ def lanes(parents: Sequence[Any] = (PARENT,)) -> Iterator[LaneSigner]:
     return cycle([LaneSigner(SigningKey.generate(), parent) for parent in parents])
 
 
-def sign_and_verify(messages: int) -> None:
-    """Sign twice and verify three times for each of so many messages."""
+def signatures_s(messages: int) -> float:
+    """Return the seconds to sign twice and verify three times for each of so many messages."""
     public, secret = bindings.crypto_sign_keypair()
+    began = time.perf_counter()
     for _ in range(messages):
         for _ in range(2):
             signed = bindings.crypto_sign(bytes(32), secret)
         for _ in range(3):
             bindings.crypto_sign_open(signed, public)
+    return time.perf_counter() - began
 
 
 def signature_floor() -> float:
-    """Return the messages a second of all cores together when they do nothing else.
+    """Return the messages a second of a process on each core that does nothing else.
 
     As many messages as in a round, and on all cores at once: a shared machine is faster for a
-    moment, and with one core busy, than it is under a relay's load. libsodium releases the GIL.
+    moment, and with one core busy, than it is under a relay's load.
     """
-    with ThreadPoolExecutor(CORES) as pool:
-        began = time.perf_counter()
-        list(pool.map(sign_and_verify, [MESSAGES // CORES] * CORES))
-        return MESSAGES / (time.perf_counter() - began)
+    with ProcessPoolExecutor(CORES, multiprocessing.get_context("spawn")) as pool:
+        share = MESSAGES // CORES
+        return sum(share / took_s for took_s in pool.map(signatures_s, [share] * CORES))
+
+
+def best_moment() -> float:
+    """Return the same by the best of twenty short samples on one core."""
+    return CORES * 50 / min(signatures_s(50) for _ in range(20))
 
 
 class Figures(NamedTuple):
@@ -250,6 +258,8 @@ def measure_way() -> None:
     floor, ours = max(each for each, _ in rounds), best([each for _, each in rounds])
     name = "publish to a subscriber of another relay, 64 a batch"
     say(name, ours.rate, "messages/s", f"signatures alone: {floor:,.0f}/s", ours.rate / floor, 0.5)
+    against = f"signatures at their best moment: {(moment := best_moment()):,.0f}/s"
+    say(name, ours.rate, "messages/s", against, ours.rate / moment, None)
     signatures_ms = 1000 * CORES / floor
     say(
         "CPU of a message in a batch, both relays", ours.batched_cpu_ms, "ms",
@@ -298,6 +308,18 @@ def paced_p99_ms(
     return 1000 * took[int(0.99 * len(took))]
 
 
+def undisturbed(net: Network, measure: Callable[[], float]) -> float:
+    """Return the best rate of `ROUNDS` while the relays are stopped."""
+    processes, best_rate = [psutil.Process(place.pid) for place in net.places], 0.0
+    for _ in range(ROUNDS):
+        with ExitStack() as stack:
+            for process in processes:
+                process.suspend()
+                stack.callback(process.resume)
+            best_rate = max(best_rate, measure())
+    return best_rate
+
+
 def measure_fan_out() -> None:
     """Print deliveries of three relays to 200 subscribers, of one topic and of one each."""
     for name, size in (
@@ -313,8 +335,15 @@ def measure_fan_out() -> None:
                 paced_p99_ms(net, crowd, lanes(parents), size, rate / each / 2)
                 for _ in range(ROUNDS)
             )
-        bare = max(bare_broadcast(crowd.frame, CROWD, 500) for _ in range(ROUNDS))
-        say(name, rate, "deliveries/s", f"a bare broadcast: {bare:,.0f}/s", rate / bare, 0.3)
+            bare = undisturbed(net, partial(bare_broadcast, crowd.frame, CROWD, 500))
+            if rate > (aimed := FAN_OUT_AIM * bare):
+                lower = min(
+                    paced_p99_ms(net, crowd, lanes(parents), size, aimed / each / 2)
+                    for _ in range(ROUNDS)
+                )
+                say(f"{name}, p99 at half the aimed rate", lower, "ms", "100 ms", 100 / lower, None)
+        against = f"a bare broadcast: {bare:,.0f}/s"
+        say(name, rate, "deliveries/s", against, rate / bare, FAN_OUT_AIM)
         say(f"{name}, p99 at half that rate", p99, "ms", "100 ms", 100 / p99, 1)
 
 

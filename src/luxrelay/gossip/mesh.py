@@ -114,6 +114,8 @@ class Mesh:
         self._params = params
         self._scores = scores
         self._beats = 0
+        self._merits: dict[PeerId, float] = {}
+        """Of the peers that this heartbeat has asked about."""
         self._rng = rng
         self._peers = peers
         self._stats = stats
@@ -303,6 +305,7 @@ class Mesh:
         The scores of the peers are those of this heartbeat.
         """
         self._beats += 1
+        self._merits.clear()
         look = self._beats % self._params.opportunistic_graft_heartbeats == 0
         self.backoffs.expire(now - self._params.heartbeat_interval_s)
         if self.pulls and now >= self._renew_at:
@@ -364,12 +367,18 @@ class Mesh:
         """
         if len(mesh) < 2:
             return
-        middle = median(self._scores.merit(state.ledger, now) for state in mesh.values())
+        middle = median(self._merit(state, now) for state in mesh.values())
         if middle < self._scores.params.opportunistic_graft_threshold:
             before = len(mesh)
             count = min(self._params.opportunistic_graft_peers, self._params.d_hi - before)
             self._graft_some(topic, mesh, count, now, above=middle)
             self._stats.grafts_opportunistic += len(mesh) - before
+
+    def _merit(self, state: PeerState, now: float) -> float:
+        """Return a peer's merit, found once a heartbeat: it is a sum over all topics."""
+        if state.peer not in self._merits:
+            self._merits[state.peer] = self._scores.merit(state.ledger, now)
+        return self._merits[state.peer]
 
     def _shrink(self, topic: str, mesh: MeshPeers, now: float) -> None:
         """Prune down to ``d``: the ``d_score`` best stay, then chance, then outbound peers (20-15).
@@ -428,7 +437,7 @@ class Mesh:
             for peer, state in self._peers.subscribers(topic).items()
             if peer not in mesh
             and (state.outbound or not outbound)
-            and (above is None or self._scores.merit(state.ledger, now) > above)
+            and (above is None or self._merit(state, now) > above)
             and self._welcome(topic, state)
         ]
         for state in self._sample(candidates, count):
@@ -449,7 +458,7 @@ class Mesh:
         )
 
     def _sample(self, states: list[PeerState], count: int) -> list[PeerState]:
-        return self._rng.sample(states, min(count, len(states)))
+        return self._rng.sample(states, min(count, len(states))) if states else []
 
     def _graft(self, topic: str, mesh: MeshPeers, state: PeerState, now: float) -> None:
         mesh[state.peer] = state

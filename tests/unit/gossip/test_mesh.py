@@ -356,6 +356,25 @@ def test_a_mesh_of_mute_peers_is_poor_however_long_it_lasts(kit: Kit) -> None:
     assert set(mesh) - before == {better}
 
 
+def test_a_look_at_all_meshes_sums_up_each_peer_once(
+    kit: Kit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Once for each topic, its time would grow with the square of the topics."""
+    desk = kit.Desk(replace(GossipParams(), opportunistic_graft_heartbeats=1))
+    topics = [kit.topic_of(number) for number in range(1, 31)]
+    for topic in topics:
+        desk.router.subscribe(topic, desk.now)
+    peers = desk.peers(10, *topics, outbound=(0, 1))
+    scores, asked = desk.router._scores, list[PeerId]()
+    merit = scores.merit
+    monkeypatch.setattr(scores, "merit", lambda x, now: asked.append(x.peer) or merit(x, now))
+
+    desk.heartbeat()
+    desk.heartbeat()
+
+    assert sorted(asked) == sorted(2 * peers)
+
+
 def test_a_good_mesh_is_left_alone(kit: Kit) -> None:
     """A median at the threshold needs no better peers."""
     desk = kit.Desk(replace(GossipParams(), opportunistic_graft_heartbeats=1))
