@@ -322,7 +322,6 @@ class GossipDriver:
         self._finder = PeerFinder(host, config, rng=rng, connector=self._connector)
         self._inbox = VerdictInbox(validate, config, self.counters)
         self._busy_tokens: list[int] = []
-        self._publishing = False
         self._progress = trio.Event()
         self._rearm = trio.Event()
         self._sleeping_until = float("-inf")
@@ -453,22 +452,18 @@ class GossipDriver:
         """As `publish`, and written at once; None, with nothing done, where that would wait."""
         if self._pressed() or len(list(self._batches(items))) > 1:
             return None
-        self._publishing = True
-        try:
-            return self._publish(items)
-        finally:
-            self._publishing = False
+        return self._publish(items, last=True)
 
     def _batches(self, items: Sequence[tuple[str, bytes]]) -> Iterator[Sequence[tuple[str, bytes]]]:
         return slices(items, self._config.publish_batch_max, lambda item: len(item[1]))
 
-    def _publish(self, batch: Sequence[tuple[str, bytes]]) -> list[int]:
+    def _publish(self, batch: Sequence[tuple[str, bytes]], *, last: bool = False) -> list[int]:
         now = self._clock()
         try:
             sent = [self._router.publish(topic, data, now) for topic, data in batch]
             self._host.charges.accepted += len(batch)
         finally:
-            self._act()
+            self._act(last=last)
         return sent
 
     async def ban(self, peer: PeerId, seconds: float, reason: str) -> None:
@@ -540,12 +535,18 @@ class GossipDriver:
 
     # The table from action to effect.
 
-    def _act(self) -> None:
-        """Everything the router asks for is under way, and the timer knows the next deadline."""
+    def _act(self, *, last: bool = False) -> None:
+        """Everything the router asks for is under way, and the timer knows the next deadline.
+
+        With ``last`` frames wait for no others to share their writes.
+        """
+        effects = self._effects
+        if last:
+            effects = effects | {Send: partial(self._do_send, last=True)}
         while True:
             for action in self._router.drain():
                 try:
-                    self._effects[type(action)](action)
+                    effects[type(action)](action)
                 except Exception as error:  # noqa: BLE001  one action ends no other
                     self._host.faults.note("action", error)
             if not self._busy_tokens:
@@ -558,12 +559,12 @@ class GossipDriver:
         if wake_at is not None and wake_at < self._sleeping_until:
             self._rearm.set()
 
-    def _do_send(self, action: Send) -> None:
+    def _do_send(self, action: Send, *, last: bool = False) -> None:
         link = self._links.get(action.peer)
         if (
             link is None
             or link.writer is None
-            or not link.writer.offer(action.data, urgent=action.urgent, last=self._publishing)
+            or not link.writer.offer(action.data, urgent=action.urgent, last=last)
         ):
             self.counters.unsendable += 1
             return
