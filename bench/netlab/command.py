@@ -108,6 +108,9 @@ def _results(
             except multiprocessing.TimeoutError:
                 continue
             except StopIteration:
+                # Not by a signal: a worker that is just being forked forgets it, and never ends.
+                pool.close()
+                pool.join()
                 return
     sys.exit("a process of the lab has ended before its scenario")
 
