@@ -180,7 +180,8 @@ def test_a_pipe_above_the_rate_is_stored_to_its_last_line(door: Door) -> None:
     """The command waits as the relay says, and keeps the order of the lines."""
     lines = [f"line {n}" for n in range(1, 16)]
     done = door.publish("--json", lines="\n".join(lines) + "\n")
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0
+    assert all("lines settled so far" in line for line in done.stderr.splitlines())
     receipts = json.loads(done.stdout)
     assert [each["seq"] for each in receipts] == list(range(1, 16))
     assert all(each["stored"] for each in receipts)

@@ -313,6 +313,12 @@ class PublishPace:
         self.over = False
         """Whether it has waited for as long as it may."""
 
+    def took(self, taken: int) -> None:
+        """Note that the relay has taken so many messages: waiting begins anew."""
+        self._taken += taken
+        if taken:
+            self._progress_at = self._clock()
+
     def wait(self, retry_after_ms: int, *, taken: int, why: str = "") -> bool:
         """Sleep until the relay takes more; False when that is later than we wait.
 
@@ -322,10 +328,8 @@ class PublishPace:
             why: Its words, told now and then with how many it has taken.
 
         """
+        self.took(taken)
         now = self._clock()
-        self._taken += taken
-        if taken:
-            self._progress_at = now
         pause_s = max(_PAUSE_MIN_S, retry_after_ms / 1000)
         if now + pause_s > self._progress_at + self._wait_max_s:
             self.over = self._wait_max_s > 0
@@ -427,8 +431,9 @@ class LanePublisher:
             # As many as were taken: a group that is refused costs both sides its signatures.
             taken = len(places) - len(refused)
             group = max(1, taken) if refused else 2 * group
-            why = refused[0].reason if refused else ""
-            if refused and not pace.wait(refused[0].retry_after_ms, taken=taken, why=why):
+            if not refused:
+                pace.took(taken)
+            elif not pace.wait(refused[0].retry_after_ms, taken=taken, why=refused[0].reason):
                 for place, (header, _) in waiting.items():
                     yield place, (header, replace(refused[0], digest=header.digest))
                 return

@@ -1,5 +1,7 @@
 """Groups of the publish command."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, VerdictKind
@@ -67,6 +69,30 @@ def test_whoever_waits_is_told_how_far_and_why_now_and_then() -> None:
         "luxrelay: 36 lines settled so far",
     ]
     assert said[0].endswith("waiting: 2 messages/s are allowed·")
+
+
+def test_a_group_that_is_taken_whole_is_progress() -> None:
+    """Under a low rate one line is taken, two are refused, and so on, for longer than we wait."""
+    now, room = [0.0], [1]
+
+    def sleep(seconds: float) -> None:
+        now[0], room[0] = now[0] + seconds, 1
+
+    def publish(items: list[Outgoing]) -> list[PublishReceipt]:
+        taken, room[0] = min(room[0], len(items)), 0
+        stored = PublishReceipt(verdict=VerdictKind.ACCEPT, code=Code.OK, stored=True)
+        refused = PublishReceipt(
+            verdict=VerdictKind.IGNORE, code=Code.RATE_LIMITED, retry_after_ms=1_000
+        )
+        return [stored] * taken + [refused] * (len(items) - taken)
+
+    key = SigningKey.from_seed(SignatureScheme.ED25519, b"\7" * 32)
+    publisher = LanePublisher(key, NamespaceId(bytes(19) + b"\1"), bytes(32))
+    pace = PublishPace(5, clock=lambda: now[0], sleep=sleep, say=lambda _: None)
+
+    sent = publisher.publish(SimpleNamespace(publish=publish), [b"x"] * 20, pace)  # type: ignore[arg-type]
+
+    assert [receipt.stored for _, (_, receipt) in sent] == [True] * 20
 
 
 class Relay:
