@@ -69,13 +69,19 @@ async def test_the_rest_of_a_noise_message_follows_without_another(
 
 
 async def test_credit_is_used_up_by_what_goes_at_once(world: Any) -> None:
-    """More than a stream's window, without a turn of the loop: the peer resets nothing."""
+    """The peer has granted room for two: the others wait for its next grant."""
     async with trio.open_nursery() as nursery:
         one, two = await pair(world, nursery)
-        for seq in range(1, 41):
-            one.driver.publish_now([(world.topic, world.envelope(seq, size=8_000))])
-        await world.until(lambda: len(two.delivered) == 40 or two.host.mux_counters.window_exceeded)
-        assert two.host.mux_counters.window_exceeded == 0
+        link = one.driver._links[two.host.peer_id]
+        muxed, writer = link.stream.raw.muxed_stream, link.writer
+        await world.until(lambda: not writer.queued_frames and writer._writing_since is None)
+        withheld, muxed.send_window = muxed.send_window - 1_000, 1_000
+        before = writer.bytes_out
+        for seq in range(1, 6):
+            one.driver.publish_now([(world.topic, world.envelope(seq))])
+        assert 0 <= muxed.send_window == 1_000 - (writer.bytes_out - before)
+        muxed.credit(withheld)
+        await world.until(lambda: len(two.delivered) == 5)
         nursery.cancel_scope.cancel()
 
 
