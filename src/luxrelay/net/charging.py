@@ -85,6 +85,7 @@ class Charges(trio.abc.Instrument):
         self.held = 0
         """How often a connection was not read from for a while."""
         self._clock = clock
+        self._open: set[Account] = set()
         self._of_peer: dict[bytes, Account] = {}
         self._running: Account | None = None
         self._began = 0.0
@@ -103,11 +104,13 @@ class Charges(trio.abc.Instrument):
             yield None
             return
         opened = Account(payer, seen=self.accepted)
+        self._open.add(opened)
         token = _ACCOUNT.set(opened)
         try:
             yield opened
         finally:
             _ACCOUNT.reset(token)
+            self._open.remove(opened)
             if self._of_peer.get(opened.peer) is opened:
                 del self._of_peer[opened.peer]
             self.meter.settle(payer, opened.due())
@@ -161,7 +164,7 @@ class Charges(trio.abc.Instrument):
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """A task goes on."""
         running = task.context.get(_ACCOUNT)
-        if running is not None:
+        if running in self._open:  # every host of a loop is told of every task
             self._running, self._began = running, self._clock()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:

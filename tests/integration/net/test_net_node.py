@@ -214,6 +214,7 @@ def node_config(folder: Path, gossip: str, peers: list[str]) -> NodeConfig:
     [sync]
     listen = "127.0.0.1:0"
     allow_publish = true
+    stranger_ms_per_s = 0  # peers, publisher and a test that polls are at one address
     [http]
     listen = "127.0.0.1:0"
     [gateway]

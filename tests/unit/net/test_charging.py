@@ -133,6 +133,22 @@ async def test_every_task_of_a_connection_is_charged_and_the_debt_is_waited_for(
     assert account() is None
 
 
+async def test_a_step_is_charged_once_however_many_hosts_share_the_loop() -> None:
+    """By the host that the connection came to; three in one process made it three times as dear."""
+    charges, clock = make()
+    hosts = [charges, *(Charges(charges.meter, clock) for _ in range(2))]
+    for each in hosts:
+        trio.lowlevel.add_instrument(each)
+    with charges.of("192.0.2.1") as paying:
+        assert paying is not None
+        await trio.lowlevel.checkpoint()
+        clock.now += 0.3
+        await trio.lowlevel.checkpoint()
+        assert paying.spent_us == pytest.approx(0.3e6 * STEP_FACTOR + OPENED_US)
+    for each in hosts:
+        trio.lowlevel.remove_instrument(each)
+
+
 class Ticking(Clock):
     """CPU time of which each look at it takes a part."""
 
