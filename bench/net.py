@@ -44,6 +44,9 @@ PART = "net"
 MESSAGES = 20_000
 MESSAGE_BYTES = 300
 WARM_UP = 2_000
+BURST = 1_000
+"""Messages published at once, two bursts under way. A peer that falls seconds behind is sent no
+more and left to catch up (G39), which these relays without a store cannot."""
 RAW = "/bench/raw/1.0.0"
 NAMESPACE = b"\x22" * 20
 TOPIC = topic_for_namespace("bench", NamespaceId(NAMESPACE))
@@ -155,12 +158,17 @@ async def raw_rate(sender: RelayHost, receiver: RelayHost, count: int) -> float:
 async def gossip_rate(sender: GossipDriver, delivered: list[int], first: int, count: int) -> float:
     """Messages a second from `publish` at one relay to delivery at the other."""
     items = [(TOPIC, envelope(first + seq)) for seq in range(count)]
-    target = delivered[0] + count
+    before = delivered[0]
+
+    async def arrived(number: int) -> None:
+        while delivered[0] < before + number:  # noqa: ASYNC110 - counted by a callback
+            await trio.sleep(0.001)
 
     async def push() -> None:
-        await sender.publish(items)
-        while delivered[0] < target:  # noqa: ASYNC110 - counted by a callback that cannot wait
-            await trio.sleep(0.001)
+        for sent in range(0, count, BURST):
+            await sender.publish(items[sent : sent + BURST])
+            await arrived(sent)
+        await arrived(count)
 
     return count / await timed(push)
 
