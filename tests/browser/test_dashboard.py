@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import random
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from ports import held_port  # in tests/doors
 
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
@@ -60,10 +60,8 @@ class Traffic:
 def node(new_node: Callable[[str], Any]) -> Any:
     """A node with a gateway whose port stays the same over a restart."""
     made = new_node("harbour")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
     made.topics = list(TOPICS)
-    made.sections["gateway"] = {"listen": f"127.0.0.1:{port}", "admin_listen": ""}
+    made.sections["gateway"] = {"listen": f"127.0.0.1:{held_port()}", "admin_listen": ""}
     return made
 
 

@@ -10,7 +10,6 @@ import os
 import re
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -21,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ports import held_port  # in tests/doors
 
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
@@ -67,11 +67,8 @@ class Terminal:
 
     def port(self, usual: str) -> str:
         """Return the port that stands for a usual one."""
-        while usual not in self.ports:
-            with socket.create_server(("127.0.0.1", 0)) as free:
-                found = str(free.getsockname()[1])
-            if found not in self.ports.values():  # the system may give a closed one out again
-                self.ports[usual] = found
+        if usual not in self.ports:
+            self.ports[usual] = str(held_port())
         return self.ports[usual]
 
     def end(self) -> None:

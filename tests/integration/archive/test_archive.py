@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from ports import held_port  # in tests/doors
 
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive import ingest as ingest_and_derive
@@ -37,8 +38,8 @@ class Relay:
         self.address = ""
 
     def serve(self) -> None:
-        """Serve on the port the system chooses, later on the same one."""
-        port = int(self.address.rpartition(":")[2] or 0)
+        """Serve, always on the same port."""
+        port = int(self.address.rpartition(":")[2] or held_port())
         self._server = RelaySyncServer(
             self.store, SyncServerConfig(port=port), clock_ms=lambda: self.now
         )

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from deltalake import DeltaTable
+from ports import held_port  # in tests/doors
 
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.tables.batches import BatchReport
@@ -45,7 +46,7 @@ class Relays:
         self._servers: list[RelaySyncServer] = []
         self.addresses: list[str] = []
         for store in self.corpus.stores:
-            self._servers.append(self._server(store, 0))
+            self._servers.append(self._server(store, held_port()))
             self.addresses.append(f"127.0.0.1:{self._servers[-1].start()}")
 
     def _server(self, store: Any, port: int) -> RelaySyncServer:

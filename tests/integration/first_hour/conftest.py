@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from ports import held_port  # in tests/doors
 
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.client import Connection, LaneSigner, Query, connect
@@ -19,14 +20,14 @@ PATIENCE_S = 120
 
 def started(node: Any, /, **sections: dict[str, object]) -> Connection:
     """Start a node with these keys beside the defaults, and return the way to it."""
-    node.sections |= {"limits": {}, "gateway": {"listen": "127.0.0.1:0", "admin_listen": ""}}
+    gateway = {"listen": f"127.0.0.1:{held_port()}", "admin_listen": ""}
+    node.sections |= {"limits": {}, "gateway": gateway}
     for name, values in sections.items():
         node.sections[name] |= values
     data = node.folder / "data"
     DataFolder(data).identity()
     token, _ = TokenFile(data, 10).new("app", ("read", "publish"), now_ms())
-    node.sections["gateway"]["listen"] = address = node.start().gateway
-    return connect(address, token, connect_s=PATIENCE_S)
+    return connect(node.start().gateway, token, connect_s=PATIENCE_S)
 
 
 def evict(relay: Connection, lane: NamespaceId) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ports import held_port  # in tests/doors
 
 from luxrelay.cli.main import main
 
@@ -46,6 +47,8 @@ def test_a_file_arrives_whole_although_a_relay_dies(
 ) -> None:
     """One of three is killed while the file travels, and comes back."""
     relays = [new_node(f"relay-{n}") for n in (1, 2, 3)]
+    relays[1].sections["gossip"]["listen"] = [f"/ip4/127.0.0.1/tcp/{held_port()}"]
+    relays[1].sections["sync"]["listen"] = f"127.0.0.1:{held_port()}"
     meshed(relays)
     content = os.urandom(FILE_BYTES)
     (tmp_path / "photo.jpg").write_bytes(content)
@@ -59,7 +62,6 @@ def test_a_file_arrives_whole_although_a_relay_dies(
         key = ["--key", str(tmp_path / f"{name}.pem")]
         return [*gateway, *key], {**os.environ, "LUXRELAY_TOKEN": token(relay, capsys)}
 
-    where = relays[1].runtime.gossip[0]
     bob, bobs = speak(relays[2], "bob")
     alice, alices = speak(relays[0], "alice")
     saved = tmp_path / "saved"
@@ -78,8 +80,6 @@ def test_a_file_arrives_whole_although_a_relay_dies(
         ) as send:
             eventually(lambda: any(saved.glob("*")) or send.poll() is not None, 120)
             relays[1].kill()
-            relays[1].sections["gossip"]["listen"] = [where.split("/p2p/")[0]]
-            relays[1].sections["sync"]["listen"] = relays[1].runtime.sync
             relays[1].start()
             _, said = send.communicate(timeout=400)
         chat.communicate(b"", timeout=60)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ports import held_port  # in tests/doors
 
 from luxrelay.cli.channel import PART_BYTES, _Files, _Part, bar
 from luxrelay.cli.main import main
@@ -65,8 +66,7 @@ def test_subscribe_says_that_it_waits(
 ) -> None:
     """Nobody there: said at once and once, and the wait goes on; the node comes, and so do they."""
     stand.store_line(1)
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+    port = held_port()
     del monkeypatch
     command = [sys.executable, "-m", "luxrelay", "subscribe", *speak, "--count", "1"]
     command[command.index(stand.address)] = f"127.0.0.1:{port}"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import socket
 import threading
 import time
 from collections.abc import Callable
 from typing import Any
 
 import pytest
+from ports import held_port  # in tests/doors
 
 from luxrelay.bus import Code, SigningKey, topic_namespace
 from luxrelay.client import (
@@ -99,9 +99,7 @@ def test_a_node_under_load_is_upgraded(
 ) -> None:
     """Stopped and started while two senders publish: each follower has every message once."""
     node = new_node("relay-1")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    node.sections["gateway"] = {"listen": f"127.0.0.1:{port}", "admin_listen": ""}
+    node.sections["gateway"] = {"listen": f"127.0.0.1:{held_port()}", "admin_listen": ""}
     node.sections["limits"] = {
         "sender_messages_per_s": 100_000,
         "namespace_messages_per_s": 100_000,

@@ -14,6 +14,7 @@ import pytest
 import trio
 from libp2p.network.exceptions import SwarmException
 from libp2p.peer.id import ID
+from ports import held_port  # in tests/doors
 
 from luxrelay.errors import AddressError, NetError
 from luxrelay.net import RelayHost, RelayStream
@@ -28,9 +29,7 @@ ABSENT = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
 @pytest.fixture
 def closed_port() -> int:
     """A port of 127.0.0.1 where nobody listens."""
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        return int(found.getsockname()[1])
+    return held_port()
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import trio
+from ports import held_port  # in tests/doors
 
 from luxrelay.bus import VerdictKind
 from luxrelay.errors import AddressError, NetError, TopicError
@@ -191,17 +192,17 @@ async def test_failing_validation_is_ignore(world: Any) -> None:
 @pytest.mark.slow
 async def test_redial_vanished_peer(world: Any) -> None:
     """A configured peer that goes away is dialled again and gossip resumes (20-05)."""
+    listen = (f"/ip4/127.0.0.1/tcp/{held_port()}",)
     async with trio.open_nursery() as nursery:
         async with trio.open_nursery() as first:
-            one = await world.relay(first, "one")
-            port = one.address.split("/")[4]
+            one = await world.relay(first, "one", listen=listen)
             two = await world.relay(nursery, "two", peers=(one.address,), redial_min_s=0.05)
             await world.meshed(one, two)
             first.cancel_scope.cancel()
         await world.until(lambda: two.mesh() == 0 and not two.host.connected())
         await world.until(lambda: two.driver.counters.dials_failed > 0)
 
-        again = await world.relay(nursery, "one", listen=(f"/ip4/127.0.0.1/tcp/{port}",))
+        again = await world.relay(nursery, "one", listen=listen)
         await world.meshed(again, two)
         await publish(again, world.envelope(1))
 

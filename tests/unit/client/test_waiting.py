@@ -1,10 +1,10 @@
 """A node is waited for as long as it brings something, and no longer."""
 
-import socket
 import threading
 from typing import Any
 
 import pytest
+from ports import held_port  # in tests/doors
 from wsproto.connection import Connection, ConnectionType
 from wsproto.events import Ping, TextMessage
 
@@ -120,8 +120,7 @@ def test_pings_are_no_answer_to_a_subscription() -> None:
 
 def test_a_subscription_that_never_comes_about_is_given_up() -> None:
     """After its time for the first contact, however often it was tried."""
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        address = f"127.0.0.1:{unused.getsockname()[1]}"  # closed below: nobody is there
+    address = f"127.0.0.1:{held_port()}"  # nobody is there
     tries = [0]
 
     def lost(error: ClientUnreachableError | ClientRefusedError) -> None:
