@@ -8,8 +8,8 @@ second verifies both. Fan-out is measured against a process that only sends each
 socket. Growth is the CPU time of the two relays at the ends for a message, large over small.
 
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim. Of `ROUNDS` rounds the
-best counts. Usage: ``python bench/whole.py [way] [fan-out] [growth] [peers] [sustained]
-[start]``; all without a word.
+best counts. Usage: ``python bench/whole.py [way] [fan-out] [growth] [stored] [peers]
+[sustained] [start]``; all without a word.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, cycle, islice
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -52,6 +53,8 @@ CORES = len(os.sched_getaffinity(0))
 BATCH, MESSAGES, SINGLES = 64, 6_400, 300
 CROWD, LANES, PEERS = 200, 10_000, 40
 PACED_BATCHES = 10
+STORED_S = 90
+"""The longest pause between two comparisons of a relay with its peer."""
 SUSTAINED_S = 200
 """Longer than a router remembers a message."""
 PAYLOAD = b"x" * 100
@@ -375,17 +378,41 @@ def paced_cost_ms(net: Network) -> float:
 
 
 def measure_growth() -> None:
-    """Print what a message costs among many lanes, stored messages, subscribers and peers."""
+    """Print what a message costs among many lanes and subscribers."""
     with network(2) as net:
         small = cost_ms(net)
         large = {f"{CROWD} subscribers": cost_ms(net, readers=CROWD)}
         large[f"{LANES:,} lanes"] = cost_ms(net, senders=LANES)
-    with network(2, stored=STORED) as net:
-        large[f"{STORED:,} stored"] = cost_ms(net)
     against = f"one lane, one subscriber, nothing stored: {small:.3f} ms"
     aim = round(1 / GROWTH_MAX, 3)
     for name, cost in large.items():
         say(f"CPU of a message, {name}", cost, "ms", against, small / cost, aim)
+
+
+def measure_stored() -> None:
+    """Print what a message costs beside many older ones, with all that a relay does for those."""
+    costs = []
+    for stored in (0, STORED):
+        with network(2, stored=stored) as net:
+            costs.append(flood_costs_ms(net, STORED_S))
+    name = f"CPU of a message, {STORED:,} stored"
+    for when, pick, aim in (
+        (f"the first {STORED_S} s after the start", statistics.mean, round(1 / GROWTH_MAX, 3)),
+        (f"the first {MESSAGES:,} after the start", itemgetter(0), None),
+    ):
+        small, large = map(pick, costs)
+        say(f"{name}, {when}", large, "ms", f"nothing stored: {small:.3f} ms", small / large, aim)
+
+
+def flood_costs_ms(net: Network, seconds: float) -> list[float]:
+    """Flood for so long; return the CPU time of all relays for a message, of each `MESSAGES`."""
+    with net.crowd([PARENT]) as crowd:
+        signers, costs, until = lanes(), [], time.monotonic() + seconds
+        while time.monotonic() < until:
+            before = net.cpu_s()
+            flood(net, crowd, signers, MESSAGES, 1)
+            costs.append(1000 * (net.cpu_s() - before) / MESSAGES)
+    return costs
 
 
 def measure_peers() -> None:
@@ -400,14 +427,9 @@ def measure_peers() -> None:
 
 def measure_sustained() -> None:
     """Print what a message costs once the routers forget as many messages as they learn."""
-    with network(2) as net, net.crowd([PARENT]) as crowd:
-        signers, costs, sent = lanes(), [], 0
-        until = time.monotonic() + SUSTAINED_S
-        while time.monotonic() < until:
-            before = net.cpu_s()
-            flood(net, crowd, signers, MESSAGES, 1)
-            costs.append(1000 * (net.cpu_s() - before) / MESSAGES)
-            sent += MESSAGES
+    with network(2) as net:
+        costs = flood_costs_ms(net, SUSTAINED_S)
+    sent = MESSAGES * len(costs)
     part = max(1, len(costs) // 4)
     first, last = statistics.mean(costs[:part]), statistics.mean(costs[-part:])
     say(
@@ -421,6 +443,7 @@ PARTS: dict[str, Callable[[], None]] = {
     "way": measure_way,
     "fan-out": measure_fan_out,
     "growth": measure_growth,
+    "stored": measure_stored,
     "peers": measure_peers,
     "sustained": measure_sustained,
     "start": measure_start,
