@@ -39,6 +39,7 @@ from luxrelay.sync.following import FollowedLive, SubscribeWanted
 from luxrelay.sync.messages import Watermark, WireMessage
 from luxrelay.sync.rpc import relay_sync_pb2 as pb
 from luxrelay.sync.rpc.config import WITHOUT_MAX
+from luxrelay.sync.rpc.reconcile_driver import ROUND_IDS
 from luxrelay.sync.rpc.relay_sync_pb2_grpc import RelaySyncStub
 
 pytestmark = pytest.mark.trial
@@ -194,6 +195,37 @@ def test_beyond_its_bounds_a_relay_fetches_again_and_counts_it(
     here = small.start()
     eventually(lambda: catch_up(here)["declined"] > 6)
     eventually(lambda: bool(catch_up(here)["reconcile_unnamed"]) == compares)
+
+
+def test_a_store_of_many_rounds_is_compared_to_its_end(new_node: NewNode, eventually: Any) -> None:
+    """Forks at both ends of two topics are mended, and no round takes more than its ids (P103)."""
+    assert {key.name: key.default for key in CATCH_UP_KEYS}["reconcile_ids_max"] == ROUND_IDS
+    nodes, topics = [new_node("right"), new_node("wrong")], ["/chat/1/room", "/chat/1/hall"]
+    for node in nodes:
+        node.topics = topics
+        node.sections["sync"]["known_hosts"] = ["127.0.0.1"]
+    places, began = [node.start() for node in nodes], now_ms() - 6_000
+    for parent in map(topic_namespace, topics):
+        signer, forks = LaneSigner(SigningKey.generate(), parent), []
+        for seq in range(1, 41):
+            first = signer.sign(b"one", began + seq)
+            signer.next_seq -= 1
+            second = signer.sign(b"other" if seq in {1, 40} else b"one", began + seq)
+            forks.append(
+                sorted((first, second), key=lambda x: MsgHeader.decode(x.header).content_id)
+            )
+        for place, line in zip(places, zip(*forks, strict=True), strict=True):
+            publish(
+                place, [PublishItem(header=x.header, blob=x.blob, parent_id=parent) for x in line]
+            )
+    nodes[1].stop()
+    nodes[1].sections["gossip"]["peers"] = [places[0].gossip[0]]
+    nodes[1].sections["sync"] |= {"reconcile_interval_ms": 200, "reconcile_ids_max": 15}
+    here = nodes[1].start()
+
+    totals = eventually(lambda: (told := catch_up(here))["reconcile_stored"] == 4 and told)
+    assert 80 <= totals["reconcile_ids"] <= 15 * -(-totals["reconciliations"] // len(topics))
+    eventually(lambda: catch_up(here)["reconcile_passes"] >= len(topics))
 
 
 def test_a_relay_takes_as_many_ranges_as_any_node_may_name(new_node: NewNode) -> None:

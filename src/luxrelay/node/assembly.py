@@ -58,6 +58,7 @@ from luxrelay.store.stats import DeclaredRate
 from luxrelay.sync.handover import Handover, HandoverConfig
 from luxrelay.sync.report import PeerReport
 from luxrelay.sync.rpc.metering import SharedMeter
+from luxrelay.sync.rpc.reconcile_driver import ContentTurns
 from luxrelay.sync.rpc.service import RelaySyncServer
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 
@@ -400,6 +401,7 @@ def _catch_up(
         postponed_max=config.sync_limits.postponed_max,
         declined_ms=config.sync_limits.declined_ms,
         without_max=config.sync_limits.reconcile_without_max,
+        turns=ContentTurns(config.sync_limits.reconcile_ids_max),
         stopping=stopping,
         wanted=blobs.wanted,
         clock_ms=wall_ms,

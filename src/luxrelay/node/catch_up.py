@@ -52,7 +52,12 @@ from luxrelay.sync.report import (
 from luxrelay.sync.rpc.blob_driver import OtherSources
 from luxrelay.sync.rpc.catchup_driver import run_catchup
 from luxrelay.sync.rpc.config import WITHOUT_MAX
-from luxrelay.sync.rpc.reconcile_driver import ReconcilePlan, ReconcileReport, reconcile_with
+from luxrelay.sync.rpc.reconcile_driver import (
+    ContentTurns,
+    ReconcilePlan,
+    ReconcileReport,
+    reconcile_with,
+)
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 from luxrelay.sync.transfer import LinkWindow
 
@@ -225,7 +230,11 @@ class CatchUpTotals:
     reconcile_unnamed: int = 0
     """Ranges that are not kept here, and that a comparison had no room to name."""
     reconciliations: int = 0
-    """Comparisons of the whole window with a peer."""
+    """Comparisons of a namespace and its lanes with a peer."""
+    reconcile_ids: int = 0
+    """Our contents that were compared in them."""
+    reconcile_passes: int = 0
+    """Those of them that came to the end of the window's contents (P103)."""
     reconcile_rounds: int = 0
     """Questions asked in them."""
     reconcile_bytes: int = 0
@@ -254,6 +263,7 @@ class CatchUpLoop:
         postponed_max: int = POSTPONED_MAX,
         declined_ms: int = DECLINED_MS,
         without_max: int = WITHOUT_MAX,
+        turns: ContentTurns | None = None,
         rng: random.Random | None = None,
         others: OtherSources | None = None,
         fetching: FetchConfig = FETCHING,
@@ -271,6 +281,7 @@ class CatchUpLoop:
         that nobody sets, by which what they did is forgiven. Of messages that came before their
         time ``postponed_max`` are not asked for again until then; what is not kept is not asked for
         during ``declined_ms``, and ``without_max`` ranges of it are named in a comparison.
+        ``turns`` says which contents each comparison takes (P103).
         ``lacking`` is told the ends of lanes that peers name and this node lacks (P93).
         """
         self.blob_latency = LatencyHistogram()
@@ -310,6 +321,7 @@ class CatchUpLoop:
         self._clients: list[RelaySyncClient] = []
         self._blobs: MissingBlobs | None = None
         self._plan = ReconcilePlan(ttl_ms=ttl_ms, without_max=without_max)
+        self._turns = turns or ContentTurns()
         self._rng = rng or random.Random()  # noqa: S311 - which peer is compared with is no secret
         self._standing = PeerStanding()
         self._lag: dict[NamespaceId | None, int] = {}
@@ -435,7 +447,7 @@ class CatchUpLoop:
         """Compare with one peer; False when it cannot be had."""
         postponed = self._sink.postponed(self._clock_ms()).get(client.address)
         whole = True
-        for parent in self._parents():
+        for parent in self._turns.begin(self._parents()):
             if self._stopping.is_set():
                 return True
             try:
@@ -449,6 +461,7 @@ class CatchUpLoop:
                     window=self._window_of(client.address),
                     postponed=postponed,
                     losers=self._sink.losers,
+                    part=self._turns.take(parent),
                 )
             except LuxRelayError as error:
                 with self._lock:
@@ -457,6 +470,7 @@ class CatchUpLoop:
                 if isinstance(error, SyncProtocolError):
                     self._blame(PeerReport(peer=client.address, unusable=1))
                 return False
+            self._turns.went(parent, report)
             self._note_reconciled(parent, report)
             whole &= not report.cut
         if whole and not self._peers:
@@ -741,6 +755,8 @@ class CatchUpLoop:
     def _note_reconciled(self, parent: NamespaceId | None, report: ReconcileReport) -> None:
         with self._lock:
             self._totals.reconciliations += 1
+            self._totals.reconcile_ids += report.compared
+            self._totals.reconcile_passes += not report.next_ms
             self._totals.reconcile_unnamed += report.unnamed
             self._totals.reconcile_rounds += report.rounds
             self._totals.reconcile_bytes += report.bytes_sent + report.bytes_received

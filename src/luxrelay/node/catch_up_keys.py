@@ -1,6 +1,6 @@
 """Configuration keys of the wait for the first catch-up, and of what is not fetched again.
 
-Source: decisions P55, P57, P96.
+Source: decisions P55, P57, P96, P103.
 """
 
 from __future__ import annotations
@@ -52,6 +52,16 @@ CATCH_UP_KEYS: Final = (
         whole(1, 16_384),
         "Ranges that this node would not keep and names in one comparison; no relay takes more "
         "than the default. The others are fetched again and counted as reconcile_unnamed (P57).",
+    ),
+    Key(
+        "sync",
+        "reconcile_ids_max",
+        131_072,
+        "messages",
+        whole(1, 2_000_000),
+        "Stored messages whose contents are compared in one round; the next goes on behind them. "
+        "Missing sequences are looked for in the whole window each time. The peer reads as many "
+        "or more, and refuses who costs it too much (P103).",
     ),
 )
 """In the order of the documentation."""

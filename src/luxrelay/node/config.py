@@ -118,6 +118,7 @@ class SyncLimits:
     declined_ms: int
     drain_ms: int
     reconcile_without_max: int
+    reconcile_ids_max: int
     reconcile_stream: bool
 
 

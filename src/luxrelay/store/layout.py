@@ -280,6 +280,12 @@ def expires_at_of(value: bytes) -> int:
     return read_u64(value[8:16])
 
 
+def time_key_of(key: bytes, value: bytes) -> bytes:
+    """Return the key in ``times`` of an encoded ``headers`` row."""
+    header_at = _ROW_BYTES + value[22]
+    return value[header_at + c.OFFSET_TIMESTAMP : header_at + c.OFFSET_COMMITMENT] + key
+
+
 def finality_of(value: bytes) -> int:
     """Return the finality state of an encoded ``headers`` row."""
     return value[16]

@@ -30,6 +30,22 @@ Stamps = tuple[NDArray[np.uint64], NDArray[np.uint8]]
 """Timestamps of n ids, and the ids as n rows of 32 bytes."""
 
 
+def _ordered(timestamps: NDArray[np.uint64], rows: NDArray[np.uint8]) -> Stamps:
+    """Return the distinct pairs in ascending order."""
+    words = rows.view(">u8").reshape(-1, 4)
+    # Ids are hashes, so their first words nearly always decide: two sorts in place of five.
+    first = words[:, 0].astype(np.uint64)
+    order = np.argsort(first)
+    order = order[np.argsort(timestamps[order], kind="stable")]
+    stamps, first = timestamps[order], first[order]
+    if not ((stamps[1:] == stamps[:-1]) & (first[1:] == first[:-1])).any():
+        return stamps, rows.take(order, axis=0)
+    rows = rows[np.lexsort((words[:, 3], words[:, 2], words[:, 1], words[:, 0], timestamps))]
+    fresh = np.ones(len(stamps), np.bool_)
+    fresh[1:] = (stamps[1:] != stamps[:-1]) | (rows[1:] != rows[:-1]).any(axis=1)
+    return stamps[fresh], rows[fresh]
+
+
 class SortedIds:
     """Distinct (timestamp, id) pairs in ascending order; does not change.
 
@@ -47,14 +63,7 @@ class SortedIds:
     def __init__(self, timestamps: NDArray[np.uint64], ids: NDArray[np.uint8]) -> None:
         if ids.shape != (len(timestamps), ID_BYTES):
             raise SyncArgumentError("one id of 32 bytes for each timestamp", where="SortedIds")
-        rows = np.ascontiguousarray(ids)
-        words = rows.view(">u8").reshape(-1, 4)
-        order = np.lexsort((words[:, 3], words[:, 2], words[:, 1], words[:, 0], timestamps))
-        stamps, rows = timestamps[order], rows[order]
-        if len(stamps):
-            fresh = np.ones(len(stamps), np.bool_)
-            fresh[1:] = (stamps[1:] != stamps[:-1]) | (rows[1:] != rows[:-1]).any(axis=1)
-            stamps, rows = stamps[fresh], rows[fresh]
+        stamps, rows = _ordered(timestamps, np.ascontiguousarray(ids))
         self._stamps: NDArray[np.uint64] = np.ascontiguousarray(stamps, np.uint64)
         self._order = self._stamps.data
         self._ids: NDArray[np.uint8] = np.ascontiguousarray(rows)

@@ -13,7 +13,13 @@ from luxrelay.store import RelayStore
 from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig, run_catchup
 from luxrelay.sync.negentropy import Initiator
 from luxrelay.sync.reconcile import TreeInitiator
-from luxrelay.sync.rpc.reconcile_driver import ReconcilePlan, ReconcileReport, reconcile_with
+from luxrelay.sync.rpc.reconcile_driver import (
+    ContentPart,
+    ContentTurns,
+    ReconcilePlan,
+    ReconcileReport,
+    reconcile_with,
+)
 from luxrelay.sync.rpc.reconciling import StoreTree, ids_of
 from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
@@ -31,6 +37,7 @@ def run(
     plan: ReconcilePlan = PLAN,
     everything: bool = False,
     now_ms: int = 0,
+    part: ContentPart | None = None,
 ) -> ReconcileReport:
     """Reconcile our store with a relay."""
     return reconcile_with(
@@ -40,6 +47,7 @@ def run(
         parent=None if everything else harbour.parent,
         now_ms=now_ms or harbour.base_ms + 60_000,
         plan=plan,
+        part=part,
     )
 
 
@@ -201,7 +209,68 @@ def test_fetches_are_bounded_and_go_on(harbour: Harbour) -> None:
 
     assert [report.stored for report in reports] == [40, 40, 20]
     assert [report.cut for report in reports] == [True, True, False]
+    assert ["ranges" in report.methods for report in reports] == [False, False, True]
     assert same(ours, theirs)
+
+
+@pytest.mark.parametrize(("together", "sizes"), [(1, [30, 30, 30, 10]), (25, [50, 50, 0])])
+def test_contents_are_compared_a_part_at_a_time(
+    harbour: Harbour, together: int, sizes: list[int]
+) -> None:
+    """P103: each message is in one part, on both sides, however many share a millisecond."""
+    writer = harbour.author(1)
+    ours, theirs = (
+        harbour.store(
+            [writer.message(seq, blob=blob, at=1 + (seq - 1) // together) for seq in range(1, 101)]
+        )
+        for blob in (b"ours", b"theirs")
+    )
+    client, turns, reports = harbour.client(harbour.serve(theirs)), ContentTurns(30), []
+    for _ in sizes:
+        (parent,) = turns.begin([harbour.parent])
+        reports.append(run(harbour, ours, client, part=turns.take(parent)))
+        turns.went(parent, reports[-1])
+
+    assert [(each.compared, each.have, each.need) for each in reports] == [(n, n, n) for n in sizes]
+    assert reports[-1].next_ms == 0
+
+
+def test_a_part_is_due_again_until_it_is_done(harbour: Harbour) -> None:
+    """P103: after a relay that holds nothing, and while it has more than a round fetches."""
+    writer = harbour.author(1)
+    pairs = [(writer.message(seq), writer.message(seq, blob=b"fork")) for seq in range(1, 21)]
+    ordered = [sorted(pair, key=lambda each: each.header.content_id) for pair in pairs]
+    theirs, ours = (harbour.store(line) for line in zip(*ordered, strict=True))
+    empty, full = (harbour.client(harbour.serve(each)) for each in (harbour.store(), theirs))
+    plan, from_ms, places = replace(PLAN, fetch_max=4), harbour.base_ms, []
+    for client in (empty, full, full, full):
+        from_ms = run(harbour, ours, client, plan=plan, part=ContentPart(from_ms, 10)).next_ms
+        places.append(from_ms - harbour.base_ms)
+
+    assert places == [0, 0, 0, 11]
+
+
+def test_parents_take_turns() -> None:
+    """P103: one that never ends, or always fails, keeps no other waiting; each keeps its place."""
+    endless, failing, small = (NamespaceId(bytes([number]) * 20) for number in range(3))
+    turns = ContentTurns(10)
+
+    def round_of(*parents: NamespaceId) -> list[tuple[NamespaceId | None, int, int]]:
+        taken = []
+        for parent in turns.begin(parents):
+            first, ids = turns.take(parent)
+            count = min(ids, 3) if parent == small else ids
+            taken += [(parent, first, count)] if ids else []
+            if ids and parent == failing:
+                break
+            next_ms = 0 if parent == small and count == 3 else first + count
+            turns.went(parent, ReconcileReport(peer="", compared=count, next_ms=next_ms))
+        return taken
+
+    assert round_of(endless, failing, small) == [(endless, 0, 10)]
+    assert round_of(endless, failing, small) == [(failing, 0, 10)]
+    assert round_of(endless, failing, small) == [(small, 0, 3), (endless, 10, 7)]
+    assert round_of(endless, small) == [(small, 0, 3), (endless, 17, 7)]
 
 
 def test_intervals_asked_for_are_bounded(harbour: Harbour) -> None:

@@ -34,6 +34,17 @@ def test_order_is_by_time_and_id(items: list[tuple[int, bytes]]) -> None:
     assert held.ids(0, len(held)) == [each for _, each in sorted(items)]
 
 
+@pytest.mark.parametrize("shared", [0, 7, 8, 31])
+def test_ids_that_begin_alike_are_in_order(shared: int) -> None:
+    """Whether or not their first eight bytes tell them apart."""
+    rng = random.Random(shared)
+    ends = rng.sample(range(256), 200)
+    items = [(end % 3, bytes(shared) + bytes([end]) + rng.randbytes(31 - shared)) for end in ends]
+    held = SortedIds.of(items)
+
+    assert [held.item(at) for at in range(len(held))] == sorted(items)
+
+
 @pytest.mark.parametrize("count", [0, 1, 255, 256, 257, 511, 512, 1000])
 def test_fingerprints_are_the_protocols(count: int) -> None:
     """Any range has the sum of its ids, whether or not it covers whole blocks."""

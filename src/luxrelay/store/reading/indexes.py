@@ -23,9 +23,10 @@ P14, P18, P19, P38, J4, J11, J5, J7.
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, starmap
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -40,14 +41,65 @@ from luxrelay.store.layout import MessageRow
 from luxrelay.store.merkle import BUCKETS, bucket_of, bucket_prefix
 from luxrelay.store.messages import StoredMessage, require_ms
 from luxrelay.store.reading.query import PageBounds, PageScan, stored_message, take_message
-from luxrelay.store.slices import Slices
+from luxrelay.store.slices import Slice, Slices
 
 KEY_BYTES: Final = 8 + layout.MESSAGE_KEY_BYTES
 """Timestamp and message key: what a row of the time index is."""
 _CHUNK: Final = 10_000
+_ROW_KEYS: Final = 2
+"""Keys of the time index that are read in the time of one header row."""
+_KEY_OF_BYTES: Final = 2_048
+"""Bytes of a row that count as one key more; large blobs are not in their rows."""
+_SEEK_KEYS: Final = 15
+"""Those that are read in the time of finding one namespace in one slice."""
 
 Stamps = tuple[NDArray[np.uint64], NDArray[np.uint8]]
 """Timestamps in milliseconds, ascending, and as many content ids, rows of 32 bytes."""
+
+
+def time_keys(
+    slices: Slices, namespaces: frozenset[NamespaceId] | None, from_ms: int, to_ms: int, limit: int
+) -> Iterator[bytes]:
+    """Return keys of the time index in a span, ascending: at least those of the namespaces.
+
+    The index is of all namespaces. A few among many are read from their own rows, or a node of 200
+    topics would read everything 200 times for one comparison (P103).
+
+    Args:
+        slices: The messages.
+        namespaces: Whose keys are wanted; None for every one.
+        from_ms: Lowest timestamp, Unix milliseconds.
+        to_ms: Highest one, inclusive; 0 for no bound.
+        limit: How many of them will be taken.
+
+    """
+    start, stop = layout.u64(from_ms), layout.u64(to_ms + 1) if 0 < to_ms < c.MAX_U64 else b""
+    live = slices.live
+    if namespaces is not None and live:
+        shares = [
+            (each, name, share)
+            for each in live
+            for name in namespaces
+            if (share := each.shares.get(name))
+        ]
+        own = sum(share.messages for _, _, share in shares)
+        # Expiry follows time, so the slices tell over how long the messages are spread.
+        part = ((to_ms or c.MAX_U64) - from_ms) / (live[-1].end_ms - live[0].first_ms)
+        in_index = sum(each.messages for each in live) * min(1, part, limit / max(1, own))
+        if sum(_in_keys(share) for _, _, share in shares) < in_index:
+            return heapq.merge(*(_own_keys(each, name, start, stop) for each, name, _ in shares))
+    return slices.keys(layout.TIMES, start, stop)
+
+
+def _in_keys(share: layout.Share) -> float:
+    """Return how many keys of the time index are read in the time of these header rows."""
+    blobs_keys = min(share.size_bytes / _KEY_OF_BYTES, share.messages * _ROW_KEYS)
+    return _SEEK_KEYS + share.messages * _ROW_KEYS + blobs_keys
+
+
+def _own_keys(where: Slice, name: NamespaceId, start: bytes, stop: bytes) -> list[bytes]:
+    keys = starmap(layout.time_key_of, where.table.scan(name, layout.after(name), layout.HEADERS))
+    return sorted(key for key in keys if start <= key and (not stop or key < stop))
 
 
 def gather(keys: Iterable[bytes], namespaces: frozenset[NamespaceId] | None, limit: int) -> Stamps:

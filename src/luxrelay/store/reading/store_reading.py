@@ -37,6 +37,7 @@ from luxrelay.store.reading.indexes import (
     read_by_time,
     read_contents,
     read_lacking,
+    time_keys,
 )
 from luxrelay.store.reading.query import (
     NamespaceQuery,
@@ -351,9 +352,8 @@ class StoreReading:
         """
         if min(from_ms, to_ms, limit) < 0:
             raise StoreArgumentError("the span or limit is out of range", where="stamps")
-        stop = layout.u64(to_ms + 1) if 0 < to_ms < c.MAX_U64 else b""
         with self._gate.passage():
-            keys = self._ledger.slices.keys(layout.TIMES, layout.u64(from_ms), stop)
+            keys = time_keys(self._ledger.slices, namespaces, from_ms, to_ms, limit)
             if without:
                 slots = ((key, *layout.split_slot(key[8:])) for key in keys)
                 keys = (key for key, name, seq in slots if not inside(without.get(name, ()), seq))

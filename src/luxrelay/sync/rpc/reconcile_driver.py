@@ -6,20 +6,21 @@ everything at once the tree's root is compared before, 33 bytes when the stores 
 lacking is fetched and handed to the sink, which verifies it like every other message.
 
 Only what both sides should hold is compared: neither what may have expired on one side nor what may
-still be on its way, with room for clocks apart.
+still be on its way, with room for clocks apart. Contents cost both sides a read of every id, so
+who compares again and again takes them a part at a time (`ContentTurns`).
 
-Source: decisions J4, J5, J11, P26, P57; ADR 0006 §8.
+Source: decisions J4, J5, J11, P26, P57, P103; ADR 0006 §8.
 """
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, fields, replace
 from itertools import chain, islice
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from luxrelay.bus.header import ContentId, MsgHeader, NamespaceId
 from luxrelay.errors import HeaderError, SyncArgumentError, SyncProtocolError
@@ -33,10 +34,12 @@ from luxrelay.sync.report import AcceptResult, Outcome
 from luxrelay.sync.rpc.backing import ComparedStore
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import LANES_MAX, WITHOUT_MAX
-from luxrelay.sync.rpc.reconciling import StoreTree, ids_of
+from luxrelay.sync.rpc.reconciling import StoreTree, first_ids_of
 from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
+ROUND_IDS: Final = 131_072
+"""Ids that a node compares in one round: well within what a peer lets a stranger cost at once."""
 _HEADS_READ: Final = 1_000
 _PAGE_MESSAGES: Final = 1_000
 _UNWANTED_GAPS: Final = 8
@@ -107,13 +110,60 @@ class ReconcileReport:
     """Contents that the relay claimed and did not send."""
     unnamed: int = 0
     """Ranges that we would not keep, beyond ``without_max``; their messages come again."""
+    compared: int = 0
+    """Our contents that were compared by ranges."""
+    next_ms: int = 0
+    """Timestamp from which on contents are still to be compared, Unix milliseconds; 0 for none."""
     cut: bool = False
     """A bound ended it; the next one goes on."""
 
     @property
     def equal(self) -> bool:
         """True when nothing differed."""
-        return not (self.lacking or self.need or self.have or self.cut)
+        return not (self.lacking or self.need or self.have or self.cut or self.next_ms)
+
+
+class ContentPart(NamedTuple):
+    """The contents that one reconciliation compares."""
+
+    from_ms: int
+    """Lowest timestamp, Unix milliseconds; the beginning of the window where that is later."""
+    ids: int
+    """So many of ours, and the rest of their last millisecond; 0 for intervals alone."""
+
+
+class ContentTurns:
+    """Which contents each round compares: the parents take turns, and each goes on where it was.
+
+    Args:
+        ids_max: Ids of one round, of all parents together.
+
+    Source: decision P103.
+
+    """
+
+    def __init__(self, ids_max: int = ROUND_IDS) -> None:
+        self._ids_max = self._left = ids_max
+        self._from_ms: dict[NamespaceId | None, int] = {}
+        """Where each parent goes on; the one that has waited longest first."""
+
+    def begin(self, parents: Iterable[NamespaceId | None]) -> list[NamespaceId | None]:
+        """Begin a round; return the parents in the order of their turns."""
+        followed = dict.fromkeys(parents, 0)
+        known = {parent: at_ms for parent, at_ms in self._from_ms.items() if parent in followed}
+        self._from_ms, self._left = known | followed | known, self._ids_max
+        return list(self._from_ms)
+
+    def take(self, parent: NamespaceId | None) -> ContentPart:
+        """Return what is due of a parent; its turn is used, whether or not the comparison ends."""
+        if self._left:
+            self._from_ms[parent] = self._from_ms.pop(parent)
+        return ContentPart(self._from_ms[parent], self._left)
+
+    def went(self, parent: NamespaceId | None, report: ReconcileReport) -> None:
+        """Go on behind what was compared, or at the beginning again."""
+        self._from_ms[parent] = report.next_ms
+        self._left = max(0, self._left - report.compared)
 
 
 class ReconcileSink(Protocol):
@@ -138,6 +188,7 @@ def reconcile_with(
     clock: Callable[[], float] = time.monotonic,
     postponed: Spans | None = None,
     losers: Container[bytes] = (),
+    part: ContentPart | None = None,
     scope: CallScope | None = None,
 ) -> ReconcileReport:
     """Compare with one relay and fetch what we lack.
@@ -153,6 +204,7 @@ def reconcile_with(
         clock: Monotonic seconds.
         postponed: Sequences that the relay is not asked for (G36).
         losers: Content ids that have lost their slots here; they are not fetched (P57).
+        part: Which contents are compared; None for as many as a set may hold.
         scope: Lets another thread cancel the calls.
 
     Raises:
@@ -161,11 +213,12 @@ def reconcile_with(
         LuxRelayError: whatever the sink raises.
 
     """
-    run = _Run(client, store, sink, parent=parent, plan=plan or ReconcilePlan(), scope=scope)
+    plan = plan or ReconcilePlan()
+    run = _Run(client, store, sink, parent=parent, plan=plan, scope=scope)
     run.measure(window or LinkWindow(), clock)
     run.postponed = postponed or {}
     run.by_intervals()
-    run.by_contents(now_ms, losers)
+    run.by_contents(now_ms, losers, part or ContentPart(0, plan.ranges.set_max))
     return run.report
 
 
@@ -189,6 +242,8 @@ class _Run:
         self._plan = plan
         self._scope = scope
         self._rejected: set[ContentId] = set()
+        self._listed = False
+        """Whether the relay holds anything of the parent."""
         self._theirs: dict[NamespaceId, tuple[NamespaceId, int]] = {}
         """Parent and first sequence at the relay, of lanes that we know or ask for."""
         self._silence_s = TransferConfig().silence_s
@@ -210,6 +265,7 @@ class _Run:
         noted = 0
         for lane in self._client.list_held(self._parent, scope=self._scope):
             report.bytes_received += lane.wire_bytes
+            self._listed |= bool(lane.spans)
             name, ours = lane.namespace_id, self._ours(lane.namespace_id)
             spans = lacking(lacking(lane.spans, ours), self.postponed.get(name, ()))
             report.lacking += sum(span.size for span in spans)
@@ -305,23 +361,39 @@ class _Run:
         spans, _ = held_spans(1 if head.latest_seq else 0, head.latest_seq, gaps, limit)
         return spans
 
-    def by_contents(self, now_ms: int, losers: Container[bytes]) -> None:
+    def by_contents(self, now_ms: int, losers: Container[bytes], part: ContentPart) -> None:
         """Compare content ids, and fetch those we lack."""
-        plan = self._plan
-        from_ms = max(0, now_ms - plan.ttl_ms + plan.skew_ms)
+        plan, report = self._plan, self.report
+        from_ms = max(part.from_ms, now_ms - plan.ttl_ms + plan.skew_ms)
         to_ms = max(1, now_ms - plan.settle_ms)
+        # Who is far behind could fetch nothing more, and the relay would read all it has for that.
+        if not part.ids or (report.cut and report.fetched >= plan.fetch_max):
+            report.next_ms = max(1, from_ms)
+            return
         if self._parent is None and self._same_tree(now_ms):
             return
         unwanted = chain.from_iterable(map(self._unwanted, self._theirs))
         without = list(islice(unwanted, plan.without_max))
-        self.report.unnamed = sum(1 for _ in unwanted)
+        report.unnamed = sum(1 for _ in unwanted)
         most = plan.ranges.set_max
-        held = ids_of(self._store, self._parent, from_ms, to_ms, most, without=without)
+        held, last_ms = first_ids_of(
+            self._store,
+            self._parent,
+            (from_ms, to_ms),
+            enough=min(part.ids, most),
+            limit=most,
+            without=without,
+        )
         initiator = Initiator(held, plan.ranges)
-        self._exchange(initiator, "ranges", from_ms, to_ms, without)
+        self._exchange(initiator, "ranges", from_ms, last_ms, without)
         # What was invalid a moment ago is not asked for again, nor held against the relay twice.
         need = [each for each in initiator.need if each not in self._rejected]
+        stored = report.stored
         self._fetch_contents([each for each in need if each not in losers])
+        report.compared, report.next_ms = len(held), last_ms + 1 if last_ms < to_ms else 0
+        # The part is due again while it brings messages, and after a relay that has none of it.
+        if (report.cut and report.stored > stored) or (held and not self._listed):
+            report.next_ms = max(1, from_ms)
 
     def _unwanted(self, name: NamespaceId) -> list[LaneRange]:
         """Return what the relay holds of a lane and our store would not keep (P57).

@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import grpc
+import numpy as np
 
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
-from luxrelay.bus.seq_ranges import merged
+from luxrelay.bus.seq_ranges import SeqRanges, merged
 from luxrelay.errors import ReconcileError, SyncArgumentError
 from luxrelay.store import BucketQuery
 from luxrelay.sync.cost import Price, price_of_bytes
@@ -74,12 +75,42 @@ def ids_of(
 
     The sequences of ``without`` are left out: one of the two sides would not keep them (P57).
     """
+    names = namespaces_of(store, parent)
+    return SortedIds(*store.stamps(names, from_ms, to_ms, limit, _by_namespace(without)))
+
+
+def first_ids_of(
+    store: SyncStore,
+    parent: NamespaceId | None,
+    span_ms: tuple[int, int],
+    *,
+    enough: int,
+    limit: int,
+    without: Iterable[LaneRange] = (),
+) -> tuple[SortedIds, int]:
+    """Return the same up to the millisecond in which there are enough, and that millisecond.
+
+    Sets are named to a peer by time, so the last millisecond is whole, as far as ``limit`` allows.
+    Where the span has fewer, its end is returned.
+
+    Source: decision P103.
+    """
+    names, left_out = namespaces_of(store, parent), _by_namespace(without)
+    stamps, ids = store.stamps(names, *span_ms, enough, left_out)
+    if len(stamps) < enough:
+        return SortedIds(stamps, ids), span_ms[1]
+    last_ms = int(stamps[-1])
+    before = int(np.searchsorted(stamps, stamps[-1]))
+    more, others = store.stamps(names, last_ms, last_ms, limit - before, left_out)
+    whole = np.concatenate((stamps[:before], more)), np.concatenate((ids[:before], others))
+    return SortedIds(*whole), last_ms
+
+
+def _by_namespace(without: Iterable[LaneRange | pb.LaneRange]) -> dict[NamespaceId, SeqRanges]:
     ranges: defaultdict[NamespaceId, list[tuple[int, int]]] = defaultdict(list)
     for each in without:
         ranges[NamespaceId(each.namespace_id)].append((each.from_seq + 1, each.to_seq or c.MAX_U64))
-    left_out = {name: merged(sorted(found)) for name, found in ranges.items()}
-    stamps, ids = store.stamps(namespaces_of(store, parent), from_ms, to_ms, limit, left_out)
-    return SortedIds(stamps, ids)
+    return {name: merged(sorted(found)) for name, found in ranges.items()}
 
 
 def namespaces_of(store: SyncStore, parent: NamespaceId | None) -> frozenset[NamespaceId] | None:
