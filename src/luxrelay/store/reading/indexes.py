@@ -51,7 +51,7 @@ _ROW_KEYS: Final = 2
 _KEY_OF_BYTES: Final = 2_048
 """Bytes of a row that count as one key more; large blobs are not in their rows."""
 _SEEK_KEYS: Final = 15
-"""Those that are read in the time of finding one namespace in one slice."""
+"""Keys that are read in the time of finding one namespace in one slice."""
 
 Stamps = tuple[NDArray[np.uint64], NDArray[np.uint8]]
 """Timestamps in milliseconds, ascending, and as many content ids, rows of 32 bytes."""

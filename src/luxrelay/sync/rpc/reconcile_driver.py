@@ -119,7 +119,7 @@ class ReconcileReport:
 
     @property
     def equal(self) -> bool:
-        """True when nothing differed."""
+        """True when all was compared and nothing differed."""
         return not (self.lacking or self.need or self.have or self.cut or self.next_ms)
 
 
@@ -151,6 +151,7 @@ class ContentTurns:
         """Begin a round; return the parents in the order of their turns."""
         followed = dict.fromkeys(parents, 0)
         known = {parent: at_ms for parent, at_ms in self._from_ms.items() if parent in followed}
+        # Known parents keep their order and their places; new ones stand behind them.
         self._from_ms, self._left = known | followed | known, self._ids_max
         return list(self._from_ms)
 
