@@ -18,7 +18,8 @@ from typing import Any
 
 FOLDER = Path(__file__).resolve().parent
 PARTS = {
-    "defaults": ("defaults", "crowd"),
+    "defaults": ("defaults",),
+    "crowd": ("crowd",),
     "bus": ("bus",),
     "gossip": ("gossip",),
     "store": ("store", "store_retention", "store_brokers"),

@@ -1,7 +1,7 @@
 """Record the last run of ``make bench`` as the figures of one table of the performance page.
 
     make bench PART=defaults
-    python tools/record_figures.py defaults
+    python tools/record_figures.py speedups
 
 The run is kept under that name in docs/explanation/figures.json, and every block
 ``<!-- figures: NAME -->`` of the page is written from that file.
