@@ -31,6 +31,9 @@ _HOST: Final = re.compile(
     r"(?:\[([0-9A-Fa-f:.]{2,45})\]|([A-Za-z0-9._-]{1,253}))(?::[0-9]{0,5})?", re.ASCII
 )
 """RFC 9110 §7.2, without user names and escapes, which no browser sends."""
+_ORIGIN: Final = re.compile(
+    r"(https?://(?:\[[0-9a-f:]{2,39}\]|[A-Za-z0-9.-]{1,253}))(?::[0-9]{1,5})?", re.ASCII
+)
 _PORTS: Final = {"http": ":80", "https": ":443"}
 _SHOWN_MAX: Final = 80
 
@@ -50,7 +53,8 @@ class BrowserGate:
 
     Args:
         hosts: Names besides addresses and localhost.
-        origins: Sites whose pages may call, such as ``https://chat.example.org``.
+        origins: Sites whose pages may call, such as ``https://chat.example.org``, or
+            ``http://localhost:*`` for every port.
         tls: Whether the listener speaks TLS; a page of ours is of ``https`` then. Without it a
             proxy in front may speak TLS.
 
@@ -76,13 +80,14 @@ class BrowserGate:
             if name not in self._hosts and not is_address(name):
                 shown = (name or host)[:_SHOWN_MAX]
                 return Refusal("Host", f"the name {shown!r} is not one of this node")
-        if origin is None or origin in self._origins or self._ours(host, origin):
+        if origin is None or self.allows(origin) or self._ours(host, origin):
             return None
         return Refusal("Origin", f"a page of {origin[:_SHOWN_MAX]!r} is of another origin")
 
     def allows(self, origin: str) -> bool:
         """Return whether the operator lists an origin: its pages may read answers."""
-        return origin in self._origins
+        found = _ORIGIN.fullmatch(origin)
+        return found is not None and not self._origins.isdisjoint((origin, f"{found[1]}:*"))
 
     def _ours(self, host: str | None, origin: str) -> bool:
         scheme, _, own = origin.lower().partition("://")

@@ -19,7 +19,8 @@ _ADDRESS: Final = match(
     "an address such as 127.0.0.1:9643, or nothing",
 )
 _ORIGIN: Final = match(
-    r"https?://[A-Za-z0-9.-]{1,253}(:[0-9]{1,5})?", "an origin such as https://chat.example.org"
+    r"https?://(\[[0-9a-f:]{2,39}\]|[A-Za-z0-9.-]{1,253})(:[0-9]{1,5}|:\*)?",
+    "an origin such as https://chat.example.org or http://localhost:*",
 )
 _NETWORK: Final = match(
     r"[0-9a-fA-F.:]{2,45}(/[0-9]{1,3})?", "an address or network such as 10.0.0.0/8"
@@ -93,7 +94,8 @@ class GatewayConfig:
     cors_origins: tuple[str, ...] = setting(
         (), key="gateway.cors_origins", check=list_of(_ORIGIN, 64)
     )
-    """Origins whose pages may call the gateway from a browser; others are refused."""
+    """Origins whose pages may call the gateway from a browser; others are refused and logged. The
+    port `*`, as in `http://localhost:*`, stands for every port."""
     connections_max: int = setting(
         0, key="gateway.connections_max", unit="connections", high=65_536
     )

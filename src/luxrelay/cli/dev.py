@@ -9,6 +9,7 @@ import argparse
 import os
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,7 @@ from luxrelay.cli.loading import lasting_imports
 from luxrelay.client.connection import Contexts, RelayContext, file_errors
 from luxrelay.errors import GatewayError, LuxRelayError, UsageError
 from luxrelay.files import make_folder, write_whole
+from luxrelay.gate import is_loopback
 from luxrelay.node.config import NodeConfig, load_config, unknown_variables
 from luxrelay.node.folder import DataFolder, Runtime
 
@@ -26,6 +28,11 @@ _PORT: Final = 9643
 _OFFSETS: Final = range(-3, 4)
 """Of the seven listeners to the gateway's port, in the order of the file."""
 _TOKEN_BYTES_MAX: Final = 4096
+_LOCAL_PAGES: Final = tuple(
+    f"{scheme}://{host}:*"
+    for scheme in ("http", "https")
+    for host in ("localhost", "127.0.0.1", "[::1]")
+)
 _CONFIG: Final = """\
 # Written once by `luxrelay dev`; edit it and start again. `luxrelay node init` shows every key.
 [node]
@@ -99,7 +106,7 @@ def _run(arguments: argparse.Namespace) -> int:
         _configure(path, arguments.port)
 
     def read() -> NodeConfig:
-        return load_config(path, os.environ)
+        return _with_local_pages(load_config(path, os.environ))
 
     config = read()
     if not config.gateway.listen:
@@ -119,6 +126,17 @@ def _run(arguments: argparse.Namespace) -> int:
                 "another relay may be running there: give another --port, or 0 for free ones"
             )
         raise
+
+
+def _with_local_pages(config: NodeConfig) -> NodeConfig:
+    """Accept the pages of this machine, unless the file lists origins or opens the gateway.
+
+    They are not in the file, which is written once and which earlier versions must still read.
+    """
+    gateway = config.gateway
+    if gateway.cors_origins or not is_loopback(gateway.listen.rpartition(":")[0]):
+        return config
+    return replace(config, gateway=replace(gateway, cors_origins=_LOCAL_PAGES))
 
 
 def _configure(path: Path, port: int | None) -> None:

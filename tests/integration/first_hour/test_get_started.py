@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import pytest
 from forked import ForkedCommand
@@ -125,6 +125,9 @@ def test_the_readme(run: Run, begin: Any, capsys: pytest.CaptureFixture[str]) ->
     url = f"{connect().url}/v1/namespaces/{new.hex()}/policy"
     with urlopen(url, timeout=60) as answer:  # noqa: S310  our own relay
         assert json.load(answer)["policyHashes"] == [f"0x{default_policy_hash(new).hex()}"]
+    page = "http://localhost:5173"
+    with urlopen(Request(url, headers={"Origin": page}), timeout=60) as answer:  # noqa: S310
+        assert answer.headers["Access-Control-Allow-Origin"] == page
     run(*pub)
     assert run(*sub, "--count", "1") == "hello\n"
     for _ in range(2):

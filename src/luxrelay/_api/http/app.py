@@ -37,7 +37,8 @@ _HINTS: Final = {
     "Origin": "add it to gateway.cors_origins if its pages may call",
 }
 _REQUEST_HEADERS: Final = (
-    "Authorization, Content-Type, Range, Last-Event-ID, Cache-Control, If-None-Match, If-Range"
+    "Authorization, Content-Type, Range, Last-Event-ID, Cache-Control, If-None-Match, If-Range, "
+    "Luxrelay-Topic"
 )
 """What a page of an allowed origin may send."""
 _TOKEN_TEXT: Final = re.compile(rb"lrt_[A-Za-z0-9_-]+")
@@ -240,7 +241,6 @@ class RoutedApp:
         methods = sorted({r.method for p, r in self._routes if p.fullmatch(head.path)})
         if not methods:
             raise self._no_path(head)
-        self.charge(head.address)
         response = Response(status=204, headers=[("Allow", ", ".join(_allowed(methods)))])
         if self._gate.allows(origin):
             response.headers += [
