@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
@@ -15,8 +16,9 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from luxrelay.archive.query._labels import namespace_labels, sender_labels
 from luxrelay.archive.query.chart_data import Series
-from luxrelay.archive.query.reporting import ReportTable, RunReport, Tile
+from luxrelay.archive.query.reporting import ROWS_SHOWN, ReportTable, RunReport, Tile
 from luxrelay.archive.rows.schema import MESSAGES, MINUTES, NAMESPACES, SENDERS, Table
 from luxrelay.archive.tables.delta import file_counts, table_rows
 from luxrelay.archive.tables.derived import gap_rows
@@ -51,8 +53,6 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
     namespaces = _read(folder, NAMESPACES)
     messages = _sum(namespaces, "messages")
     copies, rejected = _sum(minutes, "copies"), _sum(minutes, "rejected")
-    gaps = [row for row in gap_rows(folder) if row.filled_at is None]
-    missing = sum(row.last - row.first + 1 for row in gaps)
     tiles = (
         Tile(label="Messages", value=f"{messages:,}", note=_span_note(namespaces)),
         Tile(label="Payloads", value=_bytes(_sum(namespaces, "blob_bytes"))),
@@ -64,16 +64,13 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
         Tile(
             label="Invalid", value=_percent(rejected, copies + rejected), note=f"{rejected:,} rows"
         ),
-        Tile(
-            label="Missing",
-            value=f"{missing:,}",
-            note=f"{len(gaps):,} gaps",
-            tone="bad" if gaps else "good",
-        ),
+        _missing(folder, audit),
         Tile(label="Files", value=f"{sum(file_counts(folder, MESSAGES).values()):,}"),
     )
     name = folder.path.resolve().name if isinstance(folder.path, Path) else folder.path
     when = f"{datetime.fromtimestamp(now / 1000, UTC):%Y-%m-%d at %H:%M:%S}"
+    gaps, behind = (audit.gaps[:ROWS_SHOWN], audit.behind[:ROWS_SHOWN]) if audit else ((), ())
+    listed = {each.namespace for each in gaps} | {each.namespace for each in behind}
     return RunReport(
         title="LuxRelay archive",
         summary=f"The folder {name} as it was on {when} UTC.",
@@ -81,7 +78,22 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
         throughput=_lines(minutes),
         audit=audit,
         tables=tuple(_tables(folder, namespaces, minutes, now)),
+        namespace_labels=namespace_labels(folder, listed),
     )
+
+
+def _missing(folder: ArchiveFolder, audit: AuditReport | None) -> Tile:
+    """Return the tile of gaps; it is green only when relays have confirmed that nothing lacks."""
+    recorded = [row for row in gap_rows(folder) if row.filled_at is None]
+    gaps = audit.gaps if audit and not recorded else recorded
+    if gaps:
+        missing = sum(each.last - each.first + 1 for each in gaps)
+        return Tile(label="Missing", value=f"{missing:,}", note=f"{len(gaps):,} gaps", tone="bad")
+    if audit is None or not audit.compared:
+        return Tile(label="Missing", value="0", note="no known gap; no relay was asked")
+    if not audit.complete:
+        return Tile(label="Missing", value="0", note="no known gap; see the audit")
+    return Tile(label="Missing", value="0", note="0 gaps", tone="good")
 
 
 def _tables(
@@ -90,18 +102,25 @@ def _tables(
     if minutes.num_rows:
         yield _latencies(minutes)
     if namespaces.num_rows:
-        yield _top(
+        largest = _top(
             "Largest namespaces",
             namespaces,
             ("namespace_id",),
             (("messages", "Messages"), ("slots", "Slots"), ("blob_bytes", "Payload")),
         )
-        yield _top(
+        shown = {bytes.fromhex(row[0]) for row in largest.rows}
+        yield replace(largest, labels=namespace_labels(folder, shown))
+        busiest = _top(
             "Busiest senders",
             _read(folder, SENDERS),
             ("sender_pub_key", "sender_address"),
             (("messages", "Messages"), ("blob_bytes", "Payload")),
         )
+        people = sender_labels(folder)
+        if labels := {row[0]: people[row[0]] for row in busiest.rows if row[0] in people}:
+            note = f"{busiest.note} Names are the operator's labels, and are not verified.".strip()
+            busiest = replace(busiest, labels=labels, note=note)
+        yield busiest
         yield _forecast(folder, now_ms)
 
 
@@ -182,7 +201,8 @@ def _forecast(folder: ArchiveFolder, now_ms: int) -> ReportTable:
         title="Retention forecast",
         head=("Within", "Messages past their retention class", "Payload"),
         rows=tuple(rows),
-        note="Standard 30 days, Archive 365, Permanent for ever; `archive retain` deletes.",
+        note="By the default periods: Standard 30 days, Archive 365, Permanent for ever. "
+        "Only `archive retain` deletes.",
     )
 
 

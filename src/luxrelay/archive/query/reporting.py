@@ -8,20 +8,22 @@ from __future__ import annotations
 
 import html
 import re
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
 from luxrelay.archive.query.chart_data import Chart, Outage, Series
 from luxrelay.bus import Code
 from luxrelay.files import write_whole
+from luxrelay.text import clean
 
 if TYPE_CHECKING:
     from luxrelay.archive.upkeep.completeness import AuditReport
 
 ROWS_SHOWN: Final = 50
 """Rows of a table before it is cut."""
+_LABEL_CHARS: Final = 300
 
 Tone = Literal["plain", "good", "bad"]
 
@@ -52,6 +54,8 @@ class ReportTable:
     """Cells; those that begin with a digit are set to the right."""
     note: str = ""
     """Below the table."""
+    labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """Names that are shown above ids of the first column."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +80,8 @@ class RunReport:
     """The archive's audit."""
     tables: tuple[ReportTable, ...] = ()
     """Further tables, at the end."""
+    namespace_labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """Names of the audit's namespaces, by id as hex."""
 
 
 def report(run: RunReport, *, out: Path) -> Path:
@@ -90,7 +96,7 @@ def render(run: RunReport) -> str:
     """Return the page about ``run``; where matplotlib is not installed it says so, in one line."""
     sections = [
         *_chart_sections(run),
-        *_audit_sections(run.audit),
+        *_audit_sections(run),
         *(_section(table.title, _table(table)) for table in run.tables),
     ]
     body = "\n".join(part for part in sections if part)
@@ -130,7 +136,7 @@ def audit_tables(audit: AuditReport) -> list[ReportTable]:
                 gap.namespace.hex(),
                 _count(gap.first),
                 _count(gap.last),
-                ", ".join(gap.held_by),
+                ", ".join(gap.held_by) or ("" if audit.compared else "no relay was asked"),
                 _codes(gap.rejected),
             )
             for gap in audit.gaps
@@ -170,9 +176,17 @@ def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
     for copies, count in sorted(audit.messages_by_copies.items(), reverse=True):
         name = "relay" if copies == 1 else "relays"
         yield f"Messages served by {copies} {name}", _count(count), _share(count, audit.rows)
-    yield "Messages stored twice", _count(audit.duplicates), _verdict(good=not audit.duplicates)
-    yield "Missing sequences", _count(audit.missing), _verdict(good=not audit.missing)
-    yield "Namespaces behind the relays", _count(len(audit.behind)), _verdict(good=not audit.behind)
+    for check, count in (
+        ("Messages stored twice", audit.duplicates),
+        ("Missing sequences", audit.missing),
+    ):
+        partial = audit.cut and not count
+        yield check, _count(count), "not fully checked" if partial else _verdict(good=not count)
+    behind = "Namespaces behind the relays"
+    if audit.compared or audit.behind:
+        yield behind, _count(len(audit.behind)), _verdict(good=not audit.behind)
+    else:
+        yield behind, "unknown", "not checked: no relay was asked"
     yield "Slots with more than one message", _count(audit.contested), ""
     yield "Rejected rows", _count(audit.rejected), "kept apart" if audit.rejected else ""
     for code, count in audit.rejected_by_code.items():
@@ -208,13 +222,14 @@ def _stored_note(outages: Sequence[Outage]) -> str:
     note = "Messages in each relay's store."
     if not outages:
         return note
-    return f"{note} Shaded: while a relay was down; it then catches up from the others."
+    return f"{note} Shaded: while a relay was down."
 
 
-def _audit_sections(audit: AuditReport | None) -> list[str]:
-    if audit is None:
+def _audit_sections(run: RunReport) -> list[str]:
+    if run.audit is None:
         return []
-    return [_section(table.title, _table(table)) for table in audit_tables(audit)]
+    tables = (replace(each, labels=run.namespace_labels) for each in audit_tables(run.audit))
+    return [_section(table.title, _table(table)) for table in tables]
 
 
 def _chart_sections(run: RunReport) -> list[str]:
@@ -286,8 +301,8 @@ def _table(table: ReportTable) -> str:
     rows = "".join(
         "<tr>"
         + "".join(
-            f"<td{_kind(cell, number)}>{html.escape(cell)}</td>"
-            for cell, number in zip(row, numeric, strict=True)
+            _labelled_cell(cell, None if place else table.labels.get(cell), number)
+            for place, (cell, number) in enumerate(zip(row, numeric, strict=True))
         )
         + "</tr>"
         for row in table.rows[:ROWS_SHOWN]
@@ -300,6 +315,14 @@ def _table(table: ReportTable) -> str:
         f'<div class="scroll"><table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table>'
         f"</div>{foot}"
     )
+
+
+def _labelled_cell(text: str, label: str | None, numeric: bool) -> str:
+    if label is None:
+        return f"<td{_kind(text, numeric)}>{html.escape(text)}</td>"
+    # The id stays, since two names can look alike; bdi keeps a name's direction to itself.
+    name = html.escape(clean(label, _LABEL_CHARS))
+    return f"<td><bdi>{name}</bdi><small>{html.escape(text)}</small></td>"
 
 
 def _is_numeric(cells: Iterable[str]) -> bool:
@@ -344,6 +367,7 @@ table { border-collapse: collapse; width: 100%; font-size: 15px; }
 th { text-align: left; font-weight: 600; color: var(--soft); font-size: 13px; }
 th, td { padding: 7px 16px 7px 0; border-bottom: 1px solid var(--line); vertical-align: top;
   overflow-wrap: anywhere; }
+td small { display: block; color: var(--soft); font-size: 12px; }
 tbody tr:last-child td { border-bottom: 0; }
 .number { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap;
   padding-right: 40px; }

@@ -109,6 +109,8 @@ class AuditReport:
     """Relays whose heads could not be asked for."""
     cut: bool = False
     """There are more namespaces or gaps than are listed."""
+    compared: tuple[str, ...] = ()
+    """Relays whose heads were read; without any, an empty `behind` means nothing."""
 
     @property
     def rows(self) -> int:
@@ -192,6 +194,7 @@ def audit(
         messages_by_relay=dict(sorted(by_relay.items())),
         unreachable=unreachable,
         cut=cut,
+        compared=tuple(relay for relay in relays if relay not in unreachable),
     )
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import date
 from pathlib import Path
 
@@ -10,15 +12,27 @@ import pyarrow as pa
 import pytest
 from deltalake import write_deltalake
 
+from luxrelay.archive.query.names import add_names
 from luxrelay.archive.query.overview import overview
 from luxrelay.archive.query.reporting import render
-from luxrelay.archive.rows.schema import GAPS, MINUTES, NAMESPACES, SENDERS, Table
+from luxrelay.archive.rows.schema import GAPS, MINUTES, NAMESPACES, SENDERS, TOPICS, Table
+from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport, Behind
+from luxrelay.bus import SigningKey, lane, sender_address, topic_namespace
+from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
 from luxrelay.sync import WireMessage
 
 T0 = 1_704_067_200_000
 DAY = 86_400_000
 A, B = b"\xaa" * 20, b"\xbb" * 20
+CLEAN = AuditReport(
+    namespaces=(),
+    gaps=(),
+    behind=(),
+    rejected_by_code={},
+    messages_by_copies={},
+    messages_by_relay={},
+)
 
 
 def _write(path: Path, table: Table, *rows: dict[str, object]) -> None:
@@ -125,3 +139,61 @@ def test_the_page_is_made_and_an_empty_archive_has_one(
     assert "LuxRelay archive" in render(overview(bare))
     with pytest.raises(ArchiveError, match="not a LuxRelay archive"):
         overview(tmp_path / "nothing")
+
+
+def test_names_are_shown_as_text_beside_their_ids(
+    archive_of: Callable[..., Path], tmp_path: Path
+) -> None:
+    """A lane gets its topic and owner, in every table; a topic's name must give its id."""
+    topic, key = "/chat/1/<b>room</b>", SigningKey.generate()
+    parent, address = topic_namespace(topic), sender_address(key.public_field)
+    own, sent = lane(parent, key.public_field), LaneSigner(key, parent).sign(b"hi", T0)
+    message = WireMessage(header=sent.header, blob=b"hi", received_at=T0, expires_at=T0 + DAY)
+    path = archive_of(tmp_path / "archive", [message], parents={own: parent})
+    counts = ("messages", "slots", "senders", "first_seq", "last_seq", "blob_bytes", "copies")
+    day = dict.fromkeys(counts, 1) | {"date": date(2024, 1, 1)}
+    _write(path, NAMESPACES, *(day | {"namespace_id": name} for name in (own, A, address)))
+    sums = dict.fromkeys(("messages", "namespaces", "blob_bytes", "first_at", "last_at"), 1)
+    who = {"sender_pub_key": key.public_field, "sender_address": address}
+    _write(path, SENDERS, sums | who | {"date": date(2024, 1, 1)})
+    add_names(path, topics=[topic], people={address: "✓ <img src=x> & \u202eeve"})
+    _write(path, TOPICS, {"namespace_id": A, "topic": "/not/its/name", "named_at": T0})
+    found = replace(
+        CLEAN,
+        gaps=(ArchiveGap(namespace=own, first=2, last=3),),
+        behind=(Behind(namespace=parent, archived=0, head=1),),
+    )
+
+    page = render(overview(path, found))
+
+    room, eve = "/chat/1/&lt;b&gt;room&lt;/b&gt;", "✓ &lt;img src=x&gt; &amp; ·eve"
+    assert re.findall(r"<td><bdi>(.*?)</bdi><small>(\w+)</small>", page) == [
+        (f"{room}, lane of {eve}", own.hex()),
+        (room, parent.hex()),
+        (f"{room}, lane of {eve}", own.hex()),
+        (eve, address.hex()),
+    ]
+    assert f"<td>{A.hex()}</td>" in page
+    assert "are not verified" in page
+
+
+@pytest.mark.parametrize(
+    ("audit", "shown"),
+    [
+        (None, ("plain", "0")),
+        (CLEAN, ("plain", "0")),
+        (replace(CLEAN, compared=("a:1",), unreachable=("b:1",)), ("plain", "0")),
+        (replace(CLEAN, compared=("a:1",)), ("good", "0")),
+        (replace(CLEAN, gaps=(ArchiveGap(namespace=A, first=2, last=3),)), ("bad", "2")),
+    ],
+)
+def test_nothing_missing_is_good_news_only_when_relays_confirm_it(
+    archive_of: Callable[..., Path],
+    forge: Callable[..., WireMessage],
+    tmp_path: Path,
+    audit: AuditReport | None,
+    shown: tuple[str, str],
+) -> None:
+    page = overview(archive_of(tmp_path / "archive", [forge(A, 1)]), audit)
+
+    assert [(t.tone, t.value) for t in page.tiles if t.label == "Missing"] == [shown]

@@ -169,3 +169,17 @@ def test_page_is_written_whole(tmp_path: Path) -> None:
     assert path == tmp_path / "deep" / "report.html"
     assert path.read_text(encoding="utf-8").endswith("</html>\n")
     assert list(path.parent.iterdir()) == [path]
+
+
+def test_what_was_not_checked_gets_no_tick() -> None:
+    """Neither the relays' heads when none was asked, nor namespaces beyond those listed."""
+
+    def verdicts(audit: AuditReport) -> dict[str, str]:
+        return {row[0]: row[2] for row in audit_tables(audit)[0].rows}
+
+    behind = "Namespaces behind the relays"
+    assert verdicts(AUDIT)[behind] == "not checked: no relay was asked"
+    assert verdicts(replace(AUDIT, compared=("a:1",)))[behind] == "✓ none"
+    cut = verdicts(replace(AUDIT, cut=True))
+    assert cut["Messages stored twice"] == "not fully checked"
+    assert cut["Missing sequences"] == "✗ must be none"
