@@ -142,6 +142,7 @@ class ArchiveSession:
             spark: A session with Delta's extension and catalog.
             tasks: Parallel tasks of a read.
         """
+        _require_version()
         session = cls.__new__(cls)
         session.config = SessionConfig(tasks=tasks)
         session.spark = spark
@@ -313,6 +314,11 @@ def _is_own(handler: object) -> bool:
     return isinstance(handler, FunctionType) and not handler.__module__.startswith("pyspark")
 
 
+def _starts_own_jvm(master: str) -> bool:
+    """Return whether a session would start Spark itself, and so choose its static settings."""
+    return not master.startswith(CONNECT) and _SUBMITTED not in os.environ
+
+
 def _another() -> ArchiveError:
     return ArchiveError(
         "another Spark session is running in this process",
@@ -374,6 +380,9 @@ def register_source(spark: SparkSession) -> None:
 
     Spark's push-down into Python sources is switched on, for reads with ``pushFilters=true``.
     """
+    from luxrelay.archive.source._pyspark import SOURCES, require_pyspark  # noqa: PLC0415  # heavy
+
+    require_pyspark(SOURCES, "the format luxrelay")
     from luxrelay.archive.source.data_source import LuxRelaySource  # noqa: PLC0415  # as above
     from luxrelay.archive.source.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
 
@@ -423,6 +432,7 @@ def _require_pyspark() -> None:
         raise ArchiveError(
             f"Python package {error.name} is not installed", where=sys.prefix, hint=_INSTALL
         ) from None
+    _require_version()
     home = os.environ.get("SPARK_HOME", "")
     if home and not list(Path(home, "jars").glob(f"spark-core_*-{pyspark.__version__}.jar")):
         raise ArchiveError(
@@ -430,6 +440,13 @@ def _require_pyspark() -> None:
             where=home,
             hint="unset SPARK_HOME; pyspark brings its own Spark",
         )
+
+
+def _require_version() -> None:
+    from luxrelay.archive.source._pyspark import READ_LIMITS, require_pyspark  # noqa: PLC0415  # heavy
+
+    hint = f"{_INSTALL} in an environment of its own; the format luxrelay works from PySpark 4.0 on"
+    require_pyspark(READ_LIMITS, "the archive's pipeline", hint)
 
 
 def _end_gateway(gateway: Any) -> None:

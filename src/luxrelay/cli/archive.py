@@ -1,4 +1,4 @@
-"""archive: ingest, audit, report, compact, retain, name, erase, query, prove, restore, serve."""
+"""archive: the subcommands that fill, check, maintain and query an archive."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import argparse
 from pathlib import Path
 
 from luxrelay.bus.policy import RetentionClass
+from luxrelay.cli._archive_register import register_catalog
 from luxrelay.cli.archive_audit import register_audit
 from luxrelay.cli.archive_common import (
     add_action,
@@ -72,6 +73,7 @@ def register(commands: SubParsers) -> None:
     finality.add_argument("--network", metavar="NAME", help="network of the statements")
     finality.add_argument("--json", action="store_true", help="print JSON")
     register_query(actions)
+    register_catalog(actions)
     register_restore(actions)
 
 

@@ -126,7 +126,8 @@ def on_disk(out: Path, *words: bytes) -> set[str]:
 def test_the_page(desk: Desk, spark: ArchiveSession, monkeypatch: pytest.MonkeyPatch) -> None:
     """One archive is named, asked and erased from, since each run costs Spark's time."""
     out = Path("archive").resolve()
-    name, of_day, of_key, sql, dry, erase = re.findall(r"^ {4}luxrelay (.*)", PAGE, re.MULTILINE)
+    typed = re.findall(r"^ {4}luxrelay (?!archive register)(.*)", PAGE, re.MULTILINE)
+    name, of_day, of_key, sql, dry, erase = typed  # test_archive_register.py has the other
     ingest(spark, relays=[desk.relay], out=out)
     Path("rooms").write_text("\ufeff" + "\r\n".join([*ROOMS, SHARED]))
     Path("people").write_text(f"{PHONE.public_field.hex()}=alice\n{BOB.public_field.hex()} = bob\n")

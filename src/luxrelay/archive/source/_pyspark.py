@@ -1,0 +1,59 @@
+"""What differs between the versions of PySpark that the source and the sink run on."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+import pyspark
+
+from luxrelay.archive.jvm_errors import carry
+from luxrelay.errors import ArchiveError
+
+__all__ = [
+    "ReadLimit",
+    "ReadMaxFiles",
+    "ReadMaxRows",
+    "SupportsTriggerAvailableNow",
+    "has_pyspark",
+    "require_pyspark",
+]
+
+SOURCES: Final = (4, 0)
+"""Data sources in Python."""
+FILTERS: Final = (4, 1)
+"""``pushFilters``."""
+READ_LIMITS: Final = (4, 2)
+"""A stream's reader is told where a micro-batch starts, and may limit its size."""
+
+
+def has_pyspark(version: tuple[int, int]) -> bool:
+    """Return whether PySpark has at least this major and minor version."""
+    return tuple(map(int, re.findall(r"[0-9]+", pyspark.__version__)[:2])) >= version
+
+
+def require_pyspark(version: tuple[int, int], feature: str, hint: str = "") -> None:
+    """Refuse a feature on a PySpark that lacks it.
+
+    Raises:
+        ArchiveError: ``archive.setup``, with both versions.
+
+    """
+    if not has_pyspark(version):
+        what = f"{feature} needs PySpark {version[0]}.{version[1]} or later"
+        raise carry(ArchiveError(f"{what}, and this is {pyspark.__version__}", hint=hint))
+
+
+if TYPE_CHECKING or has_pyspark(READ_LIMITS):
+    from pyspark.sql.streaming.datasource import (
+        ReadLimit,
+        ReadMaxFiles,
+        ReadMaxRows,
+        SupportsTriggerAvailableNow,
+    )
+else:
+    # Only so that the readers can be defined: an older Spark never passes or asks for these.
+    ReadLimit, ReadMaxFiles, ReadMaxRows, SupportsTriggerAvailableNow = (
+        type(name, (), {})
+        for name in ("ReadLimit", "ReadMaxFiles", "ReadMaxRows", "SupportsTriggerAvailableNow")
+    )

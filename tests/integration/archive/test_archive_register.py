@@ -1,0 +1,96 @@
+"""An archive's tables in a catalog."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from archives import archive_of
+from deltalake import DeltaTable
+
+from luxrelay.archive import register_tables
+from luxrelay.archive.jars import find_jars, jar_folders
+from luxrelay.archive.query.names import add_names
+from luxrelay.archive.rows.schema import TABLES
+from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.client import LaneSigner
+from luxrelay.errors import ArchiveArgumentError
+from luxrelay.sync import WireMessage
+
+pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
+ROOM = "/chat/1/room"
+
+
+def archive(path):
+    parent, now_ms = topic_namespace(ROOM), time.time_ns() // 10**6
+    signer = LaneSigner(SigningKey.generate(), parent)
+    message = WireMessage(
+        header=signer.sign(b"hello", now_ms).header,
+        blob=b"hello",
+        received_at=now_ms,
+        expires_at=now_ms,
+    )
+    archive_of(path, [message], parents={signer.namespace_id: parent})
+    add_names(path, topics=[ROOM])
+    return path
+
+
+def versions(path):
+    return [DeltaTable(path / table.name).version() for table in TABLES]
+
+
+def test_tables_are_registered_once_and_the_archive_is_untouched(spark, tmp_path):
+    """Also in a folder whose name SQL would interpret; dropping the schema leaves the files."""
+    path, other = archive(tmp_path / "it's; ${x} é"), archive(tmp_path / "other")
+    before, sql = versions(path), spark.spark.sql
+    try:
+        names = register_tables(spark.spark, path, schema="history")
+
+        assert names == [*(f"history.{table.name}" for table in TABLES), "history.chat"]
+        assert register_tables(spark.spark, path, schema="history") == names
+        assert list(map(tuple, sql("SELECT room, text FROM history.chat").collect())) == [
+            (ROOM, "hello")
+        ]
+        with pytest.raises(ArchiveArgumentError, match="not from this archive"):
+            register_tables(spark.spark, other, schema="history")
+    finally:
+        sql("DROP SCHEMA IF EXISTS history CASCADE")
+    assert versions(path) == before
+
+
+def test_spark_sql_finds_what_the_command_has_registered(tmp_path):
+    """With default settings, in another process of the same folder."""
+    archive(tmp_path / "archive")
+    programs = Path(sys.executable).parent
+
+    def run(*command):
+        variables = {
+            "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",
+            "SPARK_LOCAL_IP": "127.0.0.1",
+            "SPARK_SUBMIT_OPTS": "-XX:TieredStopAtLevel=1",
+        }
+        done = subprocess.run(
+            command, cwd=tmp_path, env=os.environ | variables,
+            capture_output=True, text=True, timeout=900, check=False,
+        )  # fmt: skip
+        assert done.returncode == 0, done.stderr[-3_000:]
+        return done.stdout
+
+    said = run(
+        sys.executable, "-m", "luxrelay", "archive", "register", "--out", "archive", "--json"
+    )
+    answer = run(
+        programs / "spark-sql", "--jars", ",".join(map(str, find_jars(jar_folders()))),
+        "--conf", "spark.sql.extensions=io.delta.sql.DeltaSparkSessionExtension",
+        "--conf", "spark.sql.catalog.spark_catalog=org.apache.spark.sql.delta.catalog.DeltaCatalog",
+        "--conf", "spark.databricks.delta.snapshotPartitions=1",
+        "-e", "SELECT room, text FROM luxrelay.chat",
+    )  # fmt: skip
+
+    assert "luxrelay.messages" in json.loads(said)["registered"]
+    assert f"{ROOM}\thello" in answer
