@@ -40,7 +40,8 @@ DAY ?= $(shell date -u +%y%m%d)
 PYTEST := $(BIN)/pytest -p no:randomly
 UNIT := tests/unit tests/property tests/house
 LONG := $(PYTEST) -o faulthandler_timeout=0 -m long
-CLUSTER_TESTS := tests/integration/archive/test_archive_cluster.py tests/integration/test_docs_commands.py
+VERSION_TESTS := tests/integration/archive/test_spark_versions.py
+CLUSTER_TESTS := tests/integration/archive/test_archive_cluster.py tests/integration/archive/test_sink_cluster.py tests/integration/test_docs_commands.py
 UPKEEP_TESTS := $(addprefix tests/integration/archive/test_archive_,upkeep.py finality.py team.py two_committers.py)
 FAULT_TESTS := tests/chaos $(addprefix tests/integration/archive/test_archive_,faults.py restart.py mixed.py checkpoint.py)
 SIGNATURE_TESTS := tests/unit/bus/test_verify_headers.py tests/property/test_ed25519_backends.py tests/property/test_signatures.py \
@@ -199,10 +200,14 @@ archive-faults: setup s3  ## the archive with killed drivers, and relays that fa
 
 .PHONY: archive-whole
 archive-whole: setup s3  ## 20,000 messages against an independent check, and every other test marked long
-	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS))
+	$(LONG) tests/integration tests/compat $(addprefix --ignore=,$(CLUSTER_TESTS) $(UPKEEP_TESTS) $(FAULT_TESTS) $(VERSION_TESTS))
+
+.PHONY: spark-versions
+spark-versions: $(STAMPS)/packages $(STAMPS)/pyspark-4.0 $(STAMPS)/pyspark-4.1  ## source and sink in a plain session of PySpark 4.0, 4.1 and 4.2; the example, killed and restarted
+	$(LONG) $(VERSION_TESTS)
 
 .PHONY: archive long
-archive: archive-whole archive-upkeep archive-faults cluster  ## all four: the tests marked long
+archive: archive-whole archive-upkeep archive-faults cluster spark-versions  ## all five: the tests marked long
 long: archive
 
 .PHONY: operations
@@ -304,6 +309,12 @@ $(STAMPS)/speedups-tried: $(CRATE_FILES) $(STAMPS)/packages
 $(STAMPS)/audit/bin/pip-audit:
 	$(PYTHON) -m venv $(STAMPS)/audit
 	$(STAMPS)/audit/bin/python -m pip install --quiet --disable-pip-version-check pip-audit==2.10.1
+
+# The newest patch release of an older PySpark, for `make spark-versions`; about 500 MB each.
+$(STAMPS)/pyspark-%:
+	rm -rf $@.new
+	$(PIP_INSTALL) --no-deps --target $@.new 'pyspark==$*.*'
+	mv $@.new $@
 
 # The accessibility checker, for `make browser`.
 $(STAMPS)/browser/node_modules/axe-core/axe.min.js:

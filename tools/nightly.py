@@ -57,6 +57,7 @@ PARTS: dict[str, Part] = {
     "browser": Part("browser"),
     "bench": Part("bench-short"),
     "cluster": Part("cluster"),
+    "spark-versions": Part("spark-versions"),
     "archive-whole": Part("archive-whole", "LUXRELAY_ARCHIVE_MESSAGES=4000"),
     "archive-upkeep": Part("archive-upkeep"),
     "archive-faults": Part("archive-faults", "LUXRELAY_KILLS=1"),

@@ -7,7 +7,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from luxrelay.archive._sink.keys import task_key
     from luxrelay.archive.pipeline import ingest
+    from luxrelay.archive.query._catalog import register_tables
     from luxrelay.archive.query.names import create_views
     from luxrelay.archive.query.reader import ArchiveReader
     from luxrelay.archive.query.reporting import report
@@ -25,9 +27,11 @@ __all__ = [
     "erase",
     "ingest",
     "register_source",
+    "register_tables",
     "report",
     "restore",
     "retain",
+    "task_key",
 ]
 
 _HOMES = {
@@ -39,9 +43,11 @@ _HOMES = {
     "erase": "upkeep.maintenance",
     "ingest": "pipeline",
     "register_source": "session",
+    "register_tables": "query._catalog",
     "report": "query.reporting",
     "restore": "upkeep.recovery",
     "retain": "upkeep.maintenance",
+    "task_key": "_sink.keys",
 }
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final, TypeVar
 
 from luxrelay import errors
@@ -48,6 +50,15 @@ def carry(error: ErrorT) -> ErrorT:
     }
     error.add_note(_MARK + json.dumps(parts))
     return error
+
+
+@contextmanager
+def carried() -> Iterator[None]:
+    """Let an error of ours reach the driver through the JVM."""
+    try:
+        yield
+    except LuxRelayError as error:
+        raise carry(error) from None
 
 
 def recover(text: str) -> LuxRelayError | None:

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
+from sink_relay import SinkRelay
 
 from luxrelay.archive import ArchiveSession
 from luxrelay.bus import SigningKey, topic_namespace
@@ -220,3 +221,21 @@ def test_relays_behind_the_checkpoint_are_named(
     assert json.loads(told.out)["relaysBehind"] == relay.address
     assert spark._work is not None
     assert warning in (spark._work / "spark.log").read_text(errors="replace")
+
+
+def test_the_write_of_the_page_runs_as_printed(
+    own: SparkSession, new_node: Callable[[str], Any]
+) -> None:
+    """Each of two tasks publishes in a lane of its own."""
+    relay = SinkRelay(new_node("relay"))
+    code = re.findall(r"```python\n(.*?)```", PAGE.partition("\n## Write\n")[2], re.DOTALL)[0]
+    code = code.replace("127.0.0.1:9643", relay.options["gateway"])
+    code = code.replace('"sink.pem"', repr(relay.options["keyFile"]))
+    code = code.replace('"token"', repr(relay.options["tokenFile"]))
+
+    exec(code, {"spark": own})  # noqa: S102  the page's own program
+
+    assert relay.payloads("/numbers/1/squares") == [
+        b'{"id":%d,"square":%d}' % (n, n * n) for n in range(10)
+    ]
+    assert len(relay.lanes("/numbers/1/squares")) == 2

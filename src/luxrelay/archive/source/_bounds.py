@@ -28,6 +28,8 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 Heads = Mapping[str, Sequence[PeerHead]]
 """Those of each relay that answers."""
 
+LATEST: Final = {"latest": 0}
+"""The offset before the first batch of ``startingOffsets=latest``; never in a checkpoint."""
 _PAGES_MAX: Final = 10_000
 """Empty pages that a relay may answer with while it looks for a time."""
 _HEADERS_ONLY: Final = PageFlow(silence_s=10.0, blob_bytes=1)

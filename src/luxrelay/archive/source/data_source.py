@@ -1,5 +1,6 @@
 """The Spark data source ``luxrelay``, which reads relays as a stream or a batch.
 
+It is also the entry of the sink (`luxrelay.archive._sink`), since Spark has one class for a format.
 It yields raw, unverified rows (``schema.RAW``), verified messages (`_messages`), or descriptions of
 what to read (`task_source`). `offsets` plans the reads and `relays` performs them.
 
@@ -23,39 +24,40 @@ import json
 import logging
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, MutableMapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from pyspark.sql import datasource
 from pyspark.sql.datasource import (
     DataSource,
     DataSourceReader,
     DataSourceStreamReader,
-    EqualTo,
-    Filter,
-    GreaterThan,
-    GreaterThanOrEqual,
-    In,
+    DataSourceStreamWriter,
+    DataSourceWriter,
     InputPartition,
-    LessThan,
-    LessThanOrEqual,
 )
 from pyspark.sql.pandas.types import from_arrow_schema
-from pyspark.sql.streaming.datasource import (
-    ReadLimit,
-    ReadMaxRows,
-    SupportsTriggerAvailableNow,
-)
 from pyspark.sql.types import StructField, StructType
 
 from luxrelay._deprecated import behaves_as
-from luxrelay.archive.jvm_errors import carry
+from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.rows.schema import MAX_I64, MAX_TIMESTAMP_MS, RAW
-from luxrelay.archive.source._bounds import first_offsets, last_offsets, require_known
+from luxrelay.archive.source._bounds import LATEST, first_offsets, last_offsets, require_known
 from luxrelay.archive.source._messages import MESSAGE_ROWS, SEQUENCES_AT_ONCE, messages
+from luxrelay.archive.source._older_stream import OlderStreamReader
 from luxrelay.archive.source._outage import Outage, ResultT
+from luxrelay.archive.source._pyspark import (
+    FILTERS,
+    READ_LIMITS,
+    ReadLimit,
+    ReadMaxRows,
+    SupportsTriggerAvailableNow,
+    has_pyspark,
+    require_pyspark,
+)
 from luxrelay.archive.source._time_order import RelayTimes, advance_in_time
 from luxrelay.archive.source.offsets import (
     Reach,
@@ -83,11 +85,13 @@ from luxrelay.archive.source.relays import (
 from luxrelay.archive.source.task_source import TASKS_DDL, deliver
 from luxrelay.errors import (
     ArchiveArgumentError,
-    LuxRelayError,
     SyncRemoteError,
     SyncUnreachableError,
 )
 from luxrelay.sync.heads import PeerHead
+
+if TYPE_CHECKING:
+    from pyspark.sql.datasource import Filter
 
 HOLED_MAX: Final = 200
 """Namespaces that are asked about in one survey; the rest waits for the next."""
@@ -100,10 +104,10 @@ WATCH_S: Final = 60.0
 """Seconds between two looks of a stream whether relays are behind its checkpoint."""
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
-_LATEST: Final = {"latest": 0}
-"""The offset before the first batch of ``startingOffsets=latest``; never in a checkpoint."""
 _KEPT: Final = "luxrelay.options"
 """Key of a table's options in the metadata of its first column."""
+_OF_SINK: Final = frozenset({"keyfile", "gateway", "topic"})
+"""Options that only a write has; it reports their mistakes in its own terms."""
 _TIMES: Final = ("received_at", "expires_at")
 _NEVER_NULL: Final = ("relay", "namespace", "seq")
 
@@ -146,10 +150,6 @@ def past_holes(
     return {name: reached for name, reached in passed.items() if reached > found[name][0]}
 
 
-_TAKEN = (EqualTo, In, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual)
-"""Filters that a batch read may take over."""
-
-
 @dataclass
 class RelayPartition(InputPartition):
     """What one task reads; pickles by value."""
@@ -163,13 +163,14 @@ class RelayPartition(InputPartition):
 
 
 class LuxRelaySource(DataSource):
-    """Messages of LuxRelay relays; see `options.SourceOptions` for options."""
+    """Reads and publishes messages; `options.SourceOptions` has the options of a read."""
 
     def __init__(self, options: MutableMapping[str, str]) -> None:
         super().__init__(options)
         self._of_table = table_options(options)
         self._given = self._of_table or {key.lower(): value for key, value in options.items()}
-        if "relays" in self._given:  # else they may be a table's, which come with its schema
+        # Without relays the options may be a table's, which come with its schema, or a write's.
+        if "relays" in self._given and not _OF_SINK & self._given.keys():
             SourceOptions.parse(self._given)
 
     @property
@@ -198,18 +199,45 @@ class LuxRelaySource(DataSource):
     def reader(self, schema: StructType) -> DataSourceReader:
         """Return a batch reader of everything that the relays have now."""
         options = self._options_for(schema)
+        if options.push_filters:
+            require_pyspark(FILTERS, "pushFilters", "leave the option out; Spark then filters")
         kind = FilteringBatchReader if options.push_filters else RelayBatchReader
         return kind(options, _chosen(options, schema))
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802
         """Return a streaming reader."""
         options = self._options_for(schema)
-        return RelayStreamReader(options, _chosen(options, schema))
+        reader = RelayStreamReader(options, _chosen(options, schema))
+        if has_pyspark(READ_LIMITS):
+            return reader
+        if "maxrowspertrigger" in self._given_for(schema):
+            hint = "leave the option out; a micro-batch then reads all that is new"
+            require_pyspark(READ_LIMITS, "maxRowsPerTrigger", hint)
+        floor = {} if isinstance(options.starting, str) else options.starting
+        return OlderStreamReader(reader, floor)
+
+    def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
+        """Return a writer that publishes the rows of a batch."""
+        from luxrelay.archive._sink.writer import RelayWriter  # noqa: PLC0415  # loads the client
+
+        with carried():
+            return RelayWriter(self._given, schema, overwrite=overwrite)
+
+    def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:  # noqa: N802
+        """Return a writer that publishes the rows of each micro-batch."""
+        from luxrelay.archive._sink.writer import RelayStreamWriter  # noqa: PLC0415  # as above
+
+        del overwrite  # the output mode complete: every result is published again
+        with carried():
+            return RelayStreamWriter(self._given, schema)
 
     def _options_for(self, schema: StructType | None) -> SourceOptions:
+        return SourceOptions.parse(self._given_for(schema))
+
+    def _given_for(self, schema: StructType | None) -> dict[str, str]:
         """Return the options of a read: those of its table, unless it names relays itself."""
         kept = schema[0].metadata.get(_KEPT) if schema and "relays" not in self._given else None
-        return SourceOptions.parse(json.loads(kept or "{}") | self._given)
+        return {**json.loads(kept or "{}"), **self._given}
 
 
 def _offered(options: SourceOptions) -> pa.Schema:
@@ -270,7 +298,7 @@ class RelayBatchReader(DataSourceReader):
     def partitions(self) -> list[InputPartition]:
         """Return the tasks; none when there is nothing to read."""
         survey = _survey(self._options)
-        with _carried():
+        with carried():
             require_known(self._options, survey.heads)
             start = first_offsets(self._options, survey.reach, survey.heads)
             end = last_offsets(self._options, survey.reach, start)
@@ -324,7 +352,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         the heads of the first planning.
         """
         if self._options.starting == "latest":
-            return dict(_LATEST)
+            return dict(LATEST)
         return self._outlast(self._first_offsets)
 
     def _first_offsets(self) -> dict[str, int]:
@@ -336,11 +364,11 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """Return the limit of a micro-batch, which counts the rows of all relays."""
         return ReadMaxRows(self._options.rows_max)
 
-    def latestOffset(self, start: dict[str, int], limit: ReadLimit) -> dict[str, int]:  # noqa: N802
+    def latestOffset(self, start: dict[str, int], limit: ReadLimit | None) -> dict[str, int]:  # noqa: N802
         """Return the end of the next micro-batch: ``start`` itself when nothing is new."""
-        if start == _LATEST:
+        if start == LATEST:
             survey = self._await_survey(replace(self._options, heads="latest"))
-            with _carried():
+            with carried():
                 require_known(self._options, survey.heads)
             return end_offsets(survey.reach)
         begin = parse_offsets(start)
@@ -350,13 +378,13 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             end = self._next(begin, limit)
         except SyncUnreachableError as error:
             # Spark asks again; meanwhile the query can be stopped, and its other sources go on.
-            with _carried():
+            with carried():
                 self._outage.pause(error)
             return start
         self._outage.end()
         return end
 
-    def _next(self, begin: dict[str, int], limit: ReadLimit) -> dict[str, int]:
+    def _next(self, begin: dict[str, int], limit: ReadLimit | None) -> dict[str, int]:
         survey = self._end or self._look(self._options)
         self._watch(survey, begin)
         target = self._available = end_offsets(survey.reach, begin)
@@ -385,7 +413,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def partitions(self, start: dict[str, int], end: dict[str, int]) -> list[InputPartition]:
         """Return the tasks of a micro-batch; the same sequences each time it is planned."""
-        if start == _LATEST:
+        if start == LATEST:
             return []
         spans = spans_between(parse_offsets(start), parse_offsets(end))
         return self._outlast(lambda: self._tasks(spans)) if spans else []
@@ -404,7 +432,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return _read(self._options, partition, self._columns)
 
     def _outlast(self, call: Callable[[], ResultT]) -> ResultT:
-        with _carried():
+        with carried():
             return self._outage.outlast(call)
 
     def _await_survey(self, options: SourceOptions) -> _Survey:
@@ -441,15 +469,6 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             self._warned[relay] = warning
 
 
-@contextmanager
-def _carried() -> Iterator[None]:
-    """Let an error of ours reach the driver through the JVM."""
-    try:
-        yield
-    except LuxRelayError as error:
-        raise carry(error) from None
-
-
 class _Survey(NamedTuple):
     """What the relays said when they were asked for their heads."""
 
@@ -461,7 +480,7 @@ class _Survey(NamedTuple):
 
 def _survey(options: SourceOptions) -> _Survey:
     """Ask every relay for its heads; return the union, and the relays that did not answer."""
-    with _carried():
+    with carried():
         heads, down = list_heads(options)
         parents = {
             bytes(head.namespace_id): bytes(head.parent_id)
@@ -511,7 +530,7 @@ class RelayTask:
     def rows(self) -> Generator[pa.RecordBatch]:
         """Yield the raw rows as Arrow batches."""
         part = self.partition
-        with _carried():
+        with carried():
             yield from read_spans(self.options, part.spans, part.down, dict(part.parents))
 
 
@@ -531,7 +550,7 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
     spans = task.partition.spans
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE):
         raw = RelayTask(task.options, replace(task.partition, spans=part)).rows()
-        with _carried():
+        with carried():
             yield from messages(task.options, raw)
 
 
@@ -549,20 +568,24 @@ def _shaped(rows: pa.RecordBatch, columns: pa.Schema) -> pa.RecordBatch:
 
 def _narrowed(wanted: Wanted, each: Filter) -> Wanted | None:
     """Return what is wanted with one filter more; None when it is none that is taken over."""
-    if not isinstance(each, _TAKEN) or each.attribute not in {("namespace",), ("seq",)}:
+    # PySpark 4.0 has no filters, so their classes are not imported by name.
+    above = (datasource.GreaterThan, datasource.GreaterThanOrEqual)
+    below = (datasource.LessThan, datasource.LessThanOrEqual)
+    taken = (datasource.EqualTo, datasource.In, *above, *below)
+    if not isinstance(each, taken) or each.attribute not in {("namespace",), ("seq",)}:
         return None
     names = each.attribute == ("namespace",)
     value = each.value
-    if names and isinstance(each, EqualTo) and isinstance(value, (bytes, bytearray)):
+    if names and isinstance(each, datasource.EqualTo) and isinstance(value, (bytes, bytearray)):
         return wanted.among([bytes(value)])
-    if names and isinstance(each, In):
+    if names and isinstance(each, datasource.In):
         return wanted.among([bytes(name) for name in value])
     if names or isinstance(value, bool) or not isinstance(value, int):
         return None
-    if isinstance(each, EqualTo):
+    if isinstance(each, datasource.EqualTo):
         return wanted.between(value, value)
-    if isinstance(each, GreaterThan | GreaterThanOrEqual):
-        return wanted.between(value + isinstance(each, GreaterThan), MAX_I64)
-    if isinstance(each, LessThan | LessThanOrEqual):
-        return wanted.between(0, value - isinstance(each, LessThan))
+    if isinstance(each, above):
+        return wanted.between(value + isinstance(each, datasource.GreaterThan), MAX_I64)
+    if isinstance(each, below):
+        return wanted.between(0, value - isinstance(each, datasource.LessThan))
     return None

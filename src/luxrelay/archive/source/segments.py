@@ -21,16 +21,18 @@ from pyspark.sql.datasource import (
     DataSourceStreamReader,
     InputPartition,
 )
-from pyspark.sql.streaming.datasource import (
-    ReadLimit,
-    ReadMaxFiles,
-    SupportsTriggerAvailableNow,
-)
 from pyspark.sql.types import StructType
 
 from luxrelay._deprecated import behaves_as
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.schema import RAW, Table
+from luxrelay.archive.source._pyspark import (
+    READ_LIMITS,
+    ReadLimit,
+    ReadMaxFiles,
+    SupportsTriggerAvailableNow,
+    require_pyspark,
+)
 from luxrelay.archive.source.options import DELIVERIES, Delivery
 from luxrelay.archive.source.segment_files import (
     SUFFIXES,
@@ -160,6 +162,7 @@ class SegmentSource(DataSource):
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802  # PySpark's
         """Return a reader that goes on where it ended."""
         del schema
+        require_pyspark(READ_LIMITS, "a stream of segment files", "read them as a batch")
         return SegmentStreamReader(self._checked)
 
 

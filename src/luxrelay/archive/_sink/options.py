@@ -1,0 +1,133 @@
+"""The options of the sink: names, defaults, bounds.
+
+Spark prints options in plans and logs, so none of them is a secret: keys and tokens are named by
+files, which the tasks read.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from luxrelay.archive.source.options import OUTAGE_MAX_MS, PATH_CHARS_MAX
+from luxrelay.bus.namespace import MAX_PATH_BYTES
+from luxrelay.errors import ArchiveArgumentError
+from luxrelay.text import is_text
+
+WHERE: Final = "sink luxrelay"
+_NAME_BYTES_MAX: Final = 256
+_OF_SPARK: Final = frozenset({"checkpointlocation", "queryname"})
+"""Options of a streaming query that Spark also hands to its sink."""
+_MISTAKES: Final = {
+    "relays": "the sink publishes at a gateway, not at sync ports: give gateway",
+    "topics": "give topic, or a column topic",
+    "key": "give keyFile: Spark shows options in plans and logs",
+    "token": "give tokenFile: Spark shows options in plans and logs",
+    "path": "call save() or start() without a path, and give topic",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SinkOptions:
+    """Where rows are published, and who signs them."""
+
+    key_file: str
+    topic: str | None = None
+    """For all rows; None takes it from the column ``topic``."""
+    gateway: str | None = None
+    """None for a context of the machine that runs the task."""
+    context: str | None = None
+    token_file: str | None = None
+    token_in_clear: bool = False
+    tls_ca: str | None = None
+    derive_keys: bool = True
+    writer_id: str | None = None
+    outage_ms: int | None = None
+
+    @classmethod
+    def parse(cls, options: Mapping[str, str]) -> SinkOptions:
+        """Return the checked options.
+
+        Raises:
+            ArchiveArgumentError: an option is unknown, missing or out of range. The error repeats
+                no value, which might be a secret in the wrong place.
+
+        """
+        given = {key.lower(): value for key, value in options.items()}
+        for key in sorted(given.keys() - _OPTIONS.keys() - _OF_SPARK)[:1]:
+            known = ", ".join(sorted(name for name, _, _ in _OPTIONS.values()))
+            raise refusal(f"unknown option {key[:80]!r}", _MISTAKES.get(key, f"known: {known}"))
+        if "keyfile" not in given:
+            hint = "give the path of a key from `luxrelay keys new`, readable where tasks run"
+            raise refusal("option keyFile is missing", hint)
+        values: dict[str, Any] = {}
+        for key in sorted(given.keys() - _OF_SPARK):
+            name, field, parser = _OPTIONS[key]
+            try:
+                values[field] = parser(given[key])
+            except ValueError as expected:
+                raise refusal(f"option {name} cannot be used", f"give {expected}") from None
+        parsed = cls(**values)
+        if parsed.gateway and parsed.context:
+            raise refusal("options gateway and context exclude each other", "give one")
+        if parsed.writer_id and not parsed.derive_keys:
+            raise refusal("option writerId has no effect with deriveKeys=false", "leave one out")
+        return parsed
+
+
+def refusal(what: str, hint: str) -> ArchiveArgumentError:
+    """Return the error for something that the sink cannot write."""
+    return ArchiveArgumentError(what, where=WHERE, hint=hint)
+
+
+def _text(bytes_max: int) -> Callable[[str], str]:
+    def parse(value: str) -> str:
+        if not is_text(value) or not 1 <= len(value.encode()) <= bytes_max:
+            raise ValueError(f"1 to {bytes_max} bytes of text")
+        return value
+
+    return parse
+
+
+def _path(value: str) -> str:
+    if not value or len(value) > PATH_CHARS_MAX or re.search(r"[\0\n]|-----BEGIN|://", value):
+        raise ValueError("the path of a local file, not its content or a URI")
+    return value
+
+
+def _gateway(value: str) -> str:
+    if not re.fullmatch(r"[^\s@?#]+", value) or len(value) > PATH_CHARS_MAX:
+        raise ValueError("host:port or a URL, without credentials")
+    return value
+
+
+def _flag(value: str) -> bool:
+    if value.lower() not in {"true", "false"}:
+        raise ValueError("true or false")
+    return value.lower() == "true"
+
+
+def _number(minimum: int, maximum: int) -> Callable[[str], int]:
+    def parse(value: str) -> int:
+        if not re.fullmatch(r"[0-9]{1,12}", value) or not minimum <= int(value) <= maximum:
+            raise ValueError(f"a number from {minimum} to {maximum}")
+        return int(value)
+
+    return parse
+
+
+_TABLE: Final[tuple[tuple[str, str, Callable[[str], object]], ...]] = (
+    ("keyFile", "key_file", _path),
+    ("topic", "topic", _text(MAX_PATH_BYTES)),
+    ("gateway", "gateway", _gateway),
+    ("context", "context", _text(_NAME_BYTES_MAX)),
+    ("tokenFile", "token_file", _path),
+    ("tokenInClear", "token_in_clear", _flag),
+    ("tlsCa", "tls_ca", _path),
+    ("deriveKeys", "derive_keys", _flag),
+    ("writerId", "writer_id", _text(_NAME_BYTES_MAX)),
+    ("outageTimeoutMs", "outage_ms", _number(1_000, OUTAGE_MAX_MS)),
+)
+_OPTIONS: Final = {row[0].lower(): row for row in _TABLE}

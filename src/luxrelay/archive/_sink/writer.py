@@ -1,0 +1,93 @@
+"""The writers that Spark calls for ``df.write`` and ``writeStream``.
+
+A task ends only when a relay has stored all its rows, and Spark repeats a task or micro-batch that
+did not end: delivery is at least once. A published message cannot be taken back, so there is
+nothing to commit or abort. A writer pickles as its options and columns, which hold no secret.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from typing import Final
+
+from pyspark import TaskContext
+from pyspark.sql.datasource import DataSourceStreamWriter, DataSourceWriter, WriterCommitMessage
+from pyspark.sql.types import Row, StructType
+
+from luxrelay.archive._sink.columns import Columns
+from luxrelay.archive._sink.credentials import connection, read_key
+from luxrelay.archive._sink.keys import task_key
+from luxrelay.archive._sink.options import SinkOptions, refusal
+from luxrelay.archive._sink.publishing import CHUNK_BYTES, Sender, publish
+from luxrelay.archive.jvm_errors import carried
+from luxrelay.archive.source.options import OUTAGE_MS
+from luxrelay.bus import SigningKey
+from luxrelay.client import PublisherConfig
+from luxrelay.client.running import WAIT_S
+
+_QUERY_ID: Final = "sql.streaming.queryId"
+"""Set for the tasks of a streaming query, also inside ``foreachBatch``; a checkpoint keeps it."""
+
+
+class _Writer:
+    def __init__(self, options: Mapping[str, str], schema: StructType) -> None:
+        self._options = SinkOptions.parse(options)
+        self._columns = Columns.of(schema, self._options.topic)
+        self._write_id = uuid.uuid4().hex
+
+    def write(self, iterator: Iterator[Row]) -> WriterCommitMessage:
+        """Publish the rows of one task; one without rows reads no key and opens no connection."""
+        with carried():
+            messages = self._columns.messages(iterator)
+            if (first := next(messages, None)) is not None:
+                task = TaskContext.get()
+                assert task is not None
+                publish(self._sender(task), chain([first], messages))
+        return WriterCommitMessage()
+
+    def _sender(self, task: TaskContext) -> Sender:
+        options, query_id = self._options, task.getLocalProperty(_QUERY_ID)
+        writer_id = options.writer_id or query_id
+        outage_ms = options.outage_ms or (OUTAGE_MS if query_id else None)
+        config = PublisherConfig(
+            wait_s=outage_ms / 1000 if outage_ms else WAIT_S,
+            queue_bytes_max=CHUNK_BYTES,
+            remember=bool(writer_id) or not options.derive_keys,  # else the lane is used once
+        )
+        key, open_s = self._key(task, writer_id), (outage_ms or 0) / 1000
+        return Sender(key=key, relay=connection(options), config=config, open_s=open_s)
+
+    def _key(self, task: TaskContext, writer_id: str | None) -> SigningKey:
+        key = read_key(self._options)
+        if not self._options.derive_keys:
+            _require_alone(task)
+            return key
+        if writer_id:
+            return task_key(key, writer_id, task.partitionId(), task.attemptNumber())
+        # Nothing tells this write from one that runs beside it, so its lanes are new.
+        return task_key(key, self._write_id, task.partitionId(), task.taskAttemptId())
+
+
+def _require_alone(task: TaskContext) -> None:
+    """Refuse a task that could run beside another one with the same key."""
+    if task.partitionId():
+        what = "with deriveKeys=false all rows must be in one partition"
+        raise refusal(what, "call repartition(1) before the write")
+    if (task.getLocalProperty("spark.speculation") or "").strip().lower() == "true":
+        what = "with deriveKeys=false a speculative task would compete for the lane"
+        raise refusal(what, "turn spark.speculation off, or derive keys")
+
+
+class RelayWriter(_Writer, DataSourceWriter):
+    """Publishes the rows of a batch."""
+
+    def __init__(self, options: Mapping[str, str], schema: StructType, *, overwrite: bool) -> None:
+        if overwrite:
+            raise refusal("a topic cannot be overwritten", 'write with mode("append")')
+        super().__init__(options, schema)
+
+
+class RelayStreamWriter(_Writer, DataSourceStreamWriter):
+    """Publishes the rows of each micro-batch, in any output mode."""

@@ -1,0 +1,62 @@
+"""The stream's reader for PySpark 4.0 and 4.1, which ask for an end without naming the start.
+
+A micro-batch therefore reads up to the heads, whatever its size. After a restart the reader learns
+the checkpoint only when the first micro-batch is planned, so that batch may end below its start if
+relays are behind. The reader remembers the furthest offsets it has seen, reads nothing below them,
+and ends the next micro-batch there or later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
+
+from luxrelay.archive.source._bounds import LATEST
+from luxrelay.archive.source.offsets import Offsets, advance
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from luxrelay.archive.source.data_source import RelayStreamReader
+
+
+class OlderStreamReader(DataSourceStreamReader):
+    """Adapts a `RelayStreamReader`; offsets are the same, so a checkpoint works on PySpark 4.2.
+
+    Args:
+        reader: Plans and reads.
+        floor: Offsets below which the query never reads.
+
+    """
+
+    def __init__(self, reader: RelayStreamReader, floor: Offsets) -> None:
+        self._reader = reader
+        self._reached = dict(floor)
+        self._planned: Offsets = {}
+
+    def initialOffset(self) -> Offsets:  # noqa: N802  # PySpark's name
+        """Return where the first run begins."""
+        first = self._reader.initialOffset()
+        if first == LATEST:
+            self._reader.latestOffset(first, None)  # refuses an unknown topic
+        return first
+
+    def latestOffset(self) -> Offsets:  # type: ignore[override]  # noqa: N802  # PySpark 4.0's
+        """Return the heads, and no offset below one that was seen before."""
+        self._reached = self._reader.latestOffset(self._reached, None)
+        return self._reached
+
+    def partitions(self, start: Offsets, end: Offsets) -> list[InputPartition]:
+        """Return the tasks of a micro-batch; Spark may ask more than once."""
+        self._reached = advance(self._reached, end)
+        if start == LATEST:
+            return []
+        self._planned = advance(self._planned, start)
+        self._reached = advance(self._reached, start)
+        return self._reader.partitions(self._planned, end)
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        """Yield the rows of one task as Arrow batches."""
+        return self._reader.read(partition)

@@ -1,0 +1,60 @@
+"""A user's job with the source and the sink, in a plain session; prints what it saw as JSON.
+
+Arguments: a sync port, and the sink's options as JSON. It imports nothing of LuxRelay.
+"""
+
+import json
+import sys
+
+import pyspark
+from pyspark.sql import SparkSession
+
+relays, sink = sys.argv[1], json.loads(sys.argv[2])
+spark = SparkSession.builder.master("local[2]").config("spark.sql.shuffle.partitions", 2)
+spark = spark.config("spark.driver.host", "127.0.0.1").config("spark.ui.enabled", "false")
+spark = spark.getOrCreate()
+source = {"relays": relays, "topics": "/in", "rows": "messages"}
+seen = {"version": [pyspark.__version__, spark.version]}
+
+
+def publish(first, last, mode="append"):
+    rows = spark.range(first, last, numPartitions=2).selectExpr("CAST(id AS STRING) AS payload")
+    rows.write.format("luxrelay").options(**sink, topic="/in").mode(mode).save()
+
+
+def read(**more):
+    return spark.read.format("luxrelay").options(**source, **more).load()
+
+
+def copy(checkpoint="checkpoint", **more):
+    stream = spark.readStream.format("luxrelay").options(**source, **more).load()
+    writing = stream.writeStream.format("luxrelay").options(**sink, topic=f"/{checkpoint}")
+    return writing.option("checkpointLocation", checkpoint)
+
+
+def outcome(call):
+    try:
+        return call()
+    except Exception as error:  # noqa: BLE001  its class depends on the version
+        return str(error)
+
+
+publish(0, 4)
+seen["read"] = sorted((row.topic, row.payload.decode()) for row in read().collect())
+seen["times"] = read().schema["timestamp"].dataType.simpleString()
+copy().trigger(availableNow=True).start().awaitTermination()
+publish(4, 6)
+running = copy().queryName("copy").start()
+running.processAllAvailable()
+publish(6, 8)
+running.processAllAvailable()
+running.explain(extended=True)
+running.stop()
+spark.sql(f"CREATE TABLE raw USING luxrelay OPTIONS (relays '{relays}', topics '/in')")
+seen["table"] = outcome(lambda: spark.sql("SELECT count(header) FROM raw").collect()[0][0])
+seen["overwrite"] = outcome(lambda: publish(0, 1, "overwrite"))
+limited = copy("limited", maxRowsPerTrigger=5).trigger(availableNow=True)
+seen["limited"] = outcome(lambda: limited.start().awaitTermination())
+spark.conf.set("spark.sql.python.filterPushdown.enabled", "true")
+seen["filtered"] = outcome(lambda: len(read(pushFilters=True).where("seq = 2").collect()))
+print("\nSEEN", json.dumps(seen))

@@ -1,0 +1,337 @@
+"""The sink's writers against a real relay; the test plays Spark's part, without a JVM."""
+
+from __future__ import annotations
+
+import pickle
+import threading
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from itertools import count
+
+import pytest
+from ports import held_port
+from pyspark import TaskContext, cloudpickle
+from pyspark.sql.datasource import WriterCommitMessage
+from pyspark.sql.types import BinaryType, LongType, StringType, StructField, StructType
+from sink_relay import SinkRelay
+
+from luxrelay.archive import task_key
+from luxrelay.archive._sink import publishing
+from luxrelay.archive.jvm_errors import recover
+from luxrelay.archive.source import LuxRelaySource
+from luxrelay.bus import SignatureScheme, SigningKey
+from luxrelay.client.connection import Contexts, RelayContext
+from luxrelay.errors import (
+    ArchiveArgumentError,
+    ClientUnreachableError,
+    LuxRelayError,
+    PublishError,
+)
+from luxrelay.keyfile import create_key_file
+
+pytestmark = pytest.mark.slow
+QUERY = {"sql.streaming.queryId": "5d1c"}
+_attempts = count()
+_running = threading.local()
+
+
+def schema(**types):
+    return StructType([StructField(name, kind()) for name, kind in types.items()])
+
+
+PAYLOAD = schema(payload=BinaryType)
+
+
+@dataclass
+class Task:
+    partition: int = 0
+    attempt: int = 0
+    properties: dict = field(default_factory=dict)
+
+    def run(self, writer, rows):
+        """Write as an executor does: with a copy of the writer."""
+        unique = next(_attempts)
+        _running.task = type(
+            "Context",
+            (),
+            {
+                "partitionId": lambda _: self.partition,
+                "attemptNumber": lambda _: self.attempt,
+                "taskAttemptId": lambda _: unique,
+                "getLocalProperty": lambda _, key: self.properties.get(key),
+            },
+        )()
+        done = pickle.loads(cloudpickle.dumps(writer)).write(iter(rows))  # noqa: S301  our bytes
+        assert isinstance(done, WriterCommitMessage)
+
+
+@pytest.fixture(autouse=True)
+def _task_context(monkeypatch):
+    monkeypatch.setattr(TaskContext, "get", lambda: _running.task)
+
+
+@pytest.fixture(scope="module")
+def relay(module_node):
+    return SinkRelay(module_node)
+
+
+@pytest.fixture
+def topic(request):
+    return f"/sink/1/{request.node.name}"
+
+
+def batch(relay, columns=PAYLOAD, /, **options):
+    return LuxRelaySource(relay.options | options).writer(columns, False)
+
+
+def stream(relay, /, **options):
+    given = relay.options | {"checkpointLocation": "here", "queryName": "q"} | options
+    return LuxRelaySource(given).streamWriter(PAYLOAD, False)
+
+
+def rows(prefix, number):
+    return [(b"%s %04d" % (prefix, n),) for n in range(number)]
+
+
+def flat(*parts):
+    return [payload for part in parts for (payload,) in part]
+
+
+def side_by_side(*runs):
+    with ThreadPoolExecutor(len(runs)) as pool:
+        for done in [pool.submit(task.run, writer, part) for task, writer, part in runs]:
+            done.result()
+
+
+def test_tasks_that_may_run_together_have_lanes_of_their_own(relay, topic):
+    """Partitions, a speculative copy, another query, and batch writes with the same options."""
+    once = batch(relay, topic=topic)
+    tasks = [
+        (Task(0, 0, QUERY), stream(relay, topic=topic)),
+        (Task(1, 0, QUERY), stream(relay, topic=topic)),
+        (Task(1, 1, QUERY), stream(relay, topic=topic)),
+        (Task(0, 0, {"sql.streaming.queryId": "other"}), stream(relay, topic=topic)),
+        (Task(), once),
+        (Task(), once),  # a stage that Spark has started again
+        (Task(), batch(relay, topic=topic)),
+    ]
+    parts = [rows(b"task %d" % n, 40) for n in range(len(tasks))]
+
+    side_by_side(*((*each, part) for each, part in zip(tasks, parts, strict=True)))
+
+    lanes = relay.lanes(topic)
+    assert sorted(lanes.values()) == [flat(part) for part in parts]
+    assert relay.key.public_field not in lanes
+
+
+def test_micro_batches_and_named_writes_continue_their_lanes(relay, topic):
+    first, second = rows(b"a", 3), rows(b"b", 3)
+
+    for part in (first, second):
+        Task(2, 0, QUERY).run(stream(relay, topic=topic), part)
+        Task(2).run(batch(relay, topic=topic, writerId="hourly"), part)
+
+    senders = [task_key(relay.key, name, 2).public_field for name in ("5d1c", "hourly")]
+    assert relay.lanes(topic) == {sender: flat(first, second) for sender in senders}
+
+
+def test_a_task_that_spark_gave_up_but_still_runs_loses_nothing(relay, topic):
+    parts = rows(b"old", 200), rows(b"new", 200)
+
+    side_by_side(*((Task(0, 0, QUERY), stream(relay, topic=topic), part) for part in parts))
+
+    assert relay.payloads(topic) == sorted(flat(*parts))
+
+
+def test_a_failed_task_is_repeated_whole_and_leaves_no_thread(relay, topic, monkeypatch):
+    monkeypatch.setattr(publishing, "CHUNK_ROWS", 10)
+    part, before = rows(b"row", 30), set(threading.enumerate())
+
+    def failing():
+        yield from part[:25]
+        raise RuntimeError("upstream")
+
+    with pytest.raises(RuntimeError, match="upstream"):
+        Task(0, 0, QUERY).run(stream(relay, topic=topic), failing())
+    Task(0, 1, QUERY).run(stream(relay, topic=topic), part)
+
+    assert relay.lanes(topic)[task_key(relay.key, "5d1c", 0, 1).public_field] == flat(part)
+    assert not [each for each in set(threading.enumerate()) - before if "luxrelay" in each.name]
+
+
+def test_without_derived_keys_one_task_signs_with_the_key_itself(relay, topic):
+    writer = batch(relay, topic=topic, deriveKeys="false")
+
+    Task().run(writer, rows(b"a", 2))
+    Task(1).run(writer, [])
+    with pytest.raises(ArchiveArgumentError, match=r"repartition\(1\)"):
+        Task(1).run(writer, rows(b"b", 1))
+    with pytest.raises(ArchiveArgumentError, match="speculative"):
+        Task(properties={"spark.speculation": "TRUE"}).run(writer, rows(b"c", 1))
+
+    assert relay.lanes(topic) == {relay.key.public_field: flat(rows(b"a", 2))}
+
+
+def test_a_column_names_the_topic_unless_the_option_does(relay, topic, monkeypatch):
+    """More topics than open publishers, mixed, over several chunks; text goes as UTF-8."""
+    monkeypatch.setattr(publishing, "CHUNK_ROWS", 20)
+    columns = schema(id=LongType, Value=StringType, TOPIC=StringType)
+    topics = [f"{topic}/{n}" for n in range(publishing.OPEN_MAX + 2)]
+    mixed = [(n, f"é{n}", topics[n % len(topics)]) for n in range(48)]
+
+    Task().run(batch(relay, columns), mixed)
+    Task().run(batch(relay, columns, topic=topic), [*mixed[:2], (0, "", None)])
+
+    for name in topics:
+        texts = [text.encode() for _, text, to in mixed if to == name]
+        assert list(relay.lanes(name).values()) == [texts]
+    assert list(relay.lanes(topic).values()) == [["é0".encode(), "é1".encode(), b""]]
+
+
+def test_a_context_of_the_executor_is_the_default(relay, topic, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    with Contexts.changed() as contexts:
+        contexts.put("dev", RelayContext(relay.options["gateway"], relay.token))
+        contexts.current = "dev"
+    options = {"keyFile": relay.options["keyFile"], "topic": topic}
+
+    for more in ({}, {"context": "dev"}):
+        Task().run(LuxRelaySource(options | more).writer(PAYLOAD, False), [(b"hi",)])
+
+    assert relay.payloads(topic) == [b"hi", b"hi"]
+
+
+def test_only_tasks_with_rows_read_secrets(relay, topic, tmp_path):
+    """The driver needs no file, and what travels to the tasks holds neither key nor token."""
+    absent = {"keyFile": str(tmp_path / "no.pem"), "tokenFile": str(tmp_path / "no")}
+    Task().run(batch(relay, topic=topic, **absent), [])
+
+    source = LuxRelaySource(relay.options | {"topic": topic})
+    travels = cloudpickle.dumps((source, source.writer(PAYLOAD, False)))
+
+    assert relay.key.seed not in travels
+    assert relay.token.encode() not in travels
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("option", ["token", "key", "keyFile", "tokenFile", "gateway"])
+def test_a_secret_in_the_wrong_place_is_not_repeated(relay, topic, option):
+    value = {"keyFile": "-----BEGIN hush", "gateway": "https://me:hush@127.0.0.1"}.get(option)
+
+    with pytest.raises(ArchiveArgumentError) as caught:
+        Task().run(batch(relay, topic=topic, **{option: value or "lrt_hush"}), [(b"",)])
+
+    assert "hush" not in str(caught.value) + "".join(caught.value.__notes__)
+    assert caught.value.__cause__ is None
+
+
+def test_what_a_task_cannot_do_reaches_the_driver_with_its_remedy(relay, topic, tmp_path):
+    create_key_file(tmp_path / "sealed.pem", relay.key, b"hush", cost=14)
+    (tmp_path / "wrong").write_text("lrt_wrong")
+    (tmp_path / "empty").write_text("\n")
+    one = [(b"",)]
+    for options, part, words in (
+        ({"keyFile": str(tmp_path / "no.pem")}, one, "on every executor"),
+        ({"keyFile": str(tmp_path / "sealed.pem")}, one, "without a passphrase"),
+        ({"tokenFile": str(tmp_path / "wrong")}, one, "token"),
+        ({"tokenFile": str(tmp_path / "empty")}, one, "tokenFile is empty"),
+        ({"tlsCa": str(tmp_path / "empty")}, one, "tlsCa cannot be read"),
+        ({}, [(None,)], "payload is null"),
+        ({}, [(bytes(2 * 1024 * 1024 + 1),)], "2,097,152|2097152|2 MiB"),
+    ):
+        with pytest.raises(LuxRelayError, match=words) as caught:
+            Task().run(batch(relay, topic=topic, **options), part)
+        printed = "".join(traceback.format_exception(caught.value))
+        assert str(recover(printed)) == str(caught.value)
+    with pytest.raises(ArchiveArgumentError, match="topic is null"):
+        Task().run(batch(relay, schema(topic=StringType, payload=BinaryType)), [(None, b"")])
+
+    assert not relay.payloads(topic)
+    assert not (tmp_path / "no.pem").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "columns", "words"),
+    [
+        ({"relays": "127.0.0.1:9641"}, PAYLOAD, "give gateway"),
+        ({"topci": "/a"}, PAYLOAD, "known: .*topic"),
+        ({"topic": ""}, PAYLOAD, "option topic cannot be used"),
+        ({"topic": "é" * 2049}, PAYLOAD, "1 to 4096 bytes"),
+        ({"topic": None}, PAYLOAD, "no topic is given"),
+        ({"keyFile": None}, PAYLOAD, "keyFile is missing"),
+        ({"keyFile": "s3://keys/a.pem"}, PAYLOAD, "local file"),
+        ({"gateway": "a:1", "context": "b"}, PAYLOAD, "exclude each other"),
+        ({"deriveKeys": "no"}, PAYLOAD, "true or false"),
+        ({"deriveKeys": "false", "writerId": "w"}, PAYLOAD, "no effect"),
+        ({"outageTimeoutMs": "5"}, PAYLOAD, "from 1000"),
+        ({}, schema(text=StringType), "no column payload"),
+        ({}, schema(payload=LongType), "is bigint, not string or binary"),
+        ({}, schema(payload=StringType, value=StringType), "select one"),
+        ({}, schema(key=StringType, value=StringType), "no place for the column 'key'"),
+        ({"topic": None}, schema(topic=BinaryType, payload=StringType), "is binary, not string"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_mistakes_are_refused_at_planning(options, columns, words):
+    given = {"keyFile": "a.pem", "topic": "/a"} | options
+    source = LuxRelaySource({name: value for name, value in given.items() if value is not None})
+
+    for make in (source.writer, source.streamWriter):
+        with pytest.raises(ArchiveArgumentError, match=words):
+            make(columns, False)
+
+
+def test_only_a_stream_may_overwrite():
+    """Spark asks for that in the output mode complete."""
+    source = LuxRelaySource({"keyFile": "a.pem", "topic": "/a"})
+
+    source.streamWriter(PAYLOAD, True)
+    with pytest.raises(ArchiveArgumentError, match="append"):
+        source.writer(PAYLOAD, True)
+
+
+@pytest.mark.parametrize("scheme", SignatureScheme, ids=lambda scheme: scheme.name)
+def test_derived_keys_keep_the_scheme_and_depend_on_the_secret(scheme):
+    keys = [SigningKey.generate(scheme) for _ in range(2)]
+
+    derived = [task_key(key, "w", 0) for key in keys]
+
+    assert {each.scheme for each in derived} == {scheme}
+    assert len({each.public_field for each in (*keys, *derived)}) == 4
+
+
+def test_the_derivation_is_hkdf_and_never_changes():
+    """Operators list these keys in policies."""
+    import hmac
+
+    seed = bytes(range(32))
+    info = b"luxrelay.spark.sink.v1\x01" + (3).to_bytes(8) + (1).to_bytes(8) + b"hourly"
+    expected = hmac.digest(hmac.digest(bytes(32), seed, "sha256"), info + b"\x01", "sha256")
+
+    assert (
+        task_key(SigningKey.from_seed(SignatureScheme.ED25519, seed), "hourly", 3, 1).seed
+        == expected
+    )
+
+
+def test_a_refused_message_fails_the_task_and_an_outage_does_not(new_node, eventually, caplog):
+    relay = SinkRelay(new_node("relay"), ["/known"])
+    with pytest.raises(PublishError, match="does not carry /typo"):
+        Task().run(batch(relay, topic="/typo"), [(b"",)])
+    relay.node.stop()
+
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(Task(0, 0, QUERY).run, stream(relay, topic="/known"), rows(b"a", 3))
+        eventually(lambda: "retrying for up to" in caplog.text or done.done())
+        relay.node.start()
+        done.result()
+
+    assert relay.payloads("/known") == flat(rows(b"a", 3))
+
+
+def test_the_wait_for_a_relay_ends(relay, topic):
+    writer = stream(relay, topic=topic, gateway=f"127.0.0.1:{held_port()}", outageTimeoutMs="1000")
+
+    with pytest.raises(ClientUnreachableError):
+        Task(0, 0, QUERY).run(writer, [(b"",)])

@@ -1,0 +1,91 @@
+"""The source as PySpark 4.0 and 4.1 call it; test_spark_versions.py runs the real ones."""
+
+from __future__ import annotations
+
+import pyspark
+import pytest
+from pyspark.sql.types import StructType
+
+from luxrelay.archive import ArchiveSession, register_source
+from luxrelay.archive.source.data_source import LuxRelaySource
+from luxrelay.archive.source.segments import SegmentSource
+from luxrelay.errors import ArchiveArgumentError, ArchiveError
+
+NS, OTHER = b"n" * 20, b"o" * 20
+
+
+@pytest.fixture(autouse=True)
+def _older(monkeypatch):
+    monkeypatch.setattr(pyspark, "__version__", "4.0.1")
+
+
+class Query:
+    """Spark's loop: the end first, then the start."""
+
+    def __init__(self, checkpoint=None, **options):
+        self.reader = LuxRelaySource({"relays": "a:1,b:1"} | options).streamReader(StructType())
+        self.offset = checkpoint
+
+    def batch(self):
+        end = self.reader.latestOffset()
+        start = self.reader.initialOffset() if self.offset is None else self.offset
+        self.reader.partitions(start, end)  # Spark plans a batch more than once
+        parts, self.offset = self.reader.partitions(start, end), end
+        rows = [
+            row for part in parts for each in self.reader.read(part) for row in each.to_pylist()
+        ]
+        return sorted({(row["namespace"], row["seq"]) for row in rows})
+
+
+def test_a_stream_reads_each_sequence_once(memory_relays, forge):
+    memory_relays.put("a:1", forge(NS, 1), forge(NS, 2))
+    memory_relays.put("b:1", forge(NS, 1))
+    query = Query()
+
+    assert query.batch() == [(NS, 1), (NS, 2)]
+    assert query.batch() == []
+    memory_relays.put("b:1", forge(NS, 2), forge(NS, 3), forge(OTHER, 1))
+    assert query.batch() == [(NS, 3), (OTHER, 1)]
+
+
+def test_relays_behind_the_checkpoint_cause_no_repetition(memory_relays, forge):
+    """After a restart one lane is shorter than the checkpoint and one is unknown."""
+    for relay in ("a:1", "b:1"):
+        memory_relays.put(relay, forge(NS, 1))
+    checkpoint = {NS.hex(): 3, OTHER.hex(): 1}
+    query = Query(checkpoint)
+
+    assert query.batch() == []
+    memory_relays.put("a:1", *(forge(NS, seq) for seq in (2, 3, 4)), forge(OTHER, 1))
+    assert query.batch() == [(NS, 4)]
+    assert query.offset == {NS.hex(): 4, OTHER.hex(): 1}
+
+
+def test_starting_offsets_hold(memory_relays, forge):
+    for relay in ("a:1", "b:1"):
+        memory_relays.put(relay, forge(NS, 1))
+    latest, ahead = Query(startingOffsets="latest"), Query(startingOffsets=f'{{"{NS.hex()}": 2}}')
+
+    assert (latest.batch(), ahead.batch()) == ([], [])
+    assert ahead.offset == {NS.hex(): 2}
+    memory_relays.put("a:1", forge(NS, 2), forge(NS, 3))
+    assert (latest.batch(), ahead.batch()) == ([(NS, 2), (NS, 3)], [(NS, 3)])
+    for starting in ("earliest", "latest"):
+        with pytest.raises(ArchiveArgumentError, match="no relay has a message of topic"):
+            Query(topics="/typo", startingOffsets=starting).batch()
+
+
+def test_what_is_lacking_names_both_versions(monkeypatch, tmp_path):
+    filtering = LuxRelaySource({"relays": "a:1", "pushFilters": "true"})
+    for needed, use in (
+        ("4.1", lambda: filtering.reader(StructType())),
+        ("4.2", lambda: Query(maxRowsPerTrigger="5")),
+        ("4.2", lambda: SegmentSource({"path": str(tmp_path)}).streamReader(StructType())),
+        ("4.2", ArchiveSession),
+        ("4.2", lambda: ArchiveSession.attach(None)),
+    ):
+        with pytest.raises(ArchiveError, match=f"PySpark {needed} or later, and this is 4.0.1"):
+            use()
+    monkeypatch.setattr(pyspark, "__version__", "3.5.6")
+    with pytest.raises(ArchiveError, match=r"PySpark 4\.0 or later, and this is 3\.5\.6"):
+        register_source(None)
