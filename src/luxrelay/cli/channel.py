@@ -46,11 +46,11 @@ from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.cli._channel_state import has_unacknowledged_file
 from luxrelay.cli._input import add_raw, payload_batches
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_token
+from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_relays
 from luxrelay.cli.output import Progress, payload_line, print_json, printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.quotas import add_quota, chosen_payer
-from luxrelay.client import AsyncRelayClient, Checks, Retry
+from luxrelay.client import Checks, Retry
 from luxrelay.client.transport import in_background
 from luxrelay.errors import ChannelError, InputError, LuxRelayError, MessagingError
 from luxrelay.files import move_whole
@@ -231,14 +231,10 @@ async def _open(
         context = arguments.name.encode()
         hook = SharedKeyEncryption(read_shared_key(arguments.encryption_key), context)
     folder = _state_folder(arguments)
+    client = chosen_relays(arguments).async_client()
+    client.checks = Checks(bound_network=arguments.bound)
     async with (
-        AsyncRelayClient(
-            arguments.gateway,
-            token=chosen_token(arguments),
-            checks=Checks(bound_network=arguments.bound),
-            timeout_s=arguments.timeout_s,
-            token_in_clear=arguments.token_in_clear,
-        ) as client,
+        client,
         _state_told(arguments),
         create_reliable_channel(
             RemoteMessaging(

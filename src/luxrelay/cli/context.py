@@ -38,7 +38,11 @@ def register(commands: SubParsers) -> None:
     for parser in (add, use, remove):
         parser.add_argument("name", metavar="NAME", help="name of the context")
         parser.add_argument("--json", action="store_true", help="print the contexts as JSON")
-    add.add_argument("url", metavar="ADDRESS", help="gateway of the relay: host:port or a URL")
+    add.add_argument(
+        "url",
+        metavar="ADDRESS",
+        help="gateway of the relay: host:port or a URL, or several separated by commas",
+    )
     add_token(add, "no token")
     token = add_command(
         actions, "token", "print a context's token, for curl", "luxrelay context token", _token
@@ -50,7 +54,7 @@ def _list(arguments: argparse.Namespace) -> int:
     contexts = Contexts.read()
     headings = ("name", "current", "url", "token")
     rows = [
-        (name, name == contexts.current, each.url, bool(each.token))
+        (name, name == contexts.current, ",".join(each.urls), bool(each.token))
         for name, each in sorted(contexts.named.items())
     ]
     if arguments.json:
@@ -64,7 +68,7 @@ def _list(arguments: argparse.Namespace) -> int:
 
 def _add(arguments: argparse.Namespace) -> int:
     token = chosen_token(arguments) if arguments.token_file else ""
-    context = RelayContext(arguments.url, token, arguments.token_in_clear)
+    context = RelayContext.of(arguments.url, token, token_in_clear=arguments.token_in_clear)
     with Contexts.changed() as contexts:
         contexts.put(arguments.name, context)
         contexts.current = contexts.current or arguments.name

@@ -13,6 +13,7 @@ import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -21,7 +22,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.cli import diagnosis
 from luxrelay.cli.arguments import chosen_namespace, hex_bytes
 from luxrelay.cli.diagnosis import Finding, Said
-from luxrelay.cli.gateway import chosen_token
+from luxrelay.cli.gateway import chosen_relays, chosen_token
 from luxrelay.client import RelayClient
 from luxrelay.client._position import Position
 from luxrelay.client._position_log import parse_log
@@ -75,7 +76,22 @@ def _client(arguments: argparse.Namespace, address: str) -> RelayClient:
 def _of_gateway(
     arguments: argparse.Namespace, network: str | None, topics: _Topics
 ) -> Iterator[Finding]:
-    with _client(arguments, arguments.gateway) as client:
+    urls = chosen_relays(arguments).urls
+    if len(urls) == 1:
+        yield from _of_relay(arguments, urls[0], network, topics)
+        return
+    for url in urls:  # without failover, which would hide the one that is down
+        try:
+            for finding in _of_relay(arguments, url, network, topics):
+                yield replace(finding, found=f"{url}: {finding.found}")
+        except (ClientRefusedError, ClientRemoteError, ClientUnreachableError) as error:
+            yield Finding("node", "fail", f"{url}: {error.what}", error.hint)
+
+
+def _of_relay(
+    arguments: argparse.Namespace, url: str, network: str | None, topics: _Topics
+) -> Iterator[Finding]:
+    with _client(arguments, url) as client:
         asked_ms, status = _now_ms(), client.described("/v1/status")
         yield from diagnosis.of_status(status, asked_ms, _now_ms(), arguments.network or network)
         yield from _of_topics(arguments, client, status, topics)

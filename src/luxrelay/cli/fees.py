@@ -14,7 +14,7 @@ from luxrelay.bus.fee import NONCE_BYTES, Prepaid
 from luxrelay.bus.prepaid import SignedQuota
 from luxrelay.cli._input import input_name
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
-from luxrelay.cli.gateway import add_gateway, chosen_token
+from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.header import header_of
 from luxrelay.cli.output import print_json
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
@@ -203,14 +203,7 @@ def _ask(
     arguments: argparse.Namespace, quotas: list[SignedQuota], shown: list[dict[str, Any]]
 ) -> None:
     """Add to each quota what a node has counted of it, and whether it honours it."""
-    from luxrelay.client import RelayClient  # noqa: PLC0415  for those who ask
-
-    with RelayClient(
-        arguments.gateway,
-        token=chosen_token(arguments),
-        timeout_s=arguments.timeout_s,
-        token_in_clear=arguments.token_in_clear,
-    ) as client:
+    with chosen_relays(arguments).client() as client:
         limits = client.described("/v1/limits")
         for signed, each in zip(quotas, shown, strict=True):
             use, quota = client.quota(signed.account), signed.quota

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from luxrelay._system import open_to_others
@@ -13,9 +15,13 @@ from luxrelay._textfile import read_text
 from luxrelay.cli.arguments import local_path, whole_number
 from luxrelay.cli.output import printable
 from luxrelay.client.connection import (
+    CONNECT_S,
     DEFAULT_GATEWAY,
+    FAILOVER_S,
     TOKEN_VARIABLE,
+    Connection,
     Contexts,
+    connect,
     explain_token,
     token_source,
 )
@@ -57,8 +63,8 @@ def add_context(parser: argparse.ArgumentParser) -> None:
         "--gateway",
         metavar="ADDRESS",
         help=(
-            "gateway of a relay: host:port or a URL (default: the current context with its token, "
-            f"else {DEFAULT_GATEWAY})"
+            "gateway of a relay: host:port or a URL, or several separated by commas (default: the "
+            f"current context with its token, else {DEFAULT_GATEWAY})"
         ),
     )
     group.add_argument(
@@ -81,7 +87,8 @@ def use_context(arguments: argparse.Namespace) -> bool:
     if context is None:
         arguments.gateway = DEFAULT_GATEWAY
         return False
-    arguments.gateway, arguments.context_token = context.url, context.token
+    arguments.gateway, arguments.context_token = ",".join(context.urls), context.token
+    arguments.context_urls = context.urls
     arguments.context_name = arguments.context or contexts.current
     arguments.token_in_clear |= context.token_in_clear
     return True
@@ -120,7 +127,7 @@ def add_token_in_clear(parser: argparse.ArgumentParser) -> None:
 
 
 def add_first_contact(parser: argparse.ArgumentParser, default_s: int = 60) -> None:
-    """Add --connect-s."""
+    """Add --connect-s and --failover-s."""
     parser.add_argument(
         "--connect-s",
         type=whole_number(0, 86_400),
@@ -131,6 +138,29 @@ def add_first_contact(parser: argparse.ArgumentParser, default_s: int = 60) -> N
             "waited out (default %(default)s)"
         ),
     )
+    parser.add_argument(
+        "--failover-s",
+        type=whole_number(1, 3_600),
+        default=int(FAILOVER_S),
+        metavar="N",
+        help=(
+            "with several relays, seconds after which one that is silent or behind is left "
+            "(default %(default)s)"
+        ),
+    )
+
+
+def chosen_relays(arguments: argparse.Namespace) -> Connection:
+    """Return the relays, token and timeouts that the options name."""
+    relays = connect(
+        getattr(arguments, "context_urls", arguments.gateway),
+        chosen_token(arguments),
+        token_in_clear=arguments.token_in_clear,
+        timeout_s=arguments.timeout_s or TIMEOUT_S,
+        connect_s=getattr(arguments, "connect_s", CONNECT_S) or math.inf,
+        failover_s=getattr(arguments, "failover_s", FAILOVER_S),
+    )
+    return replace(relays, token_source=chosen_source(arguments))
 
 
 def chosen_token(arguments: argparse.Namespace) -> str:

@@ -11,9 +11,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from luxrelay.cli.arguments import SubParsers, add_command
-from luxrelay.cli.gateway import add_gateway, chosen_token, clock_text
+from luxrelay.cli.gateway import add_gateway, chosen_relays, clock_text
 from luxrelay.cli.output import print_json, printable, table
-from luxrelay.client import RelayClient
 from luxrelay.errors import InputError
 
 _TERMS: Final = ("score", "credit", "topic_penalty", "application", "colocation", "behaviour")
@@ -38,12 +37,7 @@ def register(commands: SubParsers) -> None:
 
 
 def _peers(arguments: argparse.Namespace) -> int:
-    with RelayClient(
-        arguments.gateway,
-        token=chosen_token(arguments),
-        timeout_s=arguments.timeout_s,
-        token_in_clear=arguments.token_in_clear,
-    ) as client:
+    with chosen_relays(arguments).client() as client:
         shown_peers = client.described("/v1/peers")
     for clash in shown_peers.get("clashes", ()):  # an older node tells none
         print(f"luxrelay: {_text(clash['text'])}: {_text(clash['remedy'])}", file=sys.stderr)

@@ -46,6 +46,7 @@ from luxrelay.cli.arguments import (
 from luxrelay.cli.gateway import (
     add_context,
     add_token,
+    chosen_relays,
     chosen_token,
     use_context,
 )
@@ -54,7 +55,6 @@ from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.quotas import add_quota, chosen_payer
 from luxrelay.client import CountedQuota, Head, Outgoing, Receipt, RelayClient, calls
 from luxrelay.client._lane_mark import LaneMark
-from luxrelay.client.http import TIMEOUT_S
 from luxrelay.errors import (
     ClientRefusedError,
     ClientUnreachableError,
@@ -315,13 +315,7 @@ def _open(arguments: argparse.Namespace) -> _Relay:
     gateway_named = use_context(arguments) or arguments.token_file is not None
     if not gateway_named and not chosen_token(arguments):
         return _SyncPort(open_relay(arguments))
-    client = RelayClient(
-        arguments.gateway,
-        token=chosen_token(arguments),
-        timeout_s=arguments.timeout_s or TIMEOUT_S,
-        token_in_clear=arguments.token_in_clear,
-    )
-    gateway = _Gateway(client, arguments.wait_max_s)
+    gateway = _Gateway(chosen_relays(arguments).client(), arguments.wait_max_s)
     return gateway if gateway_named else _GatewayOrSyncPort(gateway, arguments)
 
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 import argparse
 import json
 import logging
-import math
 import os
 import re
 import sys
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, replace
+from dataclasses import asdict
 
 from luxrelay._model.events import Live
 from luxrelay.bus import SigningKey
@@ -20,10 +19,10 @@ from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_U64
 from luxrelay.cli._input import add_raw, payload_batches
 from luxrelay.cli._stopping import READER_CHECK_S, reader_gone, sigterm_interrupts
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_source, chosen_token
+from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json, printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
-from luxrelay.client.connection import CONNECT_S, Connection, config_folder, connect, file_errors
+from luxrelay.client.connection import CONNECT_S, Connection, config_folder, file_errors
 from luxrelay.client.publisher import Publisher, PublisherConfig, PublisherStats, sender_key
 from luxrelay.client.running import LOG, WAIT_S
 from luxrelay.client.subscriber import Subscriber, TopicMessage, log_event
@@ -104,14 +103,7 @@ def _relay(arguments: argparse.Namespace) -> Iterator[Connection]:
     remarks = _Remarks()
     LOG.addHandler(remarks)
     try:
-        relay = connect(
-            arguments.gateway,
-            chosen_token(arguments),
-            token_in_clear=arguments.token_in_clear,
-            timeout_s=arguments.timeout_s,
-            connect_s=arguments.connect_s or math.inf,
-        )
-        yield replace(relay, token_source=chosen_source(arguments))
+        yield chosen_relays(arguments)
     except PublishError as error:
         error.where = _at_exit(error.where)
         if "queue" in error.hint:  # the advice is for a program that goes on
@@ -201,7 +193,7 @@ def _unsent(read: int, before: PublisherStats, after: PublisherStats) -> str:
 
 def _sub(arguments: argparse.Namespace) -> int:
     def tell(event: Event) -> None:
-        log_event(event)
+        log_event(event, arguments.topic)
         if isinstance(event, Live):
             LOG.warning("waiting for new messages of %s at %s", arguments.topic, arguments.gateway)
 

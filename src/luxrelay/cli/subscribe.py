@@ -25,7 +25,7 @@ from luxrelay.cli.arguments import (
     local_path,
     whole_number,
 )
-from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_token
+from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_relays
 from luxrelay.cli.output import printable
 from luxrelay.client import (
     LATEST,
@@ -40,7 +40,6 @@ from luxrelay.client import (
     Place,
     Reconnected,
     Refused,
-    RelayClient,
     Retry,
     Subscribe,
     Waiting,
@@ -143,13 +142,8 @@ def _run(arguments: argparse.Namespace) -> int:
     count = 0
     told: set[str] = set()
     retry = Retry(first_contact_s=arguments.connect_s)
-    with RelayClient(
-        arguments.gateway,
-        token=chosen_token(arguments),
-        checks=checks,
-        timeout_s=arguments.timeout_s,
-        token_in_clear=arguments.token_in_clear,
-    ) as client:
+    with chosen_relays(arguments).client() as client:
+        client.checks = checks
         events = subscribe(client, wanted, place=place, retry=retry, lost=partial(_lost, told))
         for event in while_read(events):
             told.clear()

@@ -11,6 +11,8 @@ goes well. It is used only if it still fits and is recent; otherwise it never le
 *A sequence is signed a second time* only after the relay has said that it has not stored the first
 message and that the slot is empty. A relay spreads only what it has stored, so the network never
 sees two messages of one slot, and a refusal leaves no hole.
+*With several relays* every relay that may have the message has to say so. If one cannot within
+`_HOLDER_WAIT_MS`, the outcome is unknown and the sequence is never used again.
 *Two publishers with one key* can sign the same bytes: equal payloads, one sequence, one
 millisecond. If the relay knows a message that we send for the first time, it is the other's, and
 ours is signed again.
@@ -26,7 +28,7 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
@@ -51,6 +53,10 @@ _PASSING: Final = frozenset(
     {Code.LOCAL_FAULT, Code.STORE_FULL, Code.CATCHING_UP, Code.SEQUENCE_GAP}
 )
 """Refusals that may end by themselves although the relay names no time."""
+_OF_THE_RELAY: Final = frozenset({Code.INVALID_NAMESPACE, Code.TIMESTAMP_INVALID})
+"""Final refusals that may be due to one relay's configuration or clock."""
+_HOLDER_WAIT_MS: Final = 15_000
+"""How long a refused message waits for the answer of another relay that may have stored it."""
 
 
 @dataclass(slots=True, eq=False)
@@ -70,6 +76,10 @@ class QueuedMessage:
     """Of this header."""
     in_doubt: bool = False
     """The relay may have stored it without saying so."""
+    holders: set[int] = field(default_factory=set)
+    """The relays, by their index in the list, that may have stored this header."""
+    refusals: dict[int, int] = field(default_factory=dict)
+    """When each of several relays first refused this header, Unix milliseconds."""
     twins: int = 0
     """Times that another publisher's equal message had its slot."""
     receipt: Receipt | None = None
@@ -78,6 +88,12 @@ class QueuedMessage:
     """``stored``, ``refused`` or ``unknown``; empty before."""
     remark: str = ""
     """What follows from a refusal."""
+
+    def signed_as(self, header: bytes, seq: int) -> None:
+        """Take a header that no relay has seen."""
+        self.header, self.seq, self.sendings, self.in_doubt = header, seq, 0, False
+        self.holders.clear()
+        self.refusals.clear()
 
 
 class _Draft(NamedTuple):
@@ -92,12 +108,19 @@ class Backlog:
     Args:
         signer: Signs for the lane.
         reserve: Returns False for a header that another publisher is known to have signed.
+        relays: How many relays the messages may go to.
 
     """
 
     def __init__(
-        self, signer: LaneSigner, reserve: Callable[[MsgHeader], bool] = lambda _: True
+        self,
+        signer: LaneSigner,
+        reserve: Callable[[MsgHeader], bool] = lambda _: True,
+        relays: int = 1,
     ) -> None:
+        self._relays = relays
+        self._spent = 0
+        """The highest sequence of a message that has ended and that some relay may have."""
         self.signer = signer
         self._reserve = reserve
         self.signed: list[QueuedMessage] = []
@@ -161,13 +184,15 @@ class Backlog:
         return Outgoing(header=message.header, blob=message.payload, parent=self.signer.parent)
 
     def answered(
-        self, batch: Sequence[QueuedMessage], receipts: Sequence[Receipt]
+        self, batch: Sequence[QueuedMessage], receipts: Sequence[Receipt], relay: int = 0
     ) -> list[QueuedMessage]:
-        """Take the receipts; return the refused messages that need `review`."""
+        """Take a relay's receipts; return the refused messages that need `review`."""
         unclear = []
         for message, receipt in zip(batch, receipts, strict=True):
             message.receipt = receipt
             message.in_doubt |= receipt.code == Code.LOCAL_FAULT
+            if receipt.stored or receipt.code == Code.LOCAL_FAULT:
+                message.holders.add(relay)
             if receipt.stored and receipt.verdict != VerdictKind.ACCEPT and not message.in_doubt:
                 message.receipt = replace(receipt, stored=False, code=Code.CONTENTION)
                 message.twins += 1
@@ -187,36 +212,60 @@ class Backlog:
         return unclear
 
     def review(
-        self, refused: Sequence[QueuedMessage], head: Head, holes: SeqRanges, now_ms: int
+        self,
+        refused: Sequence[QueuedMessage],
+        head: Head,
+        holes: SeqRanges,
+        now_ms: int,
+        relay: int = 0,
     ) -> None:
-        """Decide on refused messages by the lane as it stood after their receipts."""
+        """Decide on what a relay refused, by its lane as it stood after the receipts."""
         moved = head.latest_timestamp > self._head_ms
         self.follow(head)
         again: list[QueuedMessage] = []
         free = self.signer.next_seq
+        elsewhere = (each.seq for each in self.signed if each.holders - {relay})
+        in_use = max(head.latest_seq, self._spent, *elsewhere)
         for message in refused:
             assert message.receipt is not None
-            code, below = message.receipt.code, message.seq <= head.latest_seq
-            if below and not inside(holes, message.seq):
-                # Its slot is or was taken: by another message, or by itself and it has expired.
-                if message.in_doubt and code != Code.CONTENTION:
-                    message.remark = f"its response was lost, and sequence {message.seq} is in use"
-                    self._end(message, "unknown")
-                else:
-                    again.append(message)
-            elif code not in _PASSING:
-                if not self._outdated(message, now_ms, moved=moved):
-                    message.remark = f"sequence {message.seq} remains a gap" if below else ""
-                    self._end(message, "refused")
-                elif below:
-                    self._sign_in_place(message, now_ms)
-                free = free if below else min(free, message.seq)
+            code, below = message.receipt.code, message.seq <= in_use
+            # Its slot is or was taken: by another message, or by itself and it has expired.
+            taken = message.seq <= head.latest_seq and not inside(holes, message.seq)
+            if taken and message.in_doubt and code != Code.CONTENTION:
+                message.remark = f"its response was lost, and sequence {message.seq} is in use"
+                self._end(message, "unknown")
+                continue
+            if not taken and code in _PASSING:
+                continue
+            message.holders.discard(relay)
+            if message.holders:
+                self._awaits_holder(message, relay, now_ms)
+            elif taken:
+                again.append(message)
+            elif not self._outdated(message, now_ms, moved=moved):
+                if self._give_up(message, relay, now_ms, below=below) and not below:
+                    free = min(free, message.seq)
+            elif below:
+                self._sign_in_place(message, now_ms)
+            else:
+                free = min(free, message.seq)
         again += [each for each in self.signed if each.seq >= free]
         self.signed = [each for each in self.signed if each not in again]
         for message in again:
             message.recorded = True
+            message.refusals.clear()
         self._unsigned.extendleft(reversed(again))
         self.signer.next_seq = free
+
+    def needs_another_relay(self, batch: Sequence[QueuedMessage]) -> Receipt | None:
+        """Return the answer for which the rest of a batch should go to the next relay, if any."""
+        for message in batch:
+            receipt = message.receipt
+            if receipt is None or message.outcome or receipt.code == Code.RATE_LIMITED:
+                continue
+            if receipt.stored or receipt.code in _PASSING or message.refusals:
+                return receipt
+        return None
 
     def drain(self) -> list[QueuedMessage]:
         """Return the messages that have come to an outcome, once."""
@@ -239,12 +288,33 @@ class Backlog:
                 seq = MsgHeader.decode(header).seq
             except HeaderError as error:
                 raise ValueError(error.what) from error
-            self.signed.append(
-                QueuedMessage(payload, header=header, seq=seq, sendings=1, in_doubt=True)
-            )
+            message = QueuedMessage(payload, header=header, seq=seq, sendings=1, in_doubt=True)
+            message.holders.update(range(self._relays))
+            self.signed.append(message)
             self.size_bytes += len(payload)
         for blob in state.get("unsigned", ()):
             self.add(QueuedMessage(b64decode(blob, validate=True), recorded=True))
+
+    def _awaits_holder(self, message: QueuedMessage, relay: int, now_ms: int) -> None:
+        """Keep a message that this relay will not store and another may have, for a while."""
+        message.refusals.setdefault(relay, now_ms)
+        if abs(now_ms - min(message.refusals.values())) >= _HOLDER_WAIT_MS:
+            message.remark = (
+                f"a relay that may have it does not answer, so sequence {message.seq} is not reused"
+            )
+            self._end(message, "unknown")
+
+    def _give_up(self, message: QueuedMessage, relay: int, now_ms: int, *, below: bool) -> bool:
+        """End a refused message, unless another relay is yet to be asked; return which."""
+        assert message.receipt is not None
+        others_may_differ = self._relays > 1 and message.receipt.code in _OF_THE_RELAY
+        if others_may_differ and relay not in message.refusals:
+            message.refusals[relay] = now_ms
+            message.sendings -= 1  # asking another relay has not made it old
+            return False
+        message.remark = f"sequence {message.seq} remains a gap" if below else ""
+        self._end(message, "refused")
+        return True
 
     def _outdated(self, message: QueuedMessage, now_ms: int, *, moved: bool) -> bool:
         """Return whether a new header may pass where this one did not."""
@@ -262,14 +332,13 @@ class Backlog:
         if seq != self.signer.next_seq or not 0 <= now_ms - signed_ms <= _DRAFT_AGE_MAX_MS:
             self._drafts.clear()  # the later ones would be older than the new header
             return False
-        message.header, message.seq, message.sendings, message.in_doubt = header, seq, 0, False
+        message.signed_as(header, seq)
         self.signer.next_seq += 1
         return True
 
     def _sign(self, message: QueuedMessage, now_ms: int) -> None:
-        message.seq = self.signer.next_seq
-        message.header = self._header(message.payload, now_ms)
-        message.sendings, message.in_doubt = 0, False
+        seq = self.signer.next_seq
+        message.signed_as(self._header(message.payload, now_ms), seq)
 
     def _header(self, payload: bytes, now_ms: int) -> bytes:
         """Sign for the next sequence."""
@@ -286,6 +355,8 @@ class Backlog:
 
     def _end(self, message: QueuedMessage, outcome: str) -> None:
         message.outcome = outcome
+        if outcome != "refused":
+            self._spent = max(self._spent, message.seq)
         self.signed.remove(message)
         self.size_bytes -= len(message.payload)
         self._ended.append(message)

@@ -273,9 +273,11 @@ def head(namespace_id: NamespaceId) -> Call[Head]:
     )
 
 
-def heads(parent: NamespaceId | None, cursor: str) -> Call[tuple[list[Head], str]]:
+def heads(
+    parent: NamespaceId | None, cursor: str, limit: int = 1000
+) -> Call[tuple[list[Head], str]]:
     """Return the call for a page of heads and the next cursor."""
-    fields = {"limit": "1000", "cursor": cursor}
+    fields = {"limit": str(limit), "cursor": cursor}
     if parent is not None:
         fields["parent"] = _hex(parent, c.NAMESPACE_BYTES)
 

@@ -1,6 +1,6 @@
-"""`connect`: which relay a program speaks to, and the user's file of named relays (contexts).
+"""`connect`: which relays a program speaks to, and the user's file of named relays (contexts).
 
-A context's token is sent to that context's address only, and no other token goes there unless the
+A context's token is sent to that context's addresses only, and no other token goes there unless the
 caller names that relay.
 
 Source: docs/tutorial/get-started.md; P75.
@@ -9,18 +9,22 @@ Source: docs/tutorial/get-started.md; P75.
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
 
 from luxrelay._textfile import read_text
+from luxrelay.client._failover import AsyncFailoverClient, FailoverClient
+from luxrelay.client._relay_choice import Client, RelayChoice
 from luxrelay.client.exchange import Endpoint
 from luxrelay.client.http import TIMEOUT_S, AsyncRelayClient, RelayClient
+from luxrelay.client.waiting import StallLimit
 from luxrelay.errors import ClientArgumentError, ClientFileError, ClientRefusedError, LuxRelayError
 from luxrelay.files import locked, make_folder, write_whole
 from luxrelay.text import parse_json
@@ -30,45 +34,72 @@ DEFAULT_GATEWAY: Final = "127.0.0.1:9643"
 TOKEN_VARIABLE: Final = "LUXRELAY_TOKEN"  # noqa: S105  the name of a variable
 CONNECT_S: Final = 5.0
 """Seconds for which a relay that has never answered is tried."""
+FAILOVER_S: Final = 5.0
+"""Seconds after which one of several relays is left if it is silent or behind."""
+RELAYS_MAX: Final = 16
+"""Addresses of one connection."""
 _FILE_BYTES_MAX: Final = 1024 * 1024
+_SEPARATOR: Final = re.compile(r",\s*(?=https?://|[^/,]+:[0-9]+(?:[/,]|$))")
+"""A comma before an address; any other may be part of a URL's path."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connection:
-    """A relay's address and credentials, from `connect`. Each client opens its own sockets."""
+    """Addresses of relays and credentials, from `connect`. Each client opens its own sockets."""
 
     url: str
+    """The first relay."""
+    fallbacks: tuple[str, ...] = ()
+    """The relays to use when it fails, in order."""
     token: str = field(default="", repr=False)
     tls: ssl.SSLContext | None = None
     token_in_clear: bool = False
     timeout_s: float = TIMEOUT_S
     connect_s: float = CONNECT_S
+    failover_s: float = FAILOVER_S
     token_source: str = field(default="", compare=False)
     """Where the token came from, for error messages."""
 
+    @property
+    def urls(self) -> tuple[str, ...]:
+        """All addresses, in order."""
+        return (self.url, *self.fallbacks)
+
     def client(self) -> RelayClient:
-        """Return a blocking client for single calls: queries, heads, receipts."""
-        return RelayClient(
-            self.url,
-            token=self.token,
-            timeout_s=self.timeout_s,
-            tls=self.tls,
-            token_in_clear=self.token_in_clear,
-        )
+        """Return a blocking client for single calls: queries, heads, receipts.
+
+        With several relays, a call that fails at one is made at the next.
+        """
+        if self.fallbacks:
+            return FailoverClient(self._choice(RelayClient))
+        return self._client(RelayClient, self.url, self.timeout_s)
 
     def async_client(self) -> AsyncRelayClient:
         """Return a client for single calls on asyncio or trio."""
-        return AsyncRelayClient(
-            self.url,
+        if self.fallbacks:
+            return AsyncFailoverClient(self._choice(AsyncRelayClient))
+        return self._client(AsyncRelayClient, self.url, self.timeout_s)
+
+    def _client(self, kind: type[Client], url: str, timeout_s: float) -> Client:
+        return kind(
+            url,
             token=self.token,
-            timeout_s=self.timeout_s,
+            timeout_s=timeout_s,
             tls=self.tls,
             token_in_clear=self.token_in_clear,
         )
 
+    def _choice(self, kind: type[Client]) -> RelayChoice[Client]:
+        clients = [self._client(kind, url, self.timeout_s) for url in self.urls]
+        stall = StallLimit(self.failover_s)
+        for each in clients:
+            each._stall = stall  # noqa: SLF001
+        probes = [self._client(kind, url, self.failover_s) for url in self.urls]
+        return RelayChoice(clients, probes, self.failover_s)
+
 
 def connect(
-    url: str | None = None,
+    url: str | Sequence[str] | None = None,
     token: str | None = None,
     *,
     context: str | None = None,
@@ -76,21 +107,24 @@ def connect(
     token_in_clear: bool = False,
     timeout_s: float = TIMEOUT_S,
     connect_s: float = CONNECT_S,
+    failover_s: float = FAILOVER_S,
 ) -> Connection:
-    """Describe the relay that publishers, subscribers and channels should use.
+    """Describe the relays that publishers, subscribers and channels should use.
 
     Nothing is sent until one of them is opened, and there is nothing to close.
 
     Args:
-        url: ``host:port`` of the gateway, or its http or https URL. By default the current context,
-            or ``127.0.0.1:9643`` if there is none.
-        token: Bearer token. By default the context's token if a context is used, otherwise
-            ``LUXRELAY_TOKEN``.
+        url: ``host:port`` of the gateway, or its http or https URL. Several relays of one network
+            are a list, or are separated by commas: the first is used until it fails, then the next.
+            By default the current context, or ``127.0.0.1:9643`` if there is none.
+        token: Bearer token, sent to each of the relays. By default the context's token if a context
+            is used, otherwise ``LUXRELAY_TOKEN``.
         context: Name of a context to use instead of the current one.
         tls: SSL context for https; by default the system's certificates are trusted.
         token_in_clear: Allow sending the token to another machine without TLS.
         timeout_s: Timeout for connecting and for each response, seconds.
         connect_s: Seconds to keep retrying a relay that has not answered yet.
+        failover_s: Seconds after which one of several relays is left if it is silent or behind.
 
     Raises:
         ClientArgumentError: the address or token is invalid, the context does not exist, or a token
@@ -99,26 +133,39 @@ def connect(
     """
     if url is not None and context is not None:
         raise ClientArgumentError("give either an address or a context, not both", hint="give one")
+    if not 0 < failover_s < math.inf:
+        raise ClientArgumentError("a number of seconds above zero is expected", where="failover_s")
     contexts = Contexts.read() if url is None else Contexts()
     chosen = contexts.chosen(context, own_token=bool(token))
     name = (context or contexts.current) if chosen else ""
     if chosen is None:
         variable = os.environ.get(TOKEN_VARIABLE, "").strip()
-        chosen = RelayContext(DEFAULT_GATEWAY if url is None else url, variable)
+        chosen = RelayContext.of(DEFAULT_GATEWAY if url is None else url, variable)
     source = "the token given to connect() was sent" if token else "no token was sent"
     if token is None:
         token, source = chosen.token, token_source(chosen.token, name)
     in_clear = token_in_clear or chosen.token_in_clear
-    Endpoint.of(chosen.url, token, token_in_clear=in_clear)
+    _check_addresses(chosen.urls, token, token_in_clear=in_clear)
     return Connection(
         url=chosen.url,
+        fallbacks=chosen.fallbacks,
         token=token,
         tls=tls,
         token_in_clear=in_clear,
         timeout_s=timeout_s,
         connect_s=connect_s,
+        failover_s=failover_s,
         token_source=source,
     )
+
+
+def _check_addresses(urls: Sequence[str], token: str, *, token_in_clear: bool) -> None:
+    endpoints = [Endpoint.of(url, token, token_in_clear=token_in_clear) for url in urls]
+    for index, endpoint in enumerate(endpoints):
+        if endpoint in endpoints[:index]:
+            raise ClientArgumentError(
+                "a relay is listed twice", where=urls[index][:100], hint="list each relay once"
+            )
 
 
 def token_source(token: str, context: str) -> str:
@@ -154,11 +201,40 @@ def config_folder() -> Path:
 
 @dataclass(frozen=True, slots=True)
 class RelayContext:
-    """A relay that the user has given a name."""
+    """One or more relays that the user has given a name."""
 
     url: str
     token: str = field(default="", repr=False)
     token_in_clear: bool = False
+    fallbacks: tuple[str, ...] = ()
+    """Apart from ``url``, so that an earlier release reads the file and uses the first relay."""
+
+    @classmethod
+    def of(
+        cls, urls: str | Sequence[str], token: str = "", *, token_in_clear: bool = False
+    ) -> RelayContext:
+        """Return the context of a list of addresses, or of addresses separated by commas.
+
+        Raises:
+            ClientArgumentError: there is no address, or there are more than `RELAYS_MAX`.
+        """
+        listed: object = _SEPARATOR.split(urls, RELAYS_MAX) if isinstance(urls, str) else urls
+        if not (
+            isinstance(listed, Sequence)
+            and 0 < len(listed) <= RELAYS_MAX
+            and all(isinstance(each, str) for each in listed)
+        ):
+            raise ClientArgumentError(
+                f"1 to {RELAYS_MAX} addresses are expected",
+                where="url",
+                hint='give "host:port", or a list such as ["relay-1:9643", "relay-2:9643"]',
+            )
+        return cls(listed[0], token, token_in_clear, tuple(listed[1:]))
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        """All addresses, in order."""
+        return (self.url, *self.fallbacks)
 
 
 @dataclass(slots=True)
@@ -187,7 +263,10 @@ class Contexts:
             said = parse_json(read_text(cls.path(), _FILE_BYTES_MAX, private=True))
             named = {
                 name: RelayContext(
-                    str(each["url"]), str(each["token"]), each["token_in_clear"] is True
+                    str(each["url"]),
+                    str(each["token"]),
+                    each["token_in_clear"] is True,
+                    tuple(map(str, each.get("fallbacks", ()))),
                 )
                 for name, each in said["named"].items()
             }
@@ -220,7 +299,7 @@ class Contexts:
                 hint="add it with `luxrelay context add`",
             )
         found = self.named.get(name or self.current)
-        if own_token and name is None and found is not None and found.url != DEFAULT_GATEWAY:
+        if own_token and name is None and found is not None and found.urls != (DEFAULT_GATEWAY,):
             raise ClientArgumentError(
                 "a token was given without a relay",
                 where=f"the current context is {self.current}, at {found.url}",
@@ -243,7 +322,7 @@ class Contexts:
                 f"{name[:80]!r} is not a valid context name",
                 hint="use 1 to 64 letters, digits, _ . or -",
             )
-        Endpoint.of(context.url, context.token, token_in_clear=context.token_in_clear)
+        _check_addresses(context.urls, context.token, token_in_clear=context.token_in_clear)
         self.named[name] = context
 
 

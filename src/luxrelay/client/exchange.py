@@ -69,11 +69,11 @@ class Endpoint:
             port = split.port
         except ValueError:
             split, port = urlsplit(""), None
-        if split.scheme not in {"http", "https"} or not split.hostname:
+        if split.scheme not in {"http", "https"} or not split.hostname or "," in split.hostname:
             raise ClientArgumentError(
                 "the gateway's address cannot be used",
                 where=address[:100],
-                hint="give host:port, https://host or https://host/path",
+                hint="give host:port, https://host or https://host/path; commas separate several",
             )
         if not token.isascii() or any(c.isspace() for c in token):
             raise ClientArgumentError("the token contains invalid characters", where="token")

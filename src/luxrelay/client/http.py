@@ -34,6 +34,7 @@ from luxrelay.client.values import (
     checked_sidecar,
     sidecar_commitment,
 )
+from luxrelay.client.waiting import StallLimit
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 Result = TypeVar("Result")
@@ -79,8 +80,13 @@ class RelayClient:
         """What is checked of each message."""
         self._timeout_s = timeout_s
         self._tls = tls
+        self._stall: StallLimit | None = None
         self._locks: dict[int, threading.RLock] = {}
         self._idle: list[tuple[Line, Exchanges]] = []
+        self.posts_unsent = 0
+        """POST calls that failed for want of a connection."""
+        self.posts_repeated = 0
+        """POST requests that were sent again because a kept connection ended without an answer."""
 
     def __enter__(self) -> Self:
         return self
@@ -105,7 +111,7 @@ class RelayClient:
         Raises:
             ClientUnreachableError: the relay cannot be reached.
         """
-        return Line.open(self.endpoint, self._timeout_s, self._tls)
+        return Line.open(self.endpoint, self._timeout_s, self._tls, stall=self._stall)
 
     def call(self, call: Call[Result]) -> Result:
         """Return the result of a call.
@@ -118,7 +124,7 @@ class RelayClient:
         with self._lock():
             while True:
                 fresh = not self._idle
-                line, exchanges = self._dial() if fresh else self._idle.pop()
+                line, exchanges = self._dial(call) if fresh else self._idle.pop()
                 if not fresh and line.stale:
                     line.close()
                     continue
@@ -128,6 +134,7 @@ class RelayClient:
                     error.came = bytes(exchanges.came)
                     if fresh or exchanges.begun:
                         raise  # else a connection kept from an earlier call ended just now
+                    self.posts_repeated += call.method == "POST"
                 finally:
                     if exchanges.reusable and not self._idle:
                         self._idle.append((line, exchanges))
@@ -239,8 +246,14 @@ class RelayClient:
         """Return the relay's ``/v1/status``, ``/v1/limits`` or ``/v1/peers`` as parsed JSON."""
         return self.call(calls.described(path))
 
-    def _dial(self) -> tuple[Line, Exchanges]:
-        line = Line.open(self.endpoint, self._timeout_s, self._tls, for_calls=True)
+    def _dial(self, call: Call[Result]) -> tuple[Line, Exchanges]:
+        try:
+            line = Line.open(
+                self.endpoint, self._timeout_s, self._tls, for_calls=True, stall=self._stall
+            )
+        except (ClientUnreachableError, ClientRefusedError):
+            self.posts_unsent += call.method == "POST"
+            raise
         return line, Exchanges(self.endpoint)
 
     def _lock(self) -> threading.RLock:
@@ -271,6 +284,7 @@ class AsyncRelayClient:
         """What is checked of each message."""
         self._timeout_s = timeout_s
         self._tls = tls
+        self._stall: StallLimit | None = None
         self._idle: list[tuple[AsyncLine, Exchanges]] = []
         self.posts_unsent = 0
         """POST calls that failed for want of a connection."""
@@ -296,7 +310,7 @@ class AsyncRelayClient:
 
     async def connect(self) -> AsyncLine:
         """Open a separate connection for a stream."""
-        return await AsyncLine.open(self.endpoint, self._timeout_s, self._tls)
+        return await AsyncLine.open(self.endpoint, self._timeout_s, self._tls, stall=self._stall)
 
     async def call(self, call: Call[Result]) -> Result:
         """Return the result of a call; errors are those of `RelayClient.call`."""
@@ -323,7 +337,9 @@ class AsyncRelayClient:
 
     async def _dial(self, call: Call[Result]) -> tuple[AsyncLine, Exchanges]:
         try:
-            line = await AsyncLine.open(self.endpoint, self._timeout_s, self._tls, for_calls=True)
+            line = await AsyncLine.open(
+                self.endpoint, self._timeout_s, self._tls, for_calls=True, stall=self._stall
+            )
         except (ClientUnreachableError, ClientRefusedError):
             self.posts_unsent += call.method == "POST"
             raise

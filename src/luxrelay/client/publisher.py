@@ -5,6 +5,8 @@ goes on trying while the relay is away. Only the callers' waits have an end. One
 way at a time, so a refusal leaves no hole; a second task signs the next batch meanwhile. While the
 first task is busy, the blocking `send` queues through an `Intake`, in the caller's thread.
 
+With several relays, each attempt stays at one of them: a receipt is judged by that relay's head.
+
 Source: docs/how-to/errors-and-retries.md; P73; user-05, user-07, user-09.
 """
 
@@ -28,12 +30,15 @@ from luxrelay.bus import Code, MsgHeader, NamespaceId, SigningKey
 from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.verdict import Receipt
+from luxrelay.client._failover import relays_of
 from luxrelay.client._intake import Intake
 from luxrelay.client._lane_mark import LaneMark
+from luxrelay.client._relay_choice import FAULTS, Fault, Round, may_retry
 from luxrelay.client._state_file import StateFile
 from luxrelay.client.backlog import Backlog, QueuedMessage, too_large
 from luxrelay.client.calls import Answer, Call
 from luxrelay.client.connection import Connection
+from luxrelay.client.http import AsyncRelayClient
 from luxrelay.client.lane import LaneSigner
 from luxrelay.client.running import (
     LOG,
@@ -46,13 +51,11 @@ from luxrelay.client.running import (
     not_carried,
     patiently,
 )
-from luxrelay.client.stream import may_retry
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import (
     ClientArgumentError,
     ClientFileError,
     ClientRefusedError,
-    ClientRemoteError,
     ClientUnreachableError,
     KeyFileError,
     LuxRelayError,
@@ -68,6 +71,8 @@ _DRAFTS_AT_ONCE: Final = 16
 """Signatures between two turns of the event loop, which has the request to write."""
 _INTAKE_SIZE_MIN: Final = 4096
 """Payloads up to this size, or twice that of the last one, need no call to the event loop."""
+_OTHER_HEADS_S: Final = 2.0
+"""Seconds that opening waits for the heads of the other relays."""
 _SIGNED_MAX: Final = 8192
 _signed: Final[OrderedDict[bytes, object]] = OrderedDict()
 """The newest messages that publishers of this process have signed."""
@@ -122,7 +127,7 @@ class PublisherStats:
     stored: int = 0
     refused: int = 0
     unknown: int = 0
-    """The response was lost, and the relay can no longer say whether it was stored."""
+    """The response was lost, and no relay can say any more whether it was stored."""
     unanswered: int = 0
     """Sent and perhaps stored."""
     queued: int = 0
@@ -222,7 +227,13 @@ class AsyncPublisher(TopicUser):
             self._config = replace(self._config, remember=isinstance(key, Path | str))
         self._mark: LaneMark | None = None
         self._key = sender_key(key)
-        self._backlog = Backlog(LaneSigner(self._key, self._parent), _reserve)
+        self._key_is_new = key is None
+        self._relays = relays_of(self._client)
+        self._attempts = Round(self._relays)
+        self._reviewed: AsyncRelayClient | None = None
+        """The relay whose limits, policy and head are known."""
+        signer = LaneSigner(self._key, self._parent)
+        self._backlog = Backlog(signer, _reserve, len(self._relays.clients))
         self.lane: NamespaceId = self._backlog.signer.namespace_id
         """Where the messages are, 20 bytes."""
         self._file = StateFile(state, "publisher state", self.lane)
@@ -396,7 +407,9 @@ class AsyncPublisher(TopicUser):
         network = self._client.checks.bound_network
         self._backlog.signer = LaneSigner(self._key, self._parent, bound_network=network)
         self._stack.enter_context(self._file.held(self._backlog.restore))
-        await self._first(lambda: self._review(()))
+        await self._first(self._review_any)
+        if self._relays.several and not self._key_is_new:
+            await self._follow_other_heads()
         if self._config.remember:
             self._mark = LaneMark(self.lane, self._network)
             self._last_seq = self._mark.resume(self._last_seq)
@@ -408,6 +421,35 @@ class AsyncPublisher(TopicUser):
             await self._raise_untold()
         except PublishError as error:  # no reason to keep this run from publishing
             LOG.warning("%s", error)
+
+    async def _review_any(self) -> None:
+        """Review the lane at the first relay that answers."""
+        while True:
+            try:
+                return await self._use_current()
+            except FAULTS as fault:
+                if (error := self._attempts.failed(self._client, fault)) is not None:
+                    raise error from None
+
+    async def _use_current(self) -> None:
+        self._client = self._relays.current
+        if self._client is not self._reviewed:
+            await self._review(())
+            self._reviewed = self._client
+
+    async def _follow_other_heads(self) -> None:
+        """Go on after the highest head: this relay may lack the end of an earlier run."""
+
+        async def follow(other: AsyncRelayClient) -> None:
+            with suppress(*FAULTS):
+                head = await other.head(self.lane)
+                self._backlog.follow(head)
+                self._last_seq = max(self._last_seq, head.latest_seq)
+
+        with anyio.move_on_after(_OTHER_HEADS_S):
+            async with anyio.create_task_group() as tasks:
+                for other in self._relays.others(self._client):
+                    tasks.start_soon(follow, other)
 
     async def _close(self, error: BaseException | None) -> None:
         hint = "queued messages are dropped; unanswered ones may have been stored"
@@ -458,17 +500,29 @@ class AsyncPublisher(TopicUser):
     async def _attempt(self) -> float | None:
         """Send one batch; return the seconds that the relay asks for, 0 for our pause, or None."""
         try:
+            await self._use_current()
             return await self._round()
-        except (ClientUnreachableError, ClientRefusedError, ClientRemoteError) as error:
-            told_s = 0.0
-            if isinstance(error, ClientRefusedError):
-                if not may_retry(error, known=True):
-                    raise
-                told_s = error.retry_after or 0.0
-            if not self._trouble and not told_s:
-                LOG.warning("%s; %s; trying again", error.what, error.where)
-            self._trouble = error.what
-            return told_s
+        except FAULTS as fault:
+            return self._failed(fault)
+
+    def _failed(self, fault: Fault) -> float | None:
+        """Return what `_attempt` returns after a failure; raise if no relay will ever serve."""
+        error, told_s = self._attempts.failed(self._client, fault), 0.0
+        if error is None:
+            self._counts["retries"] += 1
+            return None
+        if isinstance(error, ClientRefusedError):
+            if not may_retry(error, known=True):
+                raise error
+            told_s = error.retry_after or 0.0
+        if not self._trouble and not told_s:
+            LOG.warning("%s; %s; trying again", error.what, error.where)
+        self._trouble = error.what
+        return told_s
+
+    def _move_on(self, reason: str) -> float | None:
+        """Leave a relay that answers but does not store; pause once all have been tried."""
+        return self._failed(ClientUnreachableError(reason, where=self._client.endpoint.place))
 
     async def _round(self) -> float | None:
         backlog, config = self._backlog, self._config
@@ -481,7 +535,7 @@ class AsyncPublisher(TopicUser):
         if not receipts:
             self._window = len(batch) // 2
             return None
-        unclear = backlog.answered(batch, receipts)
+        unclear = backlog.answered(batch, receipts, self._relay_index)
         refused = [each.receipt for each in batch if each.receipt and not each.receipt.stored]
         taken = len(batch) - len(refused)
         self._pace.spent(taken)
@@ -493,6 +547,8 @@ class AsyncPublisher(TopicUser):
             await self._review(unclear)
         if all(each.outcome for each in batch):
             return None
+        if self._relays.several and (answer := backlog.needs_another_relay(batch)) is not None:
+            return self._move_on(answer.reason if not answer.stored else self._trouble)
         return refused[0].retry_after_ms / 1000
 
     async def _exchange(self, batch: Sequence[QueuedMessage]) -> list[Receipt]:
@@ -521,6 +577,8 @@ class AsyncPublisher(TopicUser):
             ) and client.posts_repeated == repeated
             for message in batch:
                 message.in_doubt |= not certain
+                if not certain:
+                    message.holders.add(self._relay_index)
         return receipts
 
     async def _record(self) -> None:
@@ -551,15 +609,20 @@ class AsyncPublisher(TopicUser):
         self._body_bytes_max = limits.get("bodyBytesMax", math.inf)
         self._backlog.signer.policy_hash = policy_hash
         self._last_seq = max(self._last_seq, head.latest_seq)
-        self._backlog.review(refused, head, holes, self._config.clock_ms())
+        self._backlog.review(refused, head, holes, self._config.clock_ms(), self._relay_index)
         self._settle()
+
+    @property
+    def _relay_index(self) -> int:
+        return self._relays.clients.index(self._client)
 
     def _settle(self) -> None:
         ended = self._backlog.drain()
-        stored = [message.seq for message in ended if message.outcome == "stored"]
-        if stored and self._mark is not None:
-            self._mark.note(max(stored))
+        spent = [message.seq for message in ended if message.outcome != "refused"]
+        if spent and self._mark is not None:
+            self._mark.note(max(spent))
         if ended:
+            self._attempts.worked(self._client)
             self._progress_at, self._gave_up = anyio.current_time(), False
         for message in ended:
             self._counts[message.outcome] += 1

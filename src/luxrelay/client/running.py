@@ -29,15 +29,17 @@ import anyio.to_thread
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.client._loop_thread import LoopEndedError, LoopThread
 from luxrelay.client._process_exit import ExitHooks
+from luxrelay.client._relay_choice import may_retry
 from luxrelay.client._tasks import spawn
 from luxrelay.client.calls import Answer, Call
 from luxrelay.client.connection import Connection, connect, explain_token
 from luxrelay.client.http import AsyncRelayClient
-from luxrelay.client.stream import Retry, may_retry
+from luxrelay.client.stream import Retry
 from luxrelay.client.values import Checks
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,
+    ClientRemoteError,
     ClientUnreachableError,
     LuxRelayError,
 )
@@ -298,7 +300,14 @@ class TopicUser(ABC):
     async def _limits(self) -> dict[str, int]:
         """Return the numbers of ``/v1/limits``, and check signatures as the network makes them."""
         said = await self._client.described("/v1/limits")
-        self._network = str(said.get("network", ""))
+        network = str(said.get("network", ""))
+        if self._relay.fallbacks and self._network and network != self._network:
+            raise ClientRemoteError(
+                f"the relay is in the network {network[:64]!r}, not in {self._network[:64]!r}",
+                where=self._client.endpoint.place,
+                hint="list only relays of one network",
+            )
+        self._network = network
         bound = self._network if said.get("signing") == "bound" else ""
         self._client.checks = Checks(bound_network=bound)
         return {name: value for name, value in said.items() if isinstance(value, int) and value > 0}

@@ -3,7 +3,8 @@
 `subscribe` and `subscribe_async` yield messages, gaps and the moment when replay has become live.
 When the connection is lost they open another, after a pause that doubles, and go on behind the last
 position: nothing is lost or repeated. What came into a told gap meanwhile is read from the relay's
-pages and told as late (P48). They end when the caller stops iterating.
+pages and told as late (P48). They end when the caller stops iterating. A position is valid at every
+relay, so with a client of several they continue at the next when one fails or falls behind.
 
 Source: docs/reference/http.md; user-01.
 """
@@ -16,15 +17,19 @@ import random
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from types import TracebackType
-from typing import Final, Self, TypeGuard
+from typing import Final, Generic, Self, TypeGuard
 
 import anyio
 
 from luxrelay._model.events import Dropped, Live
 from luxrelay.bus.verdict import Receipt
+from luxrelay.client._failover import relays_of
+from luxrelay.client._lag_check import lag_check, lag_check_async
+from luxrelay.client._relay_choice import FAULTS, Client, Fault, NotCarriedError, RelayChoice, Round
+from luxrelay.client._relay_choice import may_retry as may_retry  # noqa: PLC0414  its public path
 from luxrelay.client.calls import Query
 from luxrelay.client.exchange import Exchanges
 from luxrelay.client.http import AsyncRelayClient, RelayClient
@@ -54,7 +59,7 @@ class Retry:
     most_s: float = 10.0
     """Longest pause, seconds."""
     attempts_max: int = 0
-    """Consecutive failures after which it gives up; 0 for never."""
+    """Consecutive failures, of every relay, after which it gives up; 0 for never."""
     first_contact_s: float = 0.0
     """Seconds allowed for the first successful subscription; 0 for no limit.
 
@@ -73,23 +78,6 @@ NO_RETRY: Final = Retry(attempts_max=1)
 
 Lost = Callable[[ClientUnreachableError | ClientRefusedError], None]
 """Is told why a subscription is tried again."""
-
-
-def may_retry(error: Exception, *, known: bool = False) -> bool:
-    """Return True when another try makes sense: away, busy or too fast, not forbidden.
-
-    Args:
-        error: Why the last try failed.
-        known: The relay has answered at this address before. Then any page of a proxy is taken
-            for an outage: some answer 404, 403 or a redirect while they have no backend.
-
-    """
-    if not isinstance(error, ClientRefusedError):
-        return isinstance(error, ClientUnreachableError)
-    if error.status in {408, 429} or (error.status >= 500 and error.status not in {501, 505}):
-        return True
-    from_relay = isinstance(error.problem.get("code"), str)
-    return known and not from_relay and error.status not in {401, 407, 413}
 
 
 def _taken(event: Incoming, place: Place) -> TypeGuard[Event]:
@@ -144,8 +132,7 @@ def _late(place: Place, wanted: Subscribe, message: Message) -> Message | None:
 class _FirstContact:
     """Whether a relay has taken the subscription once, and how long it has had for that."""
 
-    def __init__(self, retry: Retry, lost: Lost | None) -> None:
-        self.lost: Lost = lost or (lambda _: None)
+    def __init__(self, retry: Retry) -> None:
         self.made = False
         self.refused: set[str] = set()
         """The optional members that an older relay has refused since the last other failure."""
@@ -157,7 +144,7 @@ class _FirstContact:
             wanted = replace(wanted, displaced=False)
         session.subscribe(wanted, place.named(wanted.namespaces), timestamps)
 
-    def downgraded(self, error: ClientUnreachableError | ClientRefusedError) -> bool:
+    def downgraded(self, error: Fault) -> bool:
         """Return True when an older relay has refused an optional member: retry without it."""
         for member in _OPTIONAL - self.refused:
             if f"subscribe.{member}" in error.where:
@@ -171,6 +158,44 @@ class _FirstContact:
 
     def may_retry(self, error: Exception) -> bool:
         return may_retry(error, known=self.made) and not self.too_late()
+
+
+class _Reconnection(Generic[Client]):
+    """Decides, for both forms of a subscription, where and when it is tried again."""
+
+    def __init__(self, relays: RelayChoice[Client], retry: Retry, lost: Lost | None) -> None:
+        self.relays: RelayChoice[Client] = relays
+        self.contact = _FirstContact(retry)
+        self.attempts = 0
+        """Connections that failed since the last event."""
+        self._retry, self._lost = retry, lost
+        self._round: Round[Client] = Round(relays)
+        self._failures = 0
+
+    def received(self, relay: Client, event: Incoming, wanted: Subscribe) -> None:
+        """Note an event; raise if the relay carries nothing of what another one may."""
+        self._failures = self.attempts = 0
+        self.contact.made = True
+        # Not before Live: a forged message in every relay's store has to end the subscription.
+        if isinstance(event, Live):
+            if self.relays.several and event.not_carried >= set(wanted.namespaces):
+                raise NotCarriedError(f"the relay does not carry {wanted.namespaces[0].hex()}")
+            self._round.worked(relay)
+
+    def failed(self, relay: Client, fault: Fault) -> float:
+        """Return the pause before the next attempt, seconds, or raise."""
+        if self.contact.downgraded(fault):
+            return 0.0
+        self.attempts += 1
+        error = self._round.failed(relay, fault)
+        if error is None:
+            return self._retry.pause_s(1)
+        self._failures += 1
+        if not self.contact.may_retry(error) or self._failures == self._retry.attempts_max:
+            raise error
+        if self._lost is not None and not isinstance(error, ClientRemoteError):
+            self._lost(error)
+        return self._retry.pause_s(self._failures)
 
 
 def subscribe(
@@ -197,31 +222,24 @@ def subscribe(
         ClientRemoteError: the relay sent something unusable.
     """
     place = place or Place()
-    retry = retry or Retry()
-    failures = attempts = 0
-    contact = _FirstContact(retry, lost)
+    again = _Reconnection(relays_of(client), retry or Retry(), lost)
     while True:
+        relay = again.relays.current
         try:
-            with _Open(client) as stream:
-                contact.subscribe(stream.session, wanted, place)
+            with _Open(relay) as stream, lag_check(again.relays, relay, wanted, place, stream.line):
+                again.contact.subscribe(stream.session, wanted, place)
                 stream.waits_for(_SUBSCRIPTION)
-                if attempts and not contact.refused:
-                    yield Reconnected(attempts)
+                if again.attempts and not again.contact.refused:
+                    yield Reconnected(again.attempts)
                 away = bool(place.gaps.ranges)
                 for event in stream.events():
-                    failures = attempts = 0
-                    contact.made = True
+                    again.received(relay, event, wanted)
                     if _taken(event, place):
                         yield event  # no call in between, at which Ctrl-C could skip it
-                        yield from _fill(client, wanted, place, event, away=away)
-        except (ClientUnreachableError, ClientRefusedError) as error:
-            if contact.downgraded(error):
-                continue
-            failures, attempts = failures + 1, attempts + 1
-            if not contact.may_retry(error) or failures == retry.attempts_max:
-                raise
-            contact.lost(error)
-        time.sleep(retry.pause_s(failures))
+                        yield from _fill(relay, wanted, place, event, away=away)
+        except FAULTS as fault:
+            pause_s = again.failed(relay, fault)
+        time.sleep(pause_s)
 
 
 async def subscribe_async(
@@ -237,50 +255,41 @@ async def subscribe_async(
     Close it if you stop early: ``async with aclosing(subscribe_async(…)) as events``.
     """
     place = place or Place()
-    retry = retry or Retry()
-    failures = attempts = 0
-    contact = _FirstContact(retry, lost)
+    again = _Reconnection(relays_of(client), retry or Retry(), lost)
     while True:
+        relay = again.relays.current
         try:
-            stream = await _open_async(client)
-            try:
-                contact.subscribe(stream.session, wanted, place)
-                stream.line.patience.begin(_SUBSCRIPTION)
-                if attempts and not contact.refused:
-                    yield Reconnected(attempts)
-                away = bool(place.gaps.ranges)
-                while True:
-                    for event in await stream.next_events():
-                        failures = attempts = 0
-                        contact.made = True
-                        if _taken(event, place):
+            stream = await _open_async(relay)
+            async with aclosing(stream.line):
+                with lag_check_async(again.relays, relay, wanted, place, stream.line):
+                    again.contact.subscribe(stream.session, wanted, place)
+                    stream.line.patience.begin(_SUBSCRIPTION)
+                    if again.attempts and not again.contact.refused:
+                        yield Reconnected(again.attempts)
+                    away = bool(place.gaps.ranges)
+                    while True:
+                        for event in await stream.next_events():
+                            again.received(relay, event, wanted)
+                            if not _taken(event, place):
+                                continue
                             yield event
-                            async for late in _fill_async(client, wanted, place, event, away=away):
+                            async for late in _fill_async(relay, wanted, place, event, away=away):
                                 yield late
-            finally:
-                await stream.line.aclose()
-        except (ClientUnreachableError, ClientRefusedError) as error:
-            if contact.downgraded(error):
-                continue
-            failures, attempts = failures + 1, attempts + 1
-            if not contact.may_retry(error) or failures == retry.attempts_max:
-                raise
-            contact.lost(error)
-        await anyio.sleep(retry.pause_s(failures))
+        except FAULTS as fault:
+            pause_s = again.failed(relay, fault)
+        await anyio.sleep(pause_s)
 
 
 class _Open:
     """A blocking stream."""
 
     def __init__(self, client: RelayClient) -> None:
-        self._line: Line = client.connect()
+        self.line: Line = client.connect()
         try:
             steps = Exchanges(client.endpoint).upgrade(STREAM_PATH, os.urandom(KEY_BYTES))
-            self.session = StreamSession(
-                self._line.run(steps), client.checks, client.endpoint.place
-            )
+            self.session = StreamSession(self.line.run(steps), client.checks, client.endpoint.place)
         except BaseException:
-            self._line.close()
+            self.line.close()
             raise
 
     def __enter__(self) -> Self:
@@ -294,8 +303,8 @@ class _Open:
     ) -> None:
         with suppress(ClientUnreachableError):
             self.session.close()
-            self._line.send(self.session.data())
-        self._line.close()
+            self.line.send(self.session.data())
+        self.line.close()
 
     def events(self) -> Iterator[Incoming]:
         """Yield for ever; raises when the stream is over."""
@@ -303,19 +312,19 @@ class _Open:
         while True:
             self.flush()
             before = self.session.progress
-            found = self.session.receive(self._line.receive())
+            found = self.session.receive(self.line.receive())
             if self.session.progress != before:
-                self._line.patience.begin(_FRAME, SILENCE_S)
+                self.line.patience.begin(_FRAME, SILENCE_S)
             yield from found
 
     def waits_for(self, what: str) -> None:
         """Have an answer of its own time."""
-        self._line.patience.begin(what)
+        self.line.patience.begin(what)
 
     def flush(self) -> None:
         """Send what waits."""
         if data := self.session.data():
-            self._line.send(data)
+            self.line.send(data)
 
 
 class _OpenAsync:

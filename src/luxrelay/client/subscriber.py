@@ -9,7 +9,8 @@ process loses nothing and repeats its last message. The blocking form takes most
 `Handover`, in the caller's thread.
 *Gaps* are saved with the positions. A stream fills only those that it has told itself, so a second
 task asks for all of them now and then, until they are filled or have expired. A header whose
-payload the relay cannot give yet is such a gap.
+payload the relay cannot give yet is such a gap. With several relays each is asked, and a gap has
+expired only if it has at all that answer.
 *Checkpoints* are saved too; by them `ResumeCheck` finds lanes that were begun again.
 
 Source: docs/how-to/errors-and-retries.md; P48, P74; user-01.
@@ -33,11 +34,14 @@ from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Waiting
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.client import calls
+from luxrelay.client._failover import relays_of
 from luxrelay.client._handover import Handover
 from luxrelay.client._position import Position, message_record
 from luxrelay.client._position_log import PositionLog
+from luxrelay.client._relay_choice import FAULTS, NotCarriedError, may_retry
 from luxrelay.client.calls import Query
 from luxrelay.client.connection import Connection
+from luxrelay.client.http import AsyncRelayClient
 from luxrelay.client.resume import ResumeCheck
 from luxrelay.client.running import (
     LOG,
@@ -51,9 +55,14 @@ from luxrelay.client.running import (
     patiently,
 )
 from luxrelay.client.session import LANES_MAX, LATEST, Began, Place, Subscribe
-from luxrelay.client.stream import may_retry, subscribe_async
+from luxrelay.client.stream import subscribe_async
 from luxrelay.client.values import Event, Message, Reconnected
-from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
+from luxrelay.errors import (
+    ClientArgumentError,
+    ClientRefusedError,
+    ClientRemoteError,
+    ClientUnreachableError,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,14 +103,18 @@ class SubscriberConfig:
             raise ClientArgumentError("limits must be above zero", where="SubscriberConfig")
 
 
-def log_event(event: Event) -> None:
+def log_event(event: Event, topic: str = "") -> None:
     """Warn of whatever means that messages do not come; the default of ``on_event``."""
+
+    def warn(words: str, *values: object) -> None:
+        LOG.warning(f"{words}%s", *values, topic and f" ({topic})")
+
     match event:
         case Gap(lane, first, last, reason):
-            LOG.warning("gap in lane %s: %d to %d, %s", lane.hex()[:12], first, last, reason)
+            warn("gap in lane %s: %d to %d, %s", lane.hex()[:12], first, last, reason)
         case Waiting(lane, first, last):
             words = "the relay lacks %d to %d of lane %s, which its peers report"
-            LOG.warning(words, first, last, lane.hex()[:12])
+            warn(words, first, last, lane.hex()[:12])
         case Beyond(lane, held, position, anew, file):
             words = (
                 "lane %s was restarted after %d, the position%s was %d: its new messages are "
@@ -113,14 +126,12 @@ def log_event(event: Event) -> None:
                     "saved position"
                 )
             )
-            LOG.warning(words, lane.hex()[:12], held, file and f" in {file}", position)
+            warn(words, lane.hex()[:12], held, file and f" in {file}", position)
         case Displaced(lane, seq, _, digest):
             words = "message %d of lane %s was displaced by another; see GET /v1/displaced/%s"
-            LOG.warning(words, seq, lane.hex()[:12], digest.hex())
+            warn(words, seq, lane.hex()[:12], digest.hex())
         case Dropped(lanes, late, blobs):
-            LOG.warning(
-                "the relay left out %d lanes, %d late messages, %d payloads", lanes, late, blobs
-            )
+            warn("the relay left out %d lanes, %d late messages, %d payloads", lanes, late, blobs)
 
 
 def _topic_message(message: Message) -> TopicMessage:
@@ -192,7 +203,8 @@ class AsyncSubscriber(TopicUser):
             namespaces=[self._parent], after=after, blobs="later", displaced=True
         )
         self._config = config or SubscriberConfig()
-        self._on_event = on_event
+        self._relays = relays_of(self._client)
+        self._on_event = partial(log_event, topic=topic) if on_event is log_event else on_event
         self._position = Position()
         self._gaps = self._position.gaps
         self._log = PositionLog(position, self._parent, self._snapshot, self._config.save_every)
@@ -392,8 +404,11 @@ class AsyncSubscriber(TopicUser):
         if heads is not None:
             self._queue += check.compare(heads)  # not `_put`: nobody makes room before the opening
         del heads
-        while True:
-            await self._follow(place, check)
+        try:
+            while True:
+                await self._follow(place, check)
+        except NotCarriedError:
+            raise await not_carried(self._client, self.topic) from None
 
     async def _follow(self, place: Place, check: ResumeCheck) -> None:
         """Queue the events of a stream until the place is set back."""
@@ -405,7 +420,9 @@ class AsyncSubscriber(TopicUser):
             async for event in events:
                 if isinstance(event, Live) and event.not_carried:
                     raise await not_carried(self._client, self.topic)
-                for each in check.take(event) if isinstance(event, Message) else [event]:
+                for each in (
+                    check.take(event) if isinstance(event, Message) else self._open_to_refill(event)
+                ):
                     if self._subscribed:
                         await self._put(each)
                 if isinstance(event, Reconnected) and (heads := await self._heads()) is not None:
@@ -415,15 +432,27 @@ class AsyncSubscriber(TopicUser):
                 if check.rewound:
                     return
 
+    def _open_to_refill(self, event: Event) -> list[Event]:
+        """Keep a gap open that has expired at one of several relays: another may keep more."""
+        # A lane of which nothing was read begins where it begins.
+        expired = isinstance(event, Gap) and event.reason == "expired" and event.first > 1
+        if expired and self._relays.several:
+            return [replace(cast("Gap", event), reason="unanswered")]
+        return [event]
+
     async def _heads(self) -> dict[NamespaceId, Head] | None:
         """Return the heads of the topic's lanes, waiting out an outage; None if it is refused."""
         found: dict[NamespaceId, Head] = {}
         cursor, failures = "", 0
         while len(found) <= LANES_MAX:  # a lane that is left out is read again, and not repeated
+            relay = self._relays.current
             try:
                 call = partial(self._client.call, calls.heads(self._parent, cursor))
                 page, cursor = await patiently(call)
             except (ClientUnreachableError, ClientRefusedError) as error:
+                if cursor and relay is not self._relays.current:  # which refuses that cursor
+                    found, cursor = {}, ""
+                    continue
                 if not may_retry(error, known=self._subscribed):
                     LOG.warning("positions are not compared with the relay: %s", error.what)
                     return None
@@ -454,26 +483,48 @@ class AsyncSubscriber(TopicUser):
 
     async def _refill(self) -> None:
         while True:
-            for lane, gaps in list(self._gaps.ranges.items()):
-                with suppress(ClientUnreachableError, ClientRefusedError):  # the stream tells it
-                    await self._refill_lane(lane, list(gaps))
+            current = self._relays.current
+            relays = [current, *self._relays.others(current)]
+            for lane in list(self._gaps.ranges):
+                await self._refill_lane(lane, relays)
             await anyio.sleep(self._config.refill_s)
 
-    async def _refill_lane(self, lane: NamespaceId, gaps: list[tuple[int, int]]) -> None:
-        head = await patiently(partial(self._client.head, lane))
-        holes = await patiently(partial(self._client.gaps, lane))
+    async def _refill_lane(self, lane: NamespaceId, relays: list[AsyncRelayClient]) -> None:
+        """Ask each relay for the gaps of a lane; one that fails is taken out of ``relays``."""
+        gaps, floors = list(self._gaps.ranges.get(lane, ())), list[list[int]]()
+        for relay in relays.copy() if gaps else ():
+            try:
+                floors.append(await self._refill_from(relay, lane, gaps))
+            except FAULTS as fault:  # the stream reports an outage
+                if self._relays.several:
+                    relays.remove(relay)
+                elif isinstance(fault, ClientRemoteError):
+                    raise
+        for (first, last), *each_floor in zip(gaps, *floors, strict=True):
+            if first <= (floor := min(each_floor, default=0)):
+                await self._put(Gap(lane, first, min(last, floor), "expired"))
+
+    async def _refill_from(
+        self, relay: AsyncRelayClient, lane: NamespaceId, gaps: list[tuple[int, int]]
+    ) -> list[int]:
+        """Queue what a relay has of the gaps; return up to where each has expired there."""
+        head = await patiently(partial(relay.head, lane))
+        holes = await patiently(partial(relay.gaps, lane))
+        floors = []
         for first, last in gaps:
             gone = first <= head.floor_seq
-            if gone or not any(a <= first and last <= b for a, b in holes):
-                query = Query(namespace_id=lane, after_seq=first - 1, to_seq=last)
-                if await self._fetch(query) and gone:
-                    await self._put(Gap(lane, first, min(last, head.floor_seq), "expired"))
+            lacking = any(a <= first and last <= b for a, b in holes)
+            still_open = any(a <= last and first <= b for a, b in self._gaps.ranges.get(lane, ()))
+            query = Query(namespace_id=lane, after_seq=first - 1, to_seq=last)
+            answered = still_open and (gone or not lacking) and await self._fetch(relay, query)
+            floors.append(head.floor_seq if answered else 0)
+        return floors
 
-    async def _fetch(self, query: Query) -> bool:
-        """Queue what the relay gives of a gap; False when its archive did not answer."""
+    async def _fetch(self, relay: AsyncRelayClient, query: Query) -> bool:
+        """Queue what a relay gives of a gap; False when its archive did not answer."""
         answered = True
         while True:
-            page = await patiently(partial(self._client.page, query))
+            page = await patiently(partial(relay.page, query))
             answered &= not page.unanswered
             for message in page.messages:
                 await self._put(replace(message, completes=True))

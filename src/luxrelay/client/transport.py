@@ -19,7 +19,7 @@ import anyio.lowlevel
 
 from luxrelay.client._dial import dial, dial_async
 from luxrelay.client.exchange import Endpoint, Exchanges, Steps
-from luxrelay.client.waiting import Patience, addresses_of
+from luxrelay.client.waiting import Patience, StallLimit, addresses_of
 from luxrelay.errors import ClientUnreachableError
 
 if TYPE_CHECKING:
@@ -48,6 +48,7 @@ class Line:
         tls: ssl.SSLContext | None,
         *,
         for_calls: bool = False,
+        stall: StallLimit | None = None,
     ) -> Line:
         """Return an open connection.
 
@@ -56,6 +57,7 @@ class Line:
             timeout_s: Seconds that each step has.
             tls: Context for https.
             for_calls: It will carry no stream, so without TLS a forward proxy needs no tunnel.
+            stall: Limits each wait, for a client that has other relays.
 
         Raises:
             ClientUnreachableError: there is nobody, or TLS does not come about.
@@ -63,7 +65,7 @@ class Line:
 
         """
         where = endpoint.route
-        patience = Patience(timeout_s, where)
+        patience = Patience(timeout_s, where, stall=stall)
         stream: socket.socket | None = None
         try:
             stream = _dialled(endpoint, patience)
@@ -135,11 +137,15 @@ class Line:
         self.patience.moved(len(data))
         return data
 
-    def close(self) -> None:
-        """The connection is closed; whoever waits for it in another thread is woken."""
+    def interrupt(self) -> None:
+        """End the connection from another thread; its user sees the end and closes it."""
         if self._pid == os.getpid():  # a shutdown would end the parent's connection too
             with suppress(OSError):
                 self._stream.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """The connection is closed; whoever waits for it in another thread is woken."""
+        self.interrupt()
         with suppress(OSError):
             self._stream.close()
 
@@ -203,10 +209,11 @@ class AsyncLine:
         tls: ssl.SSLContext | None,
         *,
         for_calls: bool = False,
+        stall: StallLimit | None = None,
     ) -> AsyncLine:
         """Return an open connection; arguments and errors are those of `Line.open`."""
         where = endpoint.route
-        patience = Patience(timeout_s, where)
+        patience = Patience(timeout_s, where, stall=stall)
         from anyio.streams.tls import TLSStream  # noqa: PLC0415  blocking clients do without
 
         stream: ByteStream | None = None

@@ -14,6 +14,7 @@ Source: architecture, rule 4.
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 import time
@@ -29,12 +30,41 @@ PAID_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of one step that pay."""
 LOOKUPS_MAX: Final = 16
 """Lookups of names that may hang at once; while there are that many, no further one is begun."""
+_SLOW_MEMORY_S: Final = 60.0
 _HINT: Final = (
     "check that this is the gateway's address (gateway.listen), with https:// if it uses TLS; to "
     "wait longer, raise the client's timeout_s or a command's --timeout-s"
 )
 
 _lookups = threading.BoundedSemaphore(LOOKUPS_MAX)
+
+
+class StallLimit:
+    """How long a client of several relays waits for one byte before it tries the next relay.
+
+    The limit doubles at each stall, so that a slow link, or relays that are all slow, still get
+    through. It is reset after a minute without a slow wait.
+    """
+
+    def __init__(self, first_s: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._first_s = self._seconds = first_s
+        self._clock = clock
+        self._slow_at = -math.inf
+
+    def seconds(self) -> float:
+        """Return the limit for a wait that begins now."""
+        if self._clock() - self._slow_at > _SLOW_MEMORY_S:
+            self._seconds = self._first_s
+        return self._seconds
+
+    def waited(self, seconds: float) -> None:
+        """Note a wait that ended in time."""
+        if seconds > self._first_s:
+            self._slow_at = self._clock()
+
+    def exceeded(self, limit_s: float) -> None:
+        """Note a wait that reached the limit."""
+        self._seconds, self._slow_at = 2 * limit_s, self._clock()
 
 
 class Patience:
@@ -44,11 +74,20 @@ class Patience:
         timeout_s: Seconds of waiting that each step has.
         where: The relay, for errors.
         clock: Monotonic seconds.
+        stall: Also limits each single wait, except those for the frames of a stream.
     """
 
     def __init__(
-        self, timeout_s: float, where: str, clock: Callable[[], float] = time.monotonic
+        self,
+        timeout_s: float,
+        where: str,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        stall: StallLimit | None = None,
     ) -> None:
+        self._stall = self._step_stall = stall
+        self._stall_s = 0.0
+        """The stall limit, if it is what ends the current wait."""
         self._timeout_s = self._step_s = min(timeout_s or 86_400.0, 86_400.0)
         self._where = where
         self._clock = clock
@@ -60,6 +99,7 @@ class Patience:
     def begin(self, what: str, least_s: float = 0.0) -> None:
         """Begin a step; ``least_s`` seconds it has at least."""
         self._what = what
+        self._step_stall = None if least_s else self._stall
         self._step_s = max(self._timeout_s, least_s)
         self._waited_s, self._moved = 0.0, 0
 
@@ -70,21 +110,30 @@ class Patience:
             ClientUnreachableError: the step has had its time.
 
         """
-        left = self._allowed_s() - self._waited_s
+        left, self._stall_s = self._allowed_s() - self._waited_s, 0.0
         if left <= 0:
             raise self.late()
         self._since = self._clock()
-        return left + to_send / BYTES_PER_S
+        left += to_send / BYTES_PER_S
+        if self._step_stall is not None and (stall_s := self._step_stall.seconds()) < left:
+            self._stall_s = left = stall_s
+        return left
 
     def moved(self, count: int) -> None:
         """Note the end of a wait, and how many bytes came or went."""
-        self._waited_s += self._clock() - self._since
+        waited_s = self._clock() - self._since
+        self._waited_s += waited_s
+        if self._step_stall is not None:
+            self._step_stall.waited(waited_s)
         self._moved = min(self._moved + count, PAID_BYTES_MAX)
 
     def late(self) -> ClientUnreachableError:
         """Return the error of a step that has had its time."""
+        waited_s = self._stall_s or self._allowed_s()
+        if self._stall is not None and self._stall_s:
+            self._stall.exceeded(self._stall_s)
         return ClientUnreachableError(
-            f"no answer in time: waited {round(self._allowed_s(), 1):g} s for {self._what}",
+            f"no answer in time: waited {round(waited_s, 1):g} s for {self._what}",
             where=self._where,
             hint=_HINT,
         )

@@ -11,7 +11,14 @@ from wsproto.events import Ping, TextMessage
 from luxrelay.bus import NamespaceId
 from luxrelay.client import Checks, RelayClient, Retry, Subscribe, subscribe
 from luxrelay.client.session import Began, StreamSession
-from luxrelay.client.waiting import BYTES_PER_S, LOOKUPS_MAX, PAID_BYTES_MAX, Patience, addresses_of
+from luxrelay.client.waiting import (
+    BYTES_PER_S,
+    LOOKUPS_MAX,
+    PAID_BYTES_MAX,
+    Patience,
+    StallLimit,
+    addresses_of,
+)
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 
@@ -132,3 +139,18 @@ def test_a_subscription_that_never_comes_about_is_given_up() -> None:
     wanted = Subscribe(namespaces=[NamespaceId(bytes(20))])
     with RelayClient(address) as client, pytest.raises(ClientUnreachableError):
         list(subscribe(client, wanted, retry=retry, lost=lost))
+
+
+def test_the_stall_limit_doubles_and_comes_back() -> None:
+    """Sent bytes do not extend it, and it does not apply to the frames of a stream."""
+    now = [0.0]
+    patience = Patience(30, "relay", lambda: now[0], stall=StallLimit(5, lambda: now[0]))
+    limits = []
+    for _ in range(3):
+        patience.begin("the answer")
+        limits.append(patience.waits(1024 * 1024))
+        assert f"waited {limits[-1]:g} s" in patience.late().what
+    now[0] += 61
+    assert (limits, patience.waits()) == ([5, 10, 20], 5)
+    patience.begin("a frame", 30)
+    assert patience.waits() == 30

@@ -25,6 +25,7 @@ from luxrelay.bus import MsgHeader, VerdictKind, sha3_commitment
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.channel.runtime.messaging import ChannelReceipt
 from luxrelay.client import AsyncRelayClient, LaneSigner, Outgoing, Receipt
+from luxrelay.client._failover import relays_of
 from luxrelay.client._lane_mark import LaneMark
 from luxrelay.errors import (
     ClientRefusedError,
@@ -129,6 +130,8 @@ class SendingLane:
             if self._unsettled:
                 # What the node made of them is not known: the same bytes once more are harmless,
                 # other ones in their slots would be not.
+                if relays_of(self._client).several:  # a refusal may come from another than had them
+                    self._spend(self._unsettled[-1])
                 self._note(self._unsettled, await self._client.publish(self._unsettled))
                 self._unsettled = []
             await self._count()
@@ -168,9 +171,13 @@ class SendingLane:
         """Remember the last of the messages that is stored."""
         stored = [each for each, receipt in zip(messages, receipts, strict=True) if receipt.stored]
         if stored:
-            self._acknowledged = max(self._acknowledged, MsgHeader.decode(stored[-1].header).seq)
-            if self._mark is not None:
-                self._mark.note(self._acknowledged)
+            self._spend(stored[-1])
+
+    def _spend(self, message: Outgoing) -> None:
+        """Never sign the sequence of a message again, or a lower one."""
+        self._acknowledged = max(self._acknowledged, MsgHeader.decode(message.header).seq)
+        if self._mark is not None:
+            self._mark.note(self._acknowledged)
 
     async def _count(self) -> None:
         """Count what the node has counted of the quotas; an older one does not tell."""

@@ -1,0 +1,132 @@
+"""Which of several relays a client uses, and when it gives up on all of them.
+
+A client starts at the first relay of its list and stays there while it works. After a failure it
+takes the next one. It does not return by itself, because a move may delay or reorder messages.
+There is no I/O here.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
+
+if TYPE_CHECKING:
+    from luxrelay.client.http import AsyncRelayClient, RelayClient
+
+Client = TypeVar("Client", bound="RelayClient | AsyncRelayClient")
+Fault = ClientUnreachableError | ClientRefusedError | ClientRemoteError
+FAULTS: Final = (ClientUnreachableError, ClientRefusedError, ClientRemoteError)
+_LOG: Final = logging.getLogger("luxrelay.client")
+_NOT_CARRIED: Final = 404
+
+
+class NotCarriedError(ClientRefusedError):
+    """One of several relays does not carry what was subscribed to."""
+
+    status = _NOT_CARRIED
+
+
+def may_retry(error: Exception, *, known: bool = False) -> bool:
+    """Return True when another try makes sense: away, busy or too fast, not forbidden.
+
+    Args:
+        error: Why the last try failed.
+        known: The relay has answered at this address before. Then any page of a proxy is taken
+            for an outage: some answer 404, 403 or a redirect while they have no backend.
+
+    """
+    if not isinstance(error, ClientRefusedError) or isinstance(error, NotCarriedError):
+        return isinstance(error, ClientUnreachableError)
+    if error.status in {408, 429} or (error.status >= 500 and error.status not in {501, 505}):
+        return True
+    from_relay = isinstance(error.problem.get("code"), str)
+    return known and not from_relay and error.status not in {401, 407, 413}
+
+
+def _another_may_serve(error: Fault) -> bool:
+    """Return whether the fault is the relay's and not the request's."""
+    if not isinstance(error, ClientRefusedError) or isinstance(error, NotCarriedError):
+        return True
+    # A relay that has lost its disk may no longer know the token. A rate limit is obeyed.
+    return error.status in {401, 403} or (error.status != 429 and may_retry(error, known=True))
+
+
+class RelayChoice(Generic[Client]):
+    """The clients of several relays, one of which is current.
+
+    Args:
+        clients: In the order of preference.
+        probes: Clients of the same relays that wait ``failover_s`` only, for questions to relays
+            that are not current.
+        failover_s: Seconds after which a relay that is silent or behind is left.
+    """
+
+    def __init__(
+        self, clients: Sequence[Client], probes: Sequence[Client] = (), failover_s: float = 0.0
+    ) -> None:
+        self.clients: Sequence[Client] = clients
+        self.probes: Sequence[Client] = probes
+        self.failover_s = failover_s
+        self.current: Client = clients[0]
+        self.several = len(clients) > 1
+        self._left: tuple[Client, str] | None = None
+        """The last relay that worked and why it was left, until one works again."""
+
+    def others(self, relay: Client) -> list[Client]:
+        """Return the probes of the other relays, beginning with the next."""
+        index = self.clients.index(relay)
+        return [*self.probes[index + 1 :], *self.probes[:index]]
+
+    def leave(self, relay: Client, reason: str, to: Client | None = None) -> None:
+        """Make the next relay current, or ``to``; nothing if another call has left it already."""
+        if relay is self.current and self.several:
+            following = self.clients[(self.clients.index(relay) + 1) % len(self.clients)]
+            self._left = self._left or (relay, reason)
+            self.current = to or following
+
+    def worked(self, relay: Client) -> None:
+        """Note a success. Only the first after a move is logged, so an outage logs no round."""
+        if (left := self._left) is not None and relay is self.current:
+            self._left = None
+            if left[0] is not relay:
+                places = left[0].endpoint.place, relay.endpoint.place
+                _LOG.warning("relay %s: %s; continuing at %s", places[0], left[1], places[1])
+
+
+class Round(Generic[Client]):
+    """One operation's failures since its last success; it pauses once each relay has failed."""
+
+    def __init__(self, relays: RelayChoice[Client]) -> None:
+        self._relays: RelayChoice[Client] = relays
+        self._faults: dict[Client, Fault] = {}
+
+    def worked(self, relay: Client) -> None:
+        """Begin a new round."""
+        self._faults.clear()
+        self._relays.worked(relay)
+
+    def failed(self, relay: Client, fault: Fault) -> Fault | None:
+        """Leave a relay; return None to try the next at once, or the error of the whole round.
+
+        That is one which may pass if any relay gave one: a refusal is final only if all agree.
+        """
+        if not self._relays.several or not _another_may_serve(fault):
+            return fault
+        self._faults[relay] = fault
+        self._relays.leave(relay, fault.what)
+        if len(self._faults) < len(self._relays.clients):
+            return None
+        faults, self._faults = self._faults, {}
+        chosen = max(faults.values(), key=lambda each: may_retry(each, known=True))
+        rest = (
+            f"{client.endpoint.place}: {'the same' if each.what == chosen.what else each.what}"
+            for client, each in faults.items()
+            if each is not chosen
+        )
+        own = next(client for client, each in faults.items() if each is chosen).endpoint.place
+        first = chosen.where if own in chosen.where else f"{own} {chosen.where}".strip()
+        chosen.where = "; ".join((first, *rest))
+        return chosen
