@@ -167,7 +167,7 @@ class Network:
             "node._first_catch_up.StartupBarrier": partial(StartupBarrier, clock=self.monotonic),
             "node.catch_up.run_catchup": _catch_up_without_retry,
             "_api.grpc.subscriptions.BEAT_S": 10 * WAIT_S,  # the model sends the beats
-            "_relay.subscriptions.state.LATE_MAX": LATE_MAX,
+            "_relay.subscriptions.late.LATE_MAX": LATE_MAX,
             "sync.rpc.workers.Workers.submit": lambda _, work: work() or True,
             "sync.rpc._error_counter.ErrorCounter.note": lambda _, __, error: self.failures.append(
                 error

@@ -35,7 +35,7 @@ from luxrelay._relay.archive_fallback import (
 )
 from luxrelay._relay.capacity import Capacity
 from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.subscriptions.state import ReadPage
+from luxrelay._relay.subscriptions.values import ReadPage
 from luxrelay._relay.work import Work
 from luxrelay.bus import MessageId
 from luxrelay.bus.constants import ZERO_HASH

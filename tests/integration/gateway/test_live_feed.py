@@ -147,8 +147,8 @@ def test_many_senders_cost_a_subscription_neither_memory_nor_reads(
             assert {k.removeprefix("0x"): v for k, v in event["positions"].items()} == heads
         assert len(subscribed["timestamps"]) == 60
         assert set(live["id"].split("~")) == set(last[-1]["id"].split("~"))
-        states = [each._state for each in subscribers(stand)]
-        assert [len(each._lanes) + len(each._resting) for each in states] == [0, 0, 0]
+        states = [each._state.lanes for each in subscribers(stand)]
+        assert [len(each.active) + len(each._inactive) for each in states] == [0, 0, 0]
 
 
 def test_a_stalled_subscriber_delays_nobody_and_then_reads_the_store(stand_with: Maker) -> None:
@@ -164,7 +164,7 @@ def test_a_stalled_subscriber_delays_nobody_and_then_reads_the_store(stand_with:
         for event in islice(stalled, 90):
             seqs[event["header"]["namespaceId"]].append(event["header"]["seq"])
         assert list(seqs.values()) == [list(range(1, 31))] * 3
-        assert all(not each._state._lanes for each in subscribers(stand))
+        assert all(not each._state.lanes.active for each in subscribers(stand))
 
 
 def test_over_tls_the_encoding_is_shared_too(

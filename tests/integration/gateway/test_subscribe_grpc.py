@@ -12,7 +12,7 @@ import pytest
 
 from luxrelay._api.grpc import subscriptions as subscribers
 from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._relay.subscriptions import state as subscription
+from luxrelay._relay.subscriptions import gaps as reported_gaps
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, verify_header
 from luxrelay.bus.seq_ranges import ToldGaps
 from luxrelay.client import LaneSigner
@@ -199,7 +199,7 @@ def test_what_comes_into_a_gap_that_the_node_forgot_is_read_from_its_pages(
     """P48: a node with room for one told gap says how much it forgot, and the client reads it."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     line = [signer.sign(b"x", now_ms()) for _ in range(5)]
-    monkeypatch.setattr(subscription, "GAPS_MAX", 1)
+    monkeypatch.setattr(reported_gaps, "GAPS_MAX", 1)
     with served(stand) as client:
         wanted = SubscribeWanted(namespaces=[PARENT], gap_wait_ms=0)
         with closing(client.subscribe(wanted)) as events:

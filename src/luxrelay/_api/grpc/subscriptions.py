@@ -16,12 +16,7 @@ from luxrelay._api.grpc.loop_bridge import LoopBridge, stopping
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.subscriptions.live_runs import EncodingCache, RunEvent
 from luxrelay._relay.subscriptions.sink import Sink
-from luxrelay._relay.subscriptions.state import (
-    Event,
-    MessageEvent,
-    sender_of_any,
-    singly,
-)
+from luxrelay._relay.subscriptions.values import Event, MessageEvent, sender_of_any, singly
 from luxrelay.errors import BusArgumentError, GatewayError, SyncArgumentError
 from luxrelay.sync.following import Followed, FollowEvent
 from luxrelay.sync.messages import WireMessage

@@ -17,7 +17,7 @@ from luxrelay._relay.cpu_account import CpuAccount
 from luxrelay._relay.subscriptions.lane_table import SharedPositions
 from luxrelay._relay.subscriptions.live_runs import EncodingCache, LiveBatch, RunEvent
 from luxrelay._relay.subscriptions.sink import Sink
-from luxrelay._relay.subscriptions.state import Event, MessageEvent, singly
+from luxrelay._relay.subscriptions.values import Event, MessageEvent, singly
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 

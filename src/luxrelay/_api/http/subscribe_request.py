@@ -8,7 +8,7 @@ from typing import Any, Final
 from luxrelay._api.http.messages import hex_bytes
 from luxrelay._model.requests import BLOBS, GAP_WAIT_MS_MAX, RATE_MAX, SENDERS_MAX, SubscribeRequest
 from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.subscriptions.state import sender_of_any
+from luxrelay._relay.subscriptions.values import sender_of_any
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
 from luxrelay.bus.seq_ranges import NAMED_MAX

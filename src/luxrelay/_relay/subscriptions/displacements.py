@@ -7,7 +7,7 @@ from typing import Final
 
 from luxrelay._model.events import Displaced
 from luxrelay._model.requests import SubscribeRequest
-from luxrelay._relay.subscriptions.state import Filter
+from luxrelay._relay.subscriptions.values import Filter
 from luxrelay.store import RelayStore
 from luxrelay.store.writing._displaced import Displacement
 

@@ -2,7 +2,7 @@
 
 A subscriber keeps a position of its own only for a lane in which it differs from the table. Before
 the table moves a lane, each subscriber has either been sent the messages or has copied the old
-position (`Subscription.pin`). So one that is up to date holds nothing for each sender.
+position (`LaneSet.pin`). So one that is up to date holds nothing for each sender.
 """
 
 from __future__ import annotations

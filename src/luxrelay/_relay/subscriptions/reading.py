@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.subscriptions.lane_table import REMEMBERED, LaneStart
 from luxrelay._relay.subscriptions.resume import unchanged_up_to
-from luxrelay._relay.subscriptions.state import Read
+from luxrelay._relay.subscriptions.values import Read
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.store import NamespaceHead, NamespaceQuery, QueryPage, RelayStore, StoredMessage
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from luxrelay._relay.subscriptions.live_runs import EncodingCache, LiveBatch, RunEvent
-from luxrelay._relay.subscriptions.state import Event
+from luxrelay._relay.subscriptions.values import Event
 from luxrelay.bus import NamespaceId
 
 

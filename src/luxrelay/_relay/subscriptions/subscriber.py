@@ -43,13 +43,8 @@ from luxrelay._relay.subscriptions.reading import (
 )
 from luxrelay._relay.subscriptions.resume import unknown_lanes
 from luxrelay._relay.subscriptions.sink import Sink
-from luxrelay._relay.subscriptions.state import (
-    Filter,
-    InOrder,
-    Read,
-    ReadPage,
-    Subscription,
-)
+from luxrelay._relay.subscriptions.state import Subscription
+from luxrelay._relay.subscriptions.values import Filter, InOrder, Read, ReadPage
 from luxrelay._relay.work import SharedReads, Work
 from luxrelay.bus import NamespaceId
 from luxrelay.net.scopes import ReadyReport
@@ -234,12 +229,12 @@ class Subscriber:
         state, request, versions = self._state, self._request, self._table_versions()
         state.not_carried, lanes, unknown = await self._shared.work.run(self._read_start)
         self._load_tables(lanes, versions)
-        state.start(lanes)
+        state.lanes.start(lanes)
         state.unknown(unknown)
         for notice in self._lacking():
             if request.after is not None or notice.namespace_id in request.positions:
                 self._apply(notice)
-        await self._sink.subscribed(state.positions, state.timestamps)
+        await self._sink.subscribed(state.lanes.positions, state.lanes.timestamps)
         # No await from here on: earlier notices are in `_early`, and later ones go to the state.
         for notice in self._early.values():
             self._apply(notice)
@@ -261,7 +256,7 @@ class Subscriber:
         versions = self._table_versions()
         lanes = await self._read(self._read_lanes)
         self._load_tables(lanes, versions)
-        self._state.searched(lanes)
+        self._state.lanes.searched(lanes)
 
     async def run(self) -> None:
         """Read and send whatever is due, then sleep until there is more; for ever."""
@@ -313,7 +308,9 @@ class Subscriber:
     def write(self, batch: LiveBatch) -> bool:
         """Write new messages to the socket; False leaves them all to `run`."""
         socket, state = self._sink.direct, self._state
-        if socket is None or not (self._asleep and state.takes_batches and state.level_with(batch)):
+        if socket is None or not (
+            self._asleep and state.takes_batches and state.continues_with(batch)
+        ):
             return False
         if (others := batch.other_parents) and not all(
             self._lanes.applies(batch.topic, parent) for parent in others
@@ -325,7 +322,7 @@ class Subscriber:
             return False
         if whole is None:
             return False
-        state.delivered(batch)
+        state.lanes.advance(batch)
         if not whole:
             self._wake_up()
         return True
@@ -348,10 +345,10 @@ class Subscriber:
             elif len(self._early) < self._shared.limits.lanes_max:
                 self._early[lane] = notices[-1]
             return
-        self._state.pin(lane)
+        self._state.lanes.pin(lane)
         for notice in notices:
             self._apply(notice)
-            if self._state.will_read(lane, notice.seq):
+            if self._state.lanes.will_read(lane, notice.seq):
                 break
         self._wake_up()
 
@@ -384,7 +381,7 @@ class Subscriber:
             return False
         for read, run in zip(reads, runs, strict=False):
             state.run(read, run)
-        state.put_back(reads[len(runs) :])
+        state.lanes.put_back(reads[len(runs) :])
         rows = sum([len(run.messages) for run in runs])
         self._sink.count_cached(rows)
         # No thread has measured this read, so it has a fixed price.
@@ -416,7 +413,7 @@ class Subscriber:
             rows, done = rows + len(page.messages), done + 1
             if page.unanswered or page.messages is not stored.page.messages:
                 break  # an archive's page is as large as all of these, and slow
-        state.put_back(reads[done:])
+        state.lanes.put_back(reads[done:])
         # `Work` has charged the thread's time; this is for the loop's.
         self._account.settle(rows * Price.ROW - advance_us)
         await self._send(cache)

@@ -20,7 +20,7 @@ from luxrelay._relay.hosted import HostedNamespaces
 from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.parts import BannedPeer, PeerControl, RelayParts
 from luxrelay._relay.relay import Relay
-from luxrelay._relay.subscriptions.state import InOrder
+from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.tokens import TokenFile
 from luxrelay.bus.registry import PolicySource
 from luxrelay.errors import AddressError

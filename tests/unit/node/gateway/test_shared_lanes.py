@@ -7,7 +7,8 @@ from luxrelay._relay.subscriptions.lane_table import (
     LaneTable,
     SharedLanes,
 )
-from luxrelay._relay.subscriptions.state import ReadPage, Subscription
+from luxrelay._relay.subscriptions.state import Subscription
+from luxrelay._relay.subscriptions.values import ReadPage
 from luxrelay.bus import ContentId, NamespaceId
 
 TOPIC, *LANES = (NamespaceId(bytes([number]) * 20) for number in range(1, 12))
@@ -32,7 +33,7 @@ def test_a_subscriber_too_far_behind_repeats_lanes_and_skips_none():
     assert len(lanes) > (1 + REMEMBERED) * LANES_MAX
 
     def commit(lane, seq):
-        state.pin(lane)
+        state.lanes.pin(lane)
         state.note(lane, TOPIC, seq, ContentId(b""))
         table.advance(lane, TOPIC, seq, 100)
 

@@ -14,7 +14,8 @@ from luxrelay._model.events import Live
 from luxrelay._relay.archive_fallback import SLOTS_MAX, OlderMessages, OlderPage, span_below
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.store_and_archive import Found, StoreAndArchive
-from luxrelay._relay.subscriptions.state import Event, MessageEvent, Subscription
+from luxrelay._relay.subscriptions.state import Subscription
+from luxrelay._relay.subscriptions.values import Event, MessageEvent
 from luxrelay._relay.work import Work
 from luxrelay._settings.field import settings_of
 from luxrelay.bus import MessageId, NamespaceId, SigningKey
@@ -144,7 +145,7 @@ class Desk:
 
     async def _told(self, after: int, limit: int) -> list[Event]:
         follower = Subscription(lanes_max=1, gap_wait_ms=0)
-        follower.follow(LANE, LANE, after)
+        follower.lanes.follow(LANE, LANE, after)
         told: list[Event] = []
         while (read := follower.next_read()) is not None:
             query = NamespaceQuery(

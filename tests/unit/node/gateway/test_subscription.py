@@ -9,20 +9,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay._model.events import Beyond, Dropped, Live, Refused, Waiting
-from luxrelay._relay.subscriptions import state as subscription_module
-from luxrelay._relay.subscriptions.state import (
-    CATCH_UP_LOOK_S,
-    CATCH_UP_WAIT_S,
-    GAPS_MAX,
-    LATE_MAX,
-    LOOK_S,
-    RECENT_MAX,
+from luxrelay._relay.subscriptions import late as late_module
+from luxrelay._relay.subscriptions.gaps import CATCH_UP_POLL_S, CATCH_UP_WAIT_S, GAPS_MAX
+from luxrelay._relay.subscriptions.lane_table import RECENT_MAX
+from luxrelay._relay.subscriptions.late import LATE_MAX
+from luxrelay._relay.subscriptions.ordered_view import EXPIRY_POLL_S
+from luxrelay._relay.subscriptions.state import Subscription
+from luxrelay._relay.subscriptions.values import (
     Event,
     Filter,
     MessageEvent,
     Read,
     ReadPage,
-    Subscription,
     sender_of_any,
 )
 from luxrelay.bus import (
@@ -87,7 +85,7 @@ class Shelf:
             found = [r for r in found if r.seq <= read.to]
         page, more = found[: self.page], found[self.page :]
         cursor = page[-1].seq.to_bytes(8, "big") + page[-1].header.content_id if more else b""
-        return ReadPage(page, cursor, self.floor, held=self.held)
+        return ReadPage(page, cursor, self.floor, latest_seq=self.held)
 
     def serve(self, subscription: Subscription, now: float, now_ms: int) -> list[Event]:
         """Do what the driver does until there is nothing to read; return what was told."""
@@ -104,7 +102,7 @@ def subscription(*lanes: NamespaceId, after: int = 0, lanes_max: int = 10) -> Su
     """Return a subscription of these lanes."""
     made = Subscription(lanes_max=lanes_max, gap_wait_ms=WAIT_MS)
     for lane in lanes:
-        made.follow(lane, lane, after)
+        made.lanes.follow(lane, lane, after)
     return made
 
 
@@ -135,7 +133,7 @@ def test_replay_then_live() -> None:
     assert seqs(replay) == list(range(4, 21))
     assert replay[-1] == Live({LANE: 20})
     assert seqs(live) == [21]
-    assert place.positions == {LANE: 21}
+    assert place.lanes.positions == {LANE: 21}
 
 
 def test_a_gap_waits_as_long_as_the_message_behind_it_is_young() -> None:
@@ -219,7 +217,7 @@ def test_a_message_into_a_told_gap_is_late_and_told_once() -> None:
 
     assert seqs(first) == [-1]
     assert seqs(again) == []
-    assert place.positions == {LANE: 3}
+    assert place.lanes.positions == {LANE: 3}
 
 
 def test_another_candidate_of_a_told_slot_is_late() -> None:
@@ -253,7 +251,7 @@ def test_below_the_floor_nothing_is_waited_for() -> None:
 def test_lanes_beyond_the_bound_are_told() -> None:
     """A lane that is not followed is counted and told, once."""
     shelf, place = Shelf(), subscription(LANE, lanes_max=1)
-    assert not place.follow(OTHER, OTHER, 0)
+    assert not place.lanes.follow(OTHER, OTHER, 0)
 
     told = shelf.serve(place, 0.0, 0)
     note(place, BESIDE[0])
@@ -266,7 +264,7 @@ def test_a_new_lane_begins_behind_its_position() -> None:
     """A lane that turns up later begins where the subscriber says it was."""
     shelf = Shelf()
     place = Subscription(lanes_max=10, gap_wait_ms=0, begin={OTHER: 2})
-    place.follow(LANE, LANE, 0)
+    place.lanes.follow(LANE, LANE, 0)
     for header in BESIDE[:4]:
         note(place, shelf.put(header))
 
@@ -338,7 +336,7 @@ def test_a_gap_is_coming_while_a_catch_up_may_fill_it() -> None:
     due = [True]
     shelf = Shelf()
     place = Subscription(lanes_max=10, gap_wait_ms=WAIT_MS, expects=lambda _: due[0])
-    place.follow(LANE, LANE, 0)
+    place.lanes.follow(LANE, LANE, 0)
     shelf.put(LINE[4])
     told = shelf.serve(place, 101.0, 60_000)
     assert told[0] == Gap(LANE, 1, 4, "coming")
@@ -393,14 +391,14 @@ def test_a_gap_that_a_catch_up_fills_is_never_missing() -> None:
     """P48: when all of it came nothing is left to tell, and nothing to wake for."""
     shelf = Shelf()
     place = Subscription(lanes_max=10, gap_wait_ms=0, expects=lambda _: True)
-    place.follow(LANE, LANE, 0)
+    place.lanes.follow(LANE, LANE, 0)
     shelf.put(LINE[2])
     assert shelf.serve(place, 100.0, 60_000)[0] == Gap(LANE, 1, 2, "coming")
     for header in LINE[:2]:
         note(place, shelf.put(header))
     assert seqs(shelf.serve(place, 100.5, 60_000)) == [-1, -2]
-    assert place.wake_at() == 100.0 + CATCH_UP_LOOK_S
-    place.wake(100.0 + CATCH_UP_LOOK_S)
+    assert place.wake_at() == 100.0 + CATCH_UP_POLL_S
+    place.wake(100.0 + CATCH_UP_POLL_S)
     assert shelf.serve(place, 102.0, 60_000) == []
     assert place.wake_at() is None
 
@@ -410,7 +408,7 @@ def test_what_is_missing_in_the_end_is_what_did_not_come(here: set[int], brought
     """P48: of all gaps that were coming, each sequence that is not here is told, once."""
     due, shelf, line = [True], Shelf(page=100), headers(LANE, 40)
     place = Subscription(lanes_max=10, gap_wait_ms=0, expects=lambda _: due[0])
-    place.follow(LANE, LANE, 0)
+    place.lanes.follow(LANE, LANE, 0)
     for seq in here:
         shelf.put(line[seq - 1])
     shelf.serve(place, 100.0, 60_000)
@@ -418,7 +416,7 @@ def test_what_is_missing_in_the_end_is_what_did_not_come(here: set[int], brought
         note(place, shelf.put(line[seq - 1]))
     shelf.serve(place, 100.0, 60_000)
     due[0] = False
-    place.wake(100.0 + CATCH_UP_LOOK_S)
+    place.wake(100.0 + CATCH_UP_POLL_S)
     told = [each for each in shelf.serve(place, 102.0, 60_000) if isinstance(each, Gap)]
     assert {each.reason for each in told} <= {"missing"}
     missing = [seq for each in told for seq in range(each.first, each.last + 1)]
@@ -429,12 +427,12 @@ def test_a_gap_is_not_coming_for_ever() -> None:
     """P48: after CATCH_UP_WAIT_S it is told as missing although the catch-up is due still."""
     shelf = Shelf()
     place = Subscription(lanes_max=10, gap_wait_ms=WAIT_MS, expects=lambda _: True)
-    place.follow(LANE, LANE, 0)
+    place.lanes.follow(LANE, LANE, 0)
     shelf.put(LINE[4])
     now, told = 100.0, []
     while len(told) < 2 and now < 100.0 + 2 * CATCH_UP_WAIT_S:
         told += [t for t in shelf.serve(place, now, 60_000) if isinstance(t, Gap)]
-        now += CATCH_UP_LOOK_S
+        now += CATCH_UP_POLL_S
         place.wake(now)
     assert told == [Gap(LANE, 1, 4, "coming"), Gap(LANE, 1, 4, "missing")]
     assert CATCH_UP_WAIT_S <= now - 100.0 <= CATCH_UP_WAIT_S + 2
@@ -448,7 +446,7 @@ def test_what_is_remembered_is_bounded() -> None:
 
     shelf.serve(place, 0.0, 0)
 
-    assert len(place._recent) == RECENT_MAX
+    assert len(place._outbox.recent) == RECENT_MAX
 
 
 @given(
@@ -496,7 +494,7 @@ def test_after_dropped_notes_new_lanes_are_looked_for() -> None:
     assert followed.next_search()
     assert not followed.next_search()
 
-    followed.found([(LANE, LANE), (OTHER, LANE)])
+    followed.lanes.found([(LANE, LANE), (OTHER, LANE)])
 
     reads = [followed.next_read(), followed.next_read()]
     assert {read.namespace_id: read.after for read in reads if read} == {LANE: 0, OTHER: 0}
@@ -506,7 +504,7 @@ def test_late_messages_that_did_not_fit_are_wanted_again() -> None:
     """Of what was asked for, the rest of a full answer comes with the next; the missing do not."""
     followed = subscription(LANE)
     wanted = [ContentId(bytes([n]) * 32) for n in range(4)]
-    followed._late.extend(wanted)
+    followed._late.queue.extend(wanted)
     assert followed.next_late() == wanted
     assert followed.late(wanted, [], [wanted[0], wanted[2]])
     assert followed.next_late() == [wanted[1], wanted[3]]
@@ -555,7 +553,7 @@ def ordered(*bad: MsgHeader) -> Subscription:
         return ignore(Code.POLICY_VIOLATION, "no") if header in bad else ACCEPTED
 
     made = Subscription(lanes_max=4, gap_wait_ms=WAIT_MS, in_order=in_order)
-    made.follow(LANE, LANE, 0)
+    made.lanes.follow(LANE, LANE, 0)
     return made
 
 
@@ -631,9 +629,12 @@ def test_an_ordered_view_passes_what_has_expired() -> None:
     assert shown(shelf.serve(view, 1.0, 1000)) == [("waiting", 1, 3)]
 
     shelf.floor = 3
-    view.wake(1.0 + LOOK_S)
+    view.wake(1.0 + EXPIRY_POLL_S)
 
-    assert shown(shelf.serve(view, 1.0 + LOOK_S, 0)) == [("expired", 1, 3), ("message", 4, 4)]
+    assert shown(shelf.serve(view, 1.0 + EXPIRY_POLL_S, 0)) == [
+        ("expired", 1, 3),
+        ("message", 4, 4),
+    ]
 
 
 @given(order=st.permutations(range(1, 13)), page=st.integers(1, 5))
@@ -658,7 +659,7 @@ def test_whatever_comes_first_an_ordered_view_is_in_order(order: list[int], page
 def wishing(**wish: object) -> Subscription:
     """Return a subscription of one lane with a wish."""
     made = Subscription(lanes_max=4, gap_wait_ms=0, wanted=Filter(**wish))  # type: ignore[arg-type]
-    made.follow(LANE, LANE, 0)
+    made.lanes.follow(LANE, LANE, 0)
     return made
 
 
@@ -671,7 +672,7 @@ def test_only_the_senders_that_are_wanted_are_told() -> None:
     told = shelf.serve(place, 0.0, 0)
 
     assert shown(told) == [("message", 2, 2), ("missing", 4, 4), ("message", 5, 5)]
-    assert place.positions == {LANE: 5}
+    assert place.lanes.positions == {LANE: 5}
 
 
 def test_a_rate_makes_a_subscriber_slower_and_loses_nothing() -> None:
@@ -705,7 +706,7 @@ def test_a_blob_that_comes_later_is_told() -> None:
     shelf.rows[0] = replace(shelf.rows[0], blob=b"x")
     place.blob_came(header.content_id)
     place.blob_came(header.content_id)
-    assert len(place._late) == 1
+    assert len(place._late.queue) == 1
 
     again = [t for t in shelf.serve(place, 0.0, 0) if isinstance(t, MessageEvent)]
 
@@ -750,7 +751,7 @@ def test_messages_that_wait_for_blobs_are_bounded() -> None:
     rows = [StoredMessage(header.encode(), None, 0, 1) for header in LINE[:3]]
     read = place.next_read()
     assert read is not None
-    with patch.object(subscription_module, "AWAITED_MAX", 2):
+    with patch.object(late_module, "AWAITED_MAX", 2):
         place.page(read, ReadPage(rows, b"", 0), 0.0, 0)
 
     assert Dropped(0, 0, 1) in place.drain()

@@ -1,0 +1,125 @@
+"""The values that a `Subscription` takes and returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from luxrelay._model.events import Notice
+from luxrelay._model.requests import SubscribeRequest
+from luxrelay._relay.subscriptions.live_runs import RunEvent
+from luxrelay.bus import MsgHeader, NamespaceId, Verdict, VerifyKey, sender_address
+from luxrelay.bus import constants as c
+from luxrelay.errors import BusArgumentError, KeyFormatError
+from luxrelay.store import NamespaceHead, QueryPage, StoredMessage
+
+
+def sender_of_any(value: bytes) -> bytes:
+    """Return a sender's address, given either the address or the key field.
+
+    Raises:
+        BusArgumentError: the value is neither.
+
+    """
+    if len(value) == c.ADDRESS_BYTES:
+        return value
+    try:
+        VerifyKey(value)
+    except KeyFormatError as error:
+        raise BusArgumentError(f"neither an address nor a key field: {error.what}") from error
+    return sender_address(value)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Filter:
+    """The senders, rate and blob mode that a subscriber has chosen (LP-6420 §8.1)."""
+
+    senders: frozenset[bytes] = frozenset()
+    """Addresses, 20 bytes each; empty for all."""
+    max_rate: int = 0
+    blobs: str = "held"
+
+    @classmethod
+    def of(cls, request: SubscribeRequest) -> Filter:
+        """Return the filter of a request; raises what `sender_of_any` raises."""
+        senders = frozenset(map(sender_of_any, request.senders))
+        return cls(senders=senders, max_rate=request.max_rate, blobs=request.blobs)
+
+
+EVERYTHING: Final = Filter()
+"""All messages, as fast as they are read, with the blobs that the relay has."""
+
+
+@dataclass(slots=True)
+class MessageEvent:
+    """A message for the subscriber. Not frozen, because frozen instances are slower to create."""
+
+    message: StoredMessage
+    parent: NamespaceId
+    late: bool = False
+    completes: bool = False
+    """The message was sent before without its blob."""
+
+
+Event = MessageEvent | Notice
+
+
+def singly(events: Iterable[Event | RunEvent]) -> Iterator[Event]:
+    """Yield the events, with each run expanded into one event for each message."""
+    for event in events:
+        if isinstance(event, RunEvent):
+            yield from (MessageEvent(message, event.parent) for message in event.run.messages)
+        else:
+            yield event
+
+
+InOrder = Callable[[MsgHeader, NamespaceId, int, int | None], Verdict]
+"""Checks that a header continues a lane, given the parent, the position and its timestamp."""
+
+
+@dataclass(slots=True, kw_only=True, unsafe_hash=True)
+class Read:
+    """A request for the page of ``namespace_id`` above ``after``, from ``cursor`` if it is set."""
+
+    namespace_id: NamespaceId
+    after: int
+    cursor: bytes
+    ordered: bool = False
+    """Also asks for `ReadPage.before`, which an ordered view needs."""
+    limit: int = 0
+    """The most messages to return; 0 for a full page."""
+    to: int = 0
+    """The last sequence to return, when a reported gap is read again; 0 for no bound."""
+    check: tuple[int, int] | None = None
+    """A position and the newest timestamp up to it; asks for `ReadPage.unchanged`."""
+
+
+class ReadPage(NamedTuple):
+    """The answer to a `Read`."""
+
+    messages: Sequence[StoredMessage]
+    """Ascending by sequence."""
+    next_cursor: bytes
+    """The cursor of the next page; empty at the end of the stored messages."""
+    floor: int
+    """No message at or below this sequence is expected any more."""
+    unanswered: bool = False
+    """An archive that may have messages below the floor did not answer."""
+    latest_seq: int | None = None
+    """The highest sequence that the relay ever stored, read after the page; None if unknown."""
+    before: tuple[int, int] | None = None
+    """Sequence and timestamp of the message before the page; for an ordered view."""
+    unchanged: int | None = None
+    """The sender reused the sequences above this one; None if it reused none."""
+
+    @classmethod
+    def of(cls, page: QueryPage, head: NamespaceHead) -> ReadPage:
+        """Convert a page of the store; ``head`` must have been read after it."""
+        latest_seq = max(head.latest_seq, head.floor)
+        return cls(page.messages, page.next_cursor, head.floor, latest_seq=latest_seq)
+
+    @property
+    def floor_reason(self) -> str:
+        """The reason to report for a gap at or below the floor."""
+        return "unanswered" if self.unanswered else "expired"
