@@ -1,34 +1,34 @@
-"""`GrpcAcceptor`: takes the connections of a port that gRPC serves, and hands them on.
+"""`GrpcAcceptor`: accepts the connections of a gRPC port and proxies them to the gRPC server.
 
 Theory of operation
 ===================
 
-*Why*: gRPC for Python accepts whoever comes; it has no bound for one address, and each connection
-that is begun and left costs it a millisecond. Here a thread of ours accepts, `ConnectionTable`
-decides, and what may come in is joined byte by byte with a connection to gRPC over a Unix socket in
-a private folder. TLS goes through as it is.
+*Why*: gRPC for Python accepts every connection. It has no limit per address, and each abandoned
+connection costs it a millisecond. So our own thread accepts, `ConnectionTable` decides, and the
+bytes of an admitted connection are copied to and from gRPC over a Unix socket in a private folder.
+TLS passes through unchanged.
 
-*Who it is*: our end of the Unix socket is bound to a name made of the client's address and port,
-which gRPC shows as the peer of the call (`place_of`). The folder is 0700, so nobody else binds one.
+*Client address*: our end of the Unix socket is bound to a name that encodes the client's address
+and port, which gRPC reports as the call's peer (`place_of`). The folder has mode 0700, so no other
+user can bind such a name.
 
-*Not handed on*: connections that have said nothing. They have ten seconds, and their places go
-first.
+*Silent connections* are not proxied. They are closed after ten seconds, and are evicted first.
 
-*Pace*: so many connections are accepted a second from each of the port's queues, into which the
-system sorts them by address (`luxrelay.listening`); further ones wait: a flood of connections costs
-what this many cost, and holds up nobody else.
+*Accept rate*: the kernel sorts connections by address into several accept queues
+(`luxrelay.listening`). Each queue has its own rate, and further connections wait in it. So a flood
+has a bounded cost and does not delay the other queues.
 
-*What comes in is paid for*: gRPC reads frames before anybody of ours sees a call, and tiny ones
-cost it most; so a stranger's bytes are charged to its address as they are read, in pieces of
-`STRANGER_BYTES` at most, and the smallest costs a read as well. While the address owes, its
-connections are not read from: TCP tells the sender, and what waits comes in larger pieces. Of each
-connection the first `FREE_BYTES` are read all the same, so that a token can be shown, and whoever
-has shown one is not held. Once a relay has called over a connection, its bytes are that relay's.
+*Inbound bytes are charged*: gRPC parses frames before our code sees a call, and tiny frames cost it
+most. So an unauthenticated client's bytes are charged to its address as they are read, at most
+`STRANGER_BYTES` at a time, with a minimum price for each read. While the address is over budget its
+connections are not read: TCP slows the sender, and the data then arrives in larger pieces. The
+first `FREE_BYTES` of a connection are always read, so that the client can present a token, which
+exempts it. Once a relay has made a call on a connection, that relay pays for its bytes.
 
-*Bounds*: two times `CHUNK_BYTES` a connection, which are read only when the other side takes them;
-the places of `ConnectionTable`; ``backlog``.
+*Bounds*: a connection buffers at most `CHUNK_BYTES` in each direction, and reads more only when the
+receiver has taken them; the slots of `ConnectionTable`; `BACKLOG`.
 
-*Threads*: one, from `start` to `close`; `called` and `stats` are for any thread.
+*Threads*: one, from `start` to `close`. Any thread may use `call` and `stats`.
 
 Source: docs/decisions/0007-entrance-before-grpc.md; P34.
 """
@@ -63,19 +63,19 @@ _LOG: Final = logging.getLogger("luxrelay.sync")
 CHUNK_BYTES: Final = 256 * 1024
 """Bytes read at once from one side, and the most that wait for the other."""
 STRANGER_BYTES: Final = 16 * 1024
-"""Bytes read at once from a client that has shown no token."""
+"""Bytes read at once from a client without a token."""
 FREE_BYTES: Final = 1024
-"""Bytes of a connection that are read although its address owes."""
+"""The first bytes of a connection, which are read even if its address is over budget."""
 _HELD_S: Final = 1.0
-"""How long a connection is not read from before its account is looked at again."""
+"""The longest pause of a connection before its budget is checked again."""
 _CHUNKS: Final = 4
-"""How often one side is read before the others have their turn."""
+"""Consecutive reads of one socket before the others get a turn."""
 BACKLOG: Final = 256
-"""Connections that wait in the system's queue."""
+"""Length of the kernel's accept queue."""
 _PAUSE_S: Final = 0.05
-"""How long nothing is accepted when the system refuses."""
+"""Pause after ``accept`` has failed."""
 _TICK_S: Final = 1.0
-"""How often silent connections are looked for."""
+"""Interval between checks for silent connections."""
 _SAID_EVERY_S: Final = 60.0
 _PORT_DIGITS: Final = 4
 
@@ -88,7 +88,7 @@ def name_of(host: str, port: int) -> str:
 
 
 def place_of(name: str) -> tuple[str, str]:
-    """Return address and port from a name of `name_of`; empty for any other."""
+    """Decode a result of `name_of` into address and port; both are empty for any other name."""
     try:
         packed, port = bytes.fromhex(name[:-_PORT_DIGITS]), int(name[-_PORT_DIGITS:], 16)
         return str(ip_address(packed)), str(port)
@@ -98,18 +98,18 @@ def place_of(name: str) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AcceptorStats:
-    """What came; all but `open` only grow."""
+    """Connection counters; all but `open` only grow."""
 
     open: int = 0
     """Connections now."""
     refused: int = 0
-    """Connections closed at once: too many of their address."""
+    """Connections that were refused."""
     crowded: int = 0
-    """Connections that gave their place to a newcomer."""
+    """Connections evicted for a new one."""
     silent: int = 0
-    """Connections closed because they said nothing in time."""
+    """Connections closed because they sent nothing in time."""
     faults: int = 0
-    """Failures that nobody expected."""
+    """Unexpected exceptions."""
 
 
 @dataclass(slots=True, eq=False)
@@ -119,14 +119,14 @@ class _Direction:
     source: socket.socket
     sink: socket.socket
     left: memoryview | None = None
-    """What the sink has not taken yet."""
+    """Bytes that the sink has not accepted yet."""
     over: bool = False
-    """The source has said its last."""
+    """The source has reached end of file."""
     held: bool = False
-    """The source's address owes; nothing is read from it."""
+    """Reading is paused because the source is over budget."""
 
     def flows(self) -> bool:
-        """Return whether the source is read from."""
+        """Return whether the source should be read."""
         return self.left is None and not self.over and not self.held
 
 
@@ -141,20 +141,20 @@ class _Connection:
     halves: list[_Direction] = field(default_factory=list)
     closed: bool = False
     read_bytes: int = 0
-    """What its client has sent, as far as it was read."""
+    """Bytes read from the client so far."""
 
 
 class GrpcAcceptor:
-    """Listens in gRPC's place; see the theory above.
+    """Listens on behalf of the gRPC server; see the module docstring.
 
     Args:
-        config: Places and rates.
-        silence_s: How long a connection may say nothing, seconds.
+        config: Connection limits and rates.
+        silence_s: How long a new connection may send nothing, in seconds.
         accepts_per_s: Connections accepted a second from one queue (`luxrelay.listening`).
-        pace: How many times as long this machine takes as the one of the prices.
-        came: Told the address of each connection that is handed on, in the thread of the entrance.
-        paid: Told the address and the bytes of each piece that a client without a token has sent;
-            returns in how many seconds more of its bytes may be read.
+        pace: Returns this machine's slowness relative to the reference machine (`MachinePace`).
+        came: Called in the acceptor's thread with the address of each proxied connection.
+        paid: Called with the address and size of each read from a client without a token; returns
+            the seconds to wait before the next read.
 
     """
 
@@ -176,12 +176,12 @@ class GrpcAcceptor:
         self._paid = paid
         self._listeners: dict[socket.socket, AcceptPace] = {}
         self._paused: set[socket.socket] = set()
-        """Queues that are not looked at before their pace allows it; at first all of them."""
+        """Listeners that wait for their accept rate and are not polled; at first all of them."""
         self._selector = selectors.DefaultSelector()
         self._lines: set[_Connection] = set()
         self._silent: OrderedDict[_Connection, float] = OrderedDict()
         self._due: list[tuple[float, int, _Connection]] = []
-        """Connections that are to be handed on, or read from again, and when."""
+        """A heap of delayed connections, by the time at which each is proxied or read again."""
         self._count = 0
         self._lock = threading.Lock()
         self._ranks: dict[str, ConnectionSlot] = {}
@@ -216,17 +216,17 @@ class GrpcAcceptor:
 
     @property
     def inner(self) -> str:
-        """What gRPC listens on."""
+        """The address on which the gRPC server must listen."""
         return f"unix:{self._path('grpc')}"
 
     def start(self) -> None:
-        """Let connections in; gRPC listens already."""
+        """Start accepting; the gRPC server must be listening already."""
         self._selector.register(self._woken, selectors.EVENT_READ)
         self._thread = threading.Thread(target=self._run, name="luxrelay-entrance", daemon=True)
         self._thread.start()
 
     def shut(self) -> None:
-        """Let nobody in any more; those that are there stay."""
+        """Stop accepting; open connections stay."""
         self._ending = True
         with suppress(OSError):
             self._wake.send(b"x")
@@ -253,12 +253,12 @@ class GrpcAcceptor:
         connected: bool = False,
         paid: Callable[[int], float] | None = None,
     ) -> Iterator[None]:
-        """Learn that a call of a connection was let in, and when it is over.
+        """Record an admitted call on its connection, for the duration of the block.
 
         Args:
-            peer: Whose it is, as gRPC names it.
-            known: It came with a token or a proven certificate.
-            connected: It came from a relay that is connected as a gossip peer.
+            peer: The caller, as gRPC names it.
+            known: The call has a token or a verified certificate.
+            connected: The caller is a relay that is connected as a gossip peer.
             paid: Charges the connection's bytes from now on, instead of its address.
 
         """
@@ -277,7 +277,7 @@ class GrpcAcceptor:
                     arrival.calls -= 1
 
     def stats(self) -> AcceptorStats:
-        """Return the counters as they stand."""
+        """Return a snapshot of the counters."""
         return AcceptorStats(
             open=len(self._arrivals),
             refused=self._refused,
@@ -293,8 +293,8 @@ class GrpcAcceptor:
             try:
                 if not self._turn(time.monotonic()):
                     break
-            except Exception:  # noqa: BLE001  this is the place for the unexpected
-                # Nothing that one connection causes may shut the port.
+            except Exception:  # noqa: BLE001  the loop must survive any exception
+                # A failure of one connection must not close the port.
                 if self._fault_is_new():
                     _LOG.exception("the entrance of a sync port failed")
                 time.sleep(_PAUSE_S)
@@ -302,7 +302,7 @@ class GrpcAcceptor:
             self._end(line)
 
     def _turn(self, now: float) -> bool:
-        """Do what is due and what has come; return False when the thread shall end."""
+        """Run the due timers and ready sockets once; return False when the thread must end."""
         self._folder.refresh(now)
         self._hand_on_due(now)
         self._end_silent(now)
@@ -319,7 +319,7 @@ class GrpcAcceptor:
         return True
 
     def _heed(self, line: _Connection, at: socket.socket, events: int) -> None:
-        """Do what one connection asks for; a failure ends it alone."""
+        """Handle the events of one connection; a failure closes only that connection."""
         try:
             if line.inner is None:
                 self._first_byte(line)
@@ -327,13 +327,13 @@ class GrpcAcceptor:
                 self._move(line, at, events)
         except OSError:
             self._end(line)
-        except Exception:  # noqa: BLE001  it ends this connection alone
+        except Exception:  # noqa: BLE001  it closes only this connection
             if self._fault_is_new():
                 _LOG.exception("a connection to a sync port failed")
             self._end(line)
 
     def _fault_is_new(self) -> bool:
-        """Count a failure that nobody expected; return whether it is to be told."""
+        """Count an unexpected exception; return whether to log it."""
         self._faults += 1
         now = time.monotonic()
         told = now < self._fault_at
@@ -356,7 +356,7 @@ class GrpcAcceptor:
         return max(0.0, min(due) - now)
 
     def _watch_listeners(self, now: float) -> None:
-        """Look at queues again whose pace allows it; close all of them at the end."""
+        """Poll the listeners whose rate allows it again; on shutdown, close them all."""
         if self._ending:
             for listener in self._listeners:
                 with suppress(KeyError, ValueError):
@@ -382,7 +382,7 @@ class GrpcAcceptor:
                 self._say(now, "a connection that the system cannot accept:", error.strerror)
                 pace.pause(now, _PAUSE_S)
                 break
-            # A flood is taken at its pace, the rest of it waits in the system's queue.
+            # Accept a flood only at this rate; the rest waits in the kernel's queue.
             pace.took(now)
             self._enter(client, str(address[0]), int(address[1]), now)
         self._paused.add(listener)
@@ -405,7 +405,7 @@ class GrpcAcceptor:
         self._selector.register(client, selectors.EVENT_READ, line)
 
     def _first_byte(self, line: _Connection) -> None:
-        """See who speaks, and hand it on now, later, or not at all."""
+        """Handle a connection's first byte: proxy it now, delay it, or refuse it."""
         try:
             here = line.client.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -473,13 +473,13 @@ class GrpcAcceptor:
         self._selector.register(inner, selectors.EVENT_READ, line)
 
     def _move(self, line: _Connection, at: socket.socket, events: int) -> None:
-        """Move what has come, and what was left, in the directions that ``at`` is part of."""
+        """Copy new and buffered bytes in the directions that involve socket ``at``."""
         forth, back = line.halves
         half = forth if forth.source is at else back
         if events == selectors.EVENT_READ and half.left is None:
             self._pump(line, half)
             if half.flows():
-                return  # all was passed on, as a rule: the system watches the same as before
+                return  # the usual case: all was sent, so the selector needs no change
         for half in line.halves:
             if half.sink is at and events & selectors.EVENT_WRITE and half.left is not None:
                 self._flush(half)
@@ -491,14 +491,14 @@ class GrpcAcceptor:
             self._watch(line)
 
     def _read_again(self, line: _Connection, now: float) -> None:
-        """Read from a client that was held, if its address has paid."""
+        """Resume reading from a paused client, if its budget has recovered."""
         half = line.halves[0]
         half.held = False
         self._charge(line, half, 0, now)
         self._watch(line)
 
     def _charge(self, line: _Connection, half: _Direction, size: int, now: float) -> None:
-        """Charge a stranger's bytes; hold the connection while its address owes."""
+        """Charge an unauthenticated client's bytes; pause it while it is over budget."""
         assert line.arrival is not None
         if line.arrival.shown is Rank.KNOWN:
             return
@@ -537,7 +537,7 @@ class GrpcAcceptor:
             if sent < size:
                 half.left = memoryview(bytes(buffer[sent:size]))
                 return
-            if size < len(buffer):  # there was no more: to hear so would cost a read, 20 us
+            if size < len(buffer):  # the socket is drained; another read would cost 20 us
                 return
 
     @staticmethod
@@ -550,7 +550,7 @@ class GrpcAcceptor:
         half.left = half.left[sent:] if sent < len(half.left) else None
 
     def _watch(self, line: _Connection) -> None:
-        """Ask the system for what can be moved next."""
+        """Update the selector to the events that the connection now waits for."""
         forth, back = line.halves
         for reading, writing in ((forth, back), (back, forth)):
             events = 0

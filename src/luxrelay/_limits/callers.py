@@ -1,8 +1,8 @@
-"""`Caller`: the identity of a call, as far as it is proven.
+"""`Caller`: the verified identity behind a gRPC call.
 
-A client certificate proves a key, and the key is the peer; otherwise the address is. Ports are left
-out, so that many connections of one address share one share; on the loopback, where every program
-of the machine has one address, a connection is a peer.
+A caller with a client certificate is identified by its key, any other by its address. The port is
+ignored, so that all connections of an address share one budget. The exception is loopback, where
+all local programs have the same address: there each connection is a peer.
 
 Source: decisions P33, P34; 21-41.
 """
@@ -27,35 +27,35 @@ from luxrelay._limits.cost import Payer
 from luxrelay.bus.vouching import TAG_TLS, TLS_PROOF_MAX, vouches, who_vouches
 
 CHECKED_MAX: Final = 1_024
-"""Proofs of validators whose outcome is remembered."""
+"""The most validator proofs whose result is cached."""
 _UNKNOWN: Final = "unknown"
 PASS_KEY: ContextVar[str] = ContextVar("luxrelay_pass_key", default="")
-"""What the call that runs is counted under where tokens are shown; empty elsewhere."""
+"""The key under which the current call is counted, on ports that take tokens; otherwise empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who calls."""
+    """The identity of a caller."""
 
     name: str
-    """One name a peer: ``key:…``, an address, or address and port on the loopback."""
+    """The peer's unique name: ``key:…``, an address, or address and port on loopback."""
     key: str
     """SHA-256 of its proven public key, hex; empty without a client certificate."""
     local: bool
-    """It is a program of this machine."""
+    """It connects over loopback."""
     host: str = field(default="", compare=False)
-    """Its address without the port; empty when gRPC does not say."""
+    """Its address without the port; empty if gRPC reports none."""
     share: str = field(default="", compare=False)
-    """What its lasting streams are counted under: its token, its key, or where it comes from
-    (IPv6: /64; address and port on the loopback)."""
+    """The key under which its long-lived streams are counted: its token, its key, or its address
+    (IPv6: /64; address and port on loopback)."""
     payer: Payer = field(default=Payer("?"), compare=False)
-    """What its work is charged to."""
+    """The account that its work is charged to."""
     proof: bytes = field(default=b"", compare=False)
-    """What it shows as a validator's word for its key; `ProvenValidators` checks it."""
+    """A validator's signature of its key, unchecked; `ProvenValidators` verifies it."""
 
 
 def caller_of(context: grpc.ServicerContext) -> Caller:
-    """Return who calls."""
+    """Return the identity of a call's sender."""
     host, port = _place_of(context)
     try:
         local = ipaddress.ip_address(host).is_loopback
@@ -71,7 +71,7 @@ def caller_of(context: grpc.ServicerContext) -> Caller:
 
 
 def _payer_of(context: grpc.ServicerContext, host: str, key: str) -> Payer:
-    """Return what pays: a token, a certificate, or the address, behind a peer identity as well."""
+    """Return the account to charge: token, certificate, or else address, even with a peer id."""
     token = PASS_KEY.get()
     if token.startswith("token:"):
         return Payer(token, known=True)
@@ -86,7 +86,7 @@ def host_of(context: grpc.ServicerContext) -> str:
 
 
 def network_of(host: str) -> str:
-    """Return what an address is counted under: itself, or the /64 of an IPv6 one."""
+    """Return the key under which an address is counted: itself, or its /64 for IPv6."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -113,7 +113,7 @@ def _proven_key(context: grpc.ServicerContext) -> str:
 
 
 def _shown_proof(context: grpc.ServicerContext) -> bytes:
-    """Return what a validator is said to have signed for the caller's key; nothing is checked."""
+    """Return the validator proof in the call's metadata, unchecked."""
     for name, value in context.invocation_metadata() or ():
         if name == PROOF_METADATA:
             return value if isinstance(value, bytes) and len(value) <= TLS_PROOF_MAX else b""
@@ -121,13 +121,13 @@ def _shown_proof(context: grpc.ServicerContext) -> bytes:
 
 
 class ProvenValidators:
-    """Who calls as a validator: by a listed TLS key, or by a listed key that vouches for it (P33).
+    """Recognises validators: by a listed TLS key, or by a TLS key signed with a listed key.
 
-    A proof is checked once for each caller that shows it; `CHECKED_MAX` outcomes are remembered.
+    Each caller's proof is verified once; `CHECKED_MAX` results are cached.
     """
 
     def __init__(self, fingerprints: Container[str], keys: Container[bytes]) -> None:
-        """Believe these TLS keys, and those that the holders of ``keys`` vouch for."""
+        """Trust the TLS keys in ``fingerprints``, and those signed with one of ``keys``."""
         self._fingerprints = fingerprints
         self._keys = keys
         self._checked: OrderedDict[tuple[str, bytes], bool] = OrderedDict()

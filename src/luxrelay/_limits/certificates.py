@@ -7,7 +7,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 PROOF_METADATA: Final = "luxrelay-validator-proof-bin"
-"""Metadata in which a caller shows that a validator vouches for its TLS key."""
+"""The metadata key for a validator's signature of the caller's TLS key."""
 
 
 def key_fingerprint(certificate: x509.Certificate) -> str:

@@ -1,23 +1,24 @@
-"""`ConnectionTable`: which connections may stand at a port that others listen behind. Pure.
+"""`ConnectionTable`: decides which connections a port admits and which it evicts. Pure.
 
 Theory of operation
 ===================
 
-*Decides*: whether a connection has a place, which one gives its place up for it, and when it may be
-handed on.
+*Decides*: whether a connection gets a slot, which one is evicted for it, and when it may be passed
+to the server.
 
 *Does not know*: sockets, threads, clocks.
 
-*Places*: one network (an IPv4 /16, an IPv6 /32) has a quarter of them, a private one half, the
-loopback all. When there is no room, one of the network that has its share goes, otherwise of the
-largest; there of the address that has most, and of its connections the one that has proven least
-(`Rank`), the oldest of these. A connection that has proven a token goes for nobody.
+*Slots*: one network (an IPv4 /16, an IPv6 /32) may use a quarter of them, a private one half,
+loopback all. A new connection evicts one from its own network if that is at its limit, or from the
+largest network if the table is full. Within that network the victim belongs to the address with
+most connections, and is the oldest of its lowest `Rank`. An authenticated connection is never
+evicted.
 
-*Pace*: an address has so many connections a second that are handed on, counted when the first byte
-has come: one that says nothing costs nothing behind the port. Those above the rate wait in their
-places, and are refused when they would have to wait too long.
+*Rate*: each address has a rate of connections that are passed on. A connection counts at its first
+byte, because a silent one costs the server nothing. Connections above the rate wait in their slots,
+and are refused if the wait would be too long.
 
-*Timers*: none; the caller asks `pause` and heeds it.
+*Timers*: none; the caller waits for the time that `pause` returns.
 
 *Bounds*: `ConnectionTableConfig`.
 
@@ -37,45 +38,45 @@ from luxrelay.errors import SyncArgumentError
 from luxrelay.gossip import locate
 
 SHARE: Final = 4
-"""One network has this part of the places."""
+"""One network may use 1 / SHARE of the slots."""
 PRIVATE_SHARE: Final = 2
-"""One private network has this part of them."""
+"""The same for a private network."""
 
 
 class Rank(IntEnum):
-    """What a connection has shown, the least first."""
+    """How much a connection has proven; the lowest rank is evicted first."""
 
     SILENT = 0
-    """No byte has come."""
+    """It has sent nothing."""
     SPOKE = 1
-    """Bytes have come, and no call."""
+    """It has sent bytes, but no call."""
     CALLED = 2
-    """A call was let in."""
+    """A call was admitted."""
     SERVED = 3
-    """A call that was let in is being answered now."""
+    """An admitted call is in progress."""
     RELAY = 4
-    """A call of a connected peer was let in."""
+    """A call from a connected gossip peer was admitted."""
     KNOWN = 5
-    """A call with a token, or of a proven certificate, was let in."""
+    """A call with a token or a verified certificate was admitted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConnectionTableConfig:
-    """How many connections there may be, and how fast they may come."""
+    """Limits on the number and rate of connections."""
 
     places: int = 256
-    """Connections at once."""
+    """The most concurrent connections."""
     address_per_s: float = 10.0
-    """Connections of one address (IPv6: /64) that are handed on a second; 0 for no limit."""
+    """Connections a second that are passed on for one address (IPv6: /64); 0 for no limit."""
     address_burst: float = 40.0
-    """Those that are handed on at once."""
+    """The burst of that rate."""
     wait_max_s: float = 10.0
     """A connection that would have to wait longer is refused."""
     hosts_max: int = 4_096
     """Addresses whose rate is remembered; the one idle longest is forgotten."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
+        """Validate the fields."""
         for each in fields(self):
             if not getattr(self, each.name) >= (0 if each.name == "address_per_s" else 1e-9):
                 raise SyncArgumentError(
@@ -85,29 +86,29 @@ class ConnectionTableConfig:
 
 @dataclass(slots=True, eq=False)
 class ConnectionSlot:
-    """A connection that has a place."""
+    """An admitted connection."""
 
     host: str
-    """Who counts as one host."""
+    """Its address (IPv6: /64)."""
     group: str
     """Its network."""
     turn_out: Callable[[], None]
     """Ends the connection."""
     shown: Rank = Rank.SILENT
-    """What it has shown so far."""
+    """The highest rank that it has reached."""
     calls: int = 0
-    """Its calls that are being answered."""
+    """Its calls in progress."""
     paid: Callable[[int], float] | None = None
     """Charges its bytes once a relay has called over it; until then its address pays."""
 
     @property
     def rank(self) -> Rank:
-        """What it has shown, and whether it is served now."""
+        """Its rank now: at least `Rank.SERVED` during a call."""
         return max(self.shown, Rank.SERVED) if self.calls else self.shown
 
 
 class ConnectionTable:
-    """The places of one port; see the theory above."""
+    """The connection slots of one port; see the module docstring."""
 
     def __init__(self, config: ConnectionTableConfig) -> None:
         self._config = config
@@ -118,11 +119,11 @@ class ConnectionTable:
         return len(self._there)
 
     def enter(self, host: str, turn_out: Callable[[], None]) -> tuple[ConnectionSlot | None, bool]:
-        """Return the connection's place, or None; and whether another one was turned out for it.
+        """Return a slot for a new connection, or None, and whether another was evicted for it.
 
         Args:
             host: Its address.
-            turn_out: Ends it, when its place is needed.
+            turn_out: Closes it when it is evicted.
 
         """
         location = locate(host)
@@ -145,14 +146,14 @@ class ConnectionTable:
         return arrival, bool(crowded)
 
     def leave(self, arrival: ConnectionSlot) -> None:
-        """The place is free; nothing happens when it was taken away."""
+        """Free a slot; does nothing if it was evicted."""
         self._there.pop(arrival, None)
 
     def pause(self, arrival: ConnectionSlot, now: float) -> float | None:
-        """Count a connection whose first byte has come.
+        """Count a connection against its address's rate, at its first byte.
 
         Returns:
-            The seconds after which it may be handed on, or None: too many wait already.
+            The seconds to wait before passing it on, or None if it must be refused.
 
         """
         arrival.shown = max(arrival.shown, Rank.SPOKE)
@@ -171,7 +172,7 @@ class ConnectionTable:
         return rate.wait(now)
 
     def _crowded(self, group: str, share: int) -> str:
-        """Return the network that must give a place up for one more of ``group``; empty: none."""
+        """Return the network to evict from for a new connection of ``group``; empty for none."""
         groups = Counter(each.group for each in self._there)
         if groups[group] >= share:
             return group

@@ -3,40 +3,40 @@
 Theory of operation
 ===================
 
-*Decides*: whether a piece of work may begin for a caller, or in how many seconds it may.
+*Decides*: whether a caller's work may begin now, or how many seconds it must wait.
 
-*Does not know*: ports, threads, clocks. It is given who pays, how much, and the time.
+*Does not know*: ports, threads, clocks. Its inputs are the payer, the cost and the time.
 
-*Units*: microseconds of CPU time. `Price` is that of one machine; the meter that is asked charges
-by the pace of its own (`rpc/metering.py`), so that a share of a core is one. A port takes an
-upper bound **before** the work and gives back, or owes, the difference after it: what was measured
-decides where it can be measured, `Price` where it cannot.
+*Units*: microseconds of CPU time. `Price` was measured on a reference machine, and `metering`
+scales it to this one, so that a budget is the same fraction of a core everywhere. A port charges an
+upper bound **before** the work and settles the difference after it. Work is charged by its measured
+time where possible, otherwise by `Price`.
 
-*Payers*: a proven token or certificate pays from its own bucket. Whoever proves nothing that costs
-something to have (a peer identity is free) pays from the bucket of its address (IPv6: /64), from
-the one of its /16 (IPv6: /48), and from the one of all strangers together.
+*Payers*: a verified token or certificate has its own bucket. Any other caller (a peer id is free to
+make, so it does not count) pays from three: those of its address (IPv6: /64), of its /16 (IPv6:
+/48), and of all unauthenticated callers together.
 
-*Shares*: callers at one address that can be told apart (a connected peer, a subscription) each have
-a `Share`, a small bucket of their own. It pays first. What it cannot pay it borrows from the
-buckets of the address while these have something. So a caller waits only when it has used up its
-own share, whatever its neighbours do. A share starts empty and leaves its debt to the address, so
-opening new ones gains nothing.
+*Shares*: distinguishable callers at one address (a connected peer, a subscription) each have a
+`Share`, a small bucket of their own. The share pays first, and borrows the rest from the address's
+buckets while these are not in debt. So a caller waits only when it has used up its own share,
+whatever its neighbours do. A share starts empty and leaves its debt to the address, so opening new
+ones gains nothing.
 
-*Traffic*: besides time, the messages that the node stores refill buckets, by what it costs to
-deliver them once. Whoever may read therefore keeps up at any rate of messages.
+*Traffic*: buckets refill with time, and also by the cost of delivering each stored message once. So
+a reader can keep up with any rate of messages.
 
-*Rule*: work may begin while none of the payer's buckets is in debt. A bucket is therefore overdrawn
-by one piece of work at most for each that runs at once, and a piece of any size is possible.
+*Rule*: work may begin while none of the payer's buckets is in debt. So a single request may have
+any cost, and a bucket is overdrawn by at most the requests that run concurrently.
 
-*Inputs and what they may cause*: `take` a wait; `settle` nothing.
+*Results*: `take` may return a wait; `settle` never does.
 
 *Timers*: none.
 
-*Bounds*: `CostConfig`; the payer that has been idle longest is forgotten. Shares are closed by
-whoever opened them, and are as many as connections and subscriptions have places.
+*Bounds*: `CostConfig`; the payer that has been idle longest is forgotten. The code that opens a
+share closes it, so the limits on connections and subscriptions also bound the shares.
 
-*What else to change when you change this*: ``rpc/metering.py`` (the lock, the clock, the pace),
-``bench/cost_of_strangers.py``, which measures what the prices leave unpaid.
+*Related code*: `metering` (lock, clock, machine speed) and ``bench/cost_of_strangers.py``, which
+measures the cost that the prices do not cover.
 
 Source: decisions P33, P34; architecture, rule 4.
 """
@@ -58,22 +58,22 @@ _EVERYBODY: Final = "strangers"
 _POOL: Final = "pool"
 _SUBSCRIBERS: Final = "subscribers"
 UNKNOWN: Final = "?"
-"""Who pays for whatever is no address."""
+"""The payer name for a host that is not an IP address."""
 
 
 class Price(IntEnum):
-    """What work costs before it is measured, microseconds of CPU time."""
+    """Estimated costs of work, in microseconds of CPU time."""
 
     CALL = 1_200
-    """A gRPC call or an HTTP request without what it reads; on the way in half of it is gRPC's."""
+    """A gRPC call or HTTP request, without its reads; half of the inbound cost is inside gRPC."""
     REQUEST = 1_000
-    """A request on a stream that is open, without what is in it."""
+    """A request on an open stream, without its contents."""
     CONNECTION = 1_000
-    """A connection that is handed on to gRPC, which greets it."""
+    """A connection that is passed to gRPC, including gRPC's greeting."""
     HANDSHAKE = 1_500
-    """A handshake of TLS, beside the connection."""
+    """A TLS handshake, in addition to the connection."""
     TURN = 200
-    """A read of the store, before it is known how much it finds."""
+    """A read of the store, before the size of its result is known."""
     RANGE = 12
     """A range of a reconciliation message."""
     SET = 5_000
@@ -81,52 +81,52 @@ class Price(IntEnum):
     FRAME = 15
     """A WebSocket frame; an empty one costs as much."""
     PONG = 120
-    """An answer to a ping, beside its frame."""
+    """The answer to a ping, in addition to its frame."""
     ROW = 15
     """A message that is read for a subscriber."""
     JSON = 250
-    """A kibibyte of JSON that is read, of the densest."""
+    """Parsing a kibibyte of the densest JSON."""
     SIGNATURE = 150
-    """A published message, until it is known to be good: its signature is verified."""
+    """Verifying a published message's signature; not charged if the message is accepted."""
     REFUSED = 400
-    """A gRPC call that is refused, or was cancelled while its caller owed."""
+    """A gRPC call that is refused, or cancelled while its caller was over budget."""
     SENT = 60
-    """A kibibyte that a stranger sends to gRPC, of its smallest frames, before there is a call."""
+    """A kibibyte of the smallest frames, sent to gRPC by an unauthenticated client."""
     PIECE = 50
-    """The least that a read of what a stranger sends to gRPC costs, however little comes."""
+    """The minimum for one socket read from an unauthenticated gRPC client."""
     READ = 140
-    """A read of what a client sends to the gateway, however little comes."""
+    """One socket read from a gateway client, however small."""
     MEGABYTE = 6_000
-    """A mebibyte sent or received, beside what is in it."""
+    """Sending or receiving a mebibyte, without processing it."""
 
 
 def price_of_bytes(size: int) -> float:
-    """Return what ``size`` bytes cost on their way, microseconds."""
+    """Return the cost of transferring ``size`` bytes, in microseconds."""
     return size * Price.MEGABYTE / (1 << 20)
 
 
 def price_of_delivery(count: int, size: int) -> float:
-    """Return what one reader's copy of so many messages and payload bytes costs, microseconds."""
+    """Return the cost of delivering messages and payload bytes to one reader, in microseconds."""
     # JSON doubles the bytes, and encoding or encrypting them costs as much again as sending.
     return 2 * count * Price.ROW + 3 * price_of_bytes(size)
 
 
 def price_of_sent(size: int) -> float:
-    """Return what ``size`` bytes cost of those that a stranger sends to gRPC, microseconds."""
+    """Return the cost of ``size`` bytes from an unauthenticated gRPC client, in microseconds."""
     return size * Price.SENT / 1024
 
 
 def price_of_piece(size: int) -> float:
-    """Return what a read costs of what a stranger sends to gRPC, microseconds.
+    """Return the cost of one socket read from an unauthenticated gRPC client, in microseconds.
 
-    A read may hold many requests: who gives back for each of them gives `price_of_sent`, which
-    never comes to more.
+    A read may contain many requests. Refund each with `price_of_sent`, whose sum never exceeds
+    this.
     """
     return max(float(Price.PIECE), price_of_sent(size)) if size else 0.0
 
 
 def price_of_refused(receipts: Iterable[Receipt]) -> float:
-    """Return what published messages cost that were not taken, microseconds."""
+    """Return the cost of the published messages that were not accepted, in microseconds."""
     return float(sum(each.verdict != 0 for each in receipts) * Price.SIGNATURE)
 
 
@@ -156,18 +156,18 @@ class CostConfig:
     """CPU budget of one token, verified certificate or known host; 0 for no limit. Work is charged
     by estimate, which can exceed its cost, so the default is well above one core."""
     group_factor: float = 4.0
-    """What a /16 (IPv6: /48) may cost, as a multiple of one address."""
+    """The budget of a /16 (IPv6: /48), as a multiple of that of one address."""
     strangers_factor: float = 10.0
-    """What all strangers may cost together, as a multiple of one address."""
+    """The budget of all unauthenticated callers together, as a multiple of that of one address."""
     payers_max: int = 4_096
     """Payers remembered; the one idle longest is forgotten."""
     wait_max_s: float = 2.0
     """A caller that would have to wait longer is refused."""
     waiting_max: int = 32
-    """Calls that wait for their payer at once; further ones are refused."""
+    """The most calls that wait for a budget at once; further ones are refused."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
+        """Validate the fields."""
         for each in fields(self):
             low = 0.0 if each.name.endswith("_per_s") or each.name == "waiting_max" else 1e-9
             if not getattr(self, each.name) >= low:
@@ -176,18 +176,18 @@ class CostConfig:
 
 @dataclass(frozen=True, slots=True)
 class Payer:
-    """Whom work is charged to."""
+    """The account that work is charged to."""
 
     name: str
     """Token, key, or address."""
     known: bool = False
-    """It has proven a token or a certificate."""
+    """It has a verified token or certificate."""
     share: bytes = b""
-    """Which caller at the address it is. Without an open `Share` of that name the address pays."""
+    """Names one caller at the address. Without an open `Share` of that name, the address pays."""
 
     @classmethod
     def at(cls, host: str) -> Payer:
-        """Return the payer of an address; whatever is no address pays together."""
+        """Return the payer for an address; all hosts that are not IP addresses share one."""
         try:
             address = ip_address(host.partition("%")[0])
         except ValueError:
@@ -207,7 +207,7 @@ class Payer:
 
 @dataclass(slots=True)
 class Budget:
-    """A rate with a burst, in debt at most as far as its user lets it."""
+    """A token bucket that can go into debt; its user must limit the debt."""
 
     rate: float
     """Units a second; 0 for no limit."""
@@ -218,24 +218,24 @@ class Budget:
 
     @classmethod
     def full(cls, rate: float, burst_s: float, now: float) -> Budget:
-        """Return a budget with its whole burst."""
+        """Return a budget that starts full."""
         return cls(rate, rate * burst_s, rate * burst_s, now)
 
     def take(self, amount: float, now: float) -> None:
-        """Use ``amount``, on credit where there is not enough."""
+        """Use ``amount``, going into debt if necessary."""
         if self.rate:
             self._refill(now)
             self.level -= amount
 
     def wait(self, now: float) -> float:
-        """Return the seconds until nothing is owed."""
+        """Return the seconds until the debt is paid."""
         if not self.rate:
             return 0.0
         self._refill(now)
         return -self.level / self.rate if self.level < 0 else 0.0
 
     def owed(self, now: float) -> float:
-        """Return what is owed."""
+        """Return the debt."""
         return self.wait(now) * self.rate
 
     def _refill(self, now: float) -> None:
@@ -246,7 +246,7 @@ class Budget:
 
 @dataclass(slots=True)
 class _Bucket(Budget):
-    """A budget that the node's traffic refills as well."""
+    """A budget that is also refilled by the messages that the node stores."""
 
     copies: float = 0.0
     """How many deliveries of each stored message it earns."""
@@ -267,7 +267,7 @@ class _Bucket(Budget):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Share:
-    """What one caller has for itself, in parts of what its address has."""
+    """One caller's own budget, as fractions of its address's rate and burst."""
 
     rate: float
     burst: float = 0.25
@@ -276,7 +276,7 @@ class Share:
 
 
 class CostMeter:
-    """Buckets of CPU time; see the theory above."""
+    """Token buckets of CPU time; see the module docstring."""
 
     def __init__(self, config: CostConfig) -> None:
         self.config = config
@@ -285,7 +285,7 @@ class CostMeter:
         self._pooled: set[Payer] = set()
         self._traffic_us = 0.0
         self.spent_us = 0.0
-        """What strangers have cost, microseconds; grows, and is corrected by `settle`."""
+        """Total cost of unauthenticated callers, in microseconds; `settle` may lower it."""
 
     def take(self, payer: Payer, cost_us: float, now: float) -> float:
         """Charge ``cost_us`` and return 0, or return the seconds to wait and charge nothing."""
@@ -302,15 +302,15 @@ class CostMeter:
         return 0.0
 
     def settle(self, payer: Payer, more_us: float, now: float) -> None:
-        """Charge what work has cost beyond what was taken; give back what is negative."""
+        """Charge the cost beyond what `take` charged; a negative amount is a refund."""
         self._charge(payer, self._paying(payer, now), more_us, now)
 
     def owed_us(self, payer: Payer, now: float) -> float:
-        """Return what the payer owes itself, microseconds."""
+        """Return the debt of the payer's own bucket, in microseconds."""
         return max((each.owed(now) for each in self._paying(payer, now)[:1]), default=0.0)
 
     def stored(self, delivery_us: float) -> None:
-        """Count messages that the node has stored, by what one delivery of them costs."""
+        """Credit newly stored messages, given the cost of delivering them once."""
         self._traffic_us += delivery_us
 
     def open_share(self, payer: Payer, share: Share, now: float) -> None:
@@ -323,7 +323,7 @@ class CostMeter:
             )
 
     def close_share(self, payer: Payer, now: float) -> None:
-        """Forget a share; its debt stays with those that it borrows from."""
+        """Remove a share, and move its debt to the buckets that it borrows from."""
         own = self._own(payer, now)
         if own is not None:
             _move_debt(own, self._of(payer, now), now)
@@ -331,15 +331,15 @@ class CostMeter:
             self._pooled.discard(payer)
 
     def pool(self, payer: Payer) -> None:
-        """Let a share borrow from one pool, as large as that of all strangers, not its address."""
+        """Make a share borrow from a common pool, sized by `strangers_factor`, not its address."""
         if payer in self._shares:
             self._pooled.add(payer)
 
     def earn(self, payer: Payer, earned_us: float, now: float) -> None:
-        """Add to a subscription's share what delivering new messages of its topics costs.
+        """Credit a subscription's share with the cost of delivering new messages.
 
-        Subscriptions cost nothing to open. So all of them together earn what one token may cost,
-        and those of one address half of that.
+        Subscriptions are free to open. So all of them together earn at most the budget of one
+        token, and those of one address half of that.
         """
         own = self._own(payer, now)
         if own is None:
@@ -356,7 +356,7 @@ class CostMeter:
 
     @property
     def payers(self) -> int:
-        """Buckets that are remembered."""
+        """The number of buckets in memory."""
         return len(self._buckets) + len(self._shares)
 
     def _charge(self, payer: Payer, buckets: list[_Bucket], cost_us: float, now: float) -> None:

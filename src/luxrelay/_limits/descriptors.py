@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 WANTED: Final = 65_536
-"""What a relay asks for, as in the systemd unit."""
+"""The limit that a relay requests; the systemd unit sets the same."""
 
 
 def descriptors_max() -> int:

@@ -23,7 +23,7 @@ class _Waiter:
 
 
 class ScheduledCall:
-    """One call's place in the scheduler; only its own thread uses it."""
+    """One call's handle in the scheduler; only the call's own thread uses it."""
 
     __slots__ = ("_call", "_scheduler")
 
@@ -33,7 +33,7 @@ class ScheduledCall:
 
     @contextmanager
     def turn(self) -> Iterator[ActiveTurn]:
-        """Wait until the call may read; what it read before has been taken by its reader.
+        """Wait until the call may read; its client must have received the previous read.
 
         Raises:
             SyncUnreachableError: the call has ended meanwhile.
@@ -47,30 +47,30 @@ class ScheduledCall:
             self._scheduler.done(self._call, taken.size_bytes)
 
     def end(self) -> None:
-        """Let a waiting thread go: the client has left or its time is over. Any thread."""
+        """Release a waiting thread after a disconnect or timeout; any thread may call it."""
         self._scheduler.end(self._call)
 
     def close(self) -> None:
-        """Leave."""
+        """Remove the call from the scheduler."""
         self._scheduler.close(self._call)
 
 
 class ActiveTurn:
-    """A turn while it lasts."""
+    """A turn in progress."""
 
     __slots__ = ("size_bytes",)
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        """What was read."""
+        """Bytes read in this turn."""
 
     def read(self, size_bytes: int) -> None:
-        """Say how much was read."""
+        """Record how many bytes were read."""
         self.size_bytes = size_bytes
 
 
 class FairScheduler:
-    """Drives one `FairQueue`; one thread of its own waits for rates and stalled readers."""
+    """Drives one `FairQueue`; its own thread runs the timers for rates and stalled readers."""
 
     def __init__(self, config: FairnessConfig, *, name: str) -> None:
         self._queue = FairQueue(config, time.monotonic())
@@ -82,12 +82,12 @@ class FairScheduler:
         self._watcher: threading.Thread | None = None
         self._watched_until: float | None = None
         self.stalled = 0
-        """Calls ended because their reader took nothing."""
+        """Calls cancelled because their client stopped reading."""
 
     def enter(
         self, peer: str, cancel: Callable[[], object], *, weight: float = 1.0, limited: bool = True
     ) -> tuple[ScheduledCall | None, str]:
-        """Return a passage for a call that ``cancel`` ends, or None and why it is refused."""
+        """Admit a call that ``cancel`` ends; return its handle, or None and the reason."""
         with self._changed:
             if self._closed:
                 return None, "the relay is stopping"
@@ -132,7 +132,7 @@ class FairScheduler:
         _run(cancels)
 
     def end(self, call: int) -> None:
-        """Let the thread of a call go that waits, now or later."""
+        """Release the call's thread from its current wait and from any later one."""
         with self._changed:
             waiter = self._waiters.get(call)
             if waiter is None or waiter.ended:
@@ -152,7 +152,7 @@ class FairScheduler:
         _run(cancels)
 
     def received(self, peer: str, size_bytes: int, *, limited: bool = True) -> float:
-        """Charge published bytes; return the seconds to wait before more are taken."""
+        """Charge published bytes; return the seconds to wait before accepting more."""
         with self._changed:
             return self._queue.received(peer, size_bytes, limited=limited, now=time.monotonic())
 
@@ -164,12 +164,12 @@ class FairScheduler:
 
     @property
     def held_bytes(self) -> int:
-        """Bytes read and not yet taken by their readers."""
+        """Bytes read from the store that clients have not received yet."""
         with self._changed:
             return self._queue.held_bytes
 
     def shut(self) -> None:
-        """Admit nobody any more, let every waiting thread go, end the watcher."""
+        """Stop admitting calls, release every waiting thread and end the timer thread."""
         with self._changed:
             self._closed = True
             calls = list(self._waiters)
@@ -180,7 +180,7 @@ class FairScheduler:
             self._watcher.join()
 
     def _act(self) -> list[Callable[[], object]]:
-        """Do what the queue asks; return how to end what has stalled, to be called unlocked."""
+        """Run the queue's actions; return the stalled calls' cancels, to run without the lock."""
         cancels: list[Callable[[], object]] = []
         for action in self._queue.drain():
             waiter = self._waiters.get(action.call)
@@ -191,7 +191,7 @@ class FairScheduler:
             else:
                 self.stalled += 1
                 cancels.append(waiter.cancel)
-        # The watcher is woken only to wait less: each waking takes the interpreter from a reader.
+        # Wake the timer thread only for an earlier deadline: it takes the GIL from a reader.
         wake_at = self._queue.wake_at()
         if wake_at is not None and (self._watched_until is None or wake_at < self._watched_until):
             self._changed.notify()

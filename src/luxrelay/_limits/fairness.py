@@ -4,39 +4,39 @@ Theory of operation
 ===================
 
 *Decides*: which waiting call reads next; how long a peer waits for its rate; which call is refused
-because its peer has too many; which one is ended because its reader takes nothing.
+because its peer has too many; which is cancelled because its client stopped reading.
 
-*Does not know*: gRPC, threads, the store, clocks. It is told what was asked, read and taken.
+*Does not know*: gRPC, threads, the store, clocks. Its driver reports requests, reads and sends.
 
-*Machines and their states*: a **call** is opened, then by turns *waiting* (`ask`), *reading* (it
-was granted a turn), *sending* (`done`: what it read is held in memory until its reader has taken
-it), and in the end closed. A **peer** has its calls in order of arrival; the first
-``peer_streams_max`` of them take part, later ones wait for a place. Its two buckets hold bytes and
-requests; both may go into debt, and a peer in debt waits.
+*States*: a **call** is opened, cycles through *waiting* (`ask`), *reading* (it was granted a turn)
+and *sending* (`done`: its page stays in memory until the client has received it), and is closed. A
+**peer** keeps its calls in order of arrival; the first ``peer_streams_max`` compete for turns, and
+later ones wait. Its buckets limit bytes and requests; they may go into debt, and a peer in debt
+waits.
 
-*Order*: start-time fair queueing. A peer's turn starts where its last one ended, or up to
-`credit_bytes` before the virtual time of the queue when it was idle; it ends ``bytes / weight``
-later. The lowest start is next, less
-what a call has gained by waiting (`ageing_bytes_per_s`), so that a low weight is slower and never
-starves (P33). Bytes are known only when read: a turn is charged an estimate, corrected afterwards.
+*Order*: start-time fair queueing. A peer's turn starts where its last one ended or, if it was idle,
+up to `credit_bytes` before the queue's virtual time; it ends ``bytes / weight`` later. The lowest
+start goes next, less a bonus for waiting (`ageing_bytes_per_s`), so that a low weight is slower but
+never starves. The size is known only after the read, so a turn is charged an estimate that is
+corrected afterwards.
 
-*Reading waits for sending*: both need the interpreter, and reading would win. Then the pages of 200
-clients stand in memory at once and all end last. Only what was read a moment ago counts, so slow
-readers leave the others ``sending_bytes_max`` each ``sending_s``, which is above the usual rate.
+*Reading waits for sending*: both need the GIL, and reading would win. Then the pages of 200 clients
+would be in memory at once, and all would finish last. Only recent reads count, so even with slow
+clients the others get ``sending_bytes_max`` every ``sending_s``, which exceeds the usual rate.
 
-*Inputs and what they may cause*: ``open`` a refusal; ``ask``, ``done``, ``close`` and ``wake``
-grants; ``wake`` also the end of a stalled call.
+*Results*: ``open`` may refuse; ``ask``, ``done``, ``close`` and ``wake`` may grant turns; ``wake``
+may also end a stalled call.
 
-*Timers*: one for the soonest rate that allows a waiting call, and one for the soonest reader that
-has taken nothing for ``stall_s``.
+*Timers*: one for the first waiting call that its rate allows, and one for the first client that has
+read nothing for ``stall_s``.
 
-*Bounds*: `FairnessConfig`; each field names one. A scan over the waiting calls per grant.
+*Bounds*: the fields of `FairnessConfig`. Each grant scans the waiting calls.
 
 *Deviations from the specification*: LP-6421 §6.2 adds 1000, 100 and 50 points; here they are
-weights in the same order, because points alone starve everybody else (P33). Its ages in seconds are
-milliseconds (P32).
+weights in the same order, because points alone starve all other callers (P33). Its ages in seconds
+are milliseconds here (P32).
 
-*What else to change when you change this*: ``rpc/fair_queue.py`` (the driver), ``rpc/calls.py``.
+*Related code*: `fair_queue` (the driver), ``sync/rpc/calls.py``.
 
 Source: LP-6421 §6.1, §6.2; decisions P32, P33, P34; 21-40 to 21-42.
 """
@@ -51,21 +51,22 @@ from luxrelay._settings.field import setting
 from luxrelay.errors import SyncArgumentError
 
 RECENT_MS: Final = 60_000
-"""What is younger counts as recent (LP-6421 §6.2, P32)."""
+"""Messages younger than this count as recent (LP-6421 §6.2)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FairnessConfig:
-    """Shares of one server; a rate of 0 means that nothing is limited."""
+    """Limits and weights of one server's readers; a rate of 0 means no limit."""
 
     turns_max: int = 4
     """Calls that read the store at once."""
     held_bytes_max: int = 64 * 1024 * 1024
-    """Bytes read and not yet taken by their readers, all calls together; beyond it nobody reads."""
+    """Bytes that all calls have read and not yet sent; at this limit no turn is granted."""
     sending_bytes_max: int = 2 * 1024 * 1024
-    """Of those, bytes read within the last `sending_s`; beyond it reading waits for sending."""
+    """The same limit for bytes read within the last `sending_s`; it makes reading wait for
+    sending."""
     sending_s: float = 0.1
-    """After this long, held bytes wait for a slow reader and not for this server, seconds."""
+    """Bytes unsent for this many seconds are waiting for a slow client, not for this server."""
     peer_streams_max: int = setting(4, key="sync.peer_streams_max", unit="calls", low=1, high=100)
     """Maximum calls of one peer that are served concurrently; further ones wait."""
     peer_calls_max: int = 32
@@ -88,13 +89,13 @@ class FairnessConfig:
     )
     """Maximum call rate of one peer; 0 for no limit. See exempt_loopback."""
     burst_s: float = 2.0
-    """Seconds worth of a rate that may be used at once, or owed (P34)."""
+    """The burst and the debt limit of each rate, in seconds of that rate."""
     stall_s: float = 10.0
-    """A call whose reader has taken nothing for this long is ended, seconds."""
+    """A call whose client has read nothing for this many seconds is cancelled."""
     ageing_bytes_per_s: float = 256.0 * 1024
-    """What a waiting call gains a second, in bytes of another's service (P33)."""
+    """The priority that a call gains for each second of waiting, in bytes of service."""
     credit_bytes: float = 4.0 * 1024 * 1024
-    """Share that a peer keeps while it does not ask, bytes."""
+    """The most credit that an idle peer accumulates, in bytes."""
     validator_weight: float = setting(
         4.0, key="sync.validator_weight", unit="shares", low=3, high=1000
     )
@@ -107,7 +108,7 @@ class FairnessConfig:
     """Idle peers whose debts are remembered; the longest idle is forgotten."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work, and weights that break the order of LP-6421 §6.2."""
+        """Validate the fields, and that the weights keep the order of LP-6421 §6.2."""
         for each in fields(self):
             low = 0 if each.name.endswith("bytes_per_s") or "requests" in each.name else 1e-9
             if not getattr(self, each.name) >= low:
@@ -121,14 +122,14 @@ class FairnessConfig:
             )
 
     def weight(self, *, validator: bool, recent: bool, subscribed: bool) -> float:
-        """Return the share of a request (LP-6421 §6.2, 21-41)."""
+        """Return the weight of a request (LP-6421 §6.2, 21-41)."""
         share = self.validator_weight if validator else 1.0
         share *= self.recent_weight if recent else 1.0
         return share * (self.subscribed_weight if subscribed else 1.0)
 
 
 def is_recent(from_timestamp: int, now_ms: int) -> bool:
-    """Return True when a request begins within the last minute; an unset time never does (P32)."""
+    """Return True if a request starts within the last minute; False if it has no start time."""
     return from_timestamp > 0 and 0 <= now_ms - from_timestamp < RECENT_MS
 
 
@@ -137,20 +138,20 @@ class Grant:
     """It is the call's turn."""
 
     call: int
-    """Which one."""
+    """The call's id."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stalled:
-    """The call's reader takes nothing; end it."""
+    """The call's client has stopped reading; cancel it."""
 
     call: int
-    """Which one."""
+    """The call's id."""
 
 
 @dataclass(slots=True)
 class _Peer:
-    """One client, as far as it can be told from others."""
+    """The state of one client."""
 
     outgoing: Budget
     incoming: Budget
@@ -178,10 +179,10 @@ class _Call:
 
 
 class FairQueue:
-    """Shares out turns at the store; see the theory above.
+    """Schedules turns at the store; see the module docstring.
 
-    The driver's contract: feed inputs; after each, `drain` and do the actions in order; sleep
-    until `wake_at`; `wake(now)`; never call the machine from inside one of its own actions.
+    The driver must call `drain` after each input and run the actions in order, then sleep until
+    `wake_at` and call `wake`. An action must never call back into the queue.
     """
 
     def __init__(self, config: FairnessConfig, now: float) -> None:
@@ -191,7 +192,7 @@ class FairQueue:
         self._peers: dict[str, _Peer] = {}
         self._calls: dict[int, _Call] = {}
         self._holding: dict[int, _Call] = {}
-        """Calls with bytes in memory: few, however many wait."""
+        """The calls with unsent bytes; there are few, however many calls wait."""
         self._virtual = 0.0
         self._reading = 0
         self._held = 0
@@ -203,17 +204,17 @@ class FairQueue:
     def open(
         self, call: int, peer: str, *, weight: float, limited: bool, now: float
     ) -> tuple[str, float]:
-        """Take a call in, or refuse it.
+        """Admit or refuse a call.
 
         Args:
-            call: Names it.
-            peer: Whose it is.
-            weight: Its share (`FairnessConfig.weight`).
-            limited: False for a peer to which only the limits on all together apply.
+            call: Its id.
+            peer: The caller's name.
+            weight: From `FairnessConfig.weight`.
+            limited: False exempts the peer from the rates per peer; the total rates still apply.
             now: Monotonic seconds.
 
         Returns:
-            Why it is refused, empty when it is not; and the seconds after which it may come back.
+            The reason for a refusal, empty if admitted; and the seconds to wait before a retry.
 
         """
         config = self._config
@@ -229,12 +230,12 @@ class FairQueue:
         return "", 0.0
 
     def ask(self, call: int, now: float) -> None:
-        """Let the call wait for its next turn; what it held has been taken by its reader."""
+        """Queue the call for its next turn; its previous page has been sent."""
         entry = self._calls[call]
         self._release(call, entry)
         peer = self._peers[entry.peer]
         entry.waiting, entry.asked_at = True, now
-        # Who was away a moment, to send what it had read, keeps its share; who was long, does not.
+        # A peer that paused briefly to send keeps its share; a long idle one is capped.
         entry.start = max(self._virtual - self._config.credit_bytes, peer.finish)
         peer.finish = entry.start + entry.estimate / entry.weight
         self._pump(now)
@@ -257,7 +258,7 @@ class FairQueue:
         self._pump(now)
 
     def close(self, call: int, now: float) -> None:
-        """Forget a call that is over; one that is unknown already is none."""
+        """Remove a finished call; an unknown one is ignored."""
         entry = self._calls.pop(call, None)
         if entry is None:
             return
@@ -274,14 +275,14 @@ class FairQueue:
         self._pump(now)
 
     def received(self, peer: str, size: int, *, limited: bool, now: float) -> float:
-        """Charge ``size`` published bytes; return the seconds to wait before taking more."""
+        """Charge ``size`` published bytes; return the seconds to wait before accepting more."""
         record = self._peer(peer, limited=limited, now=now)
         record.incoming.take(size, now)
         self._in.take(size, now)
         return max(record.incoming.wait(now), self._in.wait(now))
 
     def wake(self, now: float) -> None:
-        """Do what was put off until now."""
+        """Handle the timers that are due."""
         for call, entry in self._calls.items():
             if entry.stalled_at <= now:
                 self._release(call, entry)
@@ -309,7 +310,7 @@ class FairQueue:
 
     @property
     def held_bytes(self) -> int:
-        """Bytes read and not yet taken."""
+        """Bytes read and not yet sent."""
         return self._held
 
     @property
@@ -320,7 +321,7 @@ class FairQueue:
     # Turns
 
     def _pump(self, now: float) -> None:
-        """Grant turns while there are some and somebody may have one."""
+        """Grant turns while one is free and a call is eligible."""
         self._wake_at = None
         while self._reading < self._config.turns_max and self._held < self._config.held_bytes_max:
             sending = [each for each in self._holding.values() if each.sending_until > now]
@@ -338,20 +339,20 @@ class FairQueue:
             self._actions.append(Grant(chosen))
 
     def _next(self, now: float) -> int | None:
-        """Return the waiting call with the lowest start, and note when one may be added."""
+        """Return the eligible call with the lowest start; if there is none, set the timer."""
         best: int | None = None
         lowest = float("inf")
         pause = float("inf")
         general = self._out.wait(now)
         ageing = self._config.ageing_bytes_per_s
         for call, entry in self._calls.items():
-            # Rates are asked only of a call that would win: all calls pass here for each turn.
+            # Check rates only for a call that would win: this loop visits all calls each turn.
             key = entry.start - (now - entry.asked_at) * ageing if entry.waiting else lowest
             if key >= lowest:
                 continue
             peer = self._peers[entry.peer]
             if call not in peer.calls[: self._config.peer_streams_max]:
-                continue  # a place of its peer becomes free with an input
+                continue  # needs no timer: only `close` frees one of the peer's streams
             wait = max(entry.not_before - now, peer.outgoing.wait(now), general)
             if wait > 0:
                 pause = min(pause, wait)

@@ -1,10 +1,9 @@
-"""`SharedMeter`: one meter of cost for all ports and threads of a node.
+"""`SharedMeter`: the thread-safe `CostMeter` that all ports of a node share.
 
-Work is priced before it is done (`Price`), by the CPU time that one machine took for it. Another
-machine, or the same one at a lower clock rate, takes another time, so that by prices alone a caller
-would have another share of a core there. `MachinePace` says how many times as long: a piece of work
-like that of a request (Python, hashes, calls of the system) is timed now and then, in CPU time, so
-that what else runs changes little.
+Work is charged in advance by `Price`, its CPU time on a reference machine. Other hardware, or a
+lower clock rate, takes a different time, so fixed prices would grant a different fraction of a
+core. `MachinePace` measures the factor: it periodically times a workload that resembles a request
+(Python, hashes, system calls). It uses CPU time, so other load has little effect.
 
 Source: decisions P33, P34; `luxrelay._limits.cost`.
 """
@@ -39,46 +38,46 @@ from luxrelay._limits.cost import (
 _LOG: Final = logging.getLogger("luxrelay.sync")
 _SAID_EVERY_S: Final = 60.0
 DEBT_MAX_US: Final = 1_000_000.0
-"""Debt above which refusals are charged no more, so that nobody is shut out for minutes."""
+"""Refusals are not charged above this debt, so that no caller is locked out for minutes."""
 PIECE_US: Final = 500.0
-"""CPU time of the piece of work on the machine of the prices, microseconds."""
+"""CPU time of the sample workload on the reference machine, in microseconds."""
 PACE_MIN: Final = 1.0
-"""Pace of the fastest machine: on none are prices lower than they were measured."""
+"""The lowest factor: prices never fall below their measured values."""
 PACE_MAX: Final = 16.0
-"""Pace of the slowest one."""
+"""The highest factor."""
 SAMPLES: Final = 9
-"""Samples of which the median counts; so many are taken at first, some milliseconds in all."""
+"""The median of this many samples is used. The first call takes them all, in a few milliseconds."""
 EVERY_S: Final = 10.0
-"""Seconds between two further samples, each a millisecond or two."""
+"""Seconds between later samples, each of which takes a millisecond or two."""
 _SUBSCRIPTION: Final = Share(rate=0.005)
-"""Time alone pays for a subscriber's pongs and little more; it earns the rest (`notified`)."""
+"""The rate covers little more than a subscriber's pongs; it earns the rest through `notified`."""
 PAYER: ContextVar[Payer | None] = ContextVar("luxrelay_payer", default=None)
-"""Whom the work of the task or thread that runs is charged to."""
+"""The account that the current task or thread is charged to."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeterStats:
-    """What the meter saw; `refused` and `waited` only grow."""
+    """The meter's counters; `refused` and `waited` only grow."""
 
     refused: int = 0
-    """Pieces of work that were refused because their caller had cost too much."""
+    """Requests refused because their caller was over budget."""
     waited: int = 0
-    """Pieces of work that had to wait."""
+    """Requests that had to wait for a budget."""
     strangers_us: float = 0.0
     """CPU time that callers without a token were charged, microseconds."""
     payers: int = 0
     """Callers that are remembered now."""
     pace: float = 1.0
-    """How many times as long this machine takes as the one on which prices were measured."""
+    """This machine's CPU time for the same work, as a multiple of the reference machine's."""
 
 
 class MachinePace:
-    """The pace of this machine; any thread may ask.
+    """Measures how much slower this machine is than the reference machine; thread-safe.
 
     Args:
         clock: Monotonic seconds.
         cpu_clock: CPU time of the running thread, seconds.
-        pair: Two sockets that are connected.
+        pair: Returns two connected sockets.
 
     """
 
@@ -97,7 +96,7 @@ class MachinePace:
         self._looking = threading.Lock()
 
     def __call__(self) -> float:
-        """Return the pace, 1 for that of the machine of the prices; looks when it is time."""
+        """Return the factor, 1 for the reference machine; take a sample first if one is due."""
         if self._clock() >= self._due and self._looking.acquire(blocking=False):
             try:
                 self._look()
@@ -110,7 +109,7 @@ class MachinePace:
         try:
             near, far = self._pair()
         except OSError:
-            return  # a flood may have taken every descriptor; who accepts connections asks here
+            return  # the acceptor calls this, and a flood may have used up all descriptors
         with near, far:
             for _ in range(1 if self._took_us else SAMPLES):
                 began = self._cpu_clock()
@@ -121,7 +120,7 @@ class MachinePace:
 
 @cache
 def pace_here() -> MachinePace:
-    """Return the pace of this machine, one for all meters of a process."""
+    """Return the one `MachinePace` that all meters of the process share."""
     return MachinePace()
 
 
@@ -138,7 +137,7 @@ def _piece_of_work(near: socket.socket, far: socket.socket) -> None:
 
 
 class SharedMeter:
-    """Lock and clock around a `CostMeter`; any thread, and the loop."""
+    """A `CostMeter` with a lock and a clock, for any thread and the event loop."""
 
     def __init__(
         self,
@@ -153,12 +152,12 @@ class SharedMeter:
         """Start with full buckets.
 
         Args:
-            config: What callers may cost on this machine.
+            config: The budgets.
             clock: Monotonic seconds.
-            known_hosts: Whoever comes from these addresses pays as one with a token.
-            pace: How many times as long this machine takes as the one of the prices.
+            known_hosts: Callers from these addresses get the budget of a token.
+            pace: Returns this machine's slowness relative to the reference machine.
             cpu_clock: CPU time of the running thread, seconds.
-            setting: The key that a refusal names as the limit of an address.
+            setting: The configuration key that a refusal names for an address's limit.
 
         """
         self._setting = setting
@@ -167,36 +166,36 @@ class SharedMeter:
         self._clock = clock
         self._cpu_clock = cpu_clock
         self.pace = pace
-        """How many times as long this machine takes as the one on which prices were measured."""
+        """Returns this machine's slowness relative to the reference machine."""
         self._known = {Payer.at(host).name for host in known_hosts} - {UNKNOWN}
         self._lock = threading.Lock()
         self._refused = self._waited = 0
         self._waiting: Counter[str] = Counter()
-        """Threads that wait in `wait_turn`, by who pays."""
+        """The number of threads in `wait_turn`, by payer."""
         self._say_at = float("-inf")
         self._subscriptions = count()
 
     def take(self, payer: Payer, cost_us: float) -> float:
-        """Charge before the work; return the seconds after which it may begin, 0 for now."""
+        """Charge in advance and return 0, or charge nothing and return the seconds to wait."""
         cost_us *= self.pace()
         with self._lock:
             return self._meter.take(self._who(payer), cost_us, self._clock())
 
     def settle(self, payer: Payer, more_us: float) -> None:
-        """Charge what work has cost beyond what was taken; negative to give back."""
+        """Charge the cost beyond what `take` charged; a negative amount is a refund."""
         more_us *= self.pace()
         with self._lock:
             self._meter.settle(self._who(payer), more_us, self._clock())
 
     def stored(self, messages: int, size_bytes: int) -> None:
-        """Let every address earn one delivery of messages that the node has stored."""
+        """Credit every address with one delivery of newly stored messages."""
         earned_us = price_of_delivery(messages, size_bytes) * self.pace()
         with self._lock:
             self._meter.stored(earned_us)
 
     @contextmanager
     def subscription(self, payer: Payer) -> Iterator[Payer]:
-        """Yield who pays for a subscription: without a token, a share of its own."""
+        """Yield the payer for a subscription; an unauthenticated one gets its own share."""
         if not self.limits(payer):
             yield payer
             return
@@ -210,19 +209,19 @@ class SharedMeter:
                 self._meter.close_share(own, self._clock())
 
     def notified(self, payer: Payer, messages: int, size_bytes: int, turns: int = 1) -> None:
-        """Let a `subscription` earn the delivery of new messages of one lane that it follows."""
+        """Credit a `subscription` with the delivery of new messages in one of its lanes."""
         if payer.share:
-            # Twice the price: a subscriber that began in the past has to gain on its topic.
+            # Twice the price, so that a subscriber that started in the past can catch up.
             earned_us = turns * Price.TURN + 2 * price_of_delivery(messages, size_bytes)
             earned_us *= self.pace()
             with self._lock:
                 self._meter.earn(payer, earned_us, self._clock())
 
     def wait_turn(self, payer: Payer, cost_us: float, ended: threading.Event) -> str:
-        """Charge before the work, after waiting for it; return why not, or nothing.
+        """Wait for the budget and charge it; return the reason for a refusal, or an empty string.
 
-        Called by the thread that does the work. A refused caller is held for a moment first, as
-        far as there are places to wait, so that asking again at once costs little.
+        Blocks the calling thread. Unless too many are waiting, a caller is delayed before it is
+        refused, so that immediate retries cost little.
         """
         config = self.config
         until = self._clock() + config.wait_max_s
@@ -240,7 +239,7 @@ class SharedMeter:
                 if not full:
                     self._waiting[payer.name] += 1
                     self._waited += 1
-            if full:  # those who wait now come first
+            if full:  # the retry time allows for this payer's calls that are already waiting
                 ahead_us = before * cost_us * self.pace()
                 return self.refuse(payer, wait + ahead_us / max(1.0, self._rate(payer)))
             try:
@@ -252,7 +251,7 @@ class SharedMeter:
                         del self._waiting[payer.name]
 
     def refuse(self, payer: Payer, wait_s: float) -> str:
-        """Count and charge a refusal; return its text, with numbers and when to ask again."""
+        """Count and charge a refusal; return its message, with the limit and a retry time."""
         self.charge_refused(payer)
         rate, payer = self._rate(payer), self._who(payer)
         who = self._describe(payer)
@@ -281,7 +280,7 @@ class SharedMeter:
         return self.config.known_us_per_s if known else self.config.stranger_us_per_s
 
     def charge_refused(self, payer: Payer, cost_us: float = Price.REFUSED) -> None:
-        """Charge what it costs to say no, while the caller owes less than it can soon pay."""
+        """Charge the cost of a refusal, unless the caller's debt has reached `DEBT_MAX_US`."""
         cost_us *= self.pace()
         with self._lock:
             who, now = self._who(payer), self._clock()
@@ -290,7 +289,7 @@ class SharedMeter:
 
     @contextmanager
     def measured(self, payer: Payer, taken_us: float) -> Iterator[None]:
-        """Settle what the thread spends inside against what was taken for it."""
+        """Measure the block's CPU time, and settle it against the advance ``taken_us``."""
         began = self._cpu_clock()
         try:
             yield
@@ -298,11 +297,11 @@ class SharedMeter:
             self.settle(payer, self.priced_us(self._cpu_clock() - began) - taken_us)
 
     def priced_us(self, cpu_s: float) -> float:
-        """Return CPU time of this machine, seconds, as that of the prices, microseconds."""
+        """Convert CPU seconds on this machine into microseconds on the reference machine."""
         return max(0.0, cpu_s) * 1e6 / self.pace()
 
     def limits(self, payer: Payer) -> bool:
-        """Whether the payer is a stranger, and strangers have a limit."""
+        """Whether the payer is unauthenticated and such payers have a limit."""
         return bool(self.config.stranger_us_per_s) and not self._who(payer).known
 
     def knows(self, payer: Payer) -> bool:
@@ -313,7 +312,7 @@ class SharedMeter:
         return Payer(payer.name, known=True) if payer.name in self._known else payer
 
     def stats(self) -> MeterStats:
-        """Return the counters as they stand."""
+        """Return a snapshot of the counters."""
         with self._lock:
             return MeterStats(
                 refused=self._refused,

@@ -4,8 +4,9 @@ Clients at a relay's address (a sidecar, a NAT, a proxy) must not stop replicati
 catch-up have a meter of their own. On it a connected peer, proven by its handshake, is one of:
 
 - *named* in this relay's configuration: it has the budget of a token;
-- *pooled*: it says that it names this relay, and is on a private network. Anybody can say that, so
-  all such peers together have what all strangers may cost;
+*pooled*: it is on a private network and claims to have this relay in its configuration. Any peer
+  can claim that, so all such peers share one budget, as large as that of all unauthenticated
+  callers;
 - any other: it borrows from the budget of its address.
 
 The last two also have a share that no neighbour can use up. Identities are free, so a share lasts
@@ -38,16 +39,16 @@ class MeteredPeer:
     pooled: bool = False
     connections: int = 0
     delays: int = 0
-    """How often it had to wait for its budget."""
+    """How many times it had to wait for its budget."""
 
 
 def peer_payer(peer: bytes, host: str) -> Payer:
-    """Return who pays for a peer at an address."""
+    """Return the payer for a peer at an address."""
     return replace(Payer.at(host), share=peer)
 
 
 class PeerMeter(SharedMeter):
-    """A `SharedMeter` that knows the connected peers; any thread."""
+    """A `SharedMeter` that knows the connected peers; thread-safe."""
 
     def __init__(
         self,
@@ -74,7 +75,7 @@ class PeerMeter(SharedMeter):
             self._peers[payer].connections += 1
 
     def disconnected(self, peer: bytes, host: str) -> None:
-        """Count it no longer; the peer's share ends with its last connection."""
+        """Count a closed connection; the peer's share ends with its last one."""
         payer = peer_payer(peer, host)
         with self._lock:
             self._peers[payer].connections -= 1
@@ -99,12 +100,12 @@ class PeerMeter(SharedMeter):
         return peer in self._known_peers
 
     def peers(self) -> list[MeteredPeer]:
-        """Return a copy of what is known of the connected peers."""
+        """Return a snapshot of the connected peers."""
         with self._lock:
             return [replace(each) for each in self._peers.values()]
 
     def take(self, payer: Payer, cost_us: float) -> float:
-        """Charge before the work; return the seconds after which it may begin, 0 for now."""
+        """Like `SharedMeter.take`, and count the peer's delays."""
         wait_s = super().take(payer, cost_us)
         if wait_s:
             with self._lock:

@@ -1,14 +1,13 @@
-"""Bounds of gRPC calls without their request, and of streams that anybody may open.
+"""Limits on gRPC calls that still wait for their request, and on streams that need no token.
 
-Theory of operation
--------------------
-*`PendingRequests`*: a client may send the head of a call and no message; the thread that reads it
-would wait for ever. Each reading is entered here: one that has lasted ``wait_s`` is cancelled, and
-so is the oldest of an address that has ``address_max`` of them when it begins another; when there
-are ``waiting_max`` of all addresses, the oldest of the address that has most makes room. An honest
-client's message comes with the head, so that the oldest is the one that is silent.
-*`ReflectionLimit`*: reflection and the watching of health hold a thread while they last; there are
-few of them, few an address, and none lasts.
+*`PendingRequests`*: a client may send a call's headers and no message, which would block the
+reading thread for ever. So each such read is registered here and cancelled after ``wait_s``. A new
+call also cancels the oldest of its address if that has ``address_max`` waiting, or the oldest of
+the address with most calls if ``waiting_max`` are waiting in all. An honest client sends its
+message with the headers, so the oldest call is the silent one.
+
+*`ReflectionLimit`*: a reflection or health-watch stream occupies a thread while it is open. So
+their total number, their number per address and their lifetime are limited.
 
 Source: architecture, rule 4.
 """
@@ -25,16 +24,16 @@ from typing import Final
 from luxrelay._limits.stream_limit import StreamLimiter
 
 _LOOKS_A_WAIT: Final = 4
-"""How often the reaper looks while a call may wait."""
+"""How many times the reaper checks for overdue calls within ``wait_s``."""
 
 
 class PendingRequests:
-    """Cancels calls that wait too long for their request; any thread.
+    """Cancels calls that wait too long for their request; thread-safe.
 
     Args:
         wait_s: Longest wait, seconds; up to a quarter more until it is noticed.
-        address_max: Calls of one address that wait at once.
-        waiting_max: Calls of all addresses that do.
+        address_max: The most waiting calls of one address.
+        waiting_max: The most waiting calls in all.
 
     """
 
@@ -53,7 +52,7 @@ class PendingRequests:
 
     @contextmanager
     def entered(self, address: str, cancel: Callable[[], object]) -> Iterator[None]:
-        """Hold a place while a request is read; ``cancel`` ends the call."""
+        """Register a call while its request is read; ``cancel`` ends the call."""
         with self._changed:
             oldest = self._room(address)
             self._next += 1
@@ -70,7 +69,7 @@ class PendingRequests:
                 self._drop(address, ticket)
 
     def _room(self, address: str) -> Callable[[], object] | None:
-        """What ends the call that makes room for one of the address; None when there is room."""
+        """Evict a call if a new one of ``address`` needs its slot; return the victim's cancel."""
         crowd = address
         if len(self._calls.get(address, ())) < self._address_max:
             if sum(map(len, self._calls.values())) < self._waiting_max:
@@ -130,7 +129,7 @@ class PendingRequests:
         for address, calls in list(self._calls.items()):
             for ticket, (end, cancel) in list(calls.items()):
                 if end > now:
-                    break  # those behind it came later
+                    break  # the remaining calls are newer
                 found.append(cancel)
                 self._drop(address, ticket)
         return found
@@ -155,7 +154,7 @@ class ReflectionLimit:
 
     @contextmanager
     def entered(self, address: str, cancel: Callable[[], object]) -> Iterator[str]:
-        """Hold a place; yields why there was none, or nothing. ``cancel`` ends the stream."""
+        """Take a slot; yield why it is refused, or an empty string. ``cancel`` ends the stream."""
         with self._lock:
             ticket, why = None, ""
             if self._held[address] >= self._address_max:
@@ -178,5 +177,5 @@ class ReflectionLimit:
                     del self._held[address]
 
     def close(self) -> None:
-        """Admit nobody any more."""
+        """Stop admitting streams."""
         self._gate.close()

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 REFRESH_S: Final = 3600.0
-"""How often the times of the folder and its sockets are renewed."""
+"""Interval between updates of the modification times of the folder and its sockets."""
 
 
 class SocketFolder:
-    """A listening socket looks unused however busy it is; once deleted, nobody can connect."""
+    """Hides its sockets from temp-file cleaners, to which even a busy socket looks unused."""
 
     def __init__(self) -> None:
         self.path = Path()
@@ -37,7 +37,7 @@ class SocketFolder:
             fcntl.flock(self._handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def refresh(self, now: float) -> None:
-        """Renew the times when that is due, for cleaners that go by age alone."""
+        """Update the modification times when due, for cleaners that only check age."""
         if self._handle is None or now < self._refresh_at:
             return
         self._refresh_at = now + REFRESH_S

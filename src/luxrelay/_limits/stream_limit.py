@@ -1,21 +1,19 @@
-"""`StreamLimiter`: places of concurrent streams, their owners, and their life.
+"""`StreamLimiter`: limits the number and lifetime of concurrent streams.
 
-Theory of operation
--------------------
-A gRPC stream holds a thread of the server while its reader is slow or its writer silent. The gate
-has ``streams_max`` places and ends streams that outlive theirs. When all are taken, a newcomer
-gets one in this order:
+A gRPC stream occupies a server thread while its client is slow or silent. The limiter has
+``streams_max`` slots and cancels streams that exceed their lifetime. When all slots are taken, the
+first rule that applies to a new stream decides:
 
-1. of a stream whose client has sent nothing for ``silent_s`` (judged for Publish only): the one
-   that has been silent longest, of the network that has most such ones;
-2. of the network that has most streams, if it has two more than the newcomer's has, or the
-   newcomer has proven a token or certificate: the one that began first;
-3. none: it is told how many there are, how many are its network's, and when to ask again.
+1. If clients have sent nothing for ``silent_s`` (Publish only), evict the longest silent stream of
+   the network that has most silent ones.
+2. Evict the oldest stream of the network that has most streams, if that has two more than the new
+   stream's network, or the new stream has a token or certificate.
+3. Refuse it, and report the number of streams, its network's part of them and a retry time.
 
-Who has proven a token or certificate never gives way to one who has not. One address has
-``share_max`` streams at the most, so that it cannot take places from others only to be refused.
-A stream that gives way is cancelled; its place is the newcomer's at once, its thread comes back
-when the cancellation reaches it, and no more than a quarter of the places are on their way so.
+An unauthenticated client never evicts an authenticated one. An address has at most ``share_max``
+streams, so that it cannot evict others only to be refused. An evicted stream is cancelled and loses
+its slot at once, but keeps its thread until the cancellation reaches it. So the evictions in
+progress are limited to a quarter of the slots.
 
 Source: architecture, rule 4; decision P34.
 """
@@ -31,19 +29,19 @@ from typing import Final
 
 _FOR_EVER: Final = float("inf")
 _AGAIN_S: Final = 1.0
-"""When to ask again where nobody's time is nearly over, seconds."""
+"""The retry time, in seconds, when no stream is about to expire."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamOwner:
-    """Whose stream it is."""
+    """The client of a stream."""
 
     share: str = ""
-    """What `StreamLimiter` counts its streams under: token, key or address."""
+    """The key for ``share_max``: token, key or address."""
     network: str = ""
-    """What it is weighed against others by: token, key, or the /16 (IPv6: /48) of its address."""
+    """The group for fair eviction: token, key, or the /16 (IPv6: /48) of its address."""
     known: bool = False
-    """It has proven a token or a certificate."""
+    """It has a verified token or certificate."""
 
 
 ANYBODY: Final = StreamOwner()
@@ -54,24 +52,24 @@ class _Stream:
     holder: StreamOwner
     cancel: Callable[[], object]
     end: float
-    """When its time is over."""
+    """When it expires."""
     heard: float
-    """When its client was last heard."""
+    """When its client last sent something."""
 
 
 class StreamLimiter:
-    """Admits ``streams_max`` streams; cancels each after ``life_s`` seconds; see the theory above.
+    """Admits ``streams_max`` streams and cancels each after ``life_s`` seconds.
 
-    One thread watches, started with the first stream and ended by `close`.
+    A timer thread starts with the first stream and ends with `close`.
 
     Args:
         streams_max: Streams at once.
-        life_s: Longest life of one, seconds; `renew` begins it again.
-        name: Of the thread.
+        life_s: The lifetime of a stream in seconds; `renew` restarts it.
+        name: The name of the timer thread.
         kind: What the streams are called in refusals, in the plural.
         share_max: Streams of one `StreamOwner.share` at once; 0 for no bound.
-        silent_s: After so many seconds without `renew` a stream gives way to a newcomer; 0 if
-            silence says nothing about a stream.
+        silent_s: A stream without `renew` for this many seconds may be evicted; 0 if silence is no
+            reason to evict.
 
     """
 
@@ -124,7 +122,7 @@ class StreamLimiter:
             if self._watcher is None:
                 self._watcher = threading.Thread(target=self._watch, name=self._name, daemon=True)
                 self._watcher.start()
-            # All lives are equally long, so a watcher that waits for an end wakes in time.
+            # All lifetimes are equal, so a timer that is already set fires early enough.
             if self._idle:
                 self._changed.notify()
             ticket = self._next
@@ -133,7 +131,7 @@ class StreamLimiter:
         return ticket, ""
 
     def renew(self, ticket: int) -> None:
-        """Begin the life of a stream again; one that has outlived it, or gave way, is not saved."""
+        """Restart a stream's lifetime, unless it has already expired or been evicted."""
         with self._changed:
             stream = self._active.get(ticket)
             if stream is not None and stream.end != _FOR_EVER:
@@ -141,25 +139,25 @@ class StreamLimiter:
                 stream.end = stream.heard + self._life_s
 
     def leave(self, ticket: int) -> None:
-        """Give the place back."""
+        """Free the stream's slot."""
         with self._changed:
             self._active.pop(ticket, None)
             self._leaving.discard(ticket)
 
     @property
     def active(self) -> int:
-        """Streams that run now."""
+        """The number of open streams."""
         with self._changed:
             return len(self._active)
 
     @property
     def crowded(self) -> int:
-        """Streams that gave their place to a newcomer so far."""
+        """The number of streams evicted so far."""
         with self._changed:
             return self._crowded
 
     def close(self) -> None:
-        """Admit nobody any more and end the watcher."""
+        """Stop admitting streams and end the timer thread."""
         with self._changed:
             self._closed = True
             self._changed.notify()
@@ -181,9 +179,9 @@ class StreamLimiter:
         return ""
 
     def _gives_way(self, newcomer: StreamOwner, now: float) -> int | None:
-        """Return the ticket of the stream whose place the newcomer gets."""
+        """Return the ticket of the stream to evict for a new one, or None."""
         if len(self._leaving) >= max(1, self._max // 4):
-            return None  # each has a thread until its cancellation has reached it
+            return None  # each keeps its thread until the cancellation reaches it
         lesser = {
             ticket: each
             for ticket, each in self._active.items()
@@ -204,7 +202,7 @@ class StreamLimiter:
         return None
 
     def _of(self, holder: StreamOwner) -> int:
-        """Return how many streams a holder's network has."""
+        """Return the number of streams in an owner's network."""
         return sum(each.holder.network == holder.network for each in self._active.values())
 
     def _full(self, holder: StreamOwner, now: float) -> str:
@@ -224,7 +222,7 @@ class StreamLimiter:
                     return
                 now = time.monotonic()
                 overdue = [each for each in self._active.values() if each.end <= now]
-                for each in overdue:  # its place stays taken until its thread is back
+                for each in overdue:  # it keeps its slot until its thread returns
                     each.end = _FOR_EVER
                 if not overdue:
                     soonest = min((each.end for each in self._active.values()), default=_FOR_EVER)
@@ -236,5 +234,5 @@ class StreamLimiter:
 
 
 def _largest(streams: Iterable[_Stream]) -> tuple[str, int]:
-    """Return the network that has most of some streams, and how many."""
+    """Return the network with the most of these streams, and their number."""
     return Counter(each.holder.network for each in streams).most_common(1)[0]

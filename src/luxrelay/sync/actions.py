@@ -1,4 +1,4 @@
-"""Actions of a catch-up for its driver, and reasons of empty requests.
+"""The actions that `CatchUp` returns to its driver, and the kinds of failed request.
 
 Source: LP-6421 §2.3; decisions P24, P25, J6.
 """
@@ -12,12 +12,12 @@ from luxrelay.bus.header import NamespaceId
 
 
 class Fault(IntEnum):
-    """Why a request brought nothing."""
+    """Why a request failed."""
 
     UNREACHABLE = 0
-    """No answer in time, or the relay is busy: it may be asked again."""
+    """The relay timed out or is busy; it may be asked again."""
     UNUSABLE = 1
-    """An answer that breaks the protocol: it is not asked for the same again."""
+    """The answer violates the protocol; that relay is not asked for the same range again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,9 +25,9 @@ class AskHeads:
     """List the heads of ``parent`` and its lanes, or of every namespace, at ``peer``."""
 
     request: int
-    """Names the request in the answer."""
+    """The request's id, which the answer must repeat."""
     peer: str
-    """Whom to ask."""
+    """The peer to ask."""
     parent: NamespaceId | None
     """None for every namespace."""
 
@@ -37,9 +37,9 @@ class AskPage:
     """Fetch one page at ``peer`` and hand its messages to the sink."""
 
     request: int
-    """Names the request in the answer."""
+    """The request's id, which the answer must repeat."""
     peer: str
-    """Whom to ask."""
+    """The peer to ask."""
     namespace_id: NamespaceId
     """The namespace."""
     parent: NamespaceId
@@ -49,30 +49,30 @@ class AskPage:
     to_seq: int
     """Inclusive."""
     cursor: bytes
-    """Where the page before ended; empty at the beginning of a range."""
+    """The cursor of the previous page; empty at the start of a range."""
     max_messages: int
     """Messages at most."""
     max_bytes: int
     """Bytes at most."""
     call: int = 0
-    """Pages with the same number go out in one call, and share its bounds."""
+    """Pages with the same number are sent in one call and share its limits."""
     max_frame_bytes: int = 0
-    """Bytes of a frame of several messages at most, so that a slow link shows progress; 0 for what
-    the relay likes."""
+    """The size limit of a frame of several messages, so that a slow link shows progress; 0 leaves
+    it to the relay."""
     max_blob_bytes: int = 0
-    """Larger blobs are left out and come by ranges; 0 for none."""
+    """Larger blobs are omitted and then fetched by byte ranges; 0 for no limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SkipTo:
-    """Tell the sink that nothing up to ``seq`` can be had any more."""
+    """Make the sink skip the sequences up to ``seq``, which no peer has any more."""
 
     namespace_id: NamespaceId
     """The namespace."""
     parent: NamespaceId
     """Its parent."""
     seq: int
-    """Highest sequence given up."""
+    """The highest sequence to skip."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,16 +1,16 @@
-"""`BlobParts`: what came of one blob, from whom, and who sent other bytes.
+"""`BlobParts`: the received parts of one blob, and which peer sent each.
 
 Theory of operation
 ===================
 
-Peers send a blob one after the other: where one ends, the next goes on, so a link that is cut costs
-nothing that came. All of it is checked at the end. When a blob made of parts of several peers is
-not what its commitment says, nobody can be blamed for sure: it is *doubted*. From then on the parts
-of each peer are kept apart, and each has to send what it has not sent itself, so that a whole is
-one peer's word. Of the doubted parts a hash is kept: once the blob is known, whoever sent other
-bytes is named. That is what a liar costs at most: one more fetch.
+One peer resumes where another stopped, so a broken connection loses no received bytes. The blob is
+verified only when it is complete. If parts from several peers do not match the commitment, the
+culprit is unknown and the blob is *doubted*. From then on each peer's parts are kept separately,
+and a peer must supply all the rest itself, so that a complete blob has one sender. The hashes of
+the doubted parts are kept: once the real blob is known, they identify the peers that sent wrong
+bytes. So a lying peer costs at most one more fetch.
 
-*Bounds*: the blob's length, twice of it while it is doubted.
+*Bounds*: the blob's length; twice that while it is doubted.
 
 Source: LP-6421 §5.2; decisions P28, P49, P95.
 """
@@ -33,11 +33,11 @@ class _Piece:
 
 
 class BlobParts:
-    """The parts of one blob; see the theory above.
+    """The parts of one blob; see the module docstring.
 
     Args:
-        length: Bytes it has.
-        exact: Whether it has all of them; else it may have fewer, as a sidecar.
+        length: The blob's size in bytes.
+        exact: False if ``length`` is only an upper bound, as for a sidecar.
 
     """
 
@@ -46,9 +46,9 @@ class BlobParts:
     def __init__(self, length: int, *, exact: bool = True) -> None:
         self.exact = exact
         self.doubted = False
-        """Whether parts of several peers made something else."""
+        """Parts from several peers did not match the commitment."""
         self.unchecked: dict[str, None] = {}
-        """Who sent on a part as it arrived there and did not come to check it (P95)."""
+        """Peers that forwarded a part while still receiving it, and stopped before verifying it."""
         self._most = length
         self._total: int | None = length if exact else None
         self._shared: list[_Piece] = []
@@ -57,12 +57,12 @@ class BlobParts:
 
     @property
     def length(self) -> int:
-        """Bytes it has as far as known, else the most it may have."""
+        """The blob's size if it is known, otherwise its upper bound."""
         return self._most if self._total is None else self._total
 
     @property
     def most(self) -> int:
-        """Bytes it may have."""
+        """The upper bound of the blob's size."""
         return self._most
 
     @property
@@ -72,11 +72,11 @@ class BlobParts:
 
     @property
     def bound(self) -> int:
-        """Bytes that may be in memory."""
+        """The most bytes that may be in memory."""
         return self.length * (2 if self.doubted else 1)
 
     def gap(self, peer: str) -> tuple[int, int]:
-        """Return where ``peer`` has to go on, and how many bytes are asked of it; 0 for none."""
+        """Return the offset and size to request from ``peer`` next; the size is 0 if complete."""
         at = 0
         for piece in self._of(peer):
             if piece.start > at:
@@ -85,7 +85,7 @@ class BlobParts:
         return at, self.length - at
 
     def told(self, peer: str, total: int) -> str:
-        """Take note of the length that a peer says; return why it is wrong, or nothing."""
+        """Record the size that a peer reports; return why it is wrong, or an empty string."""
         if not 0 < total <= self._most or (self.exact and total != self._most):
             return f"{total} bytes instead of {self._most}"
         if not self.exact and total != self._total:
@@ -95,16 +95,16 @@ class BlobParts:
         return ""
 
     def begin(self, peer: str, offset: int) -> None:
-        """Take note that a peer sends from a byte on."""
+        """Record that a peer starts sending at ``offset``."""
         pieces = self._of(peer)
-        # Who began and sent nothing leaves no mark: another's piece may grow over its place.
+        # Remove empty pieces, because another peer's piece may grow over their offsets.
         pieces[:] = [piece for piece in pieces if piece.data]
         if not any(piece.peer == peer and piece.end == offset for piece in pieces):
             pieces.append(_Piece(peer, offset))
             pieces.sort(key=lambda piece: piece.start)
 
     def add(self, peer: str, offset: int, data: bytes) -> None:
-        """Keep bytes that a peer sent; they follow those of its last `begin`."""
+        """Append bytes from a peer to the piece of its last `begin`."""
         for piece in self._of(peer):
             if piece.peer == peer and piece.end == offset:
                 piece.data += data
@@ -115,15 +115,15 @@ class BlobParts:
             del self._own[largest]
 
     def whole(self, peer: str) -> bytes:
-        """Return the blob as it came, nothing missing by `gap`."""
+        """Return the assembled blob; call it only when `gap` finds nothing missing."""
         return b"".join(bytes(piece.data) for piece in self._of(peer))
 
     def senders(self, peer: str) -> list[str]:
-        """Return who sent the parts that make the whole of ``peer``, each once."""
+        """Return the distinct peers whose parts make up `whole`."""
         return list(dict.fromkeys(piece.peer for piece in self._of(peer) if piece.data))
 
     def doubt(self) -> None:
-        """Keep the parts of each peer apart from now on, and remember what each had sent."""
+        """Keep each peer's parts separate from now on, and remember their hashes."""
         self.doubted = True
         pieces, self._shared = self._shared, []
         for piece in pieces:
@@ -133,7 +133,7 @@ class BlobParts:
                 self._own.setdefault(piece.peer, []).append(piece)
 
     def forget(self, peer: str) -> None:
-        """Drop what a peer sent that is to blame, or that had not checked it."""
+        """Drop the parts of a peer that lied or had not verified them."""
         self.unchecked.pop(peer, None)
         self._shared = [piece for piece in self._shared if piece.peer != peer]
         self._own.pop(peer, None)
@@ -142,7 +142,7 @@ class BlobParts:
             self._total = None
 
     def liars(self, blob: bytes) -> list[str]:
-        """Return whose doubted parts are not those of the blob, each once."""
+        """Return the distinct peers whose doubted parts differ from the verified blob."""
         return list(
             dict.fromkeys(
                 peer

@@ -1,47 +1,47 @@
-"""`CatchUp`: from "I was away" to "I am complete", as a machine without I/O.
+"""`CatchUp`: fetches the messages that a node has missed, as a state machine without I/O.
 
 Theory of operation
 ===================
 
-*Decides*: which peer is asked for which sequences of which namespace, when a hole is asked for
-elsewhere, when it is given up, when a peer is not asked again, and when the whole is done.
+*Decides*: which peer is asked for which sequences of which namespace, when a hole is requested from
+another peer or skipped, when a peer is abandoned, and when the catch-up is finished.
 
-*Does not know*: sockets, clocks, the store, signatures. It is told what a peer listed, what a page
-held and what the sink made of it.
+*Does not know*: sockets, clocks, the store, signatures. Its driver reports each peer's heads, each
+page's sequences, and the sink's outcome for each message.
 
-*Machines and their states*: a **peer** is to be listed, listing, listed, or given up. A **lane**
-(one namespace) is ready (waits for a peer), asked (one page under way, never two), stuck (what is
-missing has been asked of everybody who claims it) or done (nothing missing). The **round** lists
-every peer once; a round that brought something is followed by another, because messages have been
-published meanwhile (P24); with ``lists_ahead`` already beside its last pages (P96).
+*States*: a **peer** is unlisted, listing, listed, or given up. A **lane** (one namespace) is ready
+(waits for a peer), asked (one page in flight, never two), stuck (every peer that claims the missing
+messages was asked) or done (nothing is missing). A **round** lists every peer's heads once. If it
+stored something, another follows, because more may have been published meanwhile; with
+``lists_ahead`` that round starts while the last pages are still in flight.
 
-*Inputs and what they may cause*: ``start`` asks for heads. ``heads_received`` opens lanes in which
-a peer is ahead, and pages. ``page_stored`` closes or splits holes, and causes the next page or a
-``SkipTo``. ``failed`` sends a lane to another peer. ``wake`` repeats what was put off. Any of them
-may cause ``Finished``, once.
+*Inputs*: ``start`` requests heads. ``heads_received`` opens the lanes in which a peer is ahead, and
+requests pages. ``page_stored`` closes or splits holes, and causes the next page or a ``SkipTo``.
+``failed`` moves a lane to another peer. ``wake`` retries after a delay. Any of them may cause
+``Finished``, which occurs once.
 
-*A hole's life*: missing sequences begin as one hole from our contiguous head to the highest
-sequence anybody reports. A page covers the asked range up to its last message, or all of it when
-the relay has no more. What a covered range did not bring stays a hole and remembers whom it was
-asked of (P25). The lowest hole is given up when every peer that lists the namespace has forgotten
-it, or claims it and did not deliver it while another has forgotten it; and only below a sequence
-that we hold: a valid message above is the evidence that a peer cannot invent. A peer's word alone
-never moves our head; what it names above and does not deliver is reported as a `LaneEnd` (P93).
+*Holes*: the missing sequences start as one hole from our contiguous head to the highest sequence
+that any peer reports. A page covers the requested range up to its last message, or all of it if the
+relay has no more. What is covered but not delivered stays a hole, marked with the peer that was
+asked. The lowest hole is skipped if at least one peer has expired it and every other peer that
+lists the namespace has expired it too or failed to deliver it. It must also lie below a message
+that we have, because a peer cannot forge a valid message. So a peer's claim alone never moves our
+head; what it claims above our messages and does not deliver is reported as a `LaneEnd`.
 
-*Calls*: pages of many namespaces go out in one call, as large as the peer's link is fast
-(`PageCalls`). What a call did not come to is asked for again; what came before it was cut is
-stored, and the lane goes on behind it.
+*Calls*: one call requests pages of many namespaces, and is sized to the speed of the peer's link
+(`PageCalls`). Pages that a call did not reach are requested again. If a call is cut off, what
+arrived is stored and the lane continues after it.
 
-*Timers*: one pause for each peer after a failure, doubled each time; the end of a turn.
+*Timers*: an exponential backoff for each peer after a failure; the end of a peer's turn.
 
-*Bounds*: `CatchUpConfig`; each field names one.
+*Bounds*: the fields of `CatchUpConfig`.
 
 *Deviations from the specification*: LP-6421 §2.3 asks one peer for one page and takes its last
 sequence as the new head. Here pages go on to the head (P24), the head moves contiguously (P25) and
 several peers take part (P26). Heads are compared, digests of ranges are not.
 
-*What else to change when you change this*: ``rpc/catchup_driver.py`` (one branch an action),
-``tests/property/test_catchup.py`` (the lies it must survive).
+*Related code*: ``rpc/catchup_driver.py`` (one branch for each action),
+``tests/property/test_catchup.py`` (the lying peers that it must survive).
 
 Source: LP-6421 §2.3; decisions P24, P25, P26, P46, P47, J6; 21-25 to 21-28.
 """
@@ -69,14 +69,14 @@ from luxrelay.sync.report import AcceptResult, CatchUpProgress, CatchUpReport, L
 from luxrelay.sync.transfer import LinkWindow
 
 _USUAL_BYTES: Final = 4_096
-"""What a message has when the peer does not say what its messages have."""
+"""The assumed size of a message when the peer reports no sizes."""
 _UNREACHABLE: Final = "unreachable"
 _REFUSED: Final = "its answers cannot be used"
 _LYING: Final = "it sent too many invalid messages"
 
 
 class _Found(Enum):
-    """What looking for a page for a lane came to."""
+    """The result of looking for a peer that can serve a lane."""
 
     ASKED = 0
     WAIT = 1
@@ -85,32 +85,32 @@ class _Found(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """A listing under way, or with a lane a page."""
+    """A request in flight: for a page if ``lane`` is set, otherwise for heads."""
 
     peer: PeerRecord
     lane: LaneRecord | None = None
     page: PageRequest | None = None
     call: int = 0
     last: bool = False
-    """The page is expected to bring all that its lane lacked when it was asked for."""
+    """The page should bring everything that its lane lacked at the time of the request."""
 
     def ends_lane(self) -> bool:
-        """Return True when nothing is known to follow it: no later listing has named more."""
+        """Return True if this is the lane's last page, also according to later listings."""
         lane, page = self.lane, self.page
         return bool(self.last and lane and page and page.span.last >= lane.target)
 
 
 class CatchUp:
-    """Brings one node level with its peers.
+    """Brings one node up to date with its peers.
 
-    The driver's contract: feed inputs; after each, `drain` and do the actions in order; sleep
-    until `wake_at`; `wake(now)`; never call the machine from inside one of its own actions.
+    The driver must call `drain` after each input and run the actions in order, then sleep until
+    `wake_at` and call `wake`. An action must never call back into the machine.
 
     Args:
         peers: Names of the peers, best first.
         parent: Catch up this namespace and its lanes; None for every namespace.
-        windows: What is known of the links to peers, by name; it is kept up to date.
-        postponed: What each peer is not asked for, by name (G36).
+        windows: The measured state of each peer's link, by name; updated in place.
+        postponed: The ranges not to request from each peer in this run, by name.
         config: Bounds.
 
     Raises:
@@ -165,7 +165,7 @@ class CatchUp:
     def start(
         self, own: Iterable[PeerHead], gaps: Mapping[NamespaceId, Sequence[SeqRange]], now: float
     ) -> None:
-        """Begin from what we hold.
+        """Start from the node's own heads.
 
         Args:
             own: Our heads of the namespaces concerned.
@@ -184,9 +184,9 @@ class CatchUp:
     def heads_received(
         self, request: int, heads: Iterable[PeerHead], now: float, held: Spans | None = None
     ) -> None:
-        """Take a peer's listing: lanes in which it is ahead are opened or extended.
+        """Handle a peer's heads: open or extend the lanes in which it is ahead.
 
-        ``held`` has the sequences that it holds of some lanes, where it was asked for them.
+        ``held`` has the peer's stored ranges of the lanes for which those were requested.
         """
         asked = self._requests.pop(request, None)
         if asked is None or self._finished:
@@ -216,13 +216,13 @@ class CatchUp:
         result: AcceptResult,
         now: float,
     ) -> None:
-        """Take what a page brought and what the sink made of it.
+        """Handle a page that was received and passed to the sink.
 
         Args:
             request: The `AskPage` it answers.
             seqs: Sequences of its messages, ascending.
             status: How the page ended.
-            result: What the sink made of them.
+            result: The sink's outcome for each message.
             now: Monotonic seconds.
 
         """
@@ -236,7 +236,7 @@ class CatchUp:
         peer.cut += cut
         self._gained = self._gained or Outcome.STORED in result.outcomes
         if status.has_more and status.last_seq < asked.page.span.first:
-            self._unusable(asked, now)  # a page that promises more and does not move on
+            self._unusable(asked, now)  # the page promises more but made no progress
         else:
             peer.strikes = 0
             lane.settle(asked.page, seqs, result.outcomes, status)
@@ -249,9 +249,9 @@ class CatchUp:
     def failed(
         self, request: int, fault: Fault, now: float, stored: AcceptResult | None = None
     ) -> None:
-        """Take a request without an end; another peer or a later moment may do better.
+        """Handle a failed request; it is retried later or at another peer.
 
-        ``stored`` is what the sink made of the messages that came before the fault.
+        ``stored`` is the sink's result for the messages that arrived before the fault.
         """
         asked = self._requests.pop(request, None)
         if asked is None or self._finished:
@@ -277,7 +277,7 @@ class CatchUp:
         self._advance(now)
 
     def came(self, request: int, size: int, now: float) -> None:
-        """Take note that so many bytes of the call of a page arrived."""
+        """Record that ``size`` bytes of a page's call have arrived."""
         asked = self._requests.get(request)
         if asked is not None and asked.call:
             self._flowed = True
@@ -287,7 +287,7 @@ class CatchUp:
                 self._advance(now)
 
     def passed_over(self, request: int, now: float) -> None:
-        """Take back a page that its call did not come to: the call was full before."""
+        """Requeue a page that its call did not reach because the answer was full."""
         asked = self._requests.pop(request, None)
         if asked is None or asked.lane is None or self._finished:
             return
@@ -297,11 +297,11 @@ class CatchUp:
         self._advance(now)
 
     def wake(self, now: float) -> None:
-        """Do what was put off until now."""
+        """Handle the timers that are due."""
         self._advance(now)
 
     def cancel(self, now: float) -> None:
-        """End early; what was stored stays, and a later run goes on from there."""
+        """End early; stored messages stay, and a later run continues from them."""
         if not self._finished:
             self._now = max(self._now, now)
             self._cancelled = True
@@ -335,7 +335,7 @@ class CatchUp:
         return self._finished
 
     def progress(self) -> CatchUpProgress:
-        """Return how far it has come; costs one pass over the namespaces concerned."""
+        """Return the progress; this iterates over all lanes of the run."""
         return CatchUpProgress(
             round=self._round,
             pages=sum(peer.pages for peer in self._peers),
@@ -348,7 +348,7 @@ class CatchUp:
         )
 
     def report(self) -> CatchUpReport:
-        """Return how it ended, or how it stands."""
+        """Return the final report, or the current one if it is still running."""
         limit = self._config.holes_listed
         left = [
             (lane.namespace_id, hole.span) for lane in self._lanes.values() for hole in lane.holes
@@ -412,13 +412,13 @@ class CatchUp:
             self._ready.append(lane)
 
     def _revive(self) -> None:
-        """Look at stuck lanes again: a peer has listed, or one has been given up."""
+        """Requeue the stuck lanes, after a peer has listed its heads or was given up."""
         stuck, self._stuck = self._stuck, []
         for lane in stuck:
             self._queue(lane)
 
     def _skip(self, lane: LaneRecord) -> None:
-        """Give up what nobody has any more, and have it recorded."""
+        """Skip the holes that no peer has any more, and emit `SkipTo` for them."""
         for gone in lane.skip(self._peers, self._config.skip_peers_min):
             self._actions.append(
                 SkipTo(namespace_id=lane.namespace_id, parent=lane.parent, seq=gone.last)
@@ -436,7 +436,7 @@ class CatchUp:
             peer.listed = False
 
     def _advance(self, now: float) -> None:
-        """Ask whatever can be asked now; finish when nothing is left to ask."""
+        """Issue every request that is possible now; finish when none is left."""
         self._now = max(self._now, now)
         while not self._finished:
             self._ask_heads()
@@ -454,7 +454,7 @@ class CatchUp:
             self._begin_round()
 
     def _lists_ahead(self) -> bool:
-        """Return True when the round has brought bytes, and its last pages are under way."""
+        """Return True if the round has made progress and only its last pages are in flight."""
         return (
             self._config.lists_ahead
             and (self._gained or self._flowed)
@@ -477,12 +477,12 @@ class CatchUp:
             self._actions.append(AskHeads(request=request, peer=peer.name, parent=self._parent))
 
     def _fill(self) -> None:
-        """Give pages to lanes in turn until every place is taken or nobody can serve."""
+        """Request pages for the lanes in turn, until the calls are full or no peer can serve."""
         untried, in_vain = len(self._ready), 0
         self._calls.close_all()
         while untried and not self._calls.full:
             if in_vain >= self._config.scan_max and self._calls:
-                return  # an answer will come, and with it another look
+                return  # the next answer triggers another scan
             lane = self._ready.popleft()
             lane.queued = False
             untried -= 1
@@ -494,7 +494,7 @@ class CatchUp:
                 self._stuck.append(lane)
 
     def _find(self, lane: LaneRecord) -> _Found:
-        """Ask for the lowest hole that somebody can serve now."""
+        """Request the lowest hole that a peer can serve now."""
         self._skip(lane)
         found = _Found.NOBODY
         for index, hole in enumerate(lane.holes):
@@ -516,12 +516,12 @@ class CatchUp:
         return found
 
     def _rank(self, lane: LaneRecord, peer: PeerRecord) -> tuple[bool, int, int, int]:
-        """Order of preference: who has begun, who is reliable, who is free, who was named first."""
+        """Sort key: prefer the peer that began the range, then reliable, idle and earlier ones."""
         begun = lane.resume is not None and lane.resume.peer is peer
         return (not begun, peer.strikes, peer.window.under_way, peer.bit)
 
     def _expected(self, peer: PeerRecord, head: PeerHead, hole: Hole) -> tuple[int, int]:
-        """Return how many messages and bytes a page of a hole may bring, by the peer's word."""
+        """Estimate the messages and bytes in a page of a hole, from the peer's head."""
         each = _each(head)
         rows = min(hole.span.size, self._calls.page_rows(peer, each))
         return rows, min(rows * each, self._calls.page_bytes(peer))
@@ -564,7 +564,7 @@ class CatchUp:
     # Peers
 
     def _unusable(self, asked: _Request, now: float) -> None:
-        """Do not ask this peer for the same again; after a few such answers, for nothing."""
+        """Never ask this peer for this range again; give it up after a few such answers."""
         assert asked.lane is not None
         assert asked.page is not None
         asked.peer.unusable += 1
@@ -592,9 +592,9 @@ class CatchUp:
         return sum(lane.done for lane in self._lanes.values())
 
     def _ends(self) -> list[LaneEnd]:
-        """Return what peers name above all that we hold of a lane.
+        """Return the ranges that peers claim above our highest message in each lane.
 
-        Peers take turns, each with its newest first: one that invents lanes hides no other's.
+        Peers are interleaved, each newest first, so one that invents lanes cannot hide the others'.
         """
         heard = [peer for peer in self._peers if peer.given_up not in {_LYING, _REFUSED}]
         found: dict[NamespaceId, LaneEnd] = {}
@@ -614,7 +614,7 @@ class CatchUp:
         return [end for _, end in sorted(found, reverse=True)]
 
     def _disagreements(self) -> int:
-        """Return in how many namespaces two peers name one latest sequence differently (P26)."""
+        """Count the namespaces in which two peers have different hashes for one latest sequence."""
         seen: dict[NamespaceId, dict[str, PeerHead]] = {}
         for peer in self._peers:
             for namespace_id, head in peer.heads.items():
@@ -623,5 +623,5 @@ class CatchUp:
 
 
 def _each(head: PeerHead) -> int:
-    """Return the bytes of a message, by a peer's word of all it holds."""
+    """Return the average size of a lane's messages, from a peer's head."""
     return max(1, head.size_bytes // head.messages) if head.messages else _USUAL_BYTES

@@ -1,14 +1,14 @@
-"""Sealed cursors: a cursor holds for the query and the relay that gave it. Pure.
+"""Authenticated cursors, valid only for the query and the relay that issued them. Pure.
 
 Theory of operation
 -------------------
-*Why*: a store takes any bytes of the right length for a position. A cursor of another lane, or one
-with a flipped bit, would skip messages and end in a page that is called complete.
-*Seal*: eight bytes of keyed BLAKE2b over the kind of query, its namespace or sender, its bounds and
-the position. The size of a page is no part of it.
-*Length*: the position of a message ends with its content id, and the tag takes the place of the
-last eight bytes; 24 tell two contents of a slot apart. So cursors have the length and the order
-that earlier clients check. The position of a head, 20 bytes, has the tag behind it.
+*Why*: a store accepts any bytes of the right length as a position. A cursor of another lane, or one
+with a flipped bit, would skip messages and still end in a page marked complete.
+*Tag*: eight bytes of keyed BLAKE2b over the kind of query, its namespace or sender, its bounds and
+the position. The page size is not included.
+*Length*: a message's position ends with its content id, and the tag replaces the last eight bytes;
+the other 24 suffice to distinguish the contents of a slot. So cursors keep the length and order
+that earlier clients check. For a head's position, which has 20 bytes, the tag is appended.
 
 Source: decisions P19, P54, P64.
 """
@@ -24,7 +24,7 @@ from luxrelay.errors import SyncArgumentError
 
 TAG_BYTES: Final = 8
 _BEHIND: Final = b"\xff" * TAG_BYTES
-"""Ends a content id so that the position lies behind its message and before the next."""
+"""Completes a content id so that the position sorts after its message and before the next."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -32,11 +32,11 @@ class CursorSeal:
     """Seals and opens the cursors of one query; without a key they are plain positions."""
 
     key: bytes
-    """The store's, 64 bytes at most."""
+    """The store's secret key, at most 64 bytes."""
     query: bytes
     """Kind, scope and bounds."""
     rest: bytes = _BEHIND
-    """What stands in a position where the tag stands in its cursor."""
+    """The bytes that replace the tag when a cursor is opened."""
 
     @classmethod
     def of_page(
@@ -56,7 +56,7 @@ class CursorSeal:
         return cls(key, _query(b"h", parent_id), b"")
 
     def ordered(self, *, descending: bool) -> CursorSeal:
-        """Return the seal of the same query in one order; the other's cursors are not its own."""
+        """Return the seal of this query in one order, which rejects the other order's cursors."""
         if not descending:
             return self
         return CursorSeal(self.key, b"-" + self.query, bytes(len(self.rest)))
@@ -72,7 +72,7 @@ class CursorSeal:
         """Return the position of a cursor; empty for none.
 
         Raises:
-            SyncArgumentError: this relay did not give it for this query.
+            SyncArgumentError: this relay did not issue the cursor for this query.
 
         """
         if not (cursor and self.key):

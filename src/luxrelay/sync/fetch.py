@@ -1,48 +1,48 @@
-"""`BlobFetch`: whom to ask for which part of a blob, and the end of the search.
+"""`BlobFetch`: decides which peer to ask for which part of a blob, without I/O.
 
 Theory of operation
 ===================
 
-*Decides*: which peer is asked for which blob, from which byte on, when another is asked beside it,
-when a blob is given up and for how long nobody is asked again.
+*Decides*: which peer is asked for which blob and from which offset, when a request is hedged by one
+to another peer, when a blob is given up, and for how long it then counts as absent.
 
-*Does not know*: stores, streams, clocks. Whoever drives it looks into its own store first, and
-answers a peer's question from there alone: a question is never passed on, so an unknown commitment
-costs each node of a network few questions (P28).
+*Does not know*: stores, streams, clocks. The driver checks its own store first, and answers peers
+only from that store. Requests are never forwarded, so an unknown commitment costs each node of a
+network only a few of them.
 
-*Machines and their states*: a **wanted** blob has peers still to ask, parts that came (`BlobParts`)
-and requests under way, of which one at most has begun. A **request** is over when it is silent for
-too long (`Transfer`); the next peer is asked from the byte reached. A **link** is a peer with its
-`LinkWindow`: of one peer so much is asked at once as its link carries in a few seconds, the oldest
-wanted blob first, so that many blobs do not starve each other. A blob ends with `Delivered`, or
-`GivenUp` when nobody is left to ask, and all who want it meanwhile share its end (coalescing). A
-commitment given up is *absent* for a while; parts of it are kept for the next time.
+*States*: a **wanted** blob has peers left to ask, received parts (`BlobParts`) and requests in
+flight, at most one of which has begun to deliver. A **request** times out when it is silent for too
+long (`Transfer`); the next peer resumes at the offset reached. A **link** is a peer with its
+`LinkWindow`. The outstanding requests of a peer are limited to what its link carries in a few
+seconds, oldest blob first, so that many blobs do not starve each other. A fetch ends with
+`Delivered`, or with `GivenUp` when no peer is left; concurrent requests for one blob share that
+result. A blob that was given up is *absent* for a while, and its parts are kept for the next try.
 
-*Inputs and what they may cause*: ``want`` asks the first peer. ``began`` ends the other requests of
-that blob: both would bring the same over one line. ``came`` may fill the blob: it is delivered when
-it matches, its only sender is blamed when not, and one of several senders is sought (P49).
-``missing``, ``failed``, ``busy``, ``wrong`` and ``wake`` ask the next peer; ``later`` too, and the
-one that said it is asked again when its time has come (P52). ``heard`` adds a peer that says to
-have it. ``have`` ends a fetch that is no longer needed.
+*Inputs*: ``want`` asks the first peer. ``began`` cancels the blob's other requests, which would
+send the same bytes over our link. ``came`` may complete the blob: if it matches it is delivered; if
+not, a sole sender is blamed, and among several senders the liar is searched for. ``missing``,
+``failed``, ``busy``, ``wrong`` and ``wake`` ask the next peer. So does ``later``, and that peer is
+asked again after its delay. ``heard`` adds a peer that announced the blob. ``have`` ends a fetch
+that is no longer needed.
 
-*Timers*: a request is over ``silence_s`` after its last byte, or, when another peer can be asked,
-when it brought less than ``crawl_bytes_per_s``. Another peer is asked beside one that sent no byte
-for ``hedge_s``, or `HEDGE_LATENCIES` of its usual time when that is longer, and not while that peer
-brings bytes of another blob: a narrow link answers late, and is not slow for that.
+*Timers*: a request ends ``silence_s`` after its last byte, or when it is slower than
+``crawl_bytes_per_s`` and another peer is available. A request without a first byte is hedged after
+``hedge_s`` or `HEDGE_LATENCIES` times the peer's usual latency, whichever is longer. It is not
+hedged while that peer delivers another blob, which explains a late answer on a narrow link.
 
-*Cut-through* (P95): a peer may send on a blob that is still arriving there. What it sent before it
-ended early is kept and is nobody's word: when the whole does not match, those parts go first,
-without blame, and for `PLAIN_S` that peer is asked only for what it holds.
+*Cut-through*: a peer may forward a blob that it is still receiving. If it stops early, its bytes
+are kept as unverified. If the complete blob then does not match, those parts are dropped first and
+without blame, and for `PLAIN_S` that peer is asked only for blobs that it has stored.
 
-*Moving*: an answer that is as slow as its sender's source, or shares its link with others, and
-needs more than another ``hedge_s``, goes on while a peer is asked whose link is idle or much
-faster. If that one holds the blob and begins, the first answer ends; once for a blob.
+*Moving*: an answer may be slowed by its sender's own source, or by other requests on its link. If
+it needs more than another ``hedge_s``, a peer with an idle or much faster link is asked as well. If
+that peer has the blob and begins, the first answer is cancelled. A blob moves only once.
 
-*Bounds*: `FetchConfig`; each field names one.
+*Bounds*: the fields of `FetchConfig`.
 
 *Deviations from the specification*: LP-6421 §5.2 asks one peer after the other without limits.
 
-*What else to change when you change this*: ``rpc/blob_driver.py``, ``net/blobs.py``.
+*Related code*: ``rpc/blob_driver.py``, ``net/blobs.py``.
 
 Source: LP-6421 §5.2; decisions P28, P46, P49, P95; 21-37, 21-38.
 """
@@ -62,42 +62,43 @@ from luxrelay.sync.blob_parts import BlobParts
 from luxrelay.sync.transfer import LinkWindow, Transfer, TransferConfig
 
 HEDGE_LATENCIES: Final = 3.0
-"""A first byte may take so many times as long as those of that peer usually take."""
+"""A request is hedged after this multiple of the peer's usual time to the first byte."""
 BUSY_S: Final = 0.5
 """Pause before a busy peer is asked again, seconds; it doubles each time up to `BUSY_MAX_S`."""
 BUSY_MAX_S: Final = 8.0
 """Longest such pause, seconds."""
 LOOKS_MAX: Final = 256
-"""Blobs that wait for room, of which one look at the links takes note; the oldest ones."""
+"""The most waiting blobs that one scheduling pass considers, oldest first."""
 LOOK_S: Final = 0.1
-"""Shortest time between two looks at what waits for room on a link, seconds."""
+"""The shortest interval between scheduling passes caused by arriving bytes or timers, in
+seconds."""
 PLAIN_S: Final = 600.0
-"""Seconds without cut-through from a peer whose unchecked bytes were part of a wrong whole."""
+"""Seconds without cut-through from a peer whose unverified bytes were part of a corrupt blob."""
 LINK_REQUESTS_MIN: Final = 2
-"""Requests that any link has room for: with one it idles between two, and behind a narrow link's
-queue that takes a second, in which nobody is asked there whether it has the next blob."""
+"""Requests that every link accepts, whatever its window. With only one it would idle between
+requests, which behind a narrow link's queue takes a second."""
 FASTER: Final = 3.0
-"""A running request is moved to a busy link that promises so many times its pace."""
+"""A running request moves to a busy link only if that is expected to be this many times faster."""
 LINKS: Final = TransferConfig(window_first=256 * 1024)
-"""Windows of links: four seconds of half a megabit a second before anything was measured."""
+"""Link windows; before any measurement, four seconds at half a megabit a second."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FetchConfig:
-    """How much is asked of how many; every number is positive."""
+    """Limits and timeouts of blob fetching; every number is positive."""
 
     parallel_max: int = 3
-    """Peers asked for one blob at once, before the first byte of it came (P28)."""
+    """The most peers that are asked for one blob at once, until its first byte arrives."""
     requests_max: int = 24
-    """Requests under way at once, all blobs together."""
+    """The most requests in flight, over all blobs."""
     silence_s: float = 15.0
-    """A request that brings no byte for so long is over, seconds (P46)."""
+    """A request times out after this many seconds without a byte."""
     hedge_s: float = 1.5
-    """Another peer is asked when no first byte came for so long, seconds."""
+    """Another peer is asked after this many seconds without a first byte."""
     crawl_bytes_per_s: float = 256.0
-    """Whoever sends less, over ``silence_s``, is left for another peer if there is one."""
+    """A peer that is slower over ``silence_s`` is replaced, if another is available."""
     absent_s: float = 30.0
-    """A blob that nobody had is not asked for again for this long, seconds (P28)."""
+    """A blob that no peer had is not requested again for this many seconds."""
     wanted_max: int = 4_096
     """Blobs wanted at once; further ones are refused."""
     absent_max: int = 4_096
@@ -105,16 +106,16 @@ class FetchConfig:
     peers_max: int = 16
     """Peers asked for one blob altogether."""
     tries_max: int = 32
-    """Requests to one peer for one blob: a link that is cut now and then is gone on with."""
+    """The most requests to one peer for one blob; enough to resume over an unreliable link."""
     link_requests_max: int = 4
     """Requests to one peer at once; what a relay serves to one (`BlobConfig.peer_streams_max`)."""
     links_max: int = 256
-    """Peers whose rate is remembered; the one unasked for longest is forgotten."""
+    """Peers whose rate is remembered; the least recently used is forgotten."""
     partial_bytes_max: int = 32 * 1024 * 1024
-    """Bytes of blobs that have not come whole, their missing parts included."""
+    """The total size of the incomplete blobs, including their missing parts."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
+        """Validate the fields."""
         for each in fields(self):
             if not getattr(self, each.name) > 0:
                 raise SyncArgumentError(f"{each.name} must be positive", where="FetchConfig")
@@ -127,16 +128,16 @@ class FetchConfig:
 
 
 class WantedRange(IntEnum):
-    """What came of wanting a blob."""
+    """The result of `BlobFetch.want`."""
 
     ASKED = 0
-    """It is being asked for; its end will be told."""
+    """A fetch has started; an action will report its end."""
     SHARED = 1
-    """It was being asked for already; its end will be told once."""
+    """A fetch was already running; one action will report its end."""
     ABSENT = 2
-    """Nobody had it a moment ago; nothing will be told."""
+    """No peer had it recently; no action follows."""
     REFUSED = 3
-    """Too many are wanted, or there is nobody to ask; nothing will be told."""
+    """Too many blobs are wanted, or there is no peer to ask; no action follows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,29 +145,29 @@ class AskBlob:
     """Ask ``peer`` for ``count`` bytes of a blob, from ``offset`` on."""
 
     request: int
-    """Names the request in the answer."""
+    """The request's id, which the answer must repeat."""
     peer: str
-    """Whom."""
+    """The peer to ask."""
     commitment: bytes
-    """Which one."""
+    """The blob's commitment."""
     length: int
-    """Bytes it must have."""
+    """The blob's expected size."""
     exact: bool = True
-    """Whether it must have all of them; else it may have fewer, as a sidecar."""
+    """False if ``length`` is only an upper bound, as for a sidecar."""
     offset: int = 0
     """The first byte that is asked for."""
     count: int = 0
     """Bytes asked for; fewer when the blob ends before."""
     cut_through: bool = False
-    """Whether the peer may send it on while it arrives there (P95)."""
+    """The peer may forward the blob while it is still receiving it."""
 
 
 @dataclass(frozen=True, slots=True)
 class DropRequest:
-    """Nobody waits for this answer any more; end it."""
+    """Cancel a request whose answer is no longer needed."""
 
     request: int
-    """Which one."""
+    """The request's id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,17 +175,17 @@ class Delivered:
     """The blob is here and matches its commitment."""
 
     commitment: bytes
-    """Which one."""
+    """The blob's commitment."""
     blob: bytes
     """Its bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class GivenUp:
-    """Nobody who was asked has the blob, or it is no longer needed."""
+    """No peer that was asked has the blob, or it is no longer needed."""
 
     commitment: bytes
-    """Which one."""
+    """The blob's commitment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +193,7 @@ class Blame:
     """A peer sent something that is not the blob."""
 
     peer: str
-    """Who."""
+    """The peer's name."""
     commitment: bytes
     """What it was asked for."""
     why: str
@@ -204,22 +205,22 @@ FetchAction = AskBlob | DropRequest | Delivered | GivenUp | Blame
 
 @dataclass(slots=True)
 class FetchTotals:
-    """What fetches cost; they only grow."""
+    """Counters of all fetches; they only grow."""
 
     bytes: int = 0
-    """Bytes of blobs that came."""
+    """Blob bytes received."""
     useful_bytes: int = 0
     """Of those, bytes of blobs that were delivered."""
     resumed: int = 0
-    """Requests that went on where another had ended."""
+    """Requests that resumed where another had ended."""
     hedged: int = 0
-    """Requests beside another for the same blob, of which no byte had come."""
+    """Requests sent because another for the same blob had not delivered a byte."""
     moved: int = 0
-    """Running requests that were ended for those to an idle or faster peer (P95)."""
+    """Running requests that were cancelled in favour of an idle or faster peer."""
     silent: int = 0
-    """Requests that ended because nothing came."""
+    """Requests that timed out."""
     put_off: int = 0
-    """Requests that a peer put off, because it sent the blob to another (P52)."""
+    """Requests that a peer postponed because it was sending the blob to another peer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -227,13 +228,13 @@ class UnderWay:
     """A blob that is being fetched, for the status page."""
 
     commitment: bytes
-    """Which one."""
+    """The blob's commitment."""
     length: int
-    """Bytes it has."""
+    """Its size in bytes."""
     position: int
-    """Bytes of it that came."""
+    """Bytes received so far."""
     peers: tuple[str, ...]
-    """Who is being asked."""
+    """The peers with a request in flight."""
 
 
 @dataclass(slots=True)
@@ -242,24 +243,24 @@ class _Blob:
     peers: list[str]
     """Still to be asked, the next one last."""
     aliases_at: float
-    """Until then a peer's second name is asked only when no first name is left."""
+    """Until this time, a peer's alias is asked only when no primary name is left."""
     requests: list[int] = field(default_factory=list)
     tries: dict[str, int] = field(default_factory=dict)
     later: dict[str, float] = field(default_factory=dict)
-    """Links of peers that put the question off, until when, monotonic seconds."""
+    """For each link whose peer postponed the request: until when, in monotonic seconds."""
     waited: bool = False
-    """Whether a peer has put it off briefly, for the head start of another copy (P96)."""
+    """A peer has postponed it briefly, to give another copy a head start."""
     moved: bool = False
-    """Whether a running request of it was ended for another peer's."""
+    """A running request was already cancelled in favour of another peer."""
     plain: bool = False
-    """Whether it is asked only of those who hold it: unchecked parts were wrong, maybe."""
+    """Cut-through is off, because unverified parts may have been wrong."""
     running: bool = False
-    """Whether a request of it has begun."""
+    """One of its requests is delivering."""
     begun: bool = False
-    """Whether its bytes are counted in the budget."""
+    """Its size counts against ``partial_bytes_max``."""
 
     def is_put_off(self, now: float) -> bool:
-        """Whether a peer wants to be asked later."""
+        """Whether a peer has postponed its request until after ``now``."""
         return any(until > now for until in self.later.values())
 
 
@@ -268,7 +269,7 @@ class _Request:
     commitment: bytes
     peer: str
     line: str
-    """The link that it goes over: the peer's name then, or the other one that it had."""
+    """The name of its link: the peer's primary name at the time of the request."""
     offset: int
     count: int
     transfer: Transfer
@@ -277,13 +278,13 @@ class _Request:
     mark_at: float
     mark: int = 0
     arriving: bool = False
-    """Whether the blob is still arriving at the peer."""
+    """The peer is still receiving the blob."""
     heard: bool = False
-    """Whether the peer has said to have the blob since it was asked."""
+    """The peer has announced the blob since this request was sent."""
     paced: int = 0
-    """Its position at the last look at its pace; ``hedge_at`` is the next, once it has begun."""
+    """Its position at the last speed check; once it has begun, ``hedge_at`` is the next check."""
     skip: int = 0
-    """First bytes of its answer that another request has brought meanwhile."""
+    """Bytes to discard at the start of its answer, because another request has delivered them."""
 
     @property
     def left(self) -> int:
@@ -295,7 +296,7 @@ class _Link:
     window: LinkWindow
     requests: int = 0
     latency_s: float = 0.0
-    """How long first bytes usually take, seconds."""
+    """The smoothed time to the first byte, in seconds."""
     came_at: float = float("-inf")
     blocked_until: float = float("-inf")
     plain_until: float = float("-inf")
@@ -303,10 +304,10 @@ class _Link:
 
 
 class BlobFetch:
-    """Fetches blobs from peers; see the theory above.
+    """Fetches blobs from peers; see the module docstring.
 
-    The driver's contract: feed inputs; after each, `drain` and do the actions in order; sleep until
-    `wake_at`; `wake(now)`; never call the machine from inside one of its own actions.
+    The driver must call `drain` after each input and run the actions in order, then sleep until
+    `wake_at` and call `wake`. An action must never call back into the machine.
 
     Args:
         matches: Whether bytes are the blob of a commitment; pure.
@@ -329,7 +330,7 @@ class BlobFetch:
         self._kept: OrderedDict[bytes, BlobParts] = OrderedDict()
         self._looked_at = float("-inf")
         self._waited: set[str] = set()
-        """Peers on whose link an older blob waits for room."""
+        """Links whose window an older blob is waiting for."""
         self._next = 1
         self._actions: list[FetchAction] = []
 
@@ -349,12 +350,12 @@ class BlobFetch:
 
         Args:
             commitment: 32 bytes.
-            length: Bytes it must have, as its header says; 1 to 2 MiB.
-            peers: Whom to ask, best first; each once.
+            length: Its size according to the header; 1 byte to 2 MiB.
+            peers: The peers to ask, best first; duplicates are ignored.
             now: Monotonic seconds.
-            exact: Whether it must have that length; else it has no more.
-            same: Peers with two names: one to the other, which their link goes by from now on; as
-                before when not given.
+            exact: False if ``length`` is only an upper bound.
+            same: Maps a peer's alias to its primary name, which identifies its link from now on;
+                None keeps the previous mapping.
 
         """
         if len(commitment) != c.HASH_BYTES or not 0 < length <= c.MAX_BLOB_BYTES:
@@ -379,13 +380,13 @@ class BlobFetch:
         return WantedRange.ASKED
 
     def heard(self, commitment: bytes, peers: Iterable[str], now: float) -> None:
-        """Ask peers that say now to have a blob which is being fetched; also those that had not."""
+        """Add peers that have announced a blob being fetched, even if they lacked it before."""
         blob = self._blobs.get(commitment)
         if blob is None:
             return
         asked = {self._requests[each].peer: self._requests[each] for each in blob.requests}
         for peer in peers:
-            if peer in asked:  # its word that it has it not may be older, and still on its way
+            if peer in asked:  # an older "missing" answer may still be in flight
                 asked[peer].heard = True
             if peer in asked or blob.tries.get(peer, 0) >= self._config.tries_max:
                 continue
@@ -398,7 +399,7 @@ class BlobFetch:
         self._ask(now)
 
     def have(self, commitment: bytes, now: float) -> None:
-        """Fetch a blob no longer: it came another way."""
+        """Stop fetching a blob, because it has arrived another way."""
         self._kept.pop(commitment, None)
         if commitment in self._blobs:
             self._end(commitment, now)
@@ -406,7 +407,7 @@ class BlobFetch:
             self._ask(now)
 
     def began(self, request: int, total: int, now: float, *, arriving: bool = False) -> None:
-        """Take a peer's word that it begins to send a blob of ``total`` bytes, or sends it on."""
+        """Handle the start of a peer's answer, which says that the blob has ``total`` bytes."""
         asked = self._requests.get(request)
         if asked is None or asked.transfer.begun:
             return
@@ -420,7 +421,7 @@ class BlobFetch:
         if 0 < ahead < asked.count and blob.parts.exact and not blob.parts.doubted:
             self._links[asked.line].window.ended(ahead, now)
             asked.skip, asked.offset, asked.count = ahead, asked.offset + ahead, asked.count - ahead
-        elif ahead:  # it has another length than others said
+        elif ahead:  # it reports another length than earlier peers
             self._over(request, now)
             self._actions.append(DropRequest(request))
             blob.peers.append(asked.peer)
@@ -453,7 +454,7 @@ class BlobFetch:
             return
         blob, link = self._blobs[asked.commitment], self._links[asked.line]
         skipped = min(asked.skip, len(data))
-        if skipped:  # they are progress of the link all the same
+        if skipped:  # they still count as progress of the link
             asked.skip, asked.mark = asked.skip - skipped, asked.mark - skipped
             data = data[skipped:]
             asked.transfer.due = now + self._config.silence_s
@@ -464,35 +465,35 @@ class BlobFetch:
         blob.parts.add(asked.peer, asked.offset + asked.transfer.position, data)
         asked.transfer.came(len(data), now)
         link.window.came(len(data), now)
-        link.came_at, link.refusals = now, 0  # it is busy with us, and has room again soon
+        link.came_at, link.refusals = now, 0  # it was busy with our requests, and is free soon
         if asked.left:
             if now - self._looked_at >= LOOK_S:
                 self._ask(now)
             return
         self._over(request, now)
         if blob.parts.gap(asked.peer)[1]:
-            blob.peers.append(asked.peer)  # it has to send another part of the same
+            blob.peers.append(asked.peer)  # it must also send another part
         else:
             self._judge(asked, blob, now)
         self._ask(now)
 
     def missing(self, request: int, now: float) -> None:
-        """Take a peer's word that it does not have the blob; or that it failed before a byte."""
+        """Handle a peer's answer that it lacks the blob, or a failure before the first byte."""
         if request in self._requests:
             asked = self._over(request, now)
             if asked.transfer.position or asked.arriving:
                 blob = self._blobs[asked.commitment]
-                # Of a doubted blob one peer sends all, before the next one begins.
+                # One peer must send all of a doubted blob before the next one begins.
                 self._again(blob, asked.peer, first=blob.parts.doubted)
             elif asked.heard:
                 self._again(self._blobs[asked.commitment], asked.peer, first=True)
             self._ask(now)
 
     failed = missing
-    """A request that ended early: who sent a part of it may be asked again, after the others."""
+    """Handle a request that ended early; a peer that sent a part is retried after the others."""
 
     def busy(self, request: int, now: float) -> None:
-        """Take a peer's word that it has enough to do; it is asked again after a pause."""
+        """Handle a peer's answer that it is busy; it is retried after a pause."""
         if request in self._requests:
             asked = self._over(request, now)
             link = self._links[asked.line]
@@ -502,28 +503,28 @@ class BlobFetch:
             self._ask(now)
 
     def later(self, request: int, wait_s: float, now: float) -> None:
-        """Take a peer's word that it sends the blob to another now; others are asked meanwhile."""
+        """Handle a peer's answer that it is sending the blob to another; ask others meanwhile."""
         if request in self._requests:
             asked = self._over(request, now)
             blob = self._blobs[asked.commitment]
             blob.later[asked.line] = now + wait_s
             self.totals.put_off += 1
-            blob.tries[asked.peer] -= 1  # it holds the blob, and is asked as often as others
-            # After a head start it is the best again; once, or two liars would take turns for ever.
+            blob.tries[asked.peer] -= 1  # it has the blob, so this does not count as a try
+            # Prefer it again after a brief delay; only once, or two liars could alternate for ever.
             brief = wait_s < self._config.hedge_s and not blob.waited
             blob.waited = blob.waited or brief
             self._again(blob, asked.peer, first=brief)
             self._ask(now)
 
     def wrong(self, request: int, why: str, now: float) -> None:
-        """Blame a peer for an answer that cannot be one."""
+        """Blame a peer for an invalid answer."""
         if request in self._requests:
             asked = self._over(request, now)
             self._blame(asked.peer, asked.commitment, why)
             self._ask(now)
 
     def wake(self, now: float) -> None:
-        """Do what was put off until now."""
+        """Handle the timers that are due."""
         for number, each in list(self._requests.items()):
             blob = self._blobs[each.commitment]
             if each.transfer.late(now):
@@ -568,7 +569,7 @@ class BlobFetch:
 
     @property
     def partial_bytes(self) -> int:
-        """Bytes of blobs that have not come whole, their missing parts included."""
+        """The total size of the incomplete blobs, including their missing parts."""
         begun = sum(each.parts.bound for each in self._blobs.values() if each.begun)
         return begun + sum(each.bound for each in self._kept.values())
 
@@ -597,11 +598,11 @@ class BlobFetch:
     # Asking
 
     def _ask(self, now: float) -> None:
-        """Ask where there is room, the oldest blob first; give up what has nobody left to ask."""
+        """Send the requests that fit, oldest blob first; give up blobs that have no peer left."""
         self._looked_at = now
         self._waited.clear()
         waiting = 0
-        # What is put off comes after what nobody was asked for: that may not be on its way yet.
+        # Postponed blobs go last: a copy of them is already on its way, unlike the others.
         for commitment in sorted(self._blobs, key=lambda each: self._blobs[each].is_put_off(now)):
             blob = self._blobs[commitment]
             if not (blob.peers or blob.requests):
@@ -611,7 +612,7 @@ class BlobFetch:
                 waiting += not blob.requests
 
     def _ask_for(self, commitment: bytes, blob: _Blob, now: float) -> None:
-        """Ask for a blob where there is room, unless enough are asked for it."""
+        """Request a blob from a peer with a free window, unless it has enough requests."""
         config = self._config
         full = len(blob.requests) >= config.parallel_max
         if full or not blob.peers or len(self._requests) >= config.requests_max:
@@ -623,12 +624,12 @@ class BlobFetch:
         if not peer or not (blob.begun or self._room_for(blob.parts.bound)):
             waits_at = [x for x in map(self._line, peers) if blob.later.get(x, now) <= now]
             if waits_at and not blob.requests:
-                self._waited.add(waits_at[-1])  # what is younger does not pass it there
+                self._waited.add(waits_at[-1])  # newer blobs must not overtake it on that link
             return
         self._begin(commitment, blob, peer, now)
 
     def _candidates(self, blob: _Blob, now: float) -> list[str]:
-        """Return who may be asked, the best last; a second name mostly repeats the first's word."""
+        """Return the peers to ask, best last; skip aliases, which mostly give the same answer."""
         firsts = [each for each in blob.peers if each not in self._same]
         return firsts if firsts and now < blob.aliases_at else blob.peers
 
@@ -654,7 +655,7 @@ class BlobFetch:
             hedge_at=now + min(wait_s, silence_s),
             mark_at=now + silence_s,
         )
-        # Of a doubted blob each peer's parts are its word; a sidecar has no length to go by.
+        # No cut-through if doubted (each peer answers for its parts) or of unknown length.
         plain = blob.plain or blob.running or blob.parts.doubted or not blob.parts.exact
         plain_until = inf if plain else link.plain_until
         link.requests += 1
@@ -676,11 +677,11 @@ class BlobFetch:
         self._next += 1
 
     def _look_at_pace(self, asked: _Request, blob: _Blob, now: float) -> None:
-        """Ask another peer beside a running request that is slow where that one would not be."""
+        """Hedge a running request if it is slow and another peer should be faster."""
         config = self._config
         brought, asked.paced = asked.transfer.position - asked.paced, asked.transfer.position
         asked.hedge_at = now + config.hedge_s
-        # One request for a blob that its sender holds is as fast as our own link, for all we know.
+        # A lone request for a stored blob is presumably limited by our own link.
         held_up = asked.arriving or self._links[asked.line].requests > 1
         movable = blob.parts.exact and not (blob.moved or blob.parts.doubted)
         room = len(blob.requests) == 1 and len(self._requests) < config.requests_max
@@ -694,7 +695,7 @@ class BlobFetch:
                 return
 
     def _takes(self, peer: str, blob: _Blob, now: float) -> bool:
-        """Whether a peer's link has room for what is lacking of a blob."""
+        """Whether a peer's link can take a request for the missing part of a blob."""
         link = self._link(peer)
         line = self._line(peer)
         if any(line == self._requests[each].line for each in blob.requests):
@@ -703,7 +704,7 @@ class BlobFetch:
             return False
         if link.requests >= self._config.link_requests_max:
             return False
-        # What is arriving at the peer comes at the pace of its source, and may leave the link idle.
+        # Cut-through answers run at their source's speed and may leave the link idle.
         filling = sum(x.line == line and not x.arriving for x in self._requests.values())
         return filling < LINK_REQUESTS_MIN or link.window.room >= blob.parts.gap(peer)[1]
 
@@ -722,7 +723,7 @@ class BlobFetch:
         return self._same.get(peer, peer)
 
     def _hedge_at(self, blob: _Blob) -> float:
-        """Return when another peer is asked beside those that were, monotonic seconds."""
+        """Return when to hedge the blob's requests, in monotonic seconds."""
         newest = self._requests[blob.requests[-1]]
         link = self._links[newest.line]
         if link.requests == 1:
@@ -730,7 +731,7 @@ class BlobFetch:
         return max(newest.hedge_at, link.came_at + self._config.hedge_s)
 
     def _next_at(self, blob: _Blob) -> float | None:
-        """Return when somebody may be asked for a blob that no event tells; None for never."""
+        """Return when to try a blob again without any input; None for never."""
         if blob.running or not blob.peers or len(blob.requests) >= self._config.parallel_max:
             return None
         soon = self._looked_at + LOOK_S
@@ -747,16 +748,16 @@ class BlobFetch:
         return min(blocked, default=None)
 
     def _room_for(self, size: int) -> bool:
-        """Whether the budget lets another blob begin; what is kept of others gives way."""
+        """Whether another blob fits the budget, after evicting parts of abandoned blobs."""
         over = self.partial_bytes + size - self._config.partial_bytes_max
         while over > 0 and self._kept:
             over -= self._kept.popitem(last=False)[1].bound
         return over <= 0
 
-    # Ends
+    # Completion
 
     def _judge(self, asked: _Request, blob: _Blob, now: float) -> None:
-        """Deliver a blob that came whole, or find out who sent something else."""
+        """Verify a complete blob: deliver it, or look for the peer that sent wrong bytes."""
         whole = blob.parts.whole(asked.peer)
         if self._matches(asked.commitment, whole):
             for peer in blob.parts.liars(whole):
@@ -778,7 +779,7 @@ class BlobFetch:
             return
         blob.parts.doubt()
         others = [each for each in blob.peers if each not in senders]
-        # Who sent most of it has least to send; whoever lied costs one more fetch at most.
+        # Start with the sender that has least left; a liar costs at most one more fetch.
         blob.peers = [*others, *sorted(senders, key=lambda p: -blob.parts.gap(p)[1])]
 
     def _blame(self, peer: str, commitment: bytes, why: str) -> None:
@@ -790,7 +791,7 @@ class BlobFetch:
         self._actions.append(Blame(peer, commitment, why))
 
     def _drop(self, number: int, now: float, *, late: bool = False) -> None:
-        """End a request that brings too little; who sent a part is asked again later."""
+        """Cancel a slow or silent request; a peer that sent a part is retried later."""
         asked = self._over(number, now, late=late)
         self._actions.append(DropRequest(number))
         if asked.transfer.position or asked.arriving:

@@ -1,26 +1,26 @@
-"""`Handover`: catching up beside gossip on a slow link, without I/O.
+"""`Handover`: keeps catch-up from duplicating gossip on a slow link, without I/O.
 
 Theory of operation
 ===================
 
-*Decides*: whether a catch-up gives way before its first page, and within which bounds it runs.
-What peers have gossiped stands in the queue of a slow link for seconds, and is missing meanwhile;
-a catch-up that asked for it would get it twice. The listing of heads waits in the same queue, so
-it shows when the queue is empty: nothing else came while it was under way.
+*Decides*: whether a catch-up yields before its first page, and with which limits it runs. Gossiped
+messages can wait in a slow link's queue for seconds and look missing meanwhile; a catch-up would
+fetch them a second time. The listing of heads waits in the same queue, so the queue is empty if
+nothing else arrived during the listing.
 
-*Does not know*: sockets, peers, messages. It is told how many bytes came over the connections of
-gossip, and whether the node has left the meshes (G41).
+*Does not know*: sockets, peers, messages. Its inputs are the bytes received on gossip connections,
+and whether the node has left the meshes because its link is slow.
 
-*Machine*: while the node **pulls**, each catch-up gives way during whose listing a segment came or
-a message was stored, for ``drain_ms`` at most. **Before** that a slow listing is the first sign:
-one catch-up gives way, and never two in a row. A node that pulls asks one peer at a time, since
-several overflow the queue of its link and each then waits for what was dropped; it asks for no held
-message between two holes, and lists the heads again beside its last pages.
+*States*: while the node **pulls**, a catch-up yields if a segment arrived or a message was stored
+during its listing, for at most ``drain_ms``. **Before** that, a slow listing is the first sign: one
+catch-up yields, but never two in a row. A pulling node asks one peer at a time, because several
+would overflow its link's queue and then each would wait for retransmissions. It does not refetch
+stored messages between two holes, and it starts the next listing during its last pages.
 
-*Bounds*: `HandoverConfig`. Whoever keeps sending delays catching up by ``drain_ms``, once for each
+*Bounds*: `HandoverConfig`. A peer that keeps sending delays catch-up by ``drain_ms``, once each
 time that the node leaves the meshes.
 
-*What else to change when you change this*: ``node/catch_up.py``, ``net/own_link.py``.
+*Related code*: ``node/catch_up.py``, ``net/own_link.py``.
 
 Source: LP-6421 §2.3; decisions G41, P96.
 """
@@ -35,9 +35,10 @@ from luxrelay._settings.field import setting
 from luxrelay.sync.params import CatchUpConfig
 
 SEGMENT_BYTES: Final = 1_400
-"""So much is part of a message; control frames and signs of life are less."""
+"""This many bytes indicate a message; control frames and keepalives are smaller."""
 LISTING_MIN_MS: Final = 100
-"""From one listing that gave way to the next: a near peer would refuse them as too many."""
+"""The shortest time from a listing that yielded to the next; a near peer would refuse faster
+ones."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,20 +49,20 @@ class HandoverConfig:
     """Longest time that catch-up waits for gossip still in flight after the node left the meshes
     because its link is slow; 0 does not wait."""
     slow_listing_ms: int = 250
-    """A listing that takes so much longer than before waited in a queue."""
+    """A listing that takes this much longer than usual has waited in a queue."""
     pause_ms: int = 500
-    """Time after such a listing in which the node may find that its link is slow."""
+    """The pause after such a listing, in which the node may detect that its link is slow."""
 
 
 class Handover:
-    """Of one node; one thread calls it.
+    """The handover state of one node; only one thread calls it.
 
     Args:
-        pulls: Tells whether the node has left the meshes for its slow link.
-        bytes_in: Tells how many bytes came over the connections of gossip so far.
-        steady_ms: A clock that nobody sets, milliseconds.
+        pulls: Returns whether the node has left the meshes because its link is slow.
+        bytes_in: Returns the bytes received on gossip connections so far.
+        steady_ms: A monotonic clock, in milliseconds.
         config: Bounds.
-        accepted: Tells how many messages gossip has brought so far.
+        accepted: Returns the number of messages accepted from gossip so far.
 
     """
 
@@ -81,22 +82,22 @@ class Handover:
         self._pulling_since_ms: int | None = None
         self._may_give_way = False
         self.pause_ms: int | None = None
-        """Until the next catch-up, when this one gave way; else None."""
+        """The delay until the next catch-up if this one yielded, otherwise None."""
         self.waits = False
-        """Whether pages are put off, this catch-up's or the last one's; any thread may read it."""
+        """Whether this catch-up or the last one yielded; any thread may read it."""
 
     def begin(self, *, level: bool) -> None:
-        """Take note that a catch-up of all parents begins.
+        """Record the start of a catch-up of all parents.
 
         Args:
-            level: Whether the last one lacked nothing, so that only the newest messages may.
+            level: The last catch-up was complete, so only the newest messages can be missing.
 
         """
         self.waits = self.pause_ms is not None
         self._may_give_way, self.pause_ms = level and not self.waits, None
 
     def listing(self, config: CatchUpConfig) -> CatchUpConfig:
-        """Take note that the heads of a parent are asked for; return ``config`` for this link."""
+        """Record the start of a parent's listing; return ``config``, adapted to the link."""
         self._began_ms, self._began_bytes = self._steady_ms(), self._bytes_in()
         self._began_accepted = self._accepted()
         if not self._pulls():
@@ -106,10 +107,10 @@ class Handover:
         return replace(config, turn_s=turn_s, join_bytes=SEGMENT_BYTES, lists_ahead=True)
 
     def gives_way(self) -> bool:
-        """Return True when the catch-up is to end before its first page."""
+        """Return True if the catch-up must end before its first page."""
         now_ms, config = self._steady_ms(), self._config
         flows = self._bytes_in() - self._began_bytes >= SEGMENT_BYTES
-        # Our heads were read before the listing; the last bytes of a message may be few.
+        # Our heads were read before the listing, and a few last bytes can complete a message.
         flows = flows or self._accepted() > self._began_accepted
         took_ms = now_ms - self._began_ms
         # Many lanes or a busy disk make every listing slow; a queue makes it slower than before.

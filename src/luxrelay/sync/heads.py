@@ -1,4 +1,4 @@
-"""Heads and holes: a node's reach in a namespace, and the gaps below it.
+"""Heads and holes: how far a node has a namespace, and which sequences it lacks.
 
 A head moves contiguously only: it is the highest sequence below which nothing is missing, never
 merely the highest one seen. What is missing is kept as ascending, disjoint, inclusive ranges.
@@ -16,22 +16,22 @@ from luxrelay.bus.header import NamespaceId
 
 SeqRange = answers.SeqRange
 PeerHead = answers.Head
-"""A head, where it is another relay's word (P65)."""
+"""A head as another relay reports it."""
 
 
 class Disagreement(NamedTuple):
-    """Two peers whose latest message has one sequence and two hashes (P26)."""
+    """Peers that report different hashes for the same latest sequence."""
 
     namespace_id: NamespaceId
     """The namespace concerned."""
     seq: int
     """The sequence both report as their latest."""
     peers: tuple[str, ...]
-    """Who took part, one peer for each hash, in the order given."""
+    """One peer for each hash, in the order given."""
 
 
 def holes_between(first: int, last: int, held: Iterable[int]) -> list[SeqRange]:
-    """Return what of ``first``…``last`` is absent from the ascending sequences ``held``.
+    """Return the ranges from ``first`` to ``last`` that the ascending ``held`` does not contain.
 
     Repeated sequences (candidates of one slot) and those outside the range are allowed.
     """

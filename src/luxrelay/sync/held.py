@@ -1,7 +1,7 @@
-"""Interval lists: which sequences a relay holds of a namespace, in a few bytes.
+"""Interval lists: a compact encoding of the sequences that a relay stores for a namespace.
 
-Sequences are dense, so what is held of a namespace is nearly always one interval; a node that
-compares interval lists learns in one answer everything that it lacks, except forks of a slot.
+Sequences are dense, so a namespace is nearly always one interval. By comparing interval lists, a
+node learns from one answer everything that it lacks, except further candidates of a slot.
 
 Source: ADR 0006 §8; decisions P25, P26, J6.
 """
@@ -18,21 +18,21 @@ from luxrelay.bus.seq_ranges import merged
 from luxrelay.sync.heads import SeqRange
 
 BLOCK_SEQS: Final = 256
-"""Sequences that one digest sums up (P26)."""
+"""The number of sequences that one digest covers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldLane:
-    """What a relay holds of one namespace."""
+    """The sequences that a relay stores for one namespace."""
 
     namespace_id: NamespaceId
     """The namespace."""
     parent_id: NamespaceId
     """Its parent when it is a lane, else the namespace itself (J6)."""
     spans: tuple[SeqRange, ...]
-    """Held sequences as ascending intervals, never adjacent."""
+    """The stored sequences as ascending intervals, never adjacent."""
     cut: bool = False
-    """There are more intervals above these than the relay names."""
+    """The list is truncated: more intervals follow these."""
     wire_bytes: int = 0
     """Bytes it took on the wire."""
 
@@ -50,7 +50,7 @@ def to_steps(spans: Iterable[SeqRange]) -> list[int]:
 
 
 def from_steps(steps: Sequence[int]) -> tuple[SeqRange, ...]:
-    """Return the intervals of some steps.
+    """Decode the result of `to_steps`.
 
     Raises:
         ValueError: the number of steps is odd, two intervals touch, or a sequence is no u64 or 0.
@@ -74,12 +74,12 @@ def from_steps(steps: Sequence[int]) -> tuple[SeqRange, ...]:
 def held_spans(
     earliest: int, latest: int, gaps: Sequence[tuple[int, int]], limit: int
 ) -> tuple[tuple[SeqRange, ...], bool]:
-    """Return what lies between ``earliest`` and ``latest`` outside ``gaps``, and whether it is cut.
+    """Return the intervals from ``earliest`` to ``latest`` outside ``gaps``, and if truncated.
 
     Args:
-        earliest: Lowest sequence held; 0 when nothing is.
-        latest: Highest sequence held.
-        gaps: Ascending missing ranges; ``limit`` of them or more may be a part only.
+        earliest: The lowest stored sequence; 0 if there is none.
+        latest: The highest stored sequence.
+        gaps: Ascending missing ranges; with ``limit`` or more, the list may be incomplete.
         limit: Intervals at most.
 
     """
@@ -92,7 +92,7 @@ def held_spans(
             spans.append(SeqRange(begin, min(first - 1, latest)))
         begin = max(begin, last + 1)
     if len(gaps) >= limit:
-        return tuple(spans), True  # what follows may have holes that were not named
+        return tuple(spans), True  # the rest may have holes that are not listed
     if begin <= latest:
         spans.append(SeqRange(begin, latest))
     return tuple(spans), False

@@ -1,7 +1,7 @@
 """`SortedIds`: an ordered set of (timestamp, content id) with fast range fingerprints.
 
-Kept as arrays: 40 bytes an id, and one running sum for each 256 of them, so that the fingerprint of
-any range costs two lookups and at most 510 additions, whatever its length.
+It is stored as arrays: 40 bytes an id, and one prefix sum for every 256 ids. So the fingerprint of
+a range of any length costs two lookups and at most 510 additions.
 
 Source: Negentropy protocol version 1; decision J5.
 """
@@ -47,14 +47,14 @@ def _ordered(timestamps: NDArray[np.uint64], rows: NDArray[np.uint8]) -> Stamps:
 
 
 class SortedIds:
-    """Distinct (timestamp, id) pairs in ascending order; does not change.
+    """An immutable set of (timestamp, id) pairs in ascending order.
 
     Args:
         timestamps: n timestamps, Unix milliseconds.
         ids: n rows of 32 bytes.
 
     Raises:
-        SyncArgumentError: the two do not fit together.
+        SyncArgumentError: the shapes of the arrays do not match.
 
     """
 
@@ -67,8 +67,8 @@ class SortedIds:
         self._stamps: NDArray[np.uint64] = np.ascontiguousarray(stamps, np.uint64)
         self._order = self._stamps.data
         self._ids: NDArray[np.uint8] = np.ascontiguousarray(rows)
-        # Sums up to each block: a fingerprint of any range costs two differences and two ends of a
-        # block, however many ids it has, so that tiny messages cannot ask for large sums.
+        # Prefix sums by block: any fingerprint needs one difference and two partial blocks, so a
+        # tiny request cannot cause a large sum.
         whole = len(stamps) // _BLOCK
         sums = self._limbs()[: whole * _BLOCK].reshape(whole, _BLOCK, _WORDS)
         self._blocks: NDArray[np.uint64] = np.zeros((whole + 1, _WORDS), np.uint64)
@@ -91,18 +91,18 @@ class SortedIds:
         return self._ids.view("<u4").reshape(-1, _WORDS)
 
     def item(self, index: int) -> tuple[int, bytes]:
-        """Return timestamp and id at a place."""
+        """Return the timestamp and id at an index."""
         return int(self._stamps[index]), self._ids[index].tobytes()
 
     def ids(self, lower: int, upper: int) -> list[bytes]:
-        """Return the ids from place ``lower`` to below ``upper``."""
+        """Return the ids from index ``lower`` up to, but excluding, ``upper``."""
         data = self._ids[lower:upper].tobytes()
         return [data[at : at + ID_BYTES] for at in range(0, len(data), ID_BYTES)]
 
     def fingerprint(self, lower: int, upper: int) -> bytes:
-        """Return what sums up the ids from place ``lower`` to below ``upper``; 16 bytes.
+        """Return the 16-byte fingerprint of the ids from ``lower`` up to, but excluding, ``upper``.
 
-        Their sum as little-endian numbers modulo 2^256, and their number, hashed.
+        It is the hash of their count and of their sum as little-endian numbers modulo 2^256.
         """
         first, last = -(-lower // _BLOCK), upper // _BLOCK
         limbs = self._limbs()
@@ -124,19 +124,19 @@ class SortedIds:
         return hashlib.sha256(data + bytes(tail)).digest()[:FINGERPRINT_BYTES]
 
     def lower_bound(self, begin: int, end: int, stamp: int, prefix: bytes) -> int:
-        """Return the first place from ``begin`` to ``end`` that is not below a bound.
+        """Return the first index from ``begin`` to ``end`` whose item is not below a bound.
 
         Args:
-            begin: Where to look from.
+            begin: The first index to search.
             end: Returned when everything is below.
             stamp: Timestamp of the bound; one above 64 bits is beyond everything.
-            prefix: Beginning of the id of the bound, as if filled up with zeros.
+            prefix: A prefix of the bound's id, padded with zeros for the comparison.
 
         """
         if stamp > 0xFFFF_FFFF_FFFF_FFFF:
             return end
-        # Not numpy's search: it lets the lock of the interpreter go for a microsecond, and a thread
-        # that does so in a loop gets it back each time before anybody who waits has woken.
+        # Not numpy's search: it releases the GIL for a microsecond, and a thread that does so in a
+        # loop gets it back each time before a waiting thread has woken.
         low = bisect_left(self._order, stamp, begin, end)
         if not prefix:
             return low

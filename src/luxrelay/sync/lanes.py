@@ -1,8 +1,7 @@
 """`LaneRecord`: the catch-up state of one namespace with missing messages.
 
-It tracks the namespace's heads, its gaps, and which peers were asked for each gap in vain;
-`CatchUp` chooses the peers. Peers are bits of an integer, so a gap and its history are three
-numbers.
+It tracks the namespace's heads, its gaps, and which peers failed to deliver each gap; `CatchUp`
+chooses the peers. A set of peers is a bit mask, so a gap and its history are three integers.
 
 Source: 21-26; decisions P24, P25.
 """
@@ -21,11 +20,11 @@ from luxrelay.sync.peers import PeerRecord
 from luxrelay.sync.report import Outcome
 
 _DISOWNED_MAX: Final = 16
-"""Gaps of a peer and lane that one run can give up; the next run goes on."""
+"""The most gaps of one peer and lane that a run can skip; the next run continues."""
 
 
 class Hole(NamedTuple):
-    """Missing sequences that share one history."""
+    """Missing sequences that were requested from the same peers."""
 
     first: int
     """Lowest missing sequence."""
@@ -64,25 +63,25 @@ class HoleList:
         return self._holes[index]
 
     def add(self, spans: Iterable[SeqRange]) -> None:
-        """Append ascending spans above everything held so far, untried."""
+        """Append ascending spans above all existing holes, as not yet tried."""
         self._keep(self._holes + [Hole(span.first, span.last, 0) for span in spans])
 
     def remove(self, span: SeqRange) -> None:
-        """Forget what lies in ``span``: it is held now, or gone everywhere."""
+        """Remove ``span`` from the holes: it is stored now, or no peer has it any more."""
         if self._holes and self._holes[0].first <= span.last:
             self.settle(span, [span], 0)
 
     def settle(self, covered: SeqRange, delivered: Sequence[SeqRange], bit: int) -> None:
-        """Take the answer of one peer into account.
+        """Update the holes with one peer's answer.
 
         Args:
-            covered: What the answer speaks about.
-            delivered: What it brought, ascending; gone from the holes afterwards.
-            bit: The peer; set on whatever of ``covered`` is still missing.
+            covered: The range that the answer covers.
+            delivered: The ranges that it contained, ascending; they are removed from the holes.
+            bit: The peer; set on the parts of ``covered`` that are still missing.
 
         """
         holes: list[Hole] = []
-        start = 0  # both lists ascend, so what ends before a hole is passed over once
+        start = 0  # both lists ascend, so each span is skipped only once
         for hole in self._holes:
             inside = overlap(hole.span, covered)
             if inside is None:
@@ -107,9 +106,9 @@ class HoleList:
         self._keep(holes)
 
     def mark(self, spans: Sequence[SeqRange], bit: int) -> bool:
-        """Note that a peer is not to be asked for what of the holes lies in ascending spans.
+        """Mark the parts of holes within the ascending ``spans`` as tried at a peer.
 
-        One pass over both, however many there are; False when nothing does.
+        Takes one pass over both lists. Returns False if nothing overlaps.
         """
         holes: list[Hole] = []
         at, marked = 0, False
@@ -154,10 +153,10 @@ def spans_of(seqs: Iterable[int]) -> list[SeqRange]:
 
 @dataclass(slots=True)
 class Resume:
-    """A page that ended early: how to go on at the same peer."""
+    """How to continue a range at the same peer after a page that ended early."""
 
     peer: PeerRecord
-    """Who sent it."""
+    """The peer that sent the page."""
     cursor: bytes
     """Where it ended."""
     from_seq: int
@@ -170,20 +169,20 @@ class Resume:
 
 @dataclass(frozen=True, slots=True)
 class PageRequest:
-    """A page under way: at whom, for what."""
+    """A page request in flight."""
 
     peer: PeerRecord
-    """Who is asked."""
+    """The peer that is asked."""
     parent: NamespaceId
     """The parent that peer reports."""
     span: SeqRange
-    """The sequences the answer will speak about."""
+    """The sequences that the answer will cover."""
     from_seq: int
     """Lower bound as asked, exclusive; below ``span`` when a range is resumed."""
     cursor: bytes
     """Where to resume; empty at the beginning of a range."""
     claimed: int
-    """The peer's contiguous head when it was asked; a later listing may come before the page."""
+    """The peer's contiguous head at the time of the request; a later listing may change it."""
 
 
 @dataclass(slots=True)
@@ -193,28 +192,28 @@ class LaneRecord:
     namespace_id: NamespaceId
     """The namespace."""
     parent: NamespaceId
-    """Its parent, as we or the peer that first proved a message know it."""
+    """Its parent, from our own head or from the peer that delivered a valid message."""
     holes: HoleList
     """What is missing."""
     contiguous: int
     """Our contiguous head."""
     target: int
-    """Highest sequence anybody reports."""
+    """The highest sequence that we or any peer report."""
     proven: int
     """Highest sequence of a valid message, ours or received."""
     asked: bool = False
-    """A page is under way."""
+    """A page request is in flight."""
     queued: bool = False
     """It waits for a peer."""
     unkept: bool = False
-    """A valid message was not kept: nothing may be skipped over it."""
+    """A valid message was not kept, so no hole may be skipped."""
     held_back: dict[int, int] = field(default_factory=dict)
-    """The highest sequence that a peer is not asked for, by its bit: while it has it, nothing may
-    be skipped over that either."""
+    """The highest postponed sequence of each peer, by its bit. While that peer still has the
+    sequence, no hole may be skipped."""
     disowned: dict[int, Sequence[SeqRange]] = field(default_factory=dict)
-    """The first gaps that a peer has named, by its bit."""
+    """The first gaps that each peer has reported, by its bit."""
     resume: Resume | None = None
-    """How to go on with a range that is not finished."""
+    """How to continue an unfinished range."""
 
     @classmethod
     def open(
@@ -224,7 +223,7 @@ class LaneRecord:
         theirs: PeerHead | None,
         holes_max: int,
     ) -> LaneRecord | None:
-        """Return the lane of our head and a peer's; None when nothing is missing."""
+        """Create a lane from our head and a peer's; return None if nothing is missing."""
         known = own or theirs
         held = own.latest_seq if own else 0
         target = max(held, theirs.latest_seq if theirs else 0)
@@ -254,33 +253,34 @@ class LaneRecord:
             self.target = latest_seq
 
     def put_off(self, spans: Sequence[SeqRange], peer: PeerRecord) -> None:
-        """Do not ask the peer for these sequences in this run; nothing is skipped over them."""
+        """Do not ask the peer for these sequences in this run, and do not skip them."""
         if spans and self.holes.mark(spans, peer.bit):
             self.held_back[peer.bit] = spans[-1].last
 
     def lacks_too(self, peer: PeerRecord, held: Sequence[SeqRange]) -> None:
-        """Ask a peer for no hole between our messages when it holds nothing of any (P57).
+        """Do not ask a peer for the holes between our messages if it lacks all of them too.
 
-        Near holes are asked for as one range, so what lies between would come at every catch-up.
+        Nearby holes are requested as one range, so every catch-up would refetch the messages
+        between.
         """
         head = peer.heads[self.namespace_id]
         inner = [h.span for h in self.holes if h.last < self.proven and not h.tried & peer.bit]
-        # What its head claims is asked for all the same: that is how withholding shows.
+        # Still request what its head claims, because that is how withholding is detected.
         claim = SeqRange(head.floor_seq + 1, head.contiguous_seq)
         if lacking(inner, union([*held, claim]) if claim.size > 0 else held) == inner:
             self.holes.mark(inner, peer.bit)
             self.disowned.setdefault(peer.bit, inner[:_DISOWNED_MAX])
 
     def reached(self, contiguous_seq: int) -> None:
-        """Take the store's word for how far it has come."""
+        """Update the lane with the store's contiguous head."""
         self.contiguous = max(self.contiguous, contiguous_seq)
         self.holes.remove(SeqRange(1, self.contiguous))
 
     def request(self, index: int, peer: PeerRecord, join_max: int) -> PageRequest:
-        """Return what to ask ``peer`` for, beginning in hole ``index``, and mark it asked.
+        """Return the request to ``peer`` that starts in hole ``index``, and mark the lane asked.
 
-        The hole as far as the peer reaches, and holes at most ``join_max`` held messages after it;
-        or the rest of a range that this peer has begun.
+        It covers the hole as far as the peer has it, plus following holes that are at most
+        ``join_max`` stored messages apart; or else the rest of a range that this peer has begun.
         """
         head = peer.heads[self.namespace_id]
         span = self._span(index, peer, head, join_max)
@@ -311,7 +311,7 @@ class LaneRecord:
         outcomes: Sequence[Outcome],
         status: SyncStatus,
     ) -> None:
-        """Close what the page brought, and remember what it should have brought (P25)."""
+        """Close the holes that a page filled, and mark the rest of its range as tried."""
         came = list(zip(seqs, outcomes, strict=True))
         valid = spans_of(seq for seq, outcome in came if outcome is not Outcome.REJECTED)
         last = min(asked.span.last, status.last_seq) if status.has_more else asked.span.last
@@ -332,9 +332,9 @@ class LaneRecord:
     def _note_claims(
         self, asked: PageRequest, covered: SeqRange, status: SyncStatus, came: Collection[int]
     ) -> None:
-        """Count what the peer claimed and kept back, and correct what it has forgotten since.
+        """Count what the peer claimed but withheld, and update its head for what has expired.
 
-        What came and does not hold was not kept back: it may have been damaged on its way (G38).
+        An invalid message does not count as withheld: it may have been damaged in transit.
         """
         peer = asked.peer
         head = peer.heads.get(self.namespace_id)
@@ -357,11 +357,11 @@ class LaneRecord:
             )
 
     def skip(self, peers: Sequence[PeerRecord], peers_min: int) -> list[SeqRange]:
-        """Give up the lowest holes that nobody has any more; return them (P25).
+        """Skip and return the lowest holes that no peer has any more.
 
         Args:
-            peers: Everybody who takes part.
-            peers_min: Peers that must have forgotten a hole.
+            peers: All peers of the catch-up.
+            peers_min: How many peers must have expired a hole.
 
         """
         given_up: list[SeqRange] = []
@@ -381,7 +381,7 @@ class LaneRecord:
         return bool(last) and (head is None or 0 < head.earliest_seq <= last)
 
     def _gone_to(self, peers: Sequence[PeerRecord], peers_min: int) -> int:
-        """Return up to where the lowest hole is gone everywhere; 0 when it is not."""
+        """Return the sequence up to which no peer has the lowest hole any more; 0 for none."""
         hole = self.holes[0]
         seq = min(hole.last, self.proven - 1)
         forgetful = 0
@@ -396,7 +396,7 @@ class LaneRecord:
                 seq = min(seq, head.earliest_seq - 1)
             elif not hole.tried & peer.bit:
                 return 0
-            else:  # it has older ones; what it names as a gap below its floor is gone there too
+            else:  # it has older messages, but a gap below its floor will never be filled there
                 for gap in self.disowned.get(peer.bit, ()):
                     if gap.first <= hole.first <= min(gap.last, head.floor_seq):
                         forgetful += 1

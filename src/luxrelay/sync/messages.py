@@ -30,25 +30,26 @@ def peek(header: bytes) -> tuple[bytes, int]:
 
 @dataclass(frozen=True, slots=True)
 class BlobAnswer:
-    """A blob that a relay has begun to send, or puts off; nothing of it has been verified."""
+    """A relay's answer to a blob request, which sends or postpones the blob; unverified."""
 
     total: int
     """Bytes of the whole blob, as the relay says."""
     parts: Generator[bytes, None, None]
-    """What was asked for, as it comes; close it to end the call before its end."""
+    """The requested bytes as they arrive; close the generator to cancel the call."""
     later_s: float = 0.0
-    """When it may be asked for again, seconds: it is being sent to another, and nothing comes now;
-    0 for an answer."""
+    """If not 0, the relay is sending the blob to another peer and sends nothing now; ask again
+    after this many seconds."""
     arriving: bool = False
-    """The relay is fetching it itself, and stands for the bytes only when all have come (P95)."""
+    """The relay is still fetching the blob, and vouches for the bytes only once all have
+    arrived."""
 
 
 @dataclass(slots=True, unsafe_hash=True)
 class WireMessage:
     """One stored message as a relay sent it; nothing of it has been verified.
 
-    A value: nobody changes one. Not frozen, because a page makes thousands and freezing costs three
-    times as much.
+    Treat it as immutable. It is not frozen, because a page creates thousands and frozen instances
+    cost three times as much.
     """
 
     header: bytes
@@ -64,7 +65,7 @@ class WireMessage:
     sidecar_len: int = 0
     """Bytes of its TFHE sidecar that the relay has; 0 when it has none."""
     sidecar: bytes = b""
-    """The TFHE sidecar when it was fetched; relays give it by its commitment, as a blob."""
+    """The TFHE sidecar, if it was fetched; relays serve it by its commitment, like a blob."""
 
     @property
     def namespace_id(self) -> NamespaceId:
@@ -79,10 +80,10 @@ class WireMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncStatus:
-    """How a page ended: the difference between *complete*, *cut off* and *too old* (P23)."""
+    """How a page ended: *complete*, *cut off* or *too old*."""
 
     complete: bool = False
-    """Nothing in the asked range is missing from this answer: no more, no gap, nothing expired."""
+    """The answer covers the whole range: no further page, no gap, nothing expired."""
     last_seq: int = 0
     """Sequence of the last message sent; 0 when none was."""
     has_more: bool = False
@@ -106,28 +107,28 @@ class SyncPage:
     status: SyncStatus
     """The final status frame."""
     size_bytes: int = field(default=0, compare=False)
-    """Bytes of the messages' headers and blobs, as they were counted when they came."""
+    """Total size of the messages' headers and blobs, counted on arrival."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PageFlow:
-    """How a page comes over a link that may be slow (P46).
+    """Limits and callbacks for receiving a page over a link that may be slow.
 
-    A page that is cut is what came of it; its status says ``has_more`` and gives no cursor.
+    A page that is cut off contains what arrived; its status has ``has_more`` and no cursor.
     """
 
     silence_s: float
-    """The page is over when no frame comes for so long, seconds."""
+    """The page ends after this many seconds without a frame."""
     page_bytes: int = 0
-    """Bytes of an answer at most, its first message apart; 0 for what the relay likes."""
+    """The size limit of an answer, except for its first message; 0 leaves it to the relay."""
     frame_bytes: int = 0
-    """Bytes of a frame of several messages at most; 0 for what the relay likes."""
+    """The size limit of a frame of several messages; 0 leaves it to the relay."""
     blob_bytes: int = 0
-    """Larger blobs are left out; 0 for none."""
+    """Larger blobs are omitted; 0 for no limit."""
     took: Callable[[int], object] = bool
-    """Told the bytes of each frame as it comes, in the calling thread."""
+    """Called with the size of each frame as it arrives, in the calling thread."""
     so_far: Callable[[Sequence[Sequence[WireMessage]]], object] = bool
-    """Told the messages of each lane after each frame; the lists go on growing."""
+    """Called after each frame with each lane's messages so far; the lists keep growing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,15 +142,15 @@ class LaneRange:
     to_seq: int = 0
     """Inclusive; 0 for the relay's latest."""
     cursor: bytes = b""
-    """``next_cursor`` of the page before of the same range."""
+    """``next_cursor`` of the previous page of the same range."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LanePage(SyncPage):
-    """What one answer brought of one of several namespaces."""
+    """One namespace's part of an answer for several."""
 
     namespace_id: NamespaceId
-    """Which one."""
+    """The namespace."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -161,7 +162,7 @@ class Watermark:
     parent_id: NamespaceId
     """Its parent when it is a lane, else the namespace itself (J6)."""
     seq: int | None
-    """Highest sequence read; None when no archive reads the namespace, or is to any more."""
+    """The highest sequence read; None if no archive reads the namespace, or none will any more."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,23 +180,23 @@ class PublishItem:
 
 
 PublishReceipt = Receipt
-"""A receipt, under the name of its frame (P65)."""
+"""`Receipt`, under the name of its protobuf frame."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuotaUse:
-    """What a node has counted of a prepaid quota (S7); zeros for one that it never charged."""
+    """A node's count of a prepaid quota's use; all zeros if it never charged that quota."""
 
     account: bytes
     """The quota's hash, 32 bytes."""
     messages_limit: int = 0
-    """How many messages it pays."""
+    """The number of messages that it covers."""
     bytes_limit: int = 0
-    """How many blob bytes it pays."""
+    """The number of blob bytes that it covers."""
     messages_used: int = 0
-    """How many it has paid here."""
+    """Messages charged to it at this node."""
     bytes_used: int = 0
-    """How many blob bytes it has paid here."""
+    """Blob bytes charged to it at this node."""
     expires_ms: int = 0
     """When it ends, Unix milliseconds."""
 
@@ -214,4 +215,4 @@ class FoundPage:
     next_cursor: bytes
     """Where the next page begins; empty when nothing follows."""
     partial: bool = False
-    """Older ones may be missing: the archive behind the node was silent."""
+    """Older messages may be missing, because the node's archive did not answer."""

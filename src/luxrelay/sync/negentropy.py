@@ -3,32 +3,31 @@
 Theory of operation
 ===================
 
-*Decides*: which ranges of the two sets to sum up, split or list next; which ids we have and the
-other side lacks, and the reverse.
+*Decides*: which ranges of the two sets to fingerprint, split or list next; which ids we have and
+the other side lacks, and the reverse.
 
 *Does not know*: the store, streams, clocks. A message comes in as bytes, the answer goes out.
 
-*Machines and their states*: an **initiator** begins, and is done when its answer would say nothing
-any more; a **responder** has no state between messages but its set.
+*States*: an **initiator** sends the first message, and is done when its next one would be empty. A
+**responder** keeps no state between messages except its set.
 
-*Messages*: the version, then ranges in ascending order. A range has an upper bound (its lower one
-is the bound before), a mode and a payload: *skip* nothing to say, *fingerprint* of the sender's ids
-in it, or the *list* of them. A fingerprint that differs is answered by splitting the range into 16,
-or by listing it when fewer than 32 ids are in it; a list is compared.
+*Messages*: the version, then ranges in ascending order. A range has an upper bound (its lower bound
+is the previous range's upper), a mode and a payload: none for *skip*, a *fingerprint* of the
+sender's ids in the range, or a *list* of them. A fingerprint that differs is answered by splitting
+the range into 16, or by listing it if it has fewer than 32 ids. A list is compared.
 
-*Inputs and what they may cause*: ``receive`` an answer, or the end, or an error when the bytes are
-no message.
+*Results*: ``receive`` returns the next message or signals the end, and raises on malformed bytes.
 
 *Timers*: none.
 
-*Bounds*: `ReconcileConfig`. An answer that would be longer than ``frame_bytes`` ends with one
-fingerprint for the rest, as the protocol has it; so does one to more than ``ranges_max`` ranges.
-Ids found are bounded by ``found_max``; a further one ends the exchange, and the next one goes on.
+*Bounds*: `ReconcileConfig`. An answer that would exceed ``frame_bytes`` ends with one fingerprint
+for the rest, as the protocol specifies; so does the answer to more than ``ranges_max`` ranges.
+Finding more than ``found_max`` ids ends the exchange, and the next exchange finds the rest.
 
 *Deviations from the specification*: none on the wire. Timestamps are milliseconds where Nostr has
 seconds, and ids content ids (J5, J11).
 
-*What else to change when you change this*: ``tests/interop/negentropy`` compares every byte.
+*Related code*: ``tests/interop/negentropy`` compares every byte.
 
 Source: the protocol's public description, version 1 (0x61); decision J5.
 """
@@ -51,7 +50,7 @@ _LIST: Final = 2
 _BUCKETS: Final = 16
 _LIST_BELOW: Final = 2 * _BUCKETS
 _FRAME_MARGIN: Final = 200
-"""Room that the protocol keeps below its frame limit for the fingerprint of the rest."""
+"""Bytes that the protocol reserves below its frame limit for the fingerprint of the rest."""
 _INFINITY: Final = 1 << 64
 """A timestamp above all others."""
 _VARINT_BYTES_MAX: Final = 10
@@ -59,7 +58,7 @@ RANGE_BYTES_MIN: Final = 3
 """Bytes of the smallest range: step, length of an empty prefix, mode."""
 
 BREATH_RANGES: Final = 32
-"""Ranges of a message between two breaths: 0.4 ms by `cost.Price.RANGE`."""
+"""Ranges that are processed between two yields to other threads: 0.4 ms by `cost.Price.RANGE`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,16 +70,16 @@ class ReconcileConfig:
     frame_bytes: int = 2 * 1024 * 1024
     """An answer ends with a fingerprint for the rest near this many bytes; 4,096 at least."""
     message_bytes_max: int = 4 * 1024 * 1024 - 64 * 1024
-    """Largest message taken, bytes."""
+    """The largest message that is accepted, in bytes."""
     ranges_max: int = 4_096
-    """Ranges of one message that are looked at; the rest is answered with one fingerprint."""
+    """The most ranges of one message that are processed; one fingerprint answers the rest."""
     rounds_max: int = 64
     """Messages sent in one reconciliation at most."""
     found_max: int = 100_000
     """Ids found on either side at most; what is left is found by the next reconciliation."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
+        """Validate the fields."""
         for each in fields(self):
             low = 4_096 if each.name == "frame_bytes" else 1
             if getattr(self, each.name) < low:
@@ -100,7 +99,7 @@ _END: Final = _Bound(_INFINITY, b"")
 
 
 class _Reader:
-    """A message while it is read; bounds are deltas, so it remembers the last timestamp."""
+    """Parses a message; timestamps are delta-encoded, so it remembers the last one."""
 
     __slots__ = ("_at", "_data", "_stamp")
 
@@ -153,7 +152,7 @@ class _Reader:
 
 
 class _Writer:
-    """An answer while it is made."""
+    """Builds a message."""
 
     __slots__ = ("_stamp", "data")
 
@@ -162,7 +161,7 @@ class _Writer:
         self._stamp = 0
 
     def bound(self, bound: _Bound) -> None:
-        """Write a bound, its timestamp as the step from the last one."""
+        """Write a bound, with its timestamp as the delta from the previous one."""
         if bound.stamp >= _INFINITY:
             self._stamp = _INFINITY
             self.data.append(0)
@@ -173,18 +172,18 @@ class _Writer:
         self.data += bound.prefix
 
     def skip(self, bound: _Bound) -> None:
-        """Say nothing about everything up to a bound."""
+        """Write a skip range up to a bound."""
         self.bound(bound)
         self.data.append(_SKIP)
 
     def fingerprint(self, bound: _Bound, fingerprint: bytes) -> None:
-        """Sum up a range."""
+        """Write a range as a fingerprint."""
         self.bound(bound)
         self.data.append(_FINGERPRINT)
         self.data += fingerprint
 
     def ids(self, bound: _Bound, ids: list[bytes]) -> None:
-        """List a range."""
+        """Write a range as a list of ids."""
         self.bound(bound)
         self.data.append(_LIST)
         self.data += varint(len(ids))
@@ -192,7 +191,7 @@ class _Writer:
 
 
 def varint(value: int) -> bytes:
-    """Return a number in groups of seven bits, highest first, all but the last marked."""
+    """Encode a number in groups of seven bits, highest first, with continuation bits."""
     if value < 128:
         return bytes([value])
     data = bytearray([value & 127])
@@ -209,12 +208,12 @@ class _Side:
         self._held = held
         self._config = config or ReconcileConfig()
         self._learner: Callable[[set[bytes], int, int], None] | None = None
-        """Takes a list in; None on the side that answers it with its own."""
+        """Compares a received list; None on the responder, which answers with its own list."""
         self._breathe: Callable[[], object] | None = None
         """Called after every `BREATH_RANGES` ranges."""
 
     def _open(self, message: bytes) -> _Reader | None:
-        """Return the reader of a message; None when it speaks another version."""
+        """Return a reader for a message; None if it has another protocol version."""
         if len(message) > self._config.message_bytes_max:
             raise _bad(f"{len(message)} bytes, {self._config.message_bytes_max} at most", 0)
         reader = _Reader(message)
@@ -224,15 +223,15 @@ class _Side:
         return reader if version == VERSION else None
 
     def _answer(self, reader: _Reader) -> bytes:
-        """Return the answer; the steps, and where a full frame is cut, are the protocol's."""
+        """Return the answer; the protocol prescribes these steps and where a full frame is cut."""
         writer = _Writer()
         size = len(self._held)
         before, place, skipped, ranges = _Bound(0, b""), 0, False, 0
         limit = self._config.frame_bytes - _FRAME_MARGIN
         while reader:
             bound, mode = reader.bound(), reader.varint()
-            # Bounds ascend, so the search begins where the last range ended: a message that names a
-            # place below it finds an empty range and cannot make us look twice.
+            # Bounds ascend, so search from the end of the last range. A lower bound then gives an
+            # empty range and cannot make us scan the same ids twice.
             upper = self._held.lower_bound(place, size, *bound)
             written = len(writer.data)
             differs, kept = True, False
@@ -255,17 +254,16 @@ class _Side:
                     self._learner(set(listed), place, upper)
             else:
                 raise _bad(f"a range of mode {mode}", 0)
-            # What is equal is not answered; skips are put together into one, before the next thing
-            # said.
+            # Equal ranges get no answer of their own; they are merged into one later skip.
             skipped = not differs
             ranges += 1
             if self._breathe is not None and not ranges % BREATH_RANGES:
                 self._breathe()
             full = len(writer.data) > limit
-            if full and not kept:  # what was written for this range has no room
+            if full and not kept:  # this range's output does not fit
                 del writer.data[written:]
-            # One fingerprint for the rest keeps the answer right whatever is cut: the other side
-            # splits it again, and nobody looks at more than ranges_max for one message.
+            # One fingerprint for the rest keeps a truncated answer correct: the other side splits
+            # it again, and neither processes more than ranges_max for one message.
             if full or (reader and ranges >= self._config.ranges_max):
                 self._pass(writer, bound, skipped=skipped and not full)
                 writer.fingerprint(_END, self._held.fingerprint(upper, size))
@@ -275,12 +273,12 @@ class _Side:
 
     @staticmethod
     def _pass(writer: _Writer, before: _Bound, *, skipped: bool) -> None:
-        """Close the ranges that nothing was said about."""
+        """Write one skip for the preceding ranges that needed no answer."""
         if skipped:
             writer.skip(before)
 
     def _split(self, writer: _Writer, lower: int, upper: int, bound: _Bound) -> None:
-        """List a small range, sum up sixteen parts of a large one."""
+        """List a small range, or write fingerprints for sixteen parts of a large one."""
         count = upper - lower
         if count < _LIST_BELOW:
             writer.ids(bound, self._held.ids(lower, upper))
@@ -303,7 +301,7 @@ class _Side:
         return _Bound(stamp, wanted[: shared + 1])
 
     def _list(self, writer: _Writer, lower: int, upper: int, bound: _Bound, room: int) -> int:
-        """List a range, ``room`` ids of it at most; return the place where it ends."""
+        """List at most ``room`` ids of a range; return the index at which the list ends."""
         end = min(upper, lower + room)
         edge = bound if end == upper else _Bound(*self._held.item(end))
         writer.ids(edge, self._held.ids(lower, end))
@@ -316,7 +314,7 @@ class Responder(_Side):
     Args:
         held: Our set.
         config: Bounds.
-        breathe: Called now and then in a long message, so that others of the process come to turn.
+        breathe: Called periodically during a long message, so that other threads can run.
 
     """
 
@@ -331,10 +329,10 @@ class Responder(_Side):
         self._breathe = breathe
 
     def receive(self, message: bytes) -> bytes:
-        """Return the answer; to another version of the protocol, our version alone.
+        """Return the answer; for another protocol version, that is just our version byte.
 
         Raises:
-            ReconcileError: the bytes are no message.
+            ReconcileError: the message is malformed.
 
         """
         reader = self._open(message)
@@ -342,7 +340,7 @@ class Responder(_Side):
 
 
 class Initiator(_Side):
-    """Begins, and learns what each side has that the other lacks.
+    """Starts an exchange, and learns which ids each side lacks.
 
     Args:
         held: Our set.
@@ -360,7 +358,7 @@ class Initiator(_Side):
         self.rounds = 0
         """Messages sent."""
         self.cut = False
-        """A bound ended the exchange; another one finds the rest."""
+        """A limit ended the exchange early; another exchange finds the rest."""
 
     def start(self) -> bytes:
         """Return the first message."""
@@ -370,10 +368,10 @@ class Initiator(_Side):
         return bytes(writer.data)
 
     def receive(self, message: bytes) -> bytes | None:
-        """Return the next message; None when the sets are compared, or a bound is reached.
+        """Return the next message; None when the comparison is complete or a limit is reached.
 
         Raises:
-            ReconcileError: the bytes are no message, or the other side speaks no version of ours.
+            ReconcileError: the message is malformed or has another protocol version.
 
         """
         reader = self._open(message)

@@ -1,21 +1,21 @@
-"""`PageCalls`: which pages go out in one call, and how much is asked of a peer at once.
+"""`PageCalls`: batches page requests into calls, and limits what is in flight at each peer.
 
 Theory of operation
 ===================
 
-*Decides*: pages of many namespaces share a call, because a relay counts calls (20 a second of one
-address) and most namespaces lack a message or two after an absence. A call is put together during
-one pass of the machine and closed by the next. It is full at ``call_lanes`` namespaces,
-``page_messages`` messages, or the bytes of a page, which are a quarter of the peer's window, or all
-of a small one: so a slow link is asked for a few seconds' worth. The next call goes out when the
-window runs low, so that the link does not idle for a round trip between two (P96).
+*Decides*: pages of many namespaces share a call, because a relay limits calls (20 a second for an
+address) and after an absence most namespaces lack only a message or two. A call is assembled during
+one pass of `CatchUp` and closed by the next. It is full at ``call_lanes`` namespaces,
+``page_messages`` messages, or a quarter of the peer's window (all of a small one), so a slow link
+is asked for a few seconds of data. The next call is sent when the window runs low, so that the link
+does not idle for a round trip between calls.
 
-*Turns* (``turn_s``): several senders overflow the queue of a slow link, so one peer is asked at a
-time. Another takes over when that one has had ``turn_s`` and runs low, or has needed that long for
-one call: neither endless lanes nor a trickle keep the others out.
+*Turns* (``turn_s``): several senders overflow a slow link's queue, so one peer is asked at a time.
+Another takes over when the first has had ``turn_s`` and runs low, or has needed that long for one
+call. So neither an endless lane nor a trickling peer can starve the others.
 
-*Does not know*: namespaces, holes, answers. How many bytes a page may bring is told by whoever
-asks; it is a guess, from what the peer says of its own store, and a wrong one harms only the pace.
+*Does not know*: namespaces, holes, answers. The caller estimates a page's size from the peer's
+heads; a wrong estimate affects only the speed.
 
 *Bounds*: ``pages_max`` calls, ``peer_pages_max`` of one peer, and each peer's `LinkWindow`, which a
 call may exceed by a quarter.
@@ -35,14 +35,14 @@ from luxrelay.sync.transfer import PAGES_A_WINDOW
 
 @dataclass(slots=True)
 class PageCall:
-    """One call under way, or being put together."""
+    """A call that is in flight or being assembled."""
 
     number: int
-    """Names it in the asks."""
+    """Its id, as in `AskPage.call`."""
     peer: PeerRecord
-    """Whom it goes to."""
+    """The peer that it is sent to."""
     pages: int = 0
-    """Its pages without an end."""
+    """The number of its unfinished pages."""
     lanes: int = 0
     """Its namespaces."""
     rows: int = 0
@@ -50,11 +50,11 @@ class PageCall:
     size: int = 0
     """Bytes that are expected."""
     left: int = 0
-    """Of those, what has not come."""
+    """The expected bytes that have not arrived yet."""
 
 
 class PageCalls:
-    """The calls of one catch-up; see the theory above."""
+    """The calls of one catch-up; see the module docstring."""
 
     def __init__(self, config: CatchUpConfig) -> None:
         self.config = config
@@ -68,12 +68,12 @@ class PageCalls:
         return len(self._calls)
 
     def close_all(self) -> None:
-        """What was put together goes out as it is."""
+        """Stop adding pages to the calls that are being assembled."""
         self._open.clear()
 
     @property
     def full(self) -> bool:
-        """True when neither a further call may begin nor another page join one."""
+        """True if no call can be started and no page can be added to one."""
         return len(self._calls) >= self.config.pages_max and not self._open
 
     def takes(self, peer: PeerRecord, rows: int, size: int, now: float) -> bool:
@@ -86,13 +86,13 @@ class PageCalls:
         )
 
     def turn_ends_at(self) -> float:
-        """Return when any peer may be asked although nothing more came, monotonic seconds."""
+        """Return when the current turn times out and any peer may be asked, monotonic seconds."""
         if self.config.turn_s is None or self._sender is None or not self._sender.outstanding:
             return -inf
         return self._asked_at + self.config.turn_s
 
     def ask(self, peer: PeerRecord, rows: int, size: int, now: float) -> PageCall:
-        """Return the call that a page goes out in; it `takes` it."""
+        """Add a page to a call and return that call; `takes` must be true."""
         if self._joins(peer, rows, size):
             call = self._open[peer.name]
         else:
@@ -113,7 +113,7 @@ class PageCalls:
         return call
 
     def came(self, number: int, size: int, now: float) -> None:
-        """Take note that so many bytes of a call arrived."""
+        """Record that ``size`` bytes of a call have arrived."""
         call = self._calls.get(number)
         if call is not None:
             expected = min(size, call.left)
@@ -121,12 +121,12 @@ class PageCalls:
             call.peer.window.came(size, now, expected)
 
     def over(self, number: int, now: float, *, late: bool = False) -> None:
-        """Take note that a page of the call has ended; the call ends with its last page.
+        """Record that a page has ended; a call ends with its last page.
 
         Args:
-            number: The call's.
+            number: The call's id.
             now: Monotonic seconds.
-            late: Whether the link brought nothing more in time.
+            late: The page timed out.
 
         """
         call = self._calls[number]
@@ -140,7 +140,7 @@ class PageCalls:
         call.peer.window.ended(call.left, now, late=late)
 
     def drop(self, now: float) -> None:
-        """Forget every call; nothing is under way any more."""
+        """Forget every call, because none is in flight any more."""
         for call in self._calls.values():
             call.peer.outstanding = 0
             call.peer.window.ended(call.left, now)
@@ -149,15 +149,15 @@ class PageCalls:
 
     def page_bytes(self, peer: PeerRecord) -> int:
         """Return the bytes that one call asks the peer for."""
-        # Each call has its own frames and status: a quarter of a small window is one message.
+        # Each call has its own overhead, and a quarter of a small window is only one message.
         least = min(peer.window.size, self.config.transfer.window_first // PAGES_A_WINDOW)
         return min(self.config.page_bytes, max(least, peer.window.page_bytes))
 
     def page_rows(self, peer: PeerRecord, each: int) -> int:
-        """Return the messages of ``each`` bytes that a call asks for: twice what should fit.
+        """Return how many messages of ``each`` bytes a call requests: twice what should fit.
 
-        Where blobs are left out, a page would else bring a thousand headers whose blobs come one
-        by one.
+        Without this limit, a page that omits blobs would bring a thousand headers whose blobs must
+        be fetched one by one.
         """
         return min(self.config.page_messages, max(1, 2 * self.page_bytes(peer) // each))
 

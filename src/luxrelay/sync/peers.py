@@ -21,23 +21,23 @@ class PeerRecord:
     name: str
     """As the caller gave it."""
     bit: int
-    """Its place in `luxrelay.sync.lanes.Hole.tried`."""
+    """Its bit in `luxrelay.sync.lanes.Hole.tried`."""
     window: LinkWindow = field(default_factory=LinkWindow)
-    """How much may be under way from it (P46)."""
+    """Limits the bytes in flight from it."""
     heads: dict[NamespaceId, PeerHead] = field(default_factory=dict)
-    """What it listed last, corrected by the statuses of its pages."""
+    """The heads that it last listed, corrected by the statuses of its pages."""
     listing: bool = False
-    """A listing of its heads is under way."""
+    """A request for its heads is in flight."""
     listed: bool = False
     """It has listed its heads in this round."""
     outstanding: int = 0
-    """Calls for pages under way."""
+    """Its page calls in flight."""
     strikes: int = 0
-    """Failures without a success between; broken answers count as well."""
+    """Consecutive failures, including invalid answers."""
     retry_at: float = 0.0
     """Not asked before this, monotonic seconds."""
     given_up: str = ""
-    """Why it is not asked again."""
+    """Why it is not asked again; empty while it is in use."""
     pages: int = 0
     received: int = 0
     stored: int = 0
@@ -51,7 +51,7 @@ class PeerRecord:
 
     @property
     def settled(self) -> bool:
-        """True when nothing more is to be expected from it in this round's listing."""
+        """True if it has listed its heads in this round or was given up."""
         return self.listed or bool(self.given_up)
 
     def ready(self, now: float) -> bool:
@@ -59,7 +59,7 @@ class PeerRecord:
         return self.listed and not self.given_up and self.retry_at <= now
 
     def count(self, result: AcceptResult) -> None:
-        """Count one page and what the sink made of its messages."""
+        """Count one page and the outcomes of its messages."""
         self.pages += 1
         self.received += len(result.outcomes)
         self.stored += result.count(Outcome.STORED)
@@ -68,7 +68,7 @@ class PeerRecord:
         self.unkept += result.count(Outcome.UNKEPT)
 
     def failed(self, now: float, backoff_s: float, backoff_max_s: float) -> None:
-        """Count a failure and stay away for twice as long as after the one before."""
+        """Count a failure and double the backoff."""
         self.strikes += 1
         self.retry_at = now + doubled(backoff_s, self.strikes, backoff_max_s)
 

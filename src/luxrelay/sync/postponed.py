@@ -1,7 +1,7 @@
 """Messages that peers served and that catch-up does not request again for now.
 
 `PostponedMessages` are dated in the future and wait until their time. They are recorded per peer,
-so that one who fills a slot with tomorrow's message cannot keep today's out of it. An honest
+so that a peer that fills a slot with tomorrow's message cannot keep today's out of it. An honest
 network whose clock is ahead of ours thus costs one fetch per peer and message.
 
 `DeclinedMessages` were not stored for lack of space, age or policy. They are requested again when
@@ -33,10 +33,10 @@ DECLINED_MS: Final = 3_600_000
 
 
 class PostponedMessages:
-    """Remembers them.
+    """The messages dated in the future, each with the time at which to request it again.
 
     Args:
-        entries_max: Messages remembered, each counted once a peer.
+        entries_max: The most entries; there is one for each message and peer.
 
     """
 
@@ -55,7 +55,7 @@ class PostponedMessages:
             self._due.popitem(last=False)
 
     def spans(self, now_ms: int) -> Mapping[str, Spans]:
-        """Return what is not to be asked now, by peer; what is due is forgotten."""
+        """Return the ranges not to request now, by peer, and forget the entries that are due."""
         found: defaultdict[str, defaultdict[NamespaceId, list[int]]]
         found = defaultdict(lambda: defaultdict(list))
         for key, due_ms in list(self._due.items()):
@@ -86,12 +86,12 @@ class _Declined:
 
 
 class DeclinedMessages:
-    """Remembers them as ranges.
+    """The valid messages that were not stored, as ranges.
 
     Args:
-        entries_max: Ranges remembered, each counted once a peer.
+        entries_max: The most ranges; each peer has its own.
         terms: Returns the present terms of a namespace under a parent.
-        declined_ms: How long a lane's are remembered at most.
+        declined_ms: The longest time that a lane's ranges are remembered.
 
     """
 
@@ -109,7 +109,7 @@ class DeclinedMessages:
         self._now_ms = 0
 
     def note(self, peer: str, namespace_id: NamespaceId, parent: NamespaceId, seq: int) -> None:
-        """Do not ask the peer for the message; its time counts from the last call of `spans`."""
+        """Stop asking the peer for a message; the expiry counts from the last call of `spans`."""
         lane = self._lanes.get((peer, namespace_id))
         if lane is None:
             terms, until_ms = self._terms(namespace_id, parent), self._now_ms + self._declined_ms
@@ -123,7 +123,7 @@ class DeclinedMessages:
             self._ranges -= len(self._lanes.popitem(last=False)[1].ranges)
 
     def spans(self, now_ms: int) -> Mapping[str, Spans]:
-        """Return what is not to be asked now, by peer; what may be kept by now is forgotten."""
+        """Return the ranges not to request now, by peer; forget those that could now be stored."""
         set_back, self._now_ms = now_ms < self._now_ms - LIVE_TOLERANCE_MS, now_ms
         found: defaultdict[str, dict[NamespaceId, list[SeqRange]]] = defaultdict(dict)
         for (peer, name), lane in list(self._lanes.items()):

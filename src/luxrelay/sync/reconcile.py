@@ -1,30 +1,29 @@
-"""Merkle sync: two stores compare their trees over content ids, as two small machines.
+"""Merkle sync: two state machines that compare the trees over two stores' content ids.
 
 Theory of operation
 ===================
 
 *Decides*: which nodes, buckets and ids to ask for next; which ids each side lacks.
 
-*Does not know*: the store, streams, clocks. The tree is read through `TreeView`, which filters ids
-by the cut-off of its own side: what one side has forgotten does not come back from the other, and
-what a peer pushes from before the cut-off is refused by whoever stores it (the soft filters).
+*Does not know*: the store, streams, clocks. It reads the tree through `TreeView`, which filters ids
+by its own side's retention cut-off. The code that stores messages refuses those from before the
+cut-off too. So what one side has deleted does not come back from the other (the soft filters).
 
-*Machines and their states*: an **initiator** asks for the root, then the 256 nodes, then the
-buckets of the nodes that differ, then the ids of the buckets that differ, each in as many messages
-as it takes. A **responder** has no state between messages.
+*States*: an **initiator** asks for the root, then the 256 nodes, then the buckets of the nodes that
+differ, then the ids of the buckets that differ, each in as many messages as necessary. A
+**responder** keeps no state between messages.
 
-*Inputs and what they may cause*: ``receive`` the next question, or the end, or an error when the
-bytes are no message.
+*Results*: ``receive`` returns the next message or signals the end, and raises on malformed bytes.
 
 *Timers*: none. *Bounds*: `TreeConfig`.
 
 *Deviations from the specification*: the document pushes what the other side lacks; here each side
 fetches what it lacks when it is the initiator, through a sink that verifies what comes.
 
-*No proof*: see `luxrelay.store.merkle`. Who chooses ids can hide a difference of two of them.
+*Not a proof*: an attacker who can choose ids can hide a difference of two; see
+`luxrelay.store.merkle`.
 
-*What else to change when you change this*: ``rpc/reconciling.py``, ``negentropy.py`` (the other
-method, the same interface).
+*Related code*: ``rpc/reconciling.py``; ``negentropy.py``, the other method with the same interface.
 
 Source: retention document, "Merkle Tree Implications" and "Sync Soft-Filter"; decisions J4, J11.
 """
@@ -64,7 +63,7 @@ class TreeConfig:
     """Ids found on either side at most; what is left is found by the next one."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
+        """Validate the fields."""
         for each in fields(self):
             if getattr(self, each.name) < 1:
                 raise SyncArgumentError(f"{each.name} must be positive", where="TreeConfig")
@@ -84,7 +83,7 @@ class TreeView(Protocol):
         ...
 
     def ids(self, bucket: int, limit: int) -> Sequence[bytes]:
-        """Return the lowest ids of a bucket that are past no cut-off."""
+        """Return the lowest ids of a bucket, without those older than a cut-off."""
         ...
 
 
@@ -96,10 +95,10 @@ class TreeResponder:
         self._config = config or TreeConfig()
 
     def receive(self, message: bytes) -> bytes:
-        """Return the answer; an empty one to a root that is ours.
+        """Return the answer, which is empty if the message has the same root as ours.
 
         Raises:
-            ReconcileError: the bytes are no message.
+            ReconcileError: the message is malformed.
 
         """
         kind, rest = message[:1], message[1:]
@@ -120,7 +119,7 @@ class TreeResponder:
 
 
 class TreeInitiator:
-    """Asks, and learns what each side has that the other lacks."""
+    """Starts an exchange, and learns which ids each side lacks."""
 
     def __init__(self, view: TreeView, config: TreeConfig | None = None) -> None:
         self._view = view
@@ -135,17 +134,17 @@ class TreeInitiator:
         self.rounds = 0
         """Messages sent."""
         self.cut = False
-        """A bound ended the exchange; another one finds the rest."""
+        """A limit ended the exchange early; another exchange finds the rest."""
 
     def start(self) -> bytes:
         """Return the first message."""
         return self._ask(_ROOT, sha3_256(b"".join(self._view.nodes())).digest())
 
     def receive(self, message: bytes) -> bytes | None:
-        """Return the next message; None when the trees are compared, or a bound is reached.
+        """Return the next message; None when the comparison is complete or a limit is reached.
 
         Raises:
-            ReconcileError: the bytes are no answer to what was asked.
+            ReconcileError: the message is not a valid answer to the last request.
 
         """
         kind, asked = self._asked[0], self._asked[1:]

@@ -20,24 +20,24 @@ class Outcome(IntEnum):
     STORED = 0
     """Valid and new; it is in the store."""
     DUPLICATE = 1
-    """Valid and held already, or its slot keeps other candidates (J11)."""
+    """Valid and already stored, or its slot keeps other candidates."""
     REJECTED = 2
-    """Invalid: malformed, forged, or against the policy; the peer is counted."""
+    """Invalid: malformed, forged, or against the policy; it counts against the peer."""
     UNKEPT = 3
-    """Valid, but not kept: expired, skipped by a rule, or the store is full. Nobody's fault; not
-    asked for again in this run."""
+    """Valid, but not kept: expired, skipped by a rule, or the store is full. The peer is not at
+    fault, and the message is not requested again in this run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AcceptResult:
-    """What became of the messages of one page, and how far the store has come."""
+    """The outcomes of one page's messages, and the store's head afterwards."""
 
     outcomes: tuple[Outcome, ...]
     """One for each message, in order."""
     contiguous_seq: int
     """The store's contiguous head of the namespace afterwards (P25)."""
     reached: Mapping[NamespaceId, int] = field(default_factory=dict)
-    """The same of each namespace, when there are messages of several."""
+    """The same for each namespace, if the messages belong to several."""
 
     def count(self, outcome: Outcome) -> int:
         """Return how many messages had this outcome."""
@@ -46,7 +46,7 @@ class AcceptResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CatchUpProgress:
-    """How far a running catch-up has come."""
+    """The progress of a running catch-up."""
 
     round: int
     """1 for the first listing of heads."""
@@ -63,7 +63,7 @@ class CatchUpProgress:
     namespaces_done: int
     """Of those, the ones in which nothing is missing any more."""
     outstanding: int
-    """Requests under way."""
+    """Requests in flight."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,15 +81,15 @@ class PeerReport:
     stored: int = 0
     """Of those, new to the store."""
     duplicate: int = 0
-    """Of those, held already."""
+    """Of those, already stored."""
     rejected: int = 0
     """Of those, invalid."""
     unkept: int = 0
     """Of those, valid and not kept."""
     withheld: int = 0
-    """Sequences it claimed without a hole and did not deliver (21-26)."""
+    """Sequences that its contiguous head covers and that it did not deliver (21-26)."""
     cut: int = 0
-    """Pages that ended before their end; what had come of them was kept."""
+    """Pages that were cut off; the part that had arrived was kept."""
     failures: int = 0
     """Calls that failed: unreachable, busy or too slow."""
     unusable: int = 0
@@ -97,11 +97,11 @@ class PeerReport:
     given_up: str = ""
     """Why it was not asked again; empty while it is in good standing."""
     reason: str = ""
-    """What its last call that failed came to, in words; empty when none did."""
+    """The error text of its last failed call; empty if none failed."""
 
 
 class LaneEnd(NamedTuple):
-    """The last sequences of a lane by a peer's word, above everything that we hold (P93)."""
+    """The sequences that a peer claims at the end of a lane, above our highest message."""
 
     namespace_id: NamespaceId
     parent: NamespaceId
@@ -117,7 +117,7 @@ class CatchUpReport:
     complete: bool
     """A peer answered, and no sequence is missing below the highest that we or a peer report."""
     cancelled: bool
-    """It was ended from outside before its end."""
+    """It was cancelled before it finished."""
     rounds: int
     """Times the heads were listed."""
     namespaces: int
@@ -127,11 +127,11 @@ class CatchUpReport:
     holes_left: tuple[tuple[NamespaceId, SeqRange], ...]
     """Sequences still missing, the first ``holes_listed`` of them; the next run asks again."""
     holes_unlisted: int
-    """Holes beyond those, and those above the bounds of the machine."""
+    """Further holes, including those beyond the limits of `CatchUpConfig`."""
     skipped: tuple[tuple[NamespaceId, SeqRange], ...]
-    """Sequences given up because every peer has forgotten them; the first ``holes_listed``."""
+    """Sequences skipped because no peer has them any more; the first ``holes_listed``."""
     skipped_messages: int
-    """Sequences given up, all together."""
+    """The total number of skipped sequences."""
     disagreements: int
     """Namespaces whose latest message differs between peers (P26)."""
     peers: tuple[PeerReport, ...]
@@ -139,10 +139,10 @@ class CatchUpReport:
     seconds: float
     """From start to end, by the caller's clock."""
     ends: tuple[LaneEnd, ...] = ()
-    """What peers name and we lack, mostly because it has expired there; ``holes_listed`` lanes,
-    each peer's newest."""
+    """What peers claim and we lack, mostly because it has expired there; up to ``holes_listed``
+    lanes, each peer's newest first."""
     ends_unlisted: int = 0
-    """Lanes with such an end beyond those."""
+    """The number of further lanes with such an end."""
 
     @property
     def pages(self) -> int:
@@ -161,7 +161,7 @@ class CatchUpReport:
 
     @property
     def duplicate(self) -> int:
-        """Messages held already."""
+        """Messages that were already stored."""
         return sum(peer.duplicate for peer in self.peers)
 
     @property

@@ -1,24 +1,25 @@
-"""`Transfer` and `LinkWindow`: when what a peer sends is late, and how much to ask it for at once.
+"""`Transfer` and `LinkWindow`: progress timeouts and flow control for data from a peer.
 
 Theory of operation
 ===================
 
-*Decides*: one rule for pages, blobs, segments and comparisons. A transfer is over when no byte came
-for ``silence_s``, however long the whole takes: a slow link is no fault. What came is kept, and
-whoever goes on asks from `Transfer.position`. Another peer is asked beside it only before the first
-byte: afterwards both would send the same over one link. What is asked of a peer at one time is what
-its link carries in ``ahead_s``: more would only wait in queues, and be late there.
+*Decides*: one rule for pages, blobs, segments and comparisons. A transfer times out when no byte
+has arrived for ``silence_s``, however long it takes in all, because a slow link is not a fault.
+Received data is kept, and the next request resumes at `Transfer.position`. A request is hedged only
+before its first byte, because afterwards two peers would send the same data over our link. The
+bytes in flight from a peer are limited to what its link carries in ``ahead_s``; more would only
+wait in queues and time out.
 
-*Does not know*: bytes, peers, clocks. It is told how much was asked for and how much came.
+*Does not know*: bytes, peers, clocks. Its inputs are the amounts requested and received.
 
-*Machines and their states*: a **transfer** has begun or not, and is late or not. A **window** opens
-from ``window_first``; with each sample (what came in `SAMPLE_S`, or a whole window) it follows the
-measured rate, at most by `GROWTH` a step, within ``window_min`` and ``window_max``. The clock of
-the measurement stands still while nothing is under way.
+*States*: a **transfer** has begun or not, and is late or not. A **window** starts at
+``window_first``. After each sample (`SAMPLE_S` of data, or a whole window) it follows the measured
+rate, growing by at most the factor `GROWTH`, within ``window_min`` and ``window_max``. Time with
+nothing in flight does not count towards the rate.
 
 *Bounds*: `TransferConfig`.
 
-*What else to change when you change this*: ``catchup.py``, ``fetch.py``.
+*Related code*: ``catchup.py``, ``fetch.py``.
 
 Source: LP-6421 §2.3, §5.2; decision P46.
 """
@@ -32,19 +33,19 @@ from luxrelay.bus import constants as c
 from luxrelay.errors import SyncArgumentError
 
 SAMPLE_S: Final = 0.5
-"""A rate is measured over this long, seconds, or over a window that came sooner."""
+"""The length of a rate sample in seconds; a sample also ends when a whole window has arrived."""
 GROWTH: Final = 4
-"""A window grows to so many times of itself at most by one sample."""
+"""The largest factor by which one sample grows a window."""
 PAGES_A_WINDOW: Final = 4
-"""Pages that fill a window: while one is stored, others are on their way."""
+"""Pages in a window, so that others are in flight while one is stored."""
 FRAMES_A_WINDOW: Final = 64
-"""Frames that fill a window, so that each is a sixteenth of the seconds of a window."""
+"""Frames in a window, so that each takes a small fraction of the window's time."""
 FRAME_MIN: Final = 8 * 1024
-"""Bytes of a frame that are always asked for."""
+"""The smallest frame size that is requested, in bytes."""
 BLOBS_A_SILENCE: Final = 3
-"""Blobs that come with their messages take a third of the time of silence, by what was measured."""
+"""A blob is sent with its message only if this many of them could arrive within ``silence_s``."""
 LATE_BLOBS_A_WINDOW: Final = 16
-"""Largest blobs that fill a first window, of a link that was late before it was measured."""
+"""If a link timed out before its first sample, this many blobs must fit into ``window_first``."""
 SMOOTHING: Final = 0.5
 """Weight of the newest sample of a rate."""
 
@@ -76,12 +77,12 @@ class TransferConfig:
 
 
 class Transfer:
-    """One thing on its way from one peer.
+    """The progress and timeout of one download from one peer.
 
     Args:
         silence_s: As in `TransferConfig`.
         now: Monotonic seconds.
-        position: Bytes, or rows, that came before.
+        position: The bytes or rows that were received earlier.
 
     """
 
@@ -90,14 +91,14 @@ class Transfer:
     def __init__(self, silence_s: float, now: float, *, position: int = 0) -> None:
         self._silence_s = silence_s
         self.position = position
-        """How far it has come; where somebody else goes on."""
+        """How much has arrived; the next request resumes here."""
         self.begun = False
-        """Whether anything came of it."""
+        """Whether any data has arrived."""
         self.due = now + silence_s
-        """When it is over unless something comes, monotonic seconds."""
+        """When it times out unless data arrives, in monotonic seconds."""
 
     def came(self, count: int, now: float) -> None:
-        """Take note that ``count`` more arrived."""
+        """Record that ``count`` more bytes or rows have arrived."""
         if count > 0:
             self.begun = True
             self.position += count
@@ -109,16 +110,16 @@ class Transfer:
 
 
 class LinkWindow:
-    """Bytes that may be under way from one peer; see the theory above."""
+    """Limits the bytes in flight from one peer; see the module docstring."""
 
     __slots__ = ("_busy_s", "_config", "_mark", "_sampled", "rate", "size", "under_way")
 
     def __init__(self, config: TransferConfig | None = None) -> None:
         self._config = config or TransferConfig()
         self.size = self._config.window_first
-        """Bytes that may be under way now."""
+        """The current limit, in bytes."""
         self.under_way = 0
-        """Bytes that were asked for and have not come."""
+        """Bytes that were requested and have not arrived."""
         self.rate: float | None = None
         """Bytes a second that the link carries; None before the first sample."""
         self._mark: float | None = None
@@ -127,30 +128,30 @@ class LinkWindow:
 
     @property
     def room(self) -> int:
-        """Bytes that may be asked for beside what is under way; the first always may."""
+        """Bytes that may still be requested; the whole window if nothing is in flight."""
         return max(0, self.size - self.under_way) if self.under_way else self.size
 
     @property
     def runs_low(self) -> bool:
-        """Whether a quarter of the window is under way at most."""
+        """Whether at most a quarter of the window is in flight."""
         return self.under_way <= self.page_bytes
 
     @property
     def page_bytes(self) -> int:
-        """Bytes of one asking: a quarter of the window, so that others are on their way."""
+        """The size of one request: a quarter of the window, so that several are in flight."""
         return max(1, self.size // PAGES_A_WINDOW)
 
     @property
     def frame_bytes(self) -> int:
-        """Bytes of a frame, each of which shows progress."""
+        """The size of a frame; each one that arrives counts as progress."""
         return max(FRAME_MIN, self.size // FRAMES_A_WINDOW)
 
     @property
     def blob_bytes(self) -> int:
-        """Largest blob that comes with its message, bytes; 0 for any.
+        """The largest blob that is sent with its message, in bytes; 0 for no limit.
 
-        One message is one frame, and a frame shows no progress before its end. Of a link that is
-        not known yet every blob is asked for: left out, it would have nothing to be measured by.
+        A message is one frame, and a frame shows no progress until it is complete. A new link has
+        no limit, because without blobs it would carry too little data to measure.
         """
         config = self._config
         if self.rate is None:
@@ -160,17 +161,17 @@ class LinkWindow:
         return 0 if fits >= c.MAX_BLOB_BYTES else max(FRAME_MIN, fits)
 
     def asked(self, size: int, now: float) -> None:
-        """Take note that up to ``size`` bytes were asked for."""
+        """Record a request for up to ``size`` bytes."""
         self._pass(now)
         self.under_way += size
 
     def came(self, size: int, now: float, expected: int | None = None) -> None:
-        """Take note that ``size`` bytes arrived.
+        """Record that ``size`` bytes have arrived.
 
         Args:
-            size: All of them; the rate is measured by these.
+            size: All received bytes; they determine the rate.
             now: Monotonic seconds.
-            expected: How many of them were asked for; all when not given.
+            expected: How many of them were counted as in flight; all by default.
 
         """
         self._pass(now)
@@ -180,12 +181,12 @@ class LinkWindow:
             self._sample(self._sampled / self._busy_s)
 
     def ended(self, size: int, now: float, *, late: bool = False) -> None:
-        """Take note that ``size`` bytes will not come: there were fewer, or they are given up.
+        """Record that ``size`` requested bytes will not arrive.
 
         Args:
-            size: Bytes asked for that did not come.
+            size: The bytes by which the answer was shorter or was cut off.
             now: Monotonic seconds.
-            late: Whether the link brought nothing in time; then less is asked for next.
+            late: The request timed out, which halves the window.
 
         """
         self._pass(now)
@@ -194,7 +195,7 @@ class LinkWindow:
             self.size = max(self._config.window_min, self.size // 2)
 
     def _pass(self, now: float) -> None:
-        """Count the time since the last event, if anything was under way."""
+        """Count the time since the last event, if anything was in flight."""
         if self._mark is not None and self.under_way:
             self._busy_s += now - self._mark
         self._mark = now

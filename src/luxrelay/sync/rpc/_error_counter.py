@@ -1,8 +1,8 @@
-"""`ErrorCounter`: exceptions that nobody expected of a servicer, counted by kind, logged at times.
+"""`ErrorCounter`: counts a servicer's unexpected exceptions by kind, and logs a sample.
 
-The caller is told a number, which stands in the log as well, and nothing of the exception: its text
-may hold what is another caller's. A kind is the call and the exception's class; each is logged once
-a minute with how many there were since.
+The caller gets only a number, which also appears in the log, because an exception's text may
+contain another caller's data. A kind is the method and the exception's class. Each kind is logged
+once a minute, with its count since the last line.
 
 *Bounds*: those of `luxrelay.failures`.
 
@@ -24,7 +24,7 @@ _LOG: Final = logging.getLogger("luxrelay.sync")
 
 
 class ErrorCounter:
-    """Exceptions of servicers; any thread may note one.
+    """Counts the exceptions of servicers; thread-safe.
 
     Args:
         clock: Monotonic seconds.
@@ -42,7 +42,7 @@ class ErrorCounter:
         return self._log.counts()
 
     def note(self, method: str, error: BaseException) -> str:
-        """Count an exception, log it when its kind is due; return what to tell the caller."""
+        """Count an exception, log it if its kind is due, and return the message for the caller."""
         number = secrets.token_hex(_NUMBER_BYTES)
         kind, told = self._log.note(f"{method} {type(error).__name__}")
         if told:

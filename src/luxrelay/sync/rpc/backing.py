@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # naming a store must not load RocksDB
     from luxrelay.store import BucketQuery, NamespaceQuery
 
 Hold = Callable[[float], Verdict]
-"""Holds a caller for so many seconds at most until heads are fit for signing (P55)."""
+"""Waits up to the given seconds until the heads are current enough to sign new messages from."""
 
 
 class StoreRow(Protocol):
@@ -60,7 +60,7 @@ class StoreRow(Protocol):
 
     @property
     def expires_at(self) -> int:
-        """When it goes, Unix milliseconds."""
+        """When it expires, Unix milliseconds."""
         ...
 
     @property
@@ -75,7 +75,7 @@ class StoreRow(Protocol):
 
 
 class StorePage(Protocol):
-    """Messages ascending by sequence, and how to go on."""
+    """Messages ascending by sequence, and the cursor of the next page."""
 
     @property
     def messages(self) -> Sequence[StoreRow]:
@@ -89,7 +89,7 @@ class StorePage(Protocol):
 
     @property
     def next_cursor(self) -> bytes:
-        """Where it begins: sequence (8 bytes, big-endian) and content id of the last message seen.
+        """The next page's cursor: sequence (8 bytes, big-endian) and content id of the last row.
 
         Any message's position may be used as a cursor.
         """
@@ -102,12 +102,12 @@ class StorePage(Protocol):
 
     @property
     def gaps(self) -> Sequence[tuple[int, int]]:
-        """What is missing within the page; asked of pages by time, whose rows do not show it."""
+        """The gaps within the page; needed for pages by time, whose rows do not reveal them."""
         ...
 
 
 class StoreHead(Protocol):
-    """How far a namespace reaches."""
+    """The extent of a namespace in the store."""
 
     @property
     def namespace_id(self) -> NamespaceId:
@@ -121,7 +121,7 @@ class StoreHead(Protocol):
 
     @property
     def earliest_seq(self) -> int:
-        """Lowest sequence held; 0 when nothing is."""
+        """The lowest stored sequence; 0 if there is none."""
         ...
 
     @property
@@ -151,12 +151,12 @@ class StoreHead(Protocol):
 
     @property
     def messages(self) -> int:
-        """Messages held."""
+        """The number of stored messages."""
         ...
 
     @property
     def size_bytes(self) -> int:
-        """Bytes they take."""
+        """Their total size."""
         ...
 
     @property
@@ -203,7 +203,7 @@ class SyncStore(Protocol):
     def get_contents(
         self, content_ids: Sequence[ContentId], now_ms: int
     ) -> tuple[Sequence[StoreRow], Sequence[ContentId]]:
-        """Return the messages with these content ids, and the ids of which none is here."""
+        """Return the messages with these content ids, and the ids that were not found."""
         ...
 
     def stamps(
@@ -226,16 +226,16 @@ class SyncStore(Protocol):
         ...
 
     def bucket_ids(self, query: BucketQuery, now_ms: int) -> tuple[Sequence[ContentId], bytes]:
-        """Return the content ids of a bucket that are past no cut-off, and the next cursor."""
+        """Return a bucket's content ids, except those older than a cut-off, and the next cursor."""
         ...
 
 
 class KeyedStore(SyncStore, Protocol):
-    """A store that may have its cursors sealed; the server treats any other as without a key."""
+    """A store with a key for cursors; the server gives out plain positions for any other."""
 
     @property
     def cursor_key(self) -> bytes:
-        """Seals the cursors that clients are given; empty where they are positions (P54)."""
+        """Authenticates the cursors that clients are given; empty if they are plain positions."""
         ...
 
 
@@ -247,14 +247,14 @@ class ComparedStore(SyncStore, Protocol):
         ...
 
     def keeps_older(self, namespace_id: NamespaceId, parent: NamespaceId) -> bool:
-        """Return whether messages that went, or found no room, would stay now (P57)."""
+        """Return whether messages that were deleted or did not fit would now be kept."""
         ...
 
 
 class ArchiveFallback(Protocol):
-    """Knows what the store has no more, somewhere slow; asked outside of any turn.
+    """A slow source of what the store no longer has; called outside the scheduler's turns.
 
-    Every method raises GatewayError when too many ask already.
+    Every method raises GatewayError if too many calls are running.
     """
 
     def page(self, query: NamespaceQuery, page: StorePage) -> StorePage:
@@ -262,9 +262,9 @@ class ArchiveFallback(Protocol):
         ...
 
     def slots(self, ids: Sequence[MessageId]) -> tuple[Sequence[StoreRow], Sequence[MessageId]]:
-        """Return messages of slots that the store lacks, and the slots that are nowhere.
+        """Return the messages of slots that the store lacks, and the slots not found anywhere.
 
-        A slot in neither was not looked for: ask again.
+        A slot in neither list was not searched for; ask again.
         """
         ...
 
@@ -274,14 +274,14 @@ class ArchiveFallback(Protocol):
 
 
 class Handoff(Protocol):
-    """Keeps for the archive what it has not read (J8)."""
+    """Keeps messages until the archive has read them."""
 
     def set_watermark(self, namespace_id: NamespaceId, parent: NamespaceId, seq: int) -> None:
-        """Note durably how far the archive has read; never back."""
+        """Record durably how far the archive has read; the mark never decreases."""
         ...
 
     def drop_watermark(self, namespace_id: NamespaceId) -> None:
-        """Note durably that no archive reads the namespace any more."""
+        """Record durably that no archive reads the namespace any more."""
         ...
 
     def watermark(self, namespace_id: NamespaceId) -> int | None:
@@ -290,12 +290,12 @@ class Handoff(Protocol):
 
 
 class FollowedNode(Protocol):
-    """What a subscription asks of a node."""
+    """The interface that a subscription needs from a node."""
 
     def follow(
         self, wanted: SubscribeWanted, ended: threading.Event
     ) -> Iterator[Sequence[FollowEvent]]:
-        """Yield what is stored and then what comes, in groups, until ``ended`` is set.
+        """Yield stored and then new messages, in groups, until ``ended`` is set.
 
         An empty group means that nothing has happened for a while.
         """
@@ -312,9 +312,9 @@ class PublishDoor(Protocol):
         ...
 
     def receipts(self, digests: Sequence[bytes]) -> Sequence[PublishReceipt]:
-        """Return what has become of published messages since, in order."""
+        """Return the current receipts of earlier published messages, in order."""
         ...
 
     def quotas(self, accounts: Sequence[bytes]) -> Sequence[QuotaUse]:
-        """Return what was counted of prepaid quotas, in order."""
+        """Return the use of prepaid quotas, in order."""
         ...

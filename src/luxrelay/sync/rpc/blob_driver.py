@@ -1,8 +1,8 @@
-"""`BlobFetcher`: blobs from the own store, else from relays over gRPC or another way.
+"""`BlobFetcher`: gets blobs from the local store, or else from relays and gossip peers.
 
-Drives `luxrelay.sync.fetch.BlobFetch` with threads: one for each request under way, and one that
-keeps the machine's timers. Bytes are told to the machine as they come; a request that it drops is
-ended at once. Whoever wants a blob waits for its end, or is called at it.
+It drives `luxrelay.sync.fetch.BlobFetch` with threads: one for each request in flight and one for
+the timers. Bytes are passed to the state machine as they arrive, and a request that it drops is
+cancelled at once. A caller either blocks until the fetch ends or gets a callback.
 
 Source: LP-6421 §5.2; P28, P46, P49; 21-37, 21-38.
 """
@@ -41,7 +41,7 @@ _LOG: Final = logging.getLogger("luxrelay.sync")
 
 @dataclass(frozen=True, slots=True)
 class FetchStats:
-    """What a fetcher has done; all but ``in_flight`` only grow."""
+    """The fetcher's counters; all but ``in_flight`` only grow."""
 
     in_flight: int = gauge("luxrelay_blob_fetch_in_flight", "Blob requests waiting for a response.")
     local: int = counter(
@@ -105,9 +105,9 @@ def sha3_matches(commitment: bytes, blob: bytes) -> bool:
 
 
 SHOWN_MAX: Final = 32
-"""Blobs under way that `BlobFetcher.under_way` names."""
+"""The most blobs that `BlobFetcher.under_way` returns."""
 Ended = Callable[[bytes | None], None]
-"""Told the blob, or None when nobody had it or it is no longer wanted; any thread."""
+"""Called in any thread with the blob, or with None if no peer had it or it is no longer wanted."""
 
 
 def _cancel(scope: CallScope, _: bytes | None) -> None:
@@ -115,48 +115,47 @@ def _cancel(scope: CallScope, _: bytes | None) -> None:
 
 
 class OtherSources(Protocol):
-    """Peers that are asked for blobs by another way than gRPC; any thread may call it."""
+    """Peers that serve blobs by another transport than gRPC; thread-safe."""
 
     def peers(self, commitment: bytes) -> tuple[Sequence[str], Sequence[str]]:
-        """Return who is said to have a blob, and who else could be asked, best first.
+        """Return the peers that announced a blob, and the other candidates, each best first.
 
-        A name is none of a relay's address; it comes back in `ask`.
+        The names must differ from relay addresses; they are passed to `ask`.
         """
 
     def new_holders(self, commitment: bytes) -> Sequence[str]:
-        """Return who is worth asking again, after news of a blob."""
+        """Return the peers that are worth asking again after an announcement of the blob."""
 
     def hosts(self) -> Mapping[str, str]:
-        """Return who could be asked, by the IP address of the machine."""
+        """Return the peers that could be asked, by IP address."""
 
     def ask(self, ask: AskBlob, silence_s: float, scope: CallScope) -> BlobAnswer | None:
-        """Return what a peer sends; None when it does not have the blob.
+        """Request a blob from a peer; return None if the peer does not have it.
 
         Args:
-            ask: For what.
-            silence_s: The answer is over when no byte came for so long.
+            ask: The request.
+            silence_s: The answer times out after this long without a byte.
             scope: Lets another thread end it.
 
         Raises:
-            SyncUnreachableError: it cannot be asked; with `retry_after_ms` it is busy, and is to
-                be asked later.
-            SyncProtocolError: what it says breaks the protocol.
-            LuxRelayError: it cannot be asked.
+            SyncUnreachableError: the peer is unreachable or, with `retry_after_ms`, busy.
+            SyncProtocolError: its answer violates the protocol.
+            LuxRelayError: the request failed for another reason.
 
         """
 
 
 class BlobFetcher:
-    """Gets blobs; any thread may ask, and those who want the same one share one fetch.
+    """Fetches blobs; thread-safe, and concurrent requests for one blob share a fetch.
 
     Args:
         clients: Relays to ask, best first.
-        local: Returns the blob of a commitment from the own store, or None.
-        on_blame: Told who sent something else, and what was wrong; must not call the fetcher.
-        order: Puts the relays' addresses best first; what it leaves out is not asked.
+        local: Returns a commitment's blob from the local store, or None.
+        on_blame: Called when a peer has sent wrong data; must not call the fetcher.
+        order: Sorts the relays' addresses, best first; those that it omits are not asked.
         matches: Whether bytes are the blob of a commitment.
-        others: Who else is asked: before the relays who is said to have the blob, after them the
-            rest, and then relays on the machines of these.
+        others: Further peers. The order is: those that announced the blob, the relays, the other
+            peers, and last the relays that share a machine with a peer.
         config: Bounds.
 
     """
@@ -192,13 +191,13 @@ class BlobFetcher:
         self._pool = Workers(self._config.requests_max, "luxrelay-blobs")
 
     def get(self, commitment: bytes, length: int, *, exact: bool = True) -> bytes | None:
-        """Return the blob: ours, or a relay's that matches; None when nobody has it.
+        """Return the blob, from the local store or verified from a relay; None if none has it.
 
-        None also when the fetcher is closed, before or meanwhile. Without ``exact`` the length is
-        the most that it may have.
+        Also returns None if the fetcher is closed before or during the call. Without ``exact``,
+        ``length`` is an upper bound.
 
         Raises:
-            SyncArgumentError: the commitment has not 32 bytes, or the length is out of range.
+            SyncArgumentError: the commitment is not 32 bytes long, or the length is out of range.
 
         """
         found = self._local(commitment)
@@ -225,7 +224,7 @@ class BlobFetcher:
         It is not called when the blob is absent or refused.
 
         Raises:
-            SyncArgumentError: the commitment has not 32 bytes, or the length is out of range.
+            SyncArgumentError: the commitment is not 32 bytes long, or the length is out of range.
 
         """
         peers, same = self._peers(commitment)
@@ -248,12 +247,12 @@ class BlobFetcher:
         return wanted
 
     def joined(self) -> None:
-        """Count a caller who waits for a fetch that somebody else began."""
+        """Count a caller that waits for a fetch which another caller began."""
         with self._changed:
             self._counts["shared"] += 1
 
     def heard(self, commitment: bytes) -> None:
-        """Ask those who are said to have a blob that is being fetched, also those who had not."""
+        """Ask the peers that have announced a blob being fetched, even if they lacked it before."""
         if self._others is None:
             return
         named = self._others.new_holders(commitment)
@@ -263,14 +262,14 @@ class BlobFetcher:
         self._tell()
 
     def have(self, commitment: bytes) -> None:
-        """Fetch a blob no longer that came another way; who waits for it gets None."""
+        """Stop fetching a blob that has arrived another way; its waiting callers get None."""
         with self._changed:
             self._fetch.have(commitment, time.monotonic())
             self._act()
         self._tell()
 
     def stats(self) -> FetchStats:
-        """Return the counters as they stand."""
+        """Return a snapshot of the counters."""
         with self._changed:
             return FetchStats(**self._counts, **asdict(self._fetch.totals))
 
@@ -280,7 +279,7 @@ class BlobFetcher:
             return self._fetch.under_way(SHOWN_MAX)
 
     def close(self) -> None:
-        """End the requests and send away who waits; the clients stay open."""
+        """Cancel the requests and give None to the waiting callers; the clients stay open."""
         with self._changed:
             self._closed = True
             waiting = [end for ends in self._wanted.values() for end in ends]
@@ -294,13 +293,13 @@ class BlobFetcher:
         self._pool.close()
 
     def _peers(self, commitment: bytes) -> tuple[list[str], dict[str, str]]:
-        """Return whom to ask, best first, and which of them are another one by name."""
+        """Return the peers to ask, best first, and the aliases among them."""
         relays = list(self._clients)
         if self._others is None:
             return list(self._order(relays)), {}
         named, rest = self._others.peers(commitment)
-        # A relay whose machine is a peer's is most likely that peer, which says itself when it has
-        # come to hold a blob.
+        # A relay on the same machine as a peer is most likely that peer, which announces its new
+        # blobs itself.
         hosts = self._others.hosts()
         machines = {each: each.rpartition(":")[0].strip("[]") for each in relays}
         same = {each: hosts[host] for each, host in machines.items() if host in hosts}
@@ -309,7 +308,7 @@ class BlobFetcher:
         return list(self._order([*named, *relays, *rest[:room], *same])), same
 
     def _keep_time(self) -> None:
-        """Wake the machine when it wishes, until the fetcher is closed."""
+        """Run the state machine's timers until the fetcher is closed."""
         while not self._closed:
             with self._changed:
                 wake_at, now = self._fetch.wake_at(), time.monotonic()
@@ -347,16 +346,16 @@ class BlobFetcher:
         self._ends += [(end, blob) for end in self._wanted.pop(commitment, ())]
 
     def _tell(self) -> None:
-        """Call whoever waits for what has ended; without the lock, for they may come back.
+        """Run the callbacks of finished fetches, without the lock, because they may call back.
 
-        One that fails takes nothing from the others: they would wait for ever.
+        One that raises must not stop the others, whose callers would wait for ever.
         """
         with self._changed:
             ends, self._ends = self._ends, []
         for end, blob in ends:
             try:
                 end(blob)
-            except Exception:  # noqa: BLE001  whatever it is, the others are told
+            except Exception:  # noqa: BLE001  the other callbacks must still run
                 _LOG.exception("what follows the end of a blob's fetch failed")
 
     def _ask(self, ask: AskBlob, scope: CallScope) -> None:
@@ -378,12 +377,12 @@ class BlobFetcher:
         with self._changed:
             self._counts["in_flight"] -= 1
             self._scopes.pop(request, None)
-            failed(time.monotonic())  # of a request that came whole the machine knows no longer
+            failed(time.monotonic())  # does nothing if the request was completed
             self._act()
         self._tell()
 
     def _take(self, request: int, answer: BlobAnswer) -> None:
-        """Tell the machine of the bytes as they come."""
+        """Pass an answer's bytes to the state machine as they arrive."""
         try:
             with self._changed:
                 self._fetch.began(request, answer.total, time.monotonic(), arriving=answer.arriving)

@@ -61,15 +61,15 @@ from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.set_calls import SetCalls
 
 _SYNC_NAMESPACE: Final = "/lux.relay.v1.RelaySync/SyncNamespace"
-"""Called without the stub, whose frames would be a protobuf object a message."""
+"""Called without the stub, which would create a protobuf object for each message."""
 SENDER_CURSOR_BYTES: Final = c.NAMESPACE_BYTES + 8 + c.HASH_BYTES
 """Namespace, sequence and content id of a message."""
 TIME_CURSOR_BYTES: Final = 8 + SENDER_CURSOR_BYTES
-"""The same behind its timestamp."""
+"""The same, preceded by the timestamp."""
 
 
 class SearchCalls(RelayConnection):
-    """The search of RelayGateway: of a gateway over gRPC, or of an archive's sync port."""
+    """The search call of RelayGateway, served by a gRPC gateway or an archive's sync port."""
 
     def search(
         self,
@@ -87,14 +87,14 @@ class SearchCalls(RelayConnection):
             sender: The sender's address, 20 bytes; empty for a search by time.
             from_time: Inclusive lower bound of header timestamps, Unix milliseconds.
             to_time: Inclusive upper bound, Unix milliseconds; 0 for none.
-            limit: At most this many messages; 0 for what the other side likes to give.
-            cursor: ``next_cursor`` of the page before, all else unchanged.
-            descending: The newest first; by time only (P64).
+            limit: At most this many messages; 0 for the server's default.
+            cursor: ``next_cursor`` of the previous page; the other arguments must be the same.
+            descending: The newest first; only for a search by time.
 
         Raises:
             SyncArgumentError: a value is out of range.
             SyncUnreachableError: no answer in time.
-            SyncRemoteError: no search there, or an answer that cannot be used.
+            SyncRemoteError: the server has no search, or its answer is invalid.
 
         Source: P38.
 
@@ -138,7 +138,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
     Args:
         address: ``host:port``; an IPv6 address in brackets.
         config: Deadlines and sizes.
-        tls: Whom to believe and what to show; None speaks in the clear.
+        tls: The trusted authorities and the client's certificate; None for plain text.
 
     Raises:
         SyncArgumentError: the address is not of that form.
@@ -173,12 +173,13 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             max_messages: At most this many; 0 for 1,000, never above 10,000.
             from_time: Inclusive lower bound of header timestamps, Unix milliseconds.
             to_time: Inclusive upper bound, Unix milliseconds; 0 for none.
-            cursor: ``status.next_cursor`` of the page before, all else unchanged.
-            descending: The same range from its upper end; an older relay raises (P64).
+            cursor: ``status.next_cursor`` of the previous page; keep the other arguments.
+            descending: Read the range from its upper end; raises if the relay is too old for it.
             max_bytes: Bytes of headers and blobs; 0 for 16 MiB, which is the most.
-            held: Also what is past its time and waits for the archive (J8).
+            held: Include expired messages that are kept until the archive has read them.
             deadline_s: Seconds; the configuration's when not given.
-            flow: Has a deadline by progress instead, and keeps what came of a page that is cut.
+            flow: Time out on lack of progress instead, and return the received part of a page that
+                is cut off.
             scope: Lets another thread cancel the call.
 
         Raises:
@@ -205,7 +206,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             raise self._bad(str(error)) from None
 
     def _descended(self, page: SyncPage) -> SyncPage:
-        """Return a page that was asked for as descending, when it is."""
+        """Check that a page is descending, as requested, and return it."""
         if not page.status.descending:
             raise _ascends_only(self.address)
         for one, other in pairwise(page.messages):
@@ -228,10 +229,9 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
     ) -> list[LanePage]:
         """Return one page of several namespaces: those that fitted, in the order asked.
 
-        The page is full at ``max_messages`` or ``max_bytes``, all lanes together. The last lane
-        returned may have more (``status.has_more``); lanes behind it were not looked at. A page
-        brings at least one message or ends at least one lane, so `iter_lanes` always comes to an
-        end.
+        The limits ``max_messages`` and ``max_bytes`` apply to all lanes together. The last lane
+        returned may have more (``status.has_more``); later lanes were not read. A page has at least
+        one message or ends at least one lane, so `iter_lanes` always terminates.
 
         Args:
             lanes: Ranges, each namespace once, 256 at most.
@@ -239,16 +239,16 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
             from_time: As in `sync_page`, for every lane.
             to_time: As in `sync_page`, for every lane.
             max_bytes: As in `sync_page`.
-            held: Also what is past its time and waits for the archive (J8).
+            held: Include expired messages that are kept until the archive has read them.
             deadline_s: Seconds; the configuration's when not given.
-            flow: Has a deadline by progress instead, and keeps what came of a page that is cut.
+            flow: As in `sync_page`.
             scope: Lets another thread cancel the call.
 
         Raises:
             SyncArgumentError: a value is out of range, or a namespace is named twice.
             SyncUnreachableError: no answer in time.
-            SyncRemoteError: an answer that cannot be used; a relay that knows the plain protocol
-                only refuses the call.
+            SyncRemoteError: the answer is invalid, or the relay implements only the base protocol
+                and refuses the call.
 
         Source: LP-6421 §2.2, P23, P24, J6.
 
@@ -371,11 +371,11 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
     ) -> tuple[list[WireMessage], list[MessageId]]:
         """Return the messages of up to 1,000 ids, and the ids the relay does not hold.
 
-        An id names a slot, so one id may bring several candidates (J11). Asks again for what did
-        not fit into one answer; with ``deadline_s`` all of it takes so many seconds at most.
+        An id names a slot, so one id may return several candidates. Ids that did not fit into one
+        answer are requested again; ``deadline_s`` limits the total time.
 
         Raises:
-            SyncArgumentError: more than 1,000 ids, or an id that has not 32 bytes.
+            SyncArgumentError: more than 1,000 ids, or an id that is not 32 bytes long.
             SyncUnreachableError: no answer in time.
             SyncRemoteError: an answer that cannot be used.
 
@@ -407,21 +407,21 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
     def subscribe(
         self, wanted: SubscribeWanted, *, gaps: ToldGaps | None = None
     ) -> Generator[FollowEvent, None, None]:
-        """Yield what the node holds behind the begin, then what comes, until it is closed.
+        """Yield the stored messages after the start position, then new ones, until closed.
 
-        What came into a told gap and was not told, because nobody followed or the node's notes
-        were full, is read from its pages and yielded as late (P48). The stream ends when the
-        node or the network does, or says nothing for ``silence_s``; begin a new one with the
-        positions and the gaps of this one. Nothing that comes has been verified.
+        The node may not deliver a message that fills a reported gap, if the subscriber was away or
+        the node's queue of late messages was full. Such messages are read by pages and yielded as
+        late. The stream ends when the node or the network fails, or after ``silence_s`` without
+        data; start a new one with the positions and gaps of this one. No message is verified.
 
         Args:
             wanted: What to follow.
-            gaps: The told gaps of an earlier stream, read again once this one is live; those that
-                are told and filled now are noted in it.
+            gaps: The reported gaps of an earlier stream, which are read again once this one is
+                live. It is updated as gaps are reported and filled.
 
         Raises:
-            SyncUnreachableError: the node is away, or gave the place to somebody else.
-            SyncRemoteError: the node tells no subscribers, or something that cannot be used.
+            SyncUnreachableError: the node is unreachable, or evicted the stream for another.
+            SyncRemoteError: the node serves no subscriptions, or its answer is invalid.
 
         Source: user-01; P23, P48.
 
@@ -445,9 +445,9 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
                         yield from self._filling(wanted, told)
 
     def _filling(self, wanted: SubscribeWanted, told: ToldGaps) -> Iterator[Followed]:
-        """Yield what the relay holds by now of the told gaps, where it is wanted."""
+        """Yield the wanted messages that the relay now has in the reported gaps."""
         for namespace_id, first, last in told.spans():
-            with suppress(SyncRemoteError):  # this namespace is not to be had here; others are
+            with suppress(SyncRemoteError):  # the relay may still serve the other namespaces
                 parent = self.get_head(namespace_id).parent_id
                 for page in self.iter_pages(namespace_id, first - 1, last):
                     for message in page.messages:
@@ -623,7 +623,7 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
 
 
 def _ascends_only(address: str) -> SyncRemoteError:
-    """Return the error for a relay that has passed over ``descending``; it is no lie of its."""
+    """Return the error for a relay that ignored ``descending``, which is not misconduct."""
     error = SyncRemoteError(
         "the relay does not know descending order, and sent its oldest messages",
         where=address,
@@ -634,7 +634,7 @@ def _ascends_only(address: str) -> SyncRemoteError:
 
 
 def _units(page: SyncPage) -> int:
-    """Return what a page is worth in rows: each message, and each half KiB of them."""
+    """Return a page's size in rows: one for each message and one for each half KiB."""
     return len(page.messages) + page.size_bytes // 512
 
 

@@ -1,34 +1,34 @@
-"""`BlobUplink`: which question for a blob is answered now, and which is put off.
+"""`BlobUplink`: decides which blob requests are served now and which are deferred.
 
 Theory of operation
 ===================
 
-*Decides*: whether somebody who asks for a blob gets it now or is asked to come again. Everybody
-hears of a new blob at the same time and asks its sender first; a narrow uplink that answers all of
-them sends each byte as often as there are peers, and none has the blob before all have it. So
-once a blob was given to one, and while more is under way than the uplink carries in ``ahead_s``,
-others are put off for as long as that takes. By then who got it has told them, and they ask there;
-else they come back, as soon as they are told that there is room (`next_askers`), and are served.
+*Decides*: whether a peer gets a blob now or must ask again later. All peers learn of a new blob at
+the same time and ask its origin first. If a narrow uplink serves them all, it sends each byte once
+for every peer, and no peer has the blob until all have it. So once one peer has been given a blob,
+others are deferred while more is in flight than the uplink carries in ``ahead_s``. By then that
+peer has announced the blob, and they fetch it there. Otherwise they are invited back when the
+uplink has capacity (`next_askers`).
 
-A blob that was `fetched` has other holders, and is put off only beyond `RELAYED_WINDOWS` times as
-much; so is an own one that was given, once no first copy is under way, and it is not put off at all
-while `FEW_PEERS` are served: it is their links that may be full.
-A further copy of an own blob that began before the uplink was known to be narrow
-(`may_end_early`) ends early while others wait for their first (`has_first_copies`).
+A blob that was `fetched` has other holders, and is deferred only above `RELAYED_WINDOWS` times that
+limit. The same holds for our own blob once it was given and no first copy is in flight. Such a blob
+is not deferred at all while fewer than `FEW_PEERS` are served, because the queue may be on their
+links. A further copy of our own blob that began before the uplink was known to be narrow
+(`may_end_early`) ends early while other blobs wait for their first copy (`has_first_copies`).
 
-Only of an uplink on which something stood in a queue of late: a far peer is slow to serve, and
-that is no reason to send to nobody else. To find that out takes some round trips, in which two
-copies of a large blob would overflow the queue; so the first has `HEAD_START_S`, and who else asks
-is put off once, and mostly gets it by cut-through meanwhile (P96).
+All this applies only to an uplink that has recently had a queue: a distant peer is slow to serve
+too, and that is no reason to refuse others. Detecting a queue takes some round trips, in which two
+copies of a large blob would overflow it. So the first copy gets `HEAD_START_S`; other peers are
+deferred once, and usually get the blob by cut-through meanwhile.
 
-*Does not know*: stores, streams, clocks, who is who beyond a name. It is shared by all ports that
-serve blobs, because they share the uplink.
+*Does not know*: stores, streams, clocks, or more of a peer than its name. All ports that serve
+blobs share one instance, because they share the uplink.
 
-*Bounds*: for one blob nobody is put off for longer than `PUT_OFF_S`: an uplink that looks narrow
-because one peer takes little delays others that long, and no more. Of put-off questions
-`PUT_OFF_MAX` are remembered, of blobs that were given and that were fetched `GIVEN_MAX` each.
+*Bounds*: a peer is deferred for at most `PUT_OFF_S` for one blob, so one slow reader that makes the
+uplink look narrow delays the others no longer than that. `PUT_OFF_MAX` deferred requests are
+remembered, and `GIVEN_MAX` each of given and of fetched blobs.
 
-*What else to change when you change this*: ``net/blobs.py``, ``reading.py``, ``sync/fetch.py``.
+*Related code*: ``net/blobs.py``, ``reading.py``, ``sync/fetch.py``.
 
 Source: LP-6421 §5.2; decisions P46, P52, P96.
 """
@@ -45,36 +45,37 @@ from typing import Final
 from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
 UPLINK: Final = TransferConfig(ahead_s=0.25, window_first=64 * 1024, window_min=32 * 1024)
-"""How much may be under way before anybody is put off: what goes in a quarter of a second."""
+"""The window above which requests are deferred: a quarter of a second of the uplink."""
 RELAYED_WINDOWS: Final = 14
-"""Times as much for a blob that others hold too: to find one of them takes about a second."""
+"""The factor on that window for a blob with other holders, since finding one takes about a
+second."""
 FEW_PEERS: Final = 3
-"""While fewer are served, a queue may be that of their own links, and ours may have room."""
+"""With fewer peers being served, a queue may be on their links while ours has capacity."""
 LARGE_BYTES: Final = 512 * 1024
 HEAD_START_S: Final = 0.25
-"""The first copy of an own blob of so many bytes has so many seconds before any further one."""
+"""The head start, in seconds, of the first copy of our own blob of at least `LARGE_BYTES`."""
 NARROW_S: Final = 60.0
-"""An uplink counts as narrow for so many seconds after something stood in a queue."""
+"""An uplink counts as narrow for this many seconds after data has waited in a queue."""
 LATER_MIN_S: Final = 2.0
 LATER_MAX_S: Final = 10.0
-"""Shortest and longest time after which somebody who was put off asks again, seconds."""
+"""The shortest and longest retry delay for a deferred peer, in seconds."""
 PUT_OFF_S: Final = 40.0
-"""Longest time for which somebody is put off for one blob, seconds."""
+"""The longest total time for which a peer is deferred for one blob, in seconds."""
 TOLD_AT_ONCE: Final = 4
-"""Of those who were put off so many are told at once that there is room."""
+"""The most deferred peers that are invited back at once."""
 GIVEN_MAX: Final = 1_024
-"""Blobs that were given to somebody and are remembered."""
+"""The most blobs that are remembered as given; the same limit applies to fetched ones."""
 HANDED_MAX: Final = 256
-"""Answers that the system took at once and that are counted still; further ones are not."""
+"""The most answers that are counted after the kernel has buffered them; further ones are not."""
 PUT_OFF_MAX: Final = 4_096
-"""Questions that were put off and are remembered; the oldest is forgotten."""
+"""The most deferred requests that are remembered; the oldest is forgotten."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Deferred:
     until: float
     told: bool
-    """Whether he can be told that there is room."""
+    """Whether the peer can be invited back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,17 +85,17 @@ class _Handed:
 
 
 class BlobUplink:
-    """What is sent of blobs by all ports of a node; any thread may call it.
+    """Accounts for the blobs that all ports of a node send; thread-safe.
 
     Args:
         clock: Monotonic seconds.
-        config: How much may be under way.
+        config: Limits the bytes in flight.
 
     """
 
     def __init__(self, clock: Callable[[], float], config: TransferConfig = UPLINK) -> None:
         self._clock = clock
-        self._lock = threading.RLock()  # an answer may be ended by whoever collects garbage
+        self._lock = threading.RLock()  # the garbage collector may end an answer in any thread
         self._window = LinkWindow(config)
         self._sending: Counter[bytes] = Counter()
         self._put_off: OrderedDict[tuple[bytes, str], _Deferred] = OrderedDict()
@@ -104,7 +105,7 @@ class BlobUplink:
         self._handed: deque[_Handed] = deque()
         self._handed_bytes = 0
         self.put_off = 0
-        """Blobs that somebody was put off for; who asks again too early counts once."""
+        """Deferred pairs of blob and peer; a retry that comes too early is not counted again."""
 
     def begin(
         self,
@@ -117,18 +118,18 @@ class BlobUplink:
         far: bool = False,
         few: bool = False,
     ) -> float:
-        """Return 0 when somebody is answered now, else how long he is put off, seconds.
+        """Return 0 if a request is served now, otherwise its retry delay in seconds.
 
-        Who is answered counts until `ended`, or `handed`.
+        A served request counts until `ended` or `handed`.
 
         Args:
-            commitment: What is asked for.
-            asker: Who asks.
+            commitment: The requested blob.
+            asker: The peer's name.
             size: Bytes of the answer.
-            must: He cannot be put off.
-            measured: It is told when bytes have gone (`sent`), and he can be told of room.
-            far: He takes cut-through, and the way to him is long enough to be narrow.
-            few: Fewer than `FEW_PEERS` are being served, and he is none of them.
+            must: The peer cannot be deferred.
+            measured: The caller reports progress to `sent`, and can invite the peer back.
+            far: The peer accepts cut-through, and its path is long enough to be narrow.
+            few: Fewer than `FEW_PEERS` peers are being served, and this is not one of them.
 
         """
         key, now = (commitment, asker), self._clock()
@@ -152,24 +153,24 @@ class BlobUplink:
 
     @property
     def narrow(self) -> bool:
-        """Whether something stood in a queue of late."""
+        """Whether data has recently waited in a queue."""
         return self._clock() < self._narrow_until
 
     def fetched(self, commitment: bytes) -> None:
-        """Take note that a blob came from another node: we are not its only source."""
+        """Record that a blob came from another node, so that we are not its only source."""
         with self._lock:
             _remember(self._fetched, commitment)
 
     def may_end_early(self, commitment: bytes) -> bool:
         """Whether an answer is of our own blob, on an uplink that is not known to be narrow.
 
-        Of a narrow one `begin` decides: what it lets begin is sent whole.
+        On a narrow uplink `begin` decides, and an answer that it admits is sent in full.
         """
         with self._lock:
             return commitment not in self._fetched and not self.narrow
 
     def was_given(self, commitment: bytes) -> bool:
-        """Whether most of a blob went to somebody."""
+        """Whether most of a blob was sent to some peer."""
         with self._lock:
             return commitment in self._given
 
@@ -179,11 +180,11 @@ class BlobUplink:
             return self._busy(self._clock()) and bool(self._firsts() - {beside})
 
     def sent(self, size: int, *, narrow: bool) -> None:
-        """Take note that ``size`` bytes of an answer have gone.
+        """Record that ``size`` bytes of an answer were sent.
 
         Args:
-            size: How many.
-            narrow: Whether they stood in a queue: the way carries no more.
+            size: The number of bytes.
+            narrow: They waited in a queue, so the path is saturated.
 
         """
         with self._lock:
@@ -193,12 +194,12 @@ class BlobUplink:
                 self._narrow_until = now + NARROW_S
 
     def ended(self, commitment: bytes, left: int, *, most: bool) -> None:
-        """Take note of the end of an answer, of which ``left`` bytes were not sent.
+        """Record the end of an answer.
 
         Args:
-            commitment: What was asked for.
-            left: How many.
-            most: Whether it was most of the blob: who asks for a byte has it not.
+            commitment: The requested blob.
+            left: The bytes of the answer that were not sent.
+            most: The answer was most of the blob; a peer that fetched one byte is no holder.
 
         """
         with self._lock:
@@ -206,10 +207,10 @@ class BlobUplink:
             self._gone(commitment, given=most and not left)
 
     def handed(self, commitment: bytes, size: int, *, most: bool) -> None:
-        """Take note of the end of an answer of which the system took ``size`` bytes at once.
+        """Record the end of an answer whose ``size`` bytes the kernel buffered at once.
 
-        They count for as long as the uplink needs for them by what was measured of others, and for
-        no longer than anybody is put off at a time.
+        They count as in flight for as long as the measured rate needs for them, but for at most
+        `LATER_MAX_S`.
         """
         with self._lock:
             now, rate = self._clock(), self._window.rate
@@ -222,9 +223,9 @@ class BlobUplink:
                 self._handed_bytes += size
 
     def next_askers(self) -> list[tuple[bytes, str]]:
-        """Return some of those who wait longest, by blob and name, where there is room by now.
+        """Return blob and peer of the longest deferred requests, if the uplink has capacity.
 
-        Each is another's, and has its turn; who has the blob by then passes it over.
+        No peer appears twice, and requests take turns. A peer that has the blob by now ignores it.
         """
         found: dict[str, bytes] = {}
         with self._lock:
@@ -258,7 +259,7 @@ class BlobUplink:
 
     def _full(self, commitment: bytes, now: float) -> bool:
         self._purge(now)
-        # What the system took at once may be a first copy, and is still on its way.
+        # Data that the kernel has buffered may be a first copy that is still in flight.
         over = commitment in self._given and not (self._firsts() or self._handed)
         spare = over or commitment in self._fetched
         return self._busy(now, RELAYED_WINDOWS if spare else 1) and self._repeats(commitment)
