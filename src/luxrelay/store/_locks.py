@@ -1,8 +1,8 @@
 """The locks of a store: one that orders writers fairly, one that delays closing until calls end.
 
-Python's lock goes to whoever asks first after a release, which is the thread that just released it:
-a deletion cycle would keep it over all its chunks while a put waits. With `FairLock` the releasing
-thread queues behind the waiter.
+After a release, Python's lock goes to the first thread that asks, usually the one that just
+released it. A deletion cycle would thus keep it across all its chunks while a put waits. With
+`FairLock` the releasing thread queues behind the waiter.
 
 Source: ADR 0006 §1; retention document, "Why GC writes via direct Arc"; decision P3.
 """
@@ -18,7 +18,7 @@ from luxrelay.errors import StoreError
 
 
 class FairLock:
-    """A context manager; the one that waits longest in front goes in next."""
+    """A lock that a releasing thread cannot take again ahead of a waiting one."""
 
     __slots__ = ("_busy", "_next")
 
@@ -27,7 +27,7 @@ class FairLock:
         self._busy = threading.Lock()
 
     def is_wanted(self) -> bool:
-        """Return True when somebody waits."""
+        """Return True if a thread is waiting."""
         return self._next.locked()
 
     def __enter__(self) -> None:
@@ -44,13 +44,13 @@ class FairLock:
 
 
 class CallBarrier:
-    """Lets calls through until it is shut; shutting waits for those inside."""
+    """Admits calls until it is shut; shutting waits for the calls in progress."""
 
     __slots__ = ("_inside", "_lock", "_open", "_passage", "_paused", "_state")
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        """That of the condition, which takes it by way of Python: every read is here twice."""
+        """The condition's lock, taken directly because that is faster: every read does so twice."""
         self._state = threading.Condition(self._lock)
         self._passage = StoreSession(self)
         self._inside = 0
@@ -58,7 +58,7 @@ class CallBarrier:
         self._paused = False
 
     def passage(self) -> StoreSession:
-        """Be inside for as long as the context lasts.
+        """Return a context manager that registers a call in progress.
 
         Raises (when the context is entered):
             StoreError: ``store.closed``.
@@ -67,14 +67,14 @@ class CallBarrier:
         return self._passage
 
     def enter(self) -> None:
-        """Be inside until `leave`; `passage` does both."""
+        """Register a call until `leave`; `passage` does both."""
         with self._lock:
             if self._paused or not self._open:
                 self._await_pass()
             self._inside += 1
 
     def leave(self) -> None:
-        """Be outside again."""
+        """End a call that `enter` registered."""
         with self._lock:
             self._inside -= 1
             if not self._inside and (self._paused or not self._open):
@@ -82,7 +82,7 @@ class CallBarrier:
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """Be inside with nobody else for as long as the context lasts; others wait.
+        """Get exclusive access for the duration of the context; other calls wait.
 
         Raises:
             StoreError: ``store.closed``.
@@ -107,7 +107,7 @@ class CallBarrier:
             raise StoreError("the store is closed", code="store.closed")
 
     def shut(self) -> bool:
-        """Return True when this call shut the gate; nobody is inside then."""
+        """Refuse new calls and wait for running ones; return False if it was already shut."""
         with self._state:
             while self._paused:
                 self._state.wait()
@@ -120,7 +120,7 @@ class CallBarrier:
 
 
 class StoreSession:
-    """A call's way in and out; one object for all, because every read of a store makes one."""
+    """The context manager of `CallBarrier.passage`; one instance is reused, to keep reads cheap."""
 
     __slots__ = ("_gate",)
 

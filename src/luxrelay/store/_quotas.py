@@ -24,22 +24,22 @@ from luxrelay.bus import NamespaceId
 from luxrelay.store.config import RelayStoreConfig
 
 LOW_WATER_PERCENT: Final = 90
-"""Once something was full, making room goes on down to this share of it (P13)."""
+"""After a quota or the store was full, eviction continues down to this percentage of it."""
 ROOMY_PERCENT: Final = 75
-"""Below this share older messages are asked for again. It is far below the low-water mark, so that
-making room never leads to fetching what has just made it (P57)."""
+"""Below this percentage, older messages are fetched again. It is far below the low-water mark, so
+that eviction never leads to refetching the evicted messages."""
 _SHARES: Final = 16
-"""One namespace pays at least this fraction of what an account must free, so that accounts of
-many equal namespaces need few steps."""
+"""An eviction step frees at least 1 / _SHARES of the space above the low-water mark, so that an
+account of many equal namespaces needs few steps."""
 
 
 class Lack(IntEnum):
-    """What a message found no room in."""
+    """The limit that a message would exceed."""
 
     NAMESPACES = 0
-    """One namespace more is too many; nothing can make room."""
+    """The number of namespaces; evicting messages does not help."""
     DENIED = 1
-    """The quota of its account is 0 (P1), or the message alone is above it."""
+    """The quota of its account is 0, or smaller than the message."""
     ACCOUNT = 2
     """The quota of its account."""
     STORE = 3
@@ -56,28 +56,28 @@ class Shortage(NamedTuple):
 
 
 class Payment(NamedTuple):
-    """Whose oldest messages go, and how many bytes of them."""
+    """One eviction step: a namespace loses its oldest messages."""
 
     namespace: NamespaceId
-    """The payer."""
+    """The namespace to evict from."""
     size_bytes: int
-    """What it gives up at least, if it has as much."""
+    """The least number of bytes to free, if it has that many."""
 
 
 def low_water(size_bytes: int) -> int:
-    """Return the mark down to which making room goes on."""
+    """Return the size down to which eviction continues."""
     return size_bytes * LOW_WATER_PERCENT // 100
 
 
 @dataclass(slots=True)
 class _Account:
-    """One quota and those who share it."""
+    """One quota and the namespaces that share it."""
 
     quota: int
     size_bytes: int = 0
     members: dict[NamespaceId, int] = field(default_factory=dict)
     heap: list[tuple[int, NamespaceId]] = field(default_factory=list)
-    """(−size, namespace); each member's last entry is true, older ones are passed over."""
+    """(−size, namespace); only a member's newest entry is valid, and older ones are skipped."""
 
     def resize(self, namespace: NamespaceId, size_bytes: int) -> None:
         self.size_bytes += size_bytes - self.members.pop(namespace, 0)
@@ -127,7 +127,7 @@ class QuotaAccounts:
         return 0 if known is None else known.size_bytes
 
     def update(self, namespace: NamespaceId, parent: NamespaceId, size_bytes: int) -> None:
-        """``namespace`` holds ``size_bytes`` and stands under ``parent``."""
+        """Record the current size and parent of a namespace."""
         account = self.account_of(namespace, parent)
         home = self._homes.get(namespace)
         if home is not None and home != account:
@@ -141,12 +141,12 @@ class QuotaAccounts:
     def over(self) -> NamespaceId | None:
         """Return an account above its quota, None without one.
 
-        Quotas are kept when messages come; only a changed configuration leaves an account above.
+        Quotas are enforced on arrival, so only a changed configuration leaves an account above.
         """
         return min(self._full, default=None)
 
     def payment(self, account: NamespaceId) -> Payment | None:
-        """Return who pays next on the way to the low-water mark; None when that is reached."""
+        """Return the next eviction step towards the low-water mark; None once that is reached."""
         known = self._accounts.get(account)
         if known is None:
             return None
@@ -160,7 +160,7 @@ class QuotaAccounts:
         return Payment(payer, min(excess, share))
 
     def largest(self, account: NamespaceId) -> NamespaceId | None:
-        """Return the namespace of ``account`` that would pay, None for an empty account."""
+        """Return the account's largest namespace, which is evicted from first; None if empty."""
         known = self._accounts.get(account)
         found = known.largest() if known is not None else []
         return found[0][1] if found else None

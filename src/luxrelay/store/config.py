@@ -1,4 +1,4 @@
-"""`RelayStoreConfig`: every bound and choice of the store, checked when it is built.
+"""`RelayStoreConfig`: the limits and options of the store, validated on construction.
 
 Source: LP-6421 §1.1; retention document, "Parameters"; decisions J2, P1, P2, P8, P14, P18, P22.
 """
@@ -23,40 +23,40 @@ MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * MINUTE_MS
 DAY_MS: Final = 24 * 60 * MINUTE_MS
 OFFSET_MAX: Final = 10_000
-"""Matches that a query may pass over (P19)."""
+"""The most matches that a query may skip."""
 
 BATCH_FLOOR_BYTES: Final = c.MAX_BLOB_BYTES + c.MAX_HEADER_BYTES
-"""The largest single message: no byte bound on a group or a page may lie below it."""
+"""The largest single message; no byte limit of a group or a page may be lower."""
 
 
 DEFAULT_QUOTA_PERCENT: Final = 10
 DEFAULT_QUOTA_BYTES_MIN: Final = 16 * MIB
-"""A namespace without a quota of its own has this share of the store, or this much (P1)."""
+"""The default quota of a namespace is this percentage of the store, and at least this size."""
 
 
 class WhenFull(StrEnum):
-    """What a message does that finds its quota or the store full."""
+    """What happens to a message when its quota or the store is full."""
 
     EVICT = "evict"
-    """The oldest messages of its own namespace, then of the store, make room (P2, P13)."""
+    """The oldest messages of its quota, or of the whole store, are evicted for it."""
     REFUSE = "refuse"
-    """It is FULL until others expire."""
+    """It is refused as FULL until others expire."""
 
 
 class Durability(StrEnum):
-    """When a message counts as safe: `RelayStore.put_many` waits for it, a receipt tells it."""
+    """When a message counts as durable; `RelayStore.put_many` waits for it, receipts report it."""
 
     FSYNC = "fsync"
-    """The write-ahead log has reached the disk: the message outlives a power cut."""
+    """The write-ahead log is on disk, so the message survives a power cut."""
     GROUP = "group"
-    """The same; what nobody waits for is synced at most every group_interval_ms, all together."""
+    """The same, but writes that no caller waits for share one sync every group_interval_ms."""
     OS = "os"
-    """The operating system has the bytes: the message outlives the process, not a power cut."""
+    """The operating system has the bytes: the message survives a crash, but not a power cut."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelayStoreConfig:
-    """Bounds and choices of a store; every number is positive, save a quota of 0.
+    """Limits and options of a store; every number is positive, except that a quota may be 0.
 
     Raises:
         StoreArgumentError: a value is out of range; ``where`` names the field.
@@ -81,7 +81,7 @@ class RelayStoreConfig:
     """Time to live of a message, from the earlier of its arrival and its timestamp. A change
     applies to stored messages at the next start, which rewrites them once (LP-6421 §1.1)."""
     retention_window_ms: int = 30 * DAY_MS
-    """A message goes this long after its timestamp in any case (J2); milliseconds."""
+    """A message is always deleted this many milliseconds after its timestamp."""
     max_storage_bytes: int = setting(
         GIB, key="store.max_storage_bytes", unit="bytes", low=MIB, high=2**50
     )
@@ -94,27 +94,27 @@ class RelayStoreConfig:
     """Maximum size of one namespace with its lanes. If unset (0 in a file), a tenth of
     max_storage_bytes and at least 16 MiB."""
     namespace_quotas: Mapping[NamespaceId, int] = field(default_factory=dict)
-    """Logical bytes by namespace; 0 denies it. A lane named here has its quota to itself."""
+    """Logical bytes by namespace; 0 denies it. A lane listed here does not share its quota."""
     durability: Durability = setting(Durability.FSYNC, key="store.durability")
     """When a message counts as stored. `fsync`: after an fsync of its batch. `group`: after an
     fsync that all waiting writers share. `os`: once the operating system has it."""
     group_interval_ms: int = 50
-    """Time between two syncs with durability ``group`` while nobody waits for one (P3)."""
+    """The interval between syncs with durability ``group`` while no caller waits for one."""
     mark_interval_ms: int = 1_000
-    """Time between two high-water marks: with durability ``os`` a power cut loses no more than what
-    came in it, and what a mark knew of is named when the store is opened."""
+    """The interval between high-water marks. With durability ``os``, a power cut loses at most one
+    interval, and lost rows that a mark had recorded are reported at the next start."""
     namespaces_max: int = 100_000
-    """Namespaces with a state row, which outlives their messages; a message of one more is
-    FULL. Each costs about 500 bytes of memory."""
+    """The most namespaces with a state row, which outlives their messages; a message of a further
+    one is FULL. Each costs about 500 bytes of memory."""
     forgotten_max: int = 1_000_000
-    """Namespaces without messages whose heads are kept on the disk alone, about 130 bytes each, so
-    that others have their place in memory; they never start again from sequence 1."""
+    """The most empty namespaces whose heads are kept only on disk (about 130 bytes each) to free
+    memory for others; their sequences never restart at 1."""
     group_messages_max: int = 1_024
-    """Messages in one atomic batch; `put_many` cuts longer lists."""
+    """Messages in one atomic batch; `put_many` splits longer lists."""
     group_bytes_max: int = 8 * MIB
     """Header and blob bytes in one atomic batch; at least one message of any size."""
     inline_blob_bytes_max: int = 4 * KIB
-    """A blob up to this many bytes rides in its header's row, a larger one has its own row."""
+    """A blob up to this size is stored in its header's row; a larger one has its own row."""
     blobs_enabled: bool = setting(True, key="store.blobs_enabled")
     """Store blobs. If false, the node serves only headers (LP-6421 §5.1)."""
     blob_bytes_max: int = setting(
@@ -133,8 +133,8 @@ class RelayStoreConfig:
     """Time after its message's timestamp at which a blob is deleted; the header stays. If unset (0
     in a file), a blob lives as long as its message."""
     thin_ratios: Mapping[NamespaceId, int] = field(default_factory=dict)
-    """Of these namespaces and their lanes every Nth message alone stays once it is older than
-    thin_after_ms; 2 or more (J3). Only for what nobody archives: Ephemeral namespaces."""
+    """For these namespaces and their lanes, only every Nth message is kept once it is older than
+    thin_after_ms; N is 2 or more. Use it only for Ephemeral namespaces, which are not archived."""
     thin_after_ms: int = setting(
         5 * MINUTE_MS, key="store.thin_after_ms", unit="milliseconds", low=1, high=YEAR_MS
     )
@@ -146,8 +146,8 @@ class RelayStoreConfig:
     page_bytes_max: int = 16 * MIB
     """Header and blob bytes in a page or a `get_messages` answer (P18)."""
     page_rows_max: int = 100_000
-    """Rows a page may look at, so that a narrow filter cannot hold a reader for long; the page
-    ends early with ``has_more`` and a cursor."""
+    """The most rows that a page scans, so that a narrow filter cannot occupy a reader for long; the
+    page then ends early with ``has_more`` and a cursor."""
     offset_max: int = OFFSET_MAX
     """Matches a query may skip (P19); a cursor has no such bound."""
     ids_max: int = 1_000
@@ -159,7 +159,7 @@ class RelayStoreConfig:
     gaps_max: int = 10_000
     """Gaps listed in one answer; the lowest are kept."""
     gc_interval_ms: int = HOUR_MS
-    """From one deletion cycle to the next (GC_INTERVAL); whoever runs the cycles may be quicker."""
+    """The interval between deletion cycles (GC_INTERVAL); the caller may run them more often."""
     gc_short_interval_ms: int = setting(
         MINUTE_MS, key="store.gc_short_interval_ms", unit="milliseconds", low=100, high=YEAR_MS
     )
@@ -167,20 +167,20 @@ class RelayStoreConfig:
     gc_batch_limit: int = 100_000
     """Messages one deletion cycle removes (retention document, GC_BATCH_LIMIT)."""
     gc_chunk_size: int = 1_000
-    """Messages removed under one hold of the writer's lock (GC_CHUNK_SIZE)."""
+    """Messages removed each time the writer's lock is taken (GC_CHUNK_SIZE)."""
     slice_ms: int | None = None
     """Messages that expire within the same span of this length are forgotten together; None for a
     tenth of the shorter of TTL and window, from a minute to a day. Each slice costs about 4 MB of
     memory."""
     slices_max: int = 64
-    """Slices at one time; beyond that a message far from the others widens the nearest one."""
+    """The most slices; beyond that, a message outside all spans widens a neighbouring slice."""
     clock_jump_ms: int = 5 * MINUTE_MS
     """A wall clock that moves further than this against the monotonic one pauses deletion by age
     and raises the alarm (P43)."""
     clock_settle_ms: int = HOUR_MS
-    """A clock that has stood by its jump for this long is believed again."""
+    """After a jump, the wall clock is trusted again once it has been stable for this long."""
     equivocations_max: int = 64
-    """Equivocations remembered with both headers, the newest (H17)."""
+    """The number of recent equivocations that are remembered with both headers."""
     findings_max: int = 1_000
     """Findings `verify` lists before it stops."""
     write_buffer_bytes: int = 64 * MIB
@@ -192,7 +192,7 @@ class RelayStoreConfig:
     max_storage_bytes. If unset (0 in a file), a quarter of that, between 4 and 256 MiB."""
 
     def __post_init__(self) -> None:
-        """Refuse what the store could not work with."""
+        """Validate the fields."""
         for each in fields(self):
             value = getattr(self, each.name)
             if each.name in _NO_BOUNDS or (each.name in _OPTIONAL and value is None):
@@ -254,8 +254,8 @@ class RelayStoreConfig:
         """Return the bytes that the write-ahead log may have.
 
         Args:
-            held_bytes: Logical bytes that the store holds after a deletion cycle; None for the
-                bound at any time.
+            held_bytes: The store's logical size after a deletion cycle; None for the limit that
+                applies at any time.
 
         Source: P67.
 
@@ -271,7 +271,7 @@ class RelayStoreConfig:
         return self.blob_cache_bytes if self.blobs_enabled else 0
 
     def bounds_blobs(self) -> bool:
-        """Return True when some blob may be refused, or go before its message."""
+        """Return True if a blob may be refused, or deleted before its message."""
         small = self.blob_bytes_max < c.MAX_BLOB_BYTES
         return small or self.blob_ttl_ms is not None or self.blob_bound() is not None
 
@@ -294,7 +294,8 @@ class RelayStoreConfig:
     def network_differences(self) -> list[str]:
         """Return one line for each parameter that differs from the retention document's.
 
-        A node may run so; it forgets sooner or later than its peers, and sync converges worse.
+        A node may run with them, but it deletes sooner or later than its peers, so sync converges
+        less well.
 
         Source: retention document, "Clock Skew and Divergence".
         """
@@ -322,7 +323,7 @@ _NETWORK: Final = {
     "gc_batch_limit": 100_000,
     "gc_chunk_size": 1_000,
 }
-"""RETENTION_WINDOW and what else of the document peers see; when a cycle runs is a node's own."""
+"""The retention document's parameters that affect peers; each node may schedule its own cycles."""
 _NO_BOUNDS: Final = frozenset(
     {"blobs_enabled", "durability", "when_full", "namespace_quotas", "thin_ratios"}
 )

@@ -1,11 +1,12 @@
 """Bytes on disk: tables, kinds of rows, keys, values, layout version. Pure.
 
-A message is named by its *message key*: namespace (20) ‖ sequence (8) ‖ content id (32), numbers
-big-endian, so that keys sort as the tuples do. An index row is a prefix followed by a message key.
+A message is identified by its *message key*: namespace (20) ‖ sequence (8) ‖ content id (32), with
+big-endian numbers, so that keys sort like the tuples. An index row is a prefix followed by a
+message key.
 
-A *slice* holds whole messages: every row of each message that expires within a span of time, in one
-table of its own, so that forgetting them all is dropping the table (`luxrelay.store.slices`). There
-the first byte of a key says which kind of row it is:
+A *slice* is one table with all rows of the messages that expire within a span of time, so expiring
+them all means dropping the table (`luxrelay.store.slices`). In a slice, the first byte of a key
+gives the kind of row:
 
 ====  ============  ==================================  ============================================
 kind                key                                 value
@@ -43,18 +44,16 @@ default               ``layout``                             version, u32
                       ``displaced/`` ‖ header digest (32)    a message that lost its slot
 ====================  =====================================  =================================
 
-*Deviations*: the message key carries the whole content id, where P5 has an 8-byte prefix of the
-digest: two contents of one slot that share 8 bytes cost 2^32 hashes, and one would overwrite the
-other. The ``contents`` value has the times, so that a bucket of the Merkle tree is filtered by
-cut-off without a second lookup. A blob's reference count is its number of reference rows, so no row
-is read to be changed; a large blob that messages of two slices share is in both. A sidecar is bound
-to one header and shared by none, so it has its message's key. There is no expiry
-index: the slices are one, and within a slice the ``times`` rows say when a message goes. A sender
-has one row a namespace and slice, not one a message: whoever asks for a sender then reads those
-namespaces.
+*Deviations*: the message key has the whole content id, where P5 has an 8-byte prefix of the digest.
+Finding two contents of one slot that share 8 bytes takes only 2^32 hashes, and one would overwrite
+the other. The ``contents`` value includes the times, so that a Merkle bucket can be filtered by
+cut-off without a second lookup. A blob's reference count is its number of reference rows, so no
+update needs a read; a large blob that is shared across two slices is stored in both. A sidecar
+belongs to one header, so it uses its message's key. There is no expiry index: the slices serve as
+one, and within a slice the ``times`` rows have each message's expiry. A sender has one row for each
+namespace and slice, not for each message, so a query by sender reads those namespaces.
 
-*What else to change when you change this*: ``LAYOUT_VERSION``, `store.maintenance`: `upgrade`,
-`audit` and `repair`.
+*Related code*: ``LAYOUT_VERSION``; `upgrade`, `audit` and `repair` in `store.maintenance`.
 
 Source: LP-6421 §1.2; decisions P5, P6, P9, P10, P11, P12, P38, J4, J6, J8; ADR 0006 §1.
 """
@@ -94,7 +93,7 @@ SENDERS: Final = b"s"
 THINNED: Final = b"x"
 SHARES: Final = b"n"
 KINDS: Final = (HEADERS, TIMES, CONTENTS, SLOTS, REFERENCES, BLOBS, SIDECARS, HELD, SENDERS, SHARES)
-"""Kinds of rows that stand for messages which are here."""
+"""The kinds of rows that belong to stored messages."""
 
 VERSION_KEY: Final = b"layout"
 SLICE_PREFIX: Final = b"slice/"
@@ -131,9 +130,9 @@ _INLINE: Final = int(BlobLocation.INLINE)
 _PLACES: Final = tuple(BlobLocation)
 _REFERENCE_VALUES: Final = {place: bytes([place]) for place in BlobLocation}
 SIDECAR_REFERENCE: Final = b"\x03"
-"""Value of a ``references`` row that stands under a sidecar's commitment."""
+"""The value of a ``references`` row whose key starts with a sidecar's commitment."""
 _HAS_SIDECAR: Final = 0x10
-"""Added to the place of a message whose sidecar is here; its length, u32, then ends the row."""
+"""A flag in the blob location: the sidecar is stored, and the row ends with its length as a u32."""
 
 
 class MessageRow(NamedTuple):
@@ -176,11 +175,11 @@ RowParts = tuple[int, int, int, BlobLocation, int, bytes, bytes, bytes, int]
 """The fields of a `MessageRow`, in its order."""
 
 IndexRow = tuple[bytes, bytes, bytes]
-"""One row beside a ``headers`` row: kind, key, value."""
+"""An index row of a message: kind, key, value."""
 
 
 class Share(NamedTuple):
-    """What a slice holds of a namespace."""
+    """The part of a namespace that is in one slice."""
 
     messages: int = 0
     size_bytes: int = 0
@@ -190,7 +189,7 @@ class Share(NamedTuple):
     last: int = 0
     """None has a higher one."""
     exact: bool = True
-    """Whether ``last`` is held still: a message may have gone since."""
+    """Whether ``last`` is known to be still stored; false after a deletion."""
 
 
 def slot_key(namespace: bytes, seq: int) -> bytes:
@@ -208,7 +207,7 @@ def split_slot(key: bytes) -> tuple[NamespaceId, int]:
 
 
 def u64(value: int) -> bytes:
-    """Return 8 bytes, big-endian: keys sort as numbers do (P6)."""
+    """Return 8 bytes, big-endian, so that keys sort numerically."""
     return _U64.pack(value)
 
 
@@ -271,10 +270,10 @@ def encode_row(row: MessageRow) -> bytes:
 
 
 ROW_HEAD: Final = _ROW
-"""What a header row begins with, for the loop that reads a page."""
+"""The fixed part of a ``headers`` row, for the loop that reads a page."""
 pack_head: Final = _ROW.pack
-"""Return what stands in a ``headers`` row before source, header and blob: received_at, expires_at,
-finality, place, and the lengths of blob, source and header."""
+"""Packs the fixed part of a ``headers`` row: received_at, expires_at, finality, place, and the
+lengths of blob, source and header."""
 
 
 def expires_at_of(value: bytes) -> int:
@@ -311,17 +310,17 @@ def decode_row(value: bytes) -> MessageRow:
     """Return the row that ``value`` encodes.
 
     Raises:
-        StoreError: ``store.corrupt``; nothing else, whatever the bytes.
+        StoreError: ``store.corrupt``, the only error for any input.
 
     """
-    return _new(MessageRow, row_parts(value))  # half of what naming the fields costs
+    return _new(MessageRow, row_parts(value))  # twice as fast as calling the constructor
 
 
 def row_parts(value: bytes) -> RowParts:
-    """Return the fields of `decode_row` in their order; a page reads thousands and names none.
+    """Return the fields of `decode_row` as a plain tuple, which is faster for whole pages.
 
     Raises:
-        StoreError: ``store.corrupt``; nothing else, whatever the bytes.
+        StoreError: ``store.corrupt``, the only error for any input.
 
     """
     try:
@@ -347,10 +346,10 @@ def row_parts(value: bytes) -> RowParts:
 
 
 def index_rows(key: bytes, row: MessageRow) -> list[IndexRow]:
-    """Return every row that stands for the message ``key`` alone, save header row, blob, sidecar.
+    """Return the index rows that belong only to the message ``key``.
 
-    Writing, deleting and the orphan scan all use this one list (P9). The slot's row and the
-    sender's are shared with others.
+    Writing, deleting and the orphan scan all use this one list, so they cannot disagree. The slot's
+    row and the sender's row are shared with other messages.
     """
     header = row.header
     expires_at = _U64.pack(row.expires_at)
@@ -390,11 +389,11 @@ _INDEX_BYTES: Final = (
 )
 _REFERENCE_BYTES: Final = 1 + c.HASH_BYTES + MESSAGE_KEY_BYTES + 1
 _SIDECAR_COST: Final = _REFERENCE_BYTES + 1 + MESSAGE_KEY_BYTES + _U32.size
-"""What a message with a sidecar costs beyond the sidecar's bytes and all else."""
+"""The bytes that a sidecar adds to a message's charge, beyond its own size."""
 INDEX_COSTS: Final = (_INDEX_BYTES, _INDEX_BYTES + _REFERENCE_BYTES)
-"""What a message without and one with a blob cost beyond header, source and blob."""
+"""The index bytes charged to a message without a blob, and to one with a blob."""
 INDEX_BYTES: Final = _INDEX_BYTES + _REFERENCE_BYTES
-"""What a message with a blob costs beyond its header, source and blob (P31)."""
+"""The bytes charged to a message with a blob, beyond its header, source and blob."""
 
 
 def charge_bytes(row: MessageRow) -> int:
@@ -416,7 +415,7 @@ def decode_content(value: bytes) -> tuple[bytes, int, int]:
     """Return slot, timestamp and expiry of a ``contents`` row.
 
     Raises:
-        StoreError: ``store.corrupt``; nothing else, whatever the bytes.
+        StoreError: ``store.corrupt``, the only error for any input.
 
     """
     if len(value) != _CONTENT.size:
@@ -426,7 +425,7 @@ def decode_content(value: bytes) -> tuple[bytes, int, int]:
 
 
 def encode_state(state: NamespaceState) -> bytes:
-    """Return the value of a ``namespaces`` row; the runs are found again from the rows."""
+    """Return the value of a ``namespaces`` row; the runs are rebuilt from the message rows."""
     return _STATE.pack(
         state.parent,
         state.floor,
@@ -447,7 +446,7 @@ def decode_state(key: bytes, value: bytes) -> NamespaceState:
     """Return the state a ``namespaces`` row encodes, without runs.
 
     Raises:
-        StoreError: ``store.corrupt``; nothing else, whatever the bytes.
+        StoreError: ``store.corrupt``, the only error for any input.
 
     """
     if len(key) != c.NAMESPACE_BYTES or len(value) != _STATE.size:
@@ -491,7 +490,7 @@ def decode_share(value: bytes) -> Share:
     """Return the share that ``value`` encodes.
 
     Raises:
-        StoreError: ``store.corrupt``; nothing else, whatever the bytes.
+        StoreError: ``store.corrupt``, the only error for any input.
 
     """
     if len(value) != _SHARE.size:
@@ -514,7 +513,7 @@ def decode_span(key: bytes, value: bytes) -> tuple[int, int, int]:
     """Return number, first expiry and end expiry of a slice's own row.
 
     Raises:
-        StoreError: ``store.corrupt``; nothing else, whatever the bytes.
+        StoreError: ``store.corrupt``, the only error for any input.
 
     """
     if len(key) != len(SLICE_PREFIX) + _U32.size or len(value) != _SPAN.size:
@@ -533,7 +532,7 @@ def decode_version(value: bytes) -> int:
     """Return the layout version of a version row.
 
     Raises:
-        StoreError: ``store.corrupt``; nothing else, whatever the bytes.
+        StoreError: ``store.corrupt``, the only error for any input.
 
     """
     if len(value) != _U32.size:

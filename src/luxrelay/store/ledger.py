@@ -53,25 +53,25 @@ class Ledger:
         self.slices = slices
         """The messages."""
         self.displaced = DisplacedIndex((config or RelayStoreConfig()).max_storage_bytes)
-        """Those that lost their slot."""
+        """The messages that lost their slot."""
         self.states: dict[NamespaceId, NamespaceState] = {}
         self.messages = 0
         self.size_bytes = 0
         self.time_hint = 0
-        """No message has an earlier timestamp; spares eviction the walk over its own tombstones."""
+        """A lower bound of all timestamps, so that eviction need not scan its own tombstones."""
         self.blob_hint = b""
-        """No message whose ``times`` row stands before has a blob, where blobs are bounded."""
+        """If blobs are limited: no message before this ``times`` key has a blob."""
         self._config = config = config or RelayStoreConfig()
         self.hot = HotCache(config)
         """The newest slots."""
         self.quotas = QuotaAccounts(config)
         """Sizes by account (P1)."""
         self.forgotten = 0
-        """Namespaces whose heads are on the disk alone."""
+        """The number of namespaces whose heads are only on disk."""
         self.held = 0
-        """Messages past their time that wait for the archive (J8)."""
+        """The number of expired messages that wait for the archive."""
         self.holding: set[NamespaceId] = set()
-        """Namespaces that have such messages, perhaps some that had."""
+        """The namespaces with such messages; it may include some that have none left."""
         self.tree = MerkleTree()
         """The content ids of every message (J4)."""
         self.lock = threading.Lock()
@@ -79,7 +79,7 @@ class Ledger:
         self._hashing = threading.Lock()
 
     def came(self, first_ms: int) -> None:
-        """Messages came, or their blobs, none with an earlier timestamp."""
+        """Lower the hints for new messages or blobs whose earliest timestamp is ``first_ms``."""
         self.time_hint = min(self.time_hint, first_ms)
         if first_ms <= c.MAX_U64:
             self.blob_hint = min(self.blob_hint, layout.u64(first_ms))
@@ -93,12 +93,12 @@ class Ledger:
         trees: Mapping[int, MerkleTree] | None = None,
         read_only: bool = False,
     ) -> Ledger:
-        """Return the ledger of ``database``: counters as stored, runs found again from the rows.
+        """Load the ledger: counters as stored, and runs rebuilt from the message rows.
 
         Args:
-            database: Where they are.
+            database: The store's database.
             config: Bounds.
-            trees: Trees that were kept, by number of their slice.
+            trees: Saved Merkle trees, by slice number.
             read_only: Change nothing.
 
         Raises:
@@ -124,9 +124,9 @@ class Ledger:
         return ledger
 
     def watermark(self, state: NamespaceState) -> int | None:
-        """Return how far the archive has read ``state``, None when nobody reads it.
+        """Return how far the archive has read a namespace; None if no archive reads it.
 
-        A lane whose parent is handed off is so too, from its beginning (J6, J8).
+        A lane without its own watermark starts at 0 if its parent has one.
         """
         if state.watermark is not None or state.parent == state.namespace_id:
             return state.watermark
@@ -134,7 +134,7 @@ class Ledger:
         return None if parent is None or parent.watermark is None else 0
 
     def tree_nodes(self) -> list[bytes]:
-        """Return the level-1 hashes of one moment; a writer waits for a copy, not for the hashing.
+        """Return a snapshot of the level-1 hashes; writers wait only for a copy, not the hashing.
 
         Source: J4.
         """
@@ -144,7 +144,7 @@ class Ledger:
             return self.tree.rehash(changed)
 
     def publish(self, states: Iterable[NamespaceState], messages: int, size_bytes: int) -> None:
-        """Readers see ``states``; the totals change by ``messages`` and ``size_bytes``."""
+        """Make ``states`` visible to readers, and add to the totals."""
         for state in states:
             self.states[state.namespace_id] = state
             self.quotas.update(state.namespace_id, state.parent, state.size_bytes)
@@ -159,7 +159,7 @@ class Ledger:
         return state.head()
 
     def remembered(self, namespace: NamespaceId) -> NamespaceState | None:
-        """Return the state of a namespace that made room for others, None without one.
+        """Return the state of a namespace that was evicted from memory; None if there is none.
 
         It had no messages then, so nothing up to its latest sequence is expected.
         """
@@ -171,7 +171,7 @@ class Ledger:
         return state
 
     def why_full(self, namespace: NamespaceId, parent: NamespaceId, size_bytes: int) -> str:
-        """Return what a message with a charge of so many bytes finds no room in (P1, P2)."""
+        """Explain which limit a message of ``size_bytes`` exceeds, with the numbers."""
         account = self.quotas.account_of(namespace, parent)
         quota, held = self.quotas.quota(account), self.quotas.size_bytes(account)
         most = self._config.max_storage_bytes
@@ -186,10 +186,10 @@ class Ledger:
         return f"{what} of {of:,} bytes, the message takes {size_bytes:,} and can evict none"
 
     def idle(self) -> list[NamespaceState]:
-        """Return the states that may make room for others, the one silent for longest first.
+        """Return the states that may be evicted from memory, the longest idle first.
 
-        Those without messages, above the low-water mark of namespaces_max; none that an archive
-        reads, because its watermark may not be lost (J8).
+        These are empty namespaces, as many as exceed the low-water mark of namespaces_max. One that
+        an archive reads is never evicted, because its watermark must not be lost.
         """
         surplus = len(self.states) - low_water(self._config.namespaces_max)
         surplus = min(surplus, self._config.forgotten_max - self.forgotten)
@@ -200,7 +200,7 @@ class Ledger:
         return nsmallest(surplus, unread, key=lambda each: each.latest_timestamp)
 
     def forget(self, names: Iterable[NamespaceId]) -> None:
-        """The states are on the disk alone."""
+        """Remove states from memory; they stay on disk."""
         for name in names:
             self.quotas.update(name, self.states.pop(name).parent, 0)
             self.forgotten += 1
@@ -209,7 +209,7 @@ class Ledger:
 def read_heads(
     database: Database, ledger: Ledger, parent: NamespaceId | None, cursor: bytes, limit: int
 ) -> tuple[list[NamespaceHead], bytes]:
-    """Return up to ``limit`` heads in order of their ids, and where to go on; empty at the end.
+    """Return up to ``limit`` heads in id order, and the next cursor, which is empty at the end.
 
     Args:
         database: Holds the order of ids.
@@ -232,11 +232,11 @@ def read_heads(
 
 
 def _is_held(database: Database, ledger: Ledger, family: str, key: bytes) -> bool:
-    """Return whether a namespace of a row has a state; False when its row is gone by now."""
+    """Return whether a row's namespace has a state; False if the row was deleted meanwhile."""
     namespace = NamespaceId(key[-c.NAMESPACE_BYTES :])
     if namespace in ledger.states:
         return True
-    with ledger.lock:  # a batch writes its rows first and tells its states second, under the lock
+    with ledger.lock:  # a batch writes rows first and publishes states second, under this lock
         if namespace in ledger.states:
             return True
         if database.get(family, key) is None:

@@ -1,21 +1,19 @@
-"""`MerkleTree`: is my set of messages yours, and if not, in which 1/65,536 of it? Pure.
+"""`MerkleTree`: finds in which of 65,536 buckets two sets of content ids differ. Pure.
 
-Theory of operation
--------------------
-*Decides* nothing; it sums up which content ids are held.
-*Shape* (J4): a bucket is (XOR of its ids, their number), chosen by the first two bytes of an id;
-256 buckets under each of 256 level-1 nodes, these under one root. Node = SHA3-256 of its buckets in
+*Shape*: a bucket is (XOR of its ids, their count), selected by the first two bytes of an id. Each
+of 256 level-1 nodes has 256 buckets, and one root has the nodes. Node = SHA3-256 of its buckets in
 order, each as 32 bytes XOR ‖ count, u64 big-endian; root = SHA3-256 of the nodes in order.
-*Changing* is XOR and counting only; nodes are hashed when somebody asks, those that changed since.
-Ids that come wait until there are WAITING_MAX of them or somebody asks: a table that was last used
-a moment ago costs a tenth of one that other work has pushed out of the processor's cache.
-*Asking*: root, then nodes, then the buckets of nodes that differ, then the ids of buckets that
-differ, which the store reads from its rows.
-*Threads*: the caller keeps writers and `changed` apart with one lock, readers of the hashes with
-another; hashing itself needs no writer to wait.
-*Bounds*: 2.8 MB whatever is held, and WAITING_MAX ids with one batch more.
-*No proof*: who chooses ids can make two sets of as many ids look equal. It is good for repair
-between peers, and for nothing else.
+
+*Updates* only XOR and count; changed nodes are hashed on demand. New ids are buffered until there
+are WAITING_MAX of them or the tree is read, because updating a table that is in the CPU cache costs
+a tenth as much as one that other work has pushed out.
+*Comparison*: the root, then the nodes, then the buckets of nodes that differ, then the ids of
+buckets that differ, which the store reads from its rows.
+*Threads*: the caller must serialise writers and `changed` with one lock, and readers of the hashes
+with another; no writer has to wait for the hashing itself.
+*Bounds*: 2.8 MB for any number of ids, plus a buffer of WAITING_MAX ids and one batch.
+*Not a proof*: an attacker who can choose ids can make two sets of the same size look equal. Use the
+tree only for repair between peers.
 *Deviations*: the document hashes at every change; here a chunk of 1,000 ids holds the lock for less
 than 100 microseconds.
 
@@ -45,9 +43,9 @@ TABLE_BYTES: Final = BUCKETS * BUCKET_BYTES
 NODE_BUCKETS_BYTES: Final = _PER_NODE * BUCKET_BYTES
 
 WAITING_MAX: Final = 4_096
-"""Ids that wait to be XORed into a tree."""
+"""The number of buffered ids at which they are XORed into the tree."""
 _CHUNK: Final = 4_096
-"""Ids changed at a time, below 65,536: each is numbered in two bytes."""
+"""Ids updated at a time; below 65,536, because each is numbered in two bytes."""
 _WORDS: Final = BUCKET_BYTES // 8
 _XOR_WORDS: Final = _ID_BYTES // 8
 _ROW: Final = f"V{BUCKET_BYTES}"
@@ -97,15 +95,15 @@ def differing_buckets(node: int, ours: bytes, theirs: bytes) -> list[int]:
 
 
 class MerkleTree:
-    """The content ids held, as 65,536 sums; the caller keeps threads apart."""
+    """A set of content ids, summarised in 65,536 buckets; not thread-safe."""
 
     __slots__ = ("_cells", "_dirty", "_last", "_nodes", "_waiting")
 
     def __init__(self, content_ids: Iterable[bytes] = ()) -> None:
-        """Hold ``content_ids``, each once."""
+        """Start with ``content_ids``, which must be distinct."""
         self._cells: NDArray[np.uint64] = np.zeros((BUCKETS, _WORDS), np.uint64)
         self._last: NDArray[np.uint16] = np.empty(BUCKETS, np.uint16)
-        """Which id of a chunk was the last for a bucket: how those that share one are found."""
+        """For each bucket, the index of its last id in a chunk; used to find ids that collide."""
         self._waiting = bytearray()
         self._nodes: list[bytes] = [b""] * NODES
         self._dirty: NDArray[np.bool_] = np.ones(NODES, np.bool_)
@@ -117,27 +115,26 @@ class MerkleTree:
         """Two trees are equal when every bucket is."""
         return isinstance(other, MerkleTree) and bool(np.array_equal(self._table(), other._table()))
 
-    __hash__ = None  # type: ignore[assignment]  # a tree changes
+    __hash__ = None  # type: ignore[assignment]  # a tree is mutable
 
     def insert(self, content_id: bytes) -> None:
-        """Hold one id more."""
+        """Add an id."""
         self.xor_batch((content_id,))
 
     def remove(self, content_id: bytes) -> None:
-        """Hold one id less."""
+        """Remove an id."""
         self.xor_batch((content_id,), removed=True)
 
     def xor_batch(self, content_ids: Sequence[bytes], *, removed: bool = False) -> None:
-        """Hold ``content_ids``, or hold them no longer; XOR is its own inverse.
+        """Add or remove ``content_ids``; XOR is its own inverse.
 
-        The caller gives no id that is held already, and removes none that is not: neither could be
-        seen here.
+        Never add an id that is present or remove one that is absent: the tree cannot detect either.
         """
         self._settle()
         self._xor(b"".join(content_ids), removed=removed)
 
     def extend(self, joined: bytes) -> None:
-        """Hold the ids in ``joined`` as well, 32 bytes each; many calls with few cost little."""
+        """Add the 32-byte ids in ``joined``; they are buffered, so small calls are cheap."""
         self._waiting += joined
         if len(self._waiting) >= WAITING_MAX * _ID_BYTES:
             self._settle()
@@ -147,7 +144,7 @@ class MerkleTree:
         self._xor(waiting)
 
     def _table(self) -> NDArray[np.uint64]:
-        """Return the buckets as rows of words, with everything that waited."""
+        """Apply the buffered ids and return the buckets as rows of words."""
         if self._waiting:
             self._settle()
         return self._cells
@@ -162,15 +159,15 @@ class MerkleTree:
     def _xor_chunk(
         self, buckets: NDArray[np.intp], words: NDArray[np.uint64], *, removed: bool
     ) -> None:
-        """Change each bucket as one row: ids that share one go into the row of the last of them."""
+        """Update the buckets of a chunk of ids in one vectorised step."""
         change: Any = np.subtract if removed else np.add
         self._dirty[buckets >> 8] = True
         rows = self._cells.take(buckets, axis=0)
         sums, counts = rows[:, :_XOR_WORDS], rows[:, _XOR_WORDS]
         sums ^= words
         change(counts, np.uint64(1), out=counts)
-        # Several ids of one bucket in one chunk would overwrite each other: all go into the row of
-        # the last, found by writing each place over the one before.
+        # Rows of ids in the same bucket would overwrite each other, so merge them into the row of
+        # the last one. It is found by writing each index over the previous one.
         order = np.arange(len(buckets), dtype=np.uint16)
         self._last[buckets] = order
         last = self._last[buckets]
@@ -180,11 +177,11 @@ class MerkleTree:
             np.bitwise_xor.at(sums, into, words[shared])
             change.at(counts, into, np.uint64(1))
             rows[shared] = rows[into]
-        # A row as one value of 40 bytes is written in half the time of a row of five.
+        # Writing a row as one 40-byte value is twice as fast as writing five words.
         self._cells.view(_ROW)[:, 0][buckets] = rows.view(_ROW)[:, 0]
 
     def dump(self) -> bytes:
-        """Return the buckets, `TABLE_BYTES` in this machine's order of bytes."""
+        """Return the buckets as `TABLE_BYTES` bytes in native byte order."""
         return self._table().tobytes()
 
     @classmethod
@@ -195,21 +192,21 @@ class MerkleTree:
         return tree
 
     def subtract(self, other: MerkleTree) -> None:
-        """Hold none of the ids that ``other`` holds; all of them are held here."""
+        """Remove the ids of ``other``, which must all be present."""
         ids, mine, theirs = _XOR_WORDS, self._table(), other._table()
         np.bitwise_xor(mine[:, :ids], theirs[:, :ids], out=mine[:, :ids])
         self._dirty |= (theirs[:, ids].reshape(NODES, _PER_NODE) != 0).any(axis=1)
         mine[:, ids] -= theirs[:, ids]
 
     def add(self, other: MerkleTree) -> None:
-        """Hold the ids that ``other`` holds as well; none of them is held here."""
+        """Add the ids of ``other``, which must all be absent."""
         ids, mine, theirs = _XOR_WORDS, self._table(), other._table()
         np.bitwise_xor(mine[:, :ids], theirs[:, :ids], out=mine[:, :ids])
         self._dirty |= (theirs[:, ids].reshape(NODES, _PER_NODE) != 0).any(axis=1)
         mine[:, ids] += theirs[:, ids]
 
     def __len__(self) -> int:
-        """How many ids are held."""
+        """Return the number of ids."""
         return int(self._table()[:, _XOR_WORDS].sum())
 
     def buckets(self, node: int) -> bytes:
@@ -234,9 +231,9 @@ class MerkleTree:
         return [(index, self.buckets(index)) for index in indexes]
 
     def rehash(self, changed: Iterable[tuple[int, bytes]]) -> list[bytes]:
-        """Return the 256 level-1 hashes, those of ``changed`` made again.
+        """Rehash the ``changed`` nodes and return all 256 level-1 hashes.
 
-        Touches nothing that `xor_batch` touches: the tree may change meanwhile.
+        It shares no state with `xor_batch`, so the tree may change meanwhile.
         """
         for index, buckets in changed:
             self._nodes[index] = sha3_256(buckets).digest()

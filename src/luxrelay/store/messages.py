@@ -1,4 +1,4 @@
-"""Messages before and after the store, and the outcomes of a put.
+"""The messages that go into and come out of the store, and the outcomes of a put.
 
 Source: LP-6421 §1.2; decisions P11, P14, P27, J6, J11.
 """
@@ -21,7 +21,7 @@ _STAMPS: Final = Struct(">QQ")
 
 
 def require_ms(name: str, value: int) -> None:
-    """Return when ``value`` can be Unix milliseconds of today.
+    """Check that ``value`` is a plausible time in Unix milliseconds.
 
     Raises:
         StoreArgumentError: it is negative, above u64, or looks like seconds (P8).
@@ -36,37 +36,37 @@ def require_ms(name: str, value: int) -> None:
 
 
 class PutOutcome(IntEnum):
-    """What became of one message."""
+    """The result of storing one message."""
 
     STORED = 0
     """It is in the store."""
     DUPLICATE = 1
     """Its content was there already; a blob that was missing has been added."""
     LOST_SLOT = 2
-    """Its slot keeps other candidates (J11), or was thinned (J3)."""
+    """Its slot keeps other candidates, or was thinned."""
     EXPIRED = 3
-    """Its time is past (P14)."""
+    """It has already expired."""
     FULL = 4
-    """No room: the namespace's quota, `max_storage_bytes` or `namespaces_max` is reached, and
-    nothing older makes room (P2)."""
+    """The namespace's quota, `max_storage_bytes` or `namespaces_max` is reached, and no older
+    message could be evicted for it."""
 
 
 class Fate(StrEnum):
-    """What has become of a message that was stored (P56)."""
+    """The current state of a message that was stored."""
 
     STORED = "stored"
     SUPERSEDED = "superseded"
-    """Another content has won its slot (J11, P40)."""
+    """Another content has won its slot."""
     EXPIRED = "expired"
-    """Its time is past (P14)."""
+    """It has expired."""
     THINNED = "thinned"
-    """It went early in a namespace with a ratio (J3)."""
+    """It was deleted early, because its namespace keeps only a ratio of its messages."""
     EVICTED = "evicted"
-    """It made room (P13)."""
+    """It was evicted to free space."""
 
 
 class MessageTrace(NamedTuple):
-    """What tells a message's fate when its row is gone."""
+    """The fields needed to determine a message's `Fate` after its row is deleted."""
 
     namespace_id: NamespaceId
     seq: int
@@ -79,16 +79,16 @@ class MessageTrace(NamedTuple):
 
     @classmethod
     def of(cls, header: MsgHeader, received_at: int) -> MessageTrace:
-        """Return the trace of a header that came then."""
+        """Return the trace of a header that arrived at ``received_at``."""
         slot = header.namespace_id, header.seq
         return cls(*slot, header.content_id, header.sender_pub_key, header.timestamp, received_at)
 
 
 @dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class IncomingMessage:
-    """A validated message; the store checks forms and lengths, neither signature nor hash.
+    """A validated message; the store checks only formats and lengths, not signature or hash.
 
-    A value: nobody changes one. Not frozen, for its cost.
+    Treat it as immutable. It is not frozen, because frozen instances are slower to create.
 
     Raises:
         StoreArgumentError: a field is out of range.
@@ -104,12 +104,12 @@ class IncomingMessage:
     received_at: int
     """Arrival, Unix milliseconds."""
     source: bytes = b""
-    """Peer it came from; kept here, not sent on (P35)."""
+    """The peer that sent it; stored locally and never forwarded."""
     sidecar: bytes | None = None
     """The TFHE sidecar that the header refers to; None without one or when it has not arrived."""
 
     def __post_init__(self) -> None:
-        """Refuse what could not be stored as it is."""
+        """Validate the fields."""
         require_ms("received_at", self.received_at)
         if not self.header.seq:
             raise StoreArgumentError("sequence numbers begin at 1", where="IncomingMessage.header")
@@ -135,9 +135,9 @@ class IncomingMessage:
 
 @dataclass(slots=True, unsafe_hash=True)
 class StoredMessage:
-    """A message as the store holds it; the bytes are those that arrived.
+    """A stored message, with exactly the bytes that arrived.
 
-    A value: nobody changes one. Not frozen, because a page makes thousands and freezing costs as
+    Treat it as immutable. It is not frozen, because a page creates thousands and freezing costs as
     much as reading the row.
     """
 
@@ -148,14 +148,14 @@ class StoredMessage:
     received_at: int
     """First arrival, Unix milliseconds; a later copy does not change it."""
     expires_at: int
-    """When it goes, Unix milliseconds; never extended (P14)."""
+    """When it expires, Unix milliseconds; never extended."""
     source: bytes = b""
     """Peer it came from first."""
     finality: int = 0
     """State of the finality oracle; 0 is PENDING (J9)."""
     regressed: bool = field(default=False, compare=False)
-    """Its timestamp is before that of the message before it; as `RelayStore.mark_regressed` has
-    found, for who reads it (LP-6411 §2.3, H13)."""
+    """Its timestamp is earlier than its predecessor's; set by `RelayStore.mark_regressed` for
+    readers (LP-6411 §2.3)."""
     sidecar_len: int = field(default=0, compare=False)
     """Bytes of its TFHE sidecar here, which `RelayStore.get_blob` returns; 0 without one."""
 

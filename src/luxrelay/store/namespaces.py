@@ -20,9 +20,9 @@ from luxrelay.store._runs import HeldRuns
 
 @dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class NamespaceHead:
-    """How far a namespace reaches; all zero for one the store does not know.
+    """The extent of a namespace in the store; all zeros for an unknown one.
 
-    A value; not frozen, because one is made for each lane of a batch.
+    Treat it as immutable. It is not frozen, because one is created for each lane of a batch.
     """
 
     namespace_id: NamespaceId
@@ -49,7 +49,7 @@ class NamespaceHead:
     """Nothing at or below this sequence is expected any more."""
 
     def answer(self, watermark: int | None, window_start_ms: int = 0) -> Head:
-        """Return it as clients get it, with what the namespace's row does not know (P65)."""
+        """Convert it into the clients' form, adding the fields that the row does not have."""
         return Head(
             namespace_id=self.namespace_id,
             parent_id=self.parent,
@@ -83,12 +83,12 @@ class NamespaceState:
     messages: int = 0
     size_bytes: int = 0
     watermark: int | None = None
-    """Sequence up to which the archive has read; None without a handoff (J8)."""
+    """The sequence up to which the archive has read; None if no archive reads the namespace."""
     runs: HeldRuns = field(default_factory=HeldRuns)
-    """Sequences held above ``contiguous``; rebuilt from the rows at start."""
+    """The stored sequences above ``contiguous``; rebuilt from the rows at start."""
     gone: tuple[int, list[tuple[int, int]]] | None = field(default=None, compare=False)
-    """How many gaps below the contiguous head a reader looked for in the rows, and those
-    that it found; None until then, and after each change there (P53)."""
+    """A cache of the gaps below the contiguous head: the limit of the last search, and its result.
+    None before the first search and after each change in that range."""
 
     def copy(self) -> NamespaceState:
         """Return an independent copy."""
@@ -110,11 +110,11 @@ class NamespaceState:
         )
 
     def holds(self, seq: int) -> bool:
-        """Return False when no message can stand at ``seq``; True is no promise below the head."""
+        """Return False if ``seq`` is certainly not stored; below the head, True is no guarantee."""
         return seq <= self.contiguous or seq in self.runs
 
     def hold(self, seq: int) -> None:
-        """Count ``seq`` as held; the contiguous head moves over everything it now reaches."""
+        """Record ``seq`` as stored, and advance the contiguous head as far as possible."""
         self.latest = max(self.latest, seq)
         self.earliest = min(self.earliest, seq) if self.earliest else seq
         if seq == self.contiguous + 1:
@@ -136,7 +136,7 @@ class NamespaceState:
         return self.runs.gaps(max(first, self.contiguous + 1), min(last, self.latest), limit)
 
     def head(self) -> NamespaceHead:
-        """Return what others may know."""
+        """Return the public part of the state."""
         return NamespaceHead(
             namespace_id=self.namespace_id,
             parent=self.parent,
@@ -153,10 +153,10 @@ class NamespaceState:
 
 
 def check_names(*names: bytes, where: str) -> None:
-    """Return when every name can be a namespace's.
+    """Check that every name is a valid namespace id.
 
     Raises:
-        StoreArgumentError: one has not 20 bytes.
+        StoreArgumentError: one is not 20 bytes long.
 
     """
     if any(len(name) != c.NAMESPACE_BYTES for name in names):

@@ -50,7 +50,7 @@ from luxrelay.store.writing.writer import Writer
 
 
 class RelayStore(StoreReading):
-    """Messages by namespace and sequence, with everything needed to find and to forget them."""
+    """Stores messages by namespace and sequence, with the indexes to find and expire them."""
 
     def __init__(
         self,
@@ -68,11 +68,12 @@ class RelayStore(StoreReading):
         self._folder = folder
         self._database = database
         self.cursor_key = sha3_256(b"cursors" + database.identity()).digest()
-        """Seals cursors; of RocksDB's random name, so it outlasts a restart (P54)."""
+        """Authenticates cursors; derived from RocksDB's random identity, so it survives a
+        restart."""
         self._opened_at = now_ms
         self._read_only = read_only
         self._gate = CallBarrier()
-        sequence = database.sequence()  # as it was found: further writes would hide a loss
+        sequence = database.sequence()  # read it first: further writes would hide a loss
         if apply_ttl is not None:
             _ttl.apply_ttl(database, config, now_ms, apply_ttl)
         found = trees.kept(folder.path, database)
@@ -82,7 +83,7 @@ class RelayStore(StoreReading):
         self.documents = Documents(database, self._gate)
         self._recovery = Recovery(database, self._gate, release=self._release, attach=self._attach)
         self.loss = marks.compare(mark, sequence, self._ledger)
-        """What was there and is not, noticed when the store was opened; None for nothing."""
+        """The data loss that was detected when the store was opened; None if there was none."""
         self._marker = None if read_only else self._start_marker()
         self._rate = HitRate()
         self._rate_lock = threading.Lock()
@@ -97,7 +98,7 @@ class RelayStore(StoreReading):
             return self._writer.recent.mark(self._database.sequence(), self._ledger)
 
     def _sync_marked(self) -> None:
-        """What a mark promises is on the disk: with ``os`` nobody else sees to it."""
+        """Sync what a mark records, because with durability ``os`` nothing else does."""
         if self.config.durability is Durability.OS:
             with self._gate.passage():
                 self._durable.sync()
@@ -107,11 +108,11 @@ class RelayStore(StoreReading):
             self._marker.touch()
 
     def _release(self) -> None:
-        """Nothing works on the database."""
+        """Stop all background work on the database."""
         self._durable.abandon()
 
     def _attach(self, found: Mapping[int, MerkleTree] | None = None) -> None:
-        """Everything in memory is what the database holds; the counters go on."""
+        """Rebuild the in-memory state from the database, keeping the counters."""
         before: Writer | None = getattr(self, "_writer", None)
         read_only = self._read_only or self._database.failed
         self._ledger = Ledger.load(self._database, self.config, trees=found, read_only=read_only)
@@ -138,17 +139,18 @@ class RelayStore(StoreReading):
         """Return the store in ``path``, created when the folder is missing or empty.
 
         Args:
-            path: A folder that is ours alone.
-            config: Bounds and choices; the defaults without one.
+            path: A folder used only by this store.
+            config: Limits and options; None for the defaults.
             now_ms: Wall clock, Unix milliseconds.
-            now: Monotonic clock, seconds, read with ``now_ms``: a jump before the first deletion
-                cycle is seen then (P43). None compares from the first cycle on.
-            apply_ttl: With it, a changed TTL is applied to stored messages, and it is called with
-                the progress. For the store's owner: a tool must not shorten their life.
+            now: Monotonic seconds, read together with ``now_ms``, so that a clock jump before the
+                first deletion cycle is detected. With None, detection starts at the first cycle.
+            apply_ttl: If given, a changed TTL is applied to stored messages, and this is called
+                with the progress. Only the store's owner may pass it: a tool must not shorten their
+                life.
 
         Raises:
-            StoreError: ``store.foreign``, ``store.version``, ``store.locked``, ``store.corrupt``
-                or ``store.io``. A folder that is not ours, or not free, is as it was.
+            StoreError: ``store.foreign``, ``store.version``, ``store.locked``, ``store.corrupt`` or
+                ``store.io``. A foreign or locked folder is left unchanged.
             StoreArgumentError: ``now_ms`` looks like seconds (P8).
 
         """
@@ -162,10 +164,10 @@ class RelayStore(StoreReading):
     def open_read_only(
         cls, path: Path, config: RelayStoreConfig | None = None, *, now_ms: int
     ) -> RelayStore:
-        """Return the store in ``path`` as it is now, also while a node runs on it.
+        """Return a snapshot of the store in ``path``, even while a node is running on it.
 
-        For tools: every reading call works, a changing one raises StoreArgumentError, later writes
-        of the node are not seen, and nothing in the folder changes.
+        For tools: all reads work, writes raise StoreArgumentError, the node's later writes are not
+        visible, and nothing in the folder changes.
 
         Raises:
             StoreError: ``store.foreign``, ``store.version`` (an older layout is upgraded by opening
@@ -218,11 +220,11 @@ class RelayStore(StoreReading):
         self.close()
 
     def put_many(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
-        """Every message is decided, and what is STORED or DUPLICATE is durable.
+        """Store messages; on return, every STORED or DUPLICATE one is durable.
 
-        Messages go in atomic batches of group_messages_max and group_bytes_max: a message has all
-        its rows or none. With durability ``os`` the batch is in the operating system's hands only;
-        with ``group`` the call syncs for everybody who has written by then, as with ``fsync``.
+        Messages are written in atomic batches of at most group_messages_max and group_bytes_max, so
+        a message has all its rows or none. With durability ``os`` a batch has only reached the
+        operating system. With ``group``, as with ``fsync``, the call syncs all writes made so far.
 
         Args:
             messages: Validated messages in any order; one batch is far cheaper than many.
@@ -232,8 +234,8 @@ class RelayStore(StoreReading):
             One outcome a message, in order.
 
         Raises:
-            StoreError: ``store.io`` or ``store.closed``: nothing may be acknowledged, though
-                earlier groups may have been stored; putting them again is harmless.
+            StoreError: ``store.io`` or ``store.closed``. Acknowledge nothing, although earlier
+                batches may have been stored; putting them again is harmless.
             StoreArgumentError: ``now_ms`` looks like seconds (P8).
 
         Source: LP-6421 §3.2; P3, P9, P14, P27, J11.
@@ -247,16 +249,16 @@ class RelayStore(StoreReading):
         return outcomes
 
     def why_full(self, message: IncomingMessage) -> str:
-        """Return what a message that is FULL finds no room in, with numbers (P1, P2)."""
+        """Explain which limit made a message FULL, with the numbers."""
         row = new_row(message, 0, self.config.inline_blob_bytes_max)
         size_bytes = layout.charge_bytes(row)
         return self._ledger.why_full(message.header.namespace_id, message.parent, size_bytes)
 
     def put(self, messages: Sequence[IncomingMessage], now_ms: int) -> PutReceipt:
-        """Every message is decided and written; the receipt says when it is durable.
+        """Store messages, and return a receipt that says when they are durable.
 
-        As `put_many`, without the wait: for callers that go on meanwhile, with ``group``. Nothing
-        may be acknowledged before ``receipt.durable`` is True.
+        Like `put_many` without the wait, for callers that continue meanwhile under durability
+        ``group``. Acknowledge nothing before ``receipt.durable`` is True.
 
         Source: P3.
         """
@@ -268,12 +270,12 @@ class RelayStore(StoreReading):
             return PutReceipt(outcomes, self._durable, self._durable.ticket())
 
     def skip_to(self, namespace_id: NamespaceId, parent: NamespaceId, seq: int) -> None:
-        """Nothing up to ``seq`` is expected any more, durably; the contiguous head may move.
+        """Durably stop expecting messages up to ``seq``; this may advance the contiguous head.
 
-        For what is gone everywhere: the caller has asked whoever might have it.
+        Call it only after asking every peer that might have them.
 
         Raises:
-            StoreError: ``store.full`` when one namespace more is too many; ``store.io``.
+            StoreError: ``store.full`` if a new namespace would exceed the limit; ``store.io``.
 
         Source: P25.
 
@@ -296,7 +298,7 @@ class RelayStore(StoreReading):
             ]
 
     def resume(self, states: Sequence[NamespaceState]) -> None:
-        """No head, floor or watermark is below that of a backup's ``states``, durably.
+        """Durably raise heads, floors and watermarks to those in a backup's ``states``.
 
         Raises:
             StoreError: ``store.io`` or ``store.closed``.
@@ -312,22 +314,23 @@ class RelayStore(StoreReading):
     def apply_finality(
         self, rows: Sequence[FinalityRow], heads: Mapping[NamespaceId, int]
     ) -> list[FinalityRow]:
-        """The messages named have the states said, durably; a slot keeps its FINALIZED one alone.
+        """Durably apply finality states; a slot with a FINALIZED message keeps only that one.
 
-        The other candidates of such a slot go in the same batch, and none is stored any more. A
-        statement twice changes nothing. A put waits for gc_chunk_size statements at most.
+        The slot's other candidates are deleted in the same batch, and later ones are not stored. A
+        repeated statement changes nothing. A concurrent put waits for at most gc_chunk_size
+        statements.
 
         Args:
-            rows: What the oracle said, the oldest first.
-            heads: Highest finalized sequence of each namespace in ``rows`` as the oracle has it
-                now; `head` shows it from here on.
+            rows: The oracle's statements, oldest first.
+            heads: The oracle's current highest finalized sequence for each namespace in ``rows``;
+                `head` reports it from now on.
 
         Returns:
-            Statements on messages that are not here and may come: say them again later. Until
-            then their slots keep what they hold.
+            The statements about messages that may still arrive; apply them again later. Until then
+            their slots are unchanged.
 
         Raises:
-            StoreError: ``store.io`` or ``store.closed``; saying all of it again is harmless.
+            StoreError: ``store.io`` or ``store.closed``; repeating the call is harmless.
 
         Source: P40, J9.
 
@@ -339,12 +342,12 @@ class RelayStore(StoreReading):
         return waiting
 
     def set_watermark(self, namespace_id: NamespaceId, parent: NamespaceId, seq: int) -> None:
-        """An archive reads the namespace and has come to ``seq``, durably; never back.
+        """Durably record that an archive has read the namespace up to ``seq``.
 
-        From the first call on, what is past its TTL stays until the watermark has passed it, for
-        the archive alone (`NamespaceQuery.held`) and no longer than the retention window. Lanes of
-        the namespace are handed off as well, each with a watermark of its own that begins at 0.
-        A full quota or store still forgets what is unread, and counts it.
+        After the first call, an expired message is kept until the watermark passes it, but no
+        longer than the retention window, and is served only to the archive (`NamespaceQuery.held`).
+        This also applies to the namespace's lanes, each with its own watermark that starts at 0. A
+        full quota or store still evicts unread messages, and counts them.
 
         Args:
             namespace_id: The namespace.
@@ -352,7 +355,7 @@ class RelayStore(StoreReading):
             seq: The highest sequence read, 0 before the first; a lower one changes nothing.
 
         Raises:
-            StoreError: ``store.full`` when one namespace more is too many; ``store.io``.
+            StoreError: ``store.full`` if a new namespace would exceed the limit; ``store.io``.
 
         Source: J8, P42.
 
@@ -366,7 +369,7 @@ class RelayStore(StoreReading):
             self._make_durable()
 
     def drop_watermark(self, namespace_id: NamespaceId) -> None:
-        """No archive reads the namespace any more, durably; what waited for it goes.
+        """Durably record that no archive reads the namespace; messages kept for it now expire.
 
         Source: J8.
         """
@@ -378,19 +381,19 @@ class RelayStore(StoreReading):
                 self._make_durable()
 
     def believes(self, now_ms: int, now: float) -> bool:
-        """Return whether `expire` would delete by age at this wall and monotonic time (P43)."""
+        """Return whether `expire` would trust this wall clock reading and delete by age."""
         return self._collector.believes(now_ms, now)
 
     def expire(self, now_ms: int, now: float | None = None) -> CycleStats:
-        """Every expired message is gone whole, or gc_batch_limit messages are.
+        """Run a deletion cycle: delete the expired messages, at most gc_batch_limit of them.
 
-        What was full since the last cycle is then at its low-water mark. A put that comes meanwhile
-        waits for one chunk at most.
+        A quota or store that was full since the last cycle is reduced to its low-water mark. A
+        concurrent put waits for at most one chunk.
 
         Args:
             now_ms: Wall clock, Unix milliseconds.
-            now: Monotonic clock, seconds: a wall clock that jumped against it since the last cycle
-                deletes nothing (P43). None believes ``now_ms``, as a person at a command does.
+            now: Monotonic seconds. If the wall clock has jumped against it since the last cycle,
+                nothing is deleted by age. None trusts ``now_ms``, as a manual command does.
 
         Source: retention document, "GC Cycle"; P12, P13, P14, P43.
 
@@ -401,9 +404,9 @@ class RelayStore(StoreReading):
             stats = self._collector.cycle(now_ms, now)
             if not stats.paused:
                 self._writer.drop_displaced(now_ms)
-            self._make_durable()  # it moves contiguous heads, which no power cut may take back
-            # Messages of a short life are dropped while still in memory, so no write buffer ever
-            # fills, and one unflushed head keeps the log of all of them (P67).
+            self._make_durable()  # it moves contiguous heads, which a power cut must not undo
+            # Short-lived messages are deleted while still in memory, so no write buffer fills, and
+            # one unflushed head would keep the write-ahead log of all of them.
             if self._database.file_bytes()[0] > self.config.wal_bound(self._ledger.size_bytes):
                 with self._writer.lock:
                     self._database.flush()
@@ -411,7 +414,7 @@ class RelayStore(StoreReading):
             return stats
 
     def verify(self) -> list[str]:
-        """Return one line for each row without its message and the reverse; empty when sound.
+        """Return one line for each orphaned or missing row; empty if the store is consistent.
 
         Reads everything; puts wait meanwhile. Stops after findings_max lines.
 
@@ -428,7 +431,7 @@ class RelayStore(StoreReading):
 
     @property
     def displaced_total(self) -> int:
-        """Stored messages that have lost their slot since `open`, kept or not."""
+        """The number of stored messages that have lost their slot since `open`, kept or not."""
         return self._writer.counters.displaced
 
     @property
@@ -456,7 +459,7 @@ class RelayStore(StoreReading):
             return self._ledger.displaced.read(self._database, digest, now_ms)
 
     def stats(self) -> StoreStats:
-        """Return sizes and counters; cheap enough for every scrape."""
+        """Return sizes and counters; cheap enough for every metrics scrape."""
         with self._gate.passage():
             oldest = next(self._ledger.slices.keys(layout.TIMES, b"", b""), None)
         counters = self._writer.counters
@@ -494,12 +497,12 @@ class RelayStore(StoreReading):
         )
 
     def _make_durable(self) -> None:
-        """Everything written before the call is as durable as the configuration promises."""
+        """Wait until all earlier writes are as durable as the configuration promises."""
         self._touch()
         self._durable.wait(self._durable.ticket())
 
     def close(self) -> None:
-        """Calls that were running have ended, everything is on the disk, the folder is free.
+        """Wait for running calls, write everything to disk and release the folder.
 
         A second call does nothing.
         """

@@ -1,10 +1,11 @@
 """The deletion cycle, which removes expired messages in chunks.
 
 The node calls it every GC_INTERVAL, or after GC_SHORT_INTERVAL when ``hit_limit`` is true. A cycle
-removes at most ``gc_batch_limit`` messages, except that a slice always goes whole:
+removes at most ``gc_batch_limit`` messages, except that a slice is always dropped whole:
 
-1. A slice whose whole span is past is dropped as a table (`slices`), after one batch for its sums.
-2. The slice that is partly past is swept, ``gc_chunk_size`` messages a batch, with writers admitted
+1. A slice that has expired completely is dropped as a table (`slices`), after one batch that
+   updates the totals.
+2. The partly expired slice is swept, ``gc_chunk_size`` messages a batch, with writers admitted
    between batches.
 3. The same happens to what a shortened retention window has aged out, and to what lies above the
    low-water mark of a quota, or of the store, that was full since the last cycle.
@@ -12,7 +13,8 @@ removes at most ``gc_batch_limit`` messages, except that a slice always goes who
 
 The cost depends on what has expired, not on what is stored. A message that an archive has not read
 is kept past its TTL, but not past the retention window: it gets a row of kind ``held``, is served
-to the archive only, and goes once the watermark has passed it. Its slice is swept, not dropped.
+to the archive only, and is deleted once the watermark has passed it. Its slice is swept, not
+dropped.
 
 A wall clock set forward by a year would expire every message at once. While wall and monotonic
 clock disagree, `ClockGuard` stops deletion by age and the operator is warned; eviction for space
@@ -52,16 +54,16 @@ class ClockGuard:
         self._jump_ms = jump_ms
         self._settle_ms = settle_ms
         self._offset: float | None = None
-        """Wall minus monotonic as it was believed."""
+        """The trusted offset of the wall clock from the monotonic one."""
         self._candidate: float | None = None
         self._since = 0.0
         self.moved_ms = 0
-        """How far the wall clock stands from where it was believed; 0 while it is trusted."""
+        """How far the wall clock is from its trusted offset; 0 while it is trusted."""
         self.alarms = 0
         """Jumps seen."""
 
     def agrees(self, now_ms: int, now: float) -> bool:
-        """Return whether the clocks stand as they were believed; it changes nothing."""
+        """Return whether the clocks still have their trusted offset; has no side effects."""
         offset = self._offset
         return offset is None or abs(now_ms - now * 1000 - offset) <= self._jump_ms
 
@@ -105,7 +107,7 @@ class CycleStats:
     """True when messages to remove remain: the next cycle should come soon
     (`RelayStoreConfig.cycle_interval_ms`)."""
     paused: bool = False
-    """True when the wall clock is not believed and nothing went for its age (P43)."""
+    """True if the wall clock has jumped, so that nothing was deleted by age."""
 
 
 DURATION_BOUNDS_S: Final = (0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 30.0, inf)
@@ -129,19 +131,19 @@ class Collector:
         self._writer = writer
 
     def compare_from(self, now_ms: int, now: float) -> None:
-        """Believe both clocks as they stand: the first cycle may be ten minutes away."""
+        """Record the clocks' offset now, because the first cycle may be ten minutes away."""
         self._guard.trusts(now_ms, now)
         self._writer.believed_ms = now_ms
 
     def believes(self, now_ms: int, now: float) -> bool:
-        """Return whether the wall clock has not jumped since it was last believed; any thread."""
+        """Return whether the wall clock has not jumped since it was last trusted; any thread."""
         return self._guard.agrees(now_ms, now)
 
     def cycle(self, now_ms: int, now: float | None) -> CycleStats:
-        """Run one cycle; ``now`` is the monotonic clock in seconds, None to believe ``now_ms``.
+        """Run one cycle; ``now`` is the monotonic clock in seconds, or None to trust ``now_ms``.
 
         Raises:
-            StoreError: chunks before the failing one are gone, the failing one is whole.
+            StoreError: earlier chunks are deleted, and the failing one is unchanged.
 
         """
         with self._turn:
@@ -180,10 +182,10 @@ class Collector:
 
 
 def run_cycle(writer: Writer, config: RelayStoreConfig, now_ms: int) -> CycleStats:
-    """Every message expired at ``now_ms`` is gone, or gc_batch_limit of them are.
+    """Delete the messages that have expired by ``now_ms``, at most gc_batch_limit of them.
 
     Raises:
-        StoreError: chunks before the failing one are gone, the failing one is whole.
+        StoreError: earlier chunks are deleted, and the failing one is unchanged.
 
     """
     removed = worked = 0

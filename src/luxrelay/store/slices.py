@@ -1,23 +1,24 @@
-"""`Slices`: the messages, cut by when they expire, each cut in a table of its own.
+"""`Slices`: the messages, partitioned by expiry time into one table for each span.
 
-Theory of operation
--------------------
-*Decides* which table a message's rows are in, and in which tables a reader has to look.
-*Does not know* what a batch means; `Group` writes into slices, `Writer` drops them.
-*A slice* holds every row of each message whose expires_at lies in its span, and nothing else:
-dropping its table forgets them all, and gives their space back at once, whatever their number.
-Spans do not overlap, so a message's slice follows from its expires_at alone.
-*Sums*: a slice knows what it holds of each namespace and sender (rows of its own), and has a Merkle
-tree of its own ids, so that dropping it changes sums and tree without looking at the messages.
-*Reading* in the order of keys merges the slices. Within a namespace their sequences hardly overlap,
-because timestamps do not decrease, so a page comes from one slice after the other.
-*Threads*: the writer alone changes anything; readers take the tuple ``live`` once and keep reading
-a slice that is dropped meanwhile.
-*A slice's own row* is written before its first message and goes in the batch that forgets the last;
-its table is dropped after that batch is on the disk, so no crash leaves rows that count without a
-table. A table without a row holds nothing that counts: opening the store drops it.
-*Bounds*: slices_max slices; beyond that the nearest one takes a wider span.
-*What else to change when you change this*: `layout`, `batch`, `audit`, `repair`, `upgrade`.
+*Decides* which table has a message's rows, and which tables a reader must search. `Group` writes
+into slices, and `Writer` drops them.
+
+*A slice* has every row of each message whose expires_at lies in its span, and nothing else.
+Dropping its table deletes them all and frees their space at once, however many there are. Spans do
+not overlap, so expires_at alone determines a message's slice.
+*Totals*: a slice keeps rows with its totals for each namespace and sender, and a Merkle tree of its
+ids, so dropping it updates the store's totals and tree without reading the messages.
+
+*Reading* in key order merges the slices. Within a namespace their sequences hardly overlap, because
+timestamps do not decrease, so a page reads one slice after the other.
+*Threads*: only the writer changes anything. A reader takes the tuple ``live`` once, and can keep
+reading a slice that is dropped meanwhile.
+
+*Crash safety*: a slice's own row is written before its first message, and deleted in the batch that
+retires it. Its table is dropped only after that batch is on disk, so no crash leaves a registered
+slice without a table. A table without a row is garbage, and is dropped at opening.
+*Bounds*: slices_max slices; beyond that, a neighbouring slice's span is widened.
+*Related code*: `layout`, `batch`, `audit`, `repair`, `upgrade`.
 
 Source: ADR 0006 §1; decisions P9, P12, J4; 21-12.
 """
@@ -46,7 +47,7 @@ _Item = TypeVar("_Item", bytes, tuple[bytes, bytes])
 
 
 def expiry_of(config: RelayStoreConfig, received_at: int, timestamp: int) -> int:
-    """Return when a message goes: the earlier of its TTL and the retention window.
+    """Return when a message expires: at the end of its TTL or of the retention window.
 
     Source: P14, J2.
     """
@@ -84,7 +85,7 @@ class Slice:
         """The first expires_at beyond it."""
         self.table = table
         self.shares: dict[NamespaceId, Share] = {}
-        """What it holds, by namespace."""
+        """Its totals, by namespace."""
         self.senders: dict[bytes, int] = {}
         """Messages by sender ‖ namespace."""
         self.tree = MerkleTree()
@@ -92,18 +93,18 @@ class Slice:
         self.messages = 0
         self.size_bytes = 0
         self.blob_bytes = 0
-        """Bytes of its messages' blobs; since opening, unless blobs have a bound of their own."""
+        """Its blob bytes; only those added since opening, unless blobs have their own limit."""
         self.held = 0
         """Rows of messages that wait for the archive (J8)."""
         self.next_due = first_ms
-        """No message expires earlier, save those that wait for the archive."""
+        """No message expires earlier, except those that wait for the archive."""
         self.position = b""
-        """Where the sweep over its times goes on; empty between two sweeps."""
+        """Where the sweep of its time index continues; empty between sweeps."""
         self.seen_due = NEVER
-        """The earliest expires_at that the present sweep has passed over, or that came since."""
+        """The earliest expires_at that the current sweep has skipped or that was added since."""
 
     def load(self, *, counts_blobs: bool = False, tree: MerkleTree | None = None) -> None:
-        """Sums and tree are those of the rows; ``tree`` is one that was kept.
+        """Load the totals and the tree from the rows; a saved ``tree`` is used if it fits.
 
         Raises:
             StoreError: ``store.corrupt`` or ``store.io``.
@@ -158,7 +159,7 @@ class Slices:
         """Where everything is."""
         self._config = config
         self.live: tuple[Slice, ...] = ()
-        """Those that count, in the order of their spans."""
+        """The registered slices, in the order of their spans."""
 
     @classmethod
     def load(
@@ -169,12 +170,12 @@ class Slices:
         trees: Mapping[int, MerkleTree] = _NO_TREES,
         read_only: bool = False,
     ) -> Slices:
-        """Return the slices of ``database``; what no slice's row names is dropped.
+        """Load the slices of ``database``, and drop the tables that no slice's row names.
 
         Args:
-            database: Where they are.
+            database: The store's database.
             config: Bounds.
-            trees: Trees that were kept, by number of their slice; others are found from the rows.
+            trees: Saved Merkle trees, by slice number; the others are rebuilt from the rows.
             read_only: Drop nothing.
 
         Raises:
@@ -203,7 +204,7 @@ class Slices:
         return live[place] if place >= 0 and expires_at < live[place].end_ms else None
 
     def of(self, expires_at: int) -> Slice:
-        """Return the slice of a message that is held.
+        """Return the slice of a stored message.
 
         Raises:
             StoreError: ``store.corrupt``: there is none.
@@ -217,7 +218,7 @@ class Slices:
         return found
 
     def take(self, expires_at: int) -> Slice:
-        """Return the slice for a message that expires then; made when there is none.
+        """Return the slice for an expiry time, creating it if necessary.
 
         Raises:
             StoreError: ``store.io``; nothing has changed.
@@ -245,11 +246,11 @@ class Slices:
         return made
 
     def retire(self, gone: Slice) -> None:
-        """The slice counts no more; whoever reads it may go on."""
+        """Remove a slice from `live`; its current readers can continue."""
         self.live = tuple(each for each in self.live if each is not gone)
 
     def drop(self, gone: Slice) -> None:
-        """A retired slice's files go with its last reader.
+        """Drop a retired slice's table; its files are deleted after its last reader ends.
 
         Raises:
             StoreError: ``store.io``; the next opening of the store tries again.
@@ -296,7 +297,7 @@ class Slices:
         return _merged(self._sources(kind, start, stop), opened, bytes)
 
     def share(self, namespace: NamespaceId) -> Iterable[tuple[Slice, Share]]:
-        """Return the slices that hold messages of a namespace, with what they hold."""
+        """Return the slices that have messages of a namespace, each with its totals."""
         found = ((each, each.shares.get(namespace)) for each in self.live)
         return [(each, share) for each, share in found if share is not None]
 
@@ -327,7 +328,7 @@ class Slices:
     def _holding(self, start: bytes, stop: bytes) -> list[tuple[Slice, int]]:
         """Return the slices that may hold messages between two keys of one namespace.
 
-        With the lowest sequence that each may have.
+        Each comes with the lowest sequence that it may have.
         """
         namespace = NamespaceId(start[: c.NAMESPACE_BYTES])
         first = layout.read_u64(start[c.NAMESPACE_BYTES :].ljust(8, b"\x00")[:8])
@@ -341,7 +342,7 @@ class Slices:
         ]
 
     def _widen(self, chosen: Slice, first_ms: int, end_ms: int) -> Slice:
-        """Return ``chosen`` with a span that has the other as well."""
+        """Extend the span of ``chosen`` to include the given one, and return it."""
         first_ms, end_ms = min(chosen.first_ms, first_ms), max(chosen.end_ms, end_ms)
         self._write_span(chosen.number, first_ms, end_ms)
         chosen.first_ms, chosen.end_ms = first_ms, end_ms
@@ -366,7 +367,7 @@ def _merged(
     opened: Callable[[Slice], Iterator[_Item]],
     bound: Callable[[bytes], Any],
 ) -> Iterator[_Item]:
-    """Yield the items of all sources in order; a source is opened when its turn may have come."""
+    """Merge the sources in order, opening each only when its lowest key is reached."""
     if len(sources) == 1:
         return opened(sources[0][1])
     return _merge(sources, opened, bound)

@@ -26,11 +26,11 @@ from luxrelay.store.rocks import Database
 RETRY_S: Final = 1.0
 """Time between two attempts."""
 ROOM_BYTES_MIN: Final = 4 * 1024 * 1024
-"""Free space beyond twice the size of the log, which is written to table files at opening."""
+"""Free space needed beyond twice the log's size; opening writes the log to table files."""
 
 
 class Recovery:
-    """Opens a database again after a failure, at the right moment."""
+    """Reopens a failed database once that can succeed."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Recovery:
         release: Callable[[], None],
         attach: Callable[[], None],
     ) -> None:
-        """Call ``release`` before each opening, and ``attach`` after it, to read it all again."""
+        """Call ``release`` before each reopening, and ``attach`` after it to reload the state."""
         self._database = database
         self._gate = gate
         self._release = release
@@ -51,12 +51,12 @@ class Recovery:
         """Times the database was opened again."""
 
     def try_again(self) -> None:
-        """The database takes writes again, if it had stopped to and its disk has room.
+        """Reopen the database if it has failed and its disk has free space.
 
-        Called outside the gate, before a call that writes.
+        Call it before each write, outside the `CallBarrier`.
 
         Raises:
-            StoreError: it cannot be opened; it is open for reading.
+            StoreError: it cannot be opened for writing; it stays open for reading.
 
         """
         if not self._database.failed:
@@ -75,7 +75,7 @@ class Recovery:
                 self.recovered += 1
 
     def _is_due(self) -> bool:
-        """Return True when nobody else has done it and there is room."""
+        """Return True if the database is still failed and there is enough free space."""
         if not self._database.failed:
             return False
         folder = self._database.path

@@ -46,7 +46,7 @@ class Mark:
     sequence: int
     """RocksDB's number of the last row written."""
     messages: int
-    """Messages held."""
+    """The number of stored messages."""
     heads: Mapping[NamespaceId, int] = field(default_factory=dict)
     """Latest sequence of the namespaces written last."""
     others: int = 0
@@ -72,7 +72,7 @@ class Mark:
         """Return the mark that ``data`` encodes.
 
         Raises:
-            StoreError: ``store.corrupt``; nothing else, whatever the bytes.
+            StoreError: ``store.corrupt``, the only error for any input.
 
         """
         head, _, text = data.partition(b"\n")
@@ -101,13 +101,13 @@ class Loss:
     """What a store was found to have lost when it was opened."""
 
     rows: int
-    """Rows, of whatever kind, that were written and are gone."""
+    """The number of lost rows, of any kind."""
     messages: int
-    """Messages fewer than there were, as far as is known."""
+    """A lower bound of the number of lost messages."""
     namespaces: Mapping[NamespaceId, tuple[int, int]]
-    """Latest sequence now and as it was, of namespaces that are known to have lost messages."""
+    """The current and the former latest sequence of each namespace known to have lost messages."""
     others: int
-    """Namespaces that may have lost some as well."""
+    """The number of other namespaces, which may have lost some too."""
     unreadable: bool = False
     """True when the mark itself is damaged: nothing is known."""
 
@@ -147,7 +147,7 @@ def read(folder: Path) -> Mark | Loss | None:
 
 
 def compare(mark: Mark | Loss | None, sequence: int, ledger: Ledger) -> Loss | None:
-    """Return what is missing by a mark; None when nothing is, or there is no mark."""
+    """Return what the store lacks compared with a mark; None for nothing, or without a mark."""
     if not isinstance(mark, Mark):
         return mark
     if sequence >= mark.sequence:
@@ -164,7 +164,7 @@ def compare(mark: Mark | Loss | None, sequence: int, ledger: Ledger) -> Loss | N
 
 
 def write(folder: Path, mark: Mark) -> None:
-    """The mark is on the disk, or the one before still is.
+    """Replace the mark atomically and durably.
 
     Raises:
         StoreError: ``store.io``.
@@ -177,16 +177,16 @@ def write(folder: Path, mark: Mark) -> None:
 
 
 class MarkWriter:
-    """Marks at most every interval, while something was written."""
+    """Writes a mark after each write to the store, at most once an interval."""
 
     def __init__(self, folder: Path, interval_s: float, take: Callable[[], Mark]) -> None:
-        """Write what ``take`` gives; it may raise StoreError, which ends nothing."""
+        """Write the marks that ``take`` returns; a StoreError only skips that mark."""
         self._folder = folder
         self._interval_s = interval_s
         self._take = take
         self._work = threading.Event()
         self.touch: Callable[[], None] = self._work.set
-        """Tells that something was written; called for each batch."""
+        """Signals a write; called for each batch."""
         self._stop = threading.Event()
         self.after: Callable[[], None] = lambda: None
         """Called after each mark, in the marker's thread."""
@@ -196,7 +196,7 @@ class MarkWriter:
         self._thread.start()
 
     def close(self) -> None:
-        """The thread has ended."""
+        """End the thread and wait for it."""
         self._stop.set()
         self._work.set()
         self._thread.join()
@@ -212,7 +212,7 @@ class MarkWriter:
                 self.marks += 1
                 self.after()
             except StoreError:
-                pass  # the next put meets the same disk, and says so
+                pass  # the next put will hit the same disk error and report it
             self._stop.wait(self._interval_s)
 
 

@@ -27,7 +27,7 @@ from luxrelay.store.rocks import Database
 
 
 class Durable:
-    """Counts writes and syncs; every method from any thread."""
+    """Counts writes and syncs; thread-safe."""
 
     def __init__(self, database: Database, durability: Durability, interval_s: float) -> None:
         """Sync ``database`` as ``durability`` says, at most once an interval in group mode."""
@@ -50,7 +50,7 @@ class Durable:
             self._thread.start()
 
     def wrote(self) -> None:
-        """One batch more is in the operating system's hands."""
+        """Record that a batch was written to the operating system."""
         self._written += 1  # under the writer's lock
         if self._thread is not None:
             self._work.set()
@@ -60,11 +60,11 @@ class Durable:
         return self._written
 
     def covers(self, ticket: int) -> bool:
-        """Return True when what the ticket stands for is as durable as promised."""
+        """Return True if the writes up to the ticket are as durable as configured."""
         return self._durability is Durability.OS or self._synced >= ticket
 
     def wait(self, ticket: int, timeout_s: float | None = None) -> bool:
-        """Everything up to the ticket is as durable as promised; False when time ran out.
+        """Wait until the writes up to the ticket are as durable as configured; False on timeout.
 
         Raises:
             StoreError: ``store.io``: a sync failed, and nothing after it may be acknowledged.
@@ -84,7 +84,7 @@ class Durable:
         return False
 
     def check(self) -> None:
-        """Return while syncs succeed.
+        """Check that no sync has failed.
 
         Raises:
             StoreError: ``store.io``: one has failed.
@@ -97,7 +97,7 @@ class Durable:
             )
 
     def sync(self) -> None:
-        """Everything written so far is on the disk, whatever was promised.
+        """Sync everything written so far, in any durability mode.
 
         Raises:
             StoreError: ``store.io``; as after every failed sync, nothing is written any more.
@@ -109,14 +109,14 @@ class Durable:
             self.syncs += 1
 
     def abandon(self) -> None:
-        """The thread has ended; what was not synced is not, and whoever waits for it is told."""
+        """End the thread without a sync; callers that wait for one get an error."""
         with self._state:
             self._failed = True
             self._state.notify_all()
         self._end_thread()
 
     def close(self) -> None:
-        """The thread has ended and everything written is on the disk, whatever was promised.
+        """End the thread and sync everything, in any durability mode.
 
         Raises:
             StoreError: ``store.io``.
@@ -163,19 +163,19 @@ class Durable:
             try:
                 self._sync_up_to(self._written)
             except StoreError:
-                return  # whoever waits or writes is told by `check`
+                return  # `check` reports it to waiters and writers
             self._rested.wait(self._interval_s)
 
 
 class PutReceipt:
-    """What became of messages that were put, and whether that is durable yet."""
+    """The outcomes of a put, and whether they are durable yet."""
 
     __slots__ = ("_durable", "_ticket", "outcomes")
 
     def __init__(self, outcomes: Sequence[PutOutcome], durable: Durable, ticket: int) -> None:
-        """Stand for ``outcomes`` written up to ``ticket``."""
+        """Wrap the ``outcomes`` of the writes up to ``ticket``."""
         self.outcomes = list(outcomes)
-        """One outcome a message, in order; decided, and final."""
+        """One final outcome for each message, in order."""
         self._durable = durable
         self._ticket = ticket
 

@@ -35,14 +35,14 @@ from luxrelay.store.reading.query import PageBounds, PageScan, stored_message, t
 from luxrelay.store.slices import Slice, Slices
 
 KEY_BYTES: Final = 8 + layout.MESSAGE_KEY_BYTES
-"""Timestamp and message key: what a row of the time index is."""
+"""The length of a key in the time index: timestamp and message key."""
 _CHUNK: Final = 10_000
 _ROW_KEYS: Final = 2
-"""Keys of the time index that are read in the time of one header row."""
+"""The cost of reading one header row, in keys of the time index."""
 _KEY_OF_BYTES: Final = 2_048
-"""Bytes of a row that count as one key more; large blobs are not in their rows."""
+"""This many bytes of a row cost as much as one more key; large blobs are stored separately."""
 _SEEK_KEYS: Final = 15
-"""Keys that are read in the time of finding one namespace in one slice."""
+"""The cost of seeking one namespace in one slice, in keys of the time index."""
 
 Stamps = tuple[NDArray[np.uint64], NDArray[np.uint8]]
 """Timestamps in milliseconds, ascending, and as many content ids, rows of 32 bytes."""
@@ -53,15 +53,15 @@ def time_keys(
 ) -> Iterator[bytes]:
     """Return keys of the time index in a span, ascending: at least those of the namespaces.
 
-    The index is of all namespaces. A few among many are read from their own rows, or a node of 200
-    topics would read everything 200 times for one comparison (P103).
+    The index covers all namespaces. A few among many are read from their own rows instead, or a
+    node with 200 topics would read the whole index 200 times for one comparison.
 
     Args:
         slices: The messages.
-        namespaces: Whose keys are wanted; None for every one.
+        namespaces: The namespaces whose keys are wanted; None for all.
         from_ms: Lowest timestamp, Unix milliseconds.
         to_ms: Highest one, inclusive; 0 for no bound.
-        limit: How many of them will be taken.
+        limit: How many keys the caller will take.
 
     """
     start, stop = layout.u64(from_ms), layout.u64(to_ms + 1) if 0 < to_ms < c.MAX_U64 else b""
@@ -74,7 +74,7 @@ def time_keys(
             if (share := each.shares.get(name))
         ]
         own = sum(share.messages for _, _, share in shares)
-        # Expiry follows time, so the slices tell over how long the messages are spread.
+        # Expiry follows the timestamp, so the slices show the time span of all messages.
         part = ((to_ms or c.MAX_U64) - from_ms) / (live[-1].end_ms - live[0].first_ms)
         in_index = sum(each.messages for each in live) * min(1, part, limit / max(1, own))
         if sum(_in_keys(share) for _, _, share in shares) < in_index:
@@ -83,7 +83,7 @@ def time_keys(
 
 
 def _in_keys(share: layout.Share) -> float:
-    """Return how many keys of the time index are read in the time of these header rows."""
+    """Estimate the cost of reading a share's header rows, in keys of the time index."""
     blobs_keys = min(share.size_bytes / _KEY_OF_BYTES, share.messages * _ROW_KEYS)
     return _SEEK_KEYS + share.messages * _ROW_KEYS + blobs_keys
 
@@ -122,10 +122,10 @@ def gather(keys: Iterable[bytes], namespaces: frozenset[NamespaceId] | None, lim
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BucketQuery:
-    """Which ids of one bucket of the Merkle tree.
+    """A query for the ids in one bucket of the Merkle tree.
 
     Raises:
-        StoreArgumentError: there is no such bucket, or the cursor is none of ours.
+        StoreArgumentError: there is no such bucket, or the cursor is invalid.
 
     """
 
@@ -134,10 +134,10 @@ class BucketQuery:
     cursor: bytes = b""
     """What the previous answer gave; empty for the first."""
     limit: int = 0
-    """Rows to look at; 0 and more than bucket_ids_max mean bucket_ids_max."""
+    """Rows to scan; 0 and more than bucket_ids_max mean bucket_ids_max."""
 
     def __post_init__(self) -> None:
-        """Refuse what no query can mean."""
+        """Validate the fields."""
         if not 0 <= self.bucket < BUCKETS:
             raise StoreArgumentError(f"bucket must be 0 to {BUCKETS - 1}", where="BucketQuery")
         known = not self.cursor or bucket_of(self.cursor) == self.bucket
@@ -148,9 +148,9 @@ class BucketQuery:
 def read_bucket_ids(
     slices: Slices, config: RelayStoreConfig, query: BucketQuery, now_ms: int
 ) -> tuple[list[ContentId], bytes]:
-    """Return the ids of a bucket in order, and where to go on; empty at the end.
+    """Return the ids of a bucket in order, and the next cursor, which is empty at the end.
 
-    Whoever chooses ids can fill one bucket, so an answer is bounded like every other.
+    An attacker who chooses ids can fill one bucket, so this answer has a limit too.
     """
     bound = min(query.limit or config.bucket_ids_max, config.bucket_ids_max)
     cutoff_ms = config.cutoff_ms(now_ms)
@@ -172,12 +172,12 @@ def read_bucket_ids(
 def read_contents(
     slices: Slices, config: RelayStoreConfig, content_ids: Sequence[ContentId], now_ms: int
 ) -> tuple[list[StoredMessage], list[ContentId]]:
-    """Return the messages with these content ids, and the ids of which none is here.
+    """Return the messages with these content ids, and the ids that were not found.
 
-    An id in neither answer did not fit into page_bytes_max: ask for it again.
+    An id in neither list did not fit into page_bytes_max; ask for it again.
 
     Raises:
-        StoreArgumentError: more than ids_max ids, or one that has not 32 bytes.
+        StoreArgumentError: more than ids_max ids, or one that is not 32 bytes long.
 
     """
     if len(content_ids) > config.ids_max:
@@ -247,10 +247,10 @@ class TimeQuery:
     cursor: bytes = b""
     """``next_cursor`` of the page before; empty for the first."""
     descending: bool = False
-    """True for the same messages in the opposite order (P64)."""
+    """True for the same messages in reverse order."""
 
     def __post_init__(self) -> None:
-        """Refuse what no query can mean."""
+        """Validate the fields."""
         _check_span(self.from_time, self.to_time)
         _check_bounds(self.limit, self.max_bytes, self.cursor, TIME_CURSOR_BYTES)
 
@@ -277,10 +277,10 @@ class SenderQuery:
     cursor: bytes = b""
     """``next_cursor`` of the page before; empty for the first."""
     descending: bool = False
-    """Refused: the order of namespaces has no newest end (P64)."""
+    """Not supported, because results are ordered by namespace and not by time."""
 
     def __post_init__(self) -> None:
-        """Refuse what no query can mean."""
+        """Validate the fields."""
         if self.descending:
             raise _bad("descending", "is for pages of a namespace and by time, not by sender")
         if len(self.sender) != c.ADDRESS_BYTES:
@@ -358,7 +358,7 @@ def _read(
     rows: Iterator[tuple[bytes, bytes | None]],
     now_ms: int,
 ) -> IndexPage:
-    """Read ``rows``: positions, each the cursor of a page that ends there, and header rows."""
+    """Build a page from ``rows``, which are pairs of cursor position and header row."""
     bounds = PageBounds.of(config, query.limit, query.max_bytes)
     scan = PageScan()
     for position, value in rows:
@@ -405,18 +405,18 @@ def _bad(field_name: str, fault: str) -> StoreArgumentError:
 
 
 class LackingPage(NamedTuple):
-    """Messages that are stored without something their headers name."""
+    """Messages that are stored without their blob or sidecar."""
 
     found: list[tuple[MsgHeader, bool]]
     """Each header, with False for its blob and True for its sidecar."""
     cursor: bytes
-    """Where to go on; empty at the end."""
+    """The next cursor; empty at the end."""
     passed_over: int
-    """Messages of the oldest slices that are not looked at; only a first page has any."""
+    """The number of messages in the skipped oldest slices; 0 except on the first page."""
 
 
 def read_lacking(slices: Slices, cursor: bytes, rows: int, newest: int, now_ms: int) -> LackingPage:
-    """Return what so many header rows lack; they are read in the order of the disk, no blob is."""
+    """Scan ``rows`` header rows in disk order for missing blobs and sidecars; reads no blob."""
     from_ms = layout.read_u64(cursor[:8]) if cursor else 0
     live = [each for each in slices.live if each.end_ms > max(from_ms, now_ms)]
     held = whole = sum(each.messages for each in live)

@@ -1,7 +1,7 @@
-"""`StoreReading`: every call of a store that changes nothing.
+"""`StoreReading`: the read-only methods of the store.
 
-Any thread may call any method and waits for nobody: a reader sees RocksDB's snapshot of the moment,
-and the ledger's states as the last group left them.
+Any thread may call any method without waiting for a writer: a reader sees RocksDB's current
+snapshot, and the ledger's states as of the last committed group.
 
 Source: LP-6421 §2.2, §4, §5.2; decisions as cited in the modules below this one.
 """
@@ -86,11 +86,11 @@ class StoreReading:
     def newest(
         self, namespace_id: NamespaceId, after: int, limit: int, max_bytes: int, *, now_ms: int
     ) -> tuple[list[StoredMessage], bool] | None:
-        """Return the next messages from memory alone, and whether the namespace has further ones.
+        """Return the next messages from the memory cache, and whether more follow.
 
-        It reads no file and takes no lock, so an event loop may call it. The messages are the
-        first of what `query` and `mark_regressed` give, of consecutive sequences, each alone in
-        its slot. There are none only when ``after`` is the latest sequence.
+        It reads no file and takes no lock, so an event loop may call it. The result is a prefix of
+        what `query` and `mark_regressed` return: consecutive sequences with one message in each
+        slot. It is empty only if ``after`` is the latest sequence.
 
         Args:
             namespace_id: The namespace.
@@ -100,7 +100,7 @@ class StoreReading:
             now_ms: Wall clock, Unix milliseconds.
 
         Returns:
-            None when memory does not say what comes next; `query` does then.
+            None if the cache does not have the next message; use `query` then.
 
         Source: LP-6421 §1.1; P45, P100.
 
@@ -136,12 +136,12 @@ class StoreReading:
     def get_messages(
         self, ids: Sequence[MessageId], now_ms: int
     ) -> tuple[list[StoredMessage], list[MessageId]]:
-        """Return the messages of the slots named, every candidate, and the ids without any.
+        """Return all candidates of the named slots, and the ids of the empty slots.
 
-        An id in neither answer did not fit into page_bytes_max: ask for it again.
+        An id in neither list did not fit into page_bytes_max; ask for it again.
 
         Raises:
-            StoreArgumentError: more than ids_max ids, or one that has not 32 bytes.
+            StoreArgumentError: more than ids_max ids, or one that is not 32 bytes long.
             StoreError: ``store.io``, ``store.corrupt`` or ``store.closed``.
 
         Source: LP-6421 §2.2; P10, P22.
@@ -155,11 +155,11 @@ class StoreReading:
         return answer.found, answer.missing
 
     def get_blob(self, commitment: bytes, now_ms: int = 0) -> bytes | None:
-        """Return the blob or sidecar committed to, None when no message here holds it.
+        """Return the blob or sidecar of a commitment; None if no stored message has it.
 
         Args:
             commitment: 32 bytes.
-            now_ms: Pass over messages expired by then; 0 for any.
+            now_ms: Ignore messages that have expired by then; 0 ignores none.
 
         Source: LP-6421 §5.2.
 
@@ -174,7 +174,7 @@ class StoreReading:
 
         Args:
             commitment: 32 bytes.
-            now_ms: Pass over messages expired by then; 0 for any.
+            now_ms: Ignore messages that have expired by then; 0 ignores none.
 
         """
         if len(commitment) != c.HASH_BYTES:
@@ -187,7 +187,7 @@ class StoreReading:
 
         Args:
             commitment: 32 bytes.
-            now_ms: Pass over messages expired by then; 0 for any.
+            now_ms: Ignore messages that have expired by then; 0 ignores none.
 
         """
         if len(commitment) != c.HASH_BYTES:
@@ -196,14 +196,14 @@ class StoreReading:
             return holds_sidecar(self._ledger.slices, commitment, now_ms)
 
     def encoded_header(self, content_id: ContentId) -> bytes | None:
-        """Return the header held with this content, with all that is not signed; None without."""
+        """Return the stored header of a content id, including unsigned fields; None if absent."""
         row = self._row_of(content_id)
         return None if row is None else row.header
 
     def has_payload(self, content_id: ContentId, *, sidecar: bool = False) -> bool:
-        """Return True when this message is held with its blob, or with its ``sidecar``.
+        """Return True if this message is stored with its blob, or with its ``sidecar``.
 
-        Equal bytes of another message do not count: they go when that one goes (P83).
+        Another message's equal blob does not count, because it is deleted with that message.
         """
         row = self._row_of(content_id)
         if row is None:
@@ -211,13 +211,13 @@ class StoreReading:
         return bool(row.sidecar_len) if sidecar else row.place is not layout.BlobLocation.ABSENT
 
     def lacking(self, cursor: bytes, rows: int, newest: int, now_ms: int) -> LackingPage:
-        """Look at so many rows for messages without their blob or sidecar, the oldest slice first.
+        """Scan ``rows`` rows for messages that lack their blob or sidecar, oldest slice first.
 
         Args:
             cursor: Empty, or what the previous call gave.
-            rows: How many to look at, one at least.
-            newest: Begin with the latest slice from which on so many messages are held.
-            now_ms: Pass over messages expired by then, Unix milliseconds.
+            rows: How many to scan; at least one.
+            newest: Skip the oldest slices, as long as this many messages remain.
+            now_ms: Ignore messages that have expired by then, Unix milliseconds.
 
         Raises:
             StoreError: ``store.io``, ``store.corrupt`` or ``store.closed``.
@@ -237,14 +237,14 @@ class StoreReading:
             return None if value is None else layout.decode_row(value)
 
     def has(self, content_id: ContentId) -> bool:
-        """Return True when a message with this content is held (J11)."""
+        """Return True if a message with this content id is stored."""
         with self._gate.passage():
             return self._ledger.slices.get(layout.CONTENTS, content_id) is not None
 
     def slot_holders(self, namespace_id: NamespaceId, seq: int) -> dict[bytes, ContentId]:
         """Return the senders of a slot's candidates, each with the content that is kept.
 
-        Reads the rows of headers only, whatever their blobs weigh; the expired count.
+        It reads only header rows, so large blobs cost nothing. Expired messages are included.
 
         Source: H17, J11.
         """
@@ -254,8 +254,8 @@ class StoreReading:
     def fate(self, trace: MessageTrace, now_ms: int) -> tuple[Fate, bytes]:
         """Return what has become of a stored message, and the content id that superseded it.
 
-        It follows from the rows, so nothing is written for it. A message whose slot is empty and
-        whose time is past counts as expired, however it went.
+        The result is derived from the rows, so it needs no extra writes. A message whose slot is
+        empty and whose expiry has passed counts as expired, however it was deleted.
 
         Source: P56.
         """
@@ -268,7 +268,7 @@ class StoreReading:
             holders = slot_holders(slices, trace.namespace_id, trace.seq)
             if trace.sender in holders:
                 return Fate.SUPERSEDED, holders[trace.sender]
-            # Expiry and eviction raise the floor; above it only a rival takes a message's place.
+            # Expiry and eviction raise the floor, so above it only a rival removes a message.
             if holders and trace.seq > self._ledger.head(trace.namespace_id).floor:
                 return Fate.SUPERSEDED, min(holders.values())
             if expiry_of(self.config, trace.received_at, trace.timestamp) <= now_ms:
@@ -277,9 +277,9 @@ class StoreReading:
             return (Fate.EVICTED if thinned is None else Fate.THINNED), b""
 
     def keeps_older(self, namespace_id: NamespaceId, parent: NamespaceId) -> bool:
-        """Return whether messages of a namespace that went, or found no room, would stay now.
+        """Return whether a namespace's deleted or refused messages would be kept now.
 
-        Not where they are thinned, and not in a quota or store above `ROOMY_PERCENT`.
+        False if the namespace is thinned, or its quota or the store is above `ROOMY_PERCENT`.
 
         Source: P57.
         """
@@ -296,23 +296,23 @@ class StoreReading:
     def predecessor(self, namespace_id: NamespaceId, seq: int) -> tuple[int, int] | None:
         """Return sequence and timestamp of the nearest message before ``seq``; None without one.
 
-        Of several candidates the one with the lowest content id counts (J11). The newest message of
-        a namespace is known still when it has expired, an older one is not.
+        Among several candidates, the one with the lowest content id counts. A namespace's newest
+        message is still known after it has expired; an older one is not.
 
         Source: LP-6411 §2.3; H13.
         """
         with self._gate.passage():
             ledger = self._ledger
             state = ledger.states.get(namespace_id) or ledger.remembered(namespace_id)
-            if state is not None and seq > state.latest > 0:  # the usual case needs no look
+            if state is not None and seq > state.latest > 0:  # the usual case needs no read
                 return state.latest, state.latest_timestamp
             return read_predecessor(ledger.slices, state, seq)
 
     def mark_regressed(self, messages: Sequence[StoredMessage]) -> None:
-        """Mark each message whose timestamp is before that of the message before it.
+        """Mark each message whose timestamp is earlier than its predecessor's.
 
-        It follows from what is stored, so stores that hold the same messages mark the same ones.
-        Unknown, and not marked, when the message before has expired.
+        The mark is derived from the rows, so stores with the same messages mark the same ones. A
+        message whose predecessor has expired is not marked.
 
         Source: LP-6411 §2.3; H13.
         """
@@ -322,9 +322,9 @@ class StoreReading:
     def get_contents(
         self, content_ids: Sequence[ContentId], now_ms: int
     ) -> tuple[list[StoredMessage], list[ContentId]]:
-        """Return the messages with these content ids, and the ids of which none is here.
+        """Return the messages with these content ids, and the ids that were not found.
 
-        Bounds and faults are those of `get_messages`.
+        Limits and errors are those of `get_messages`.
 
         Source: J11; retention document, "Sync Soft-Filter".
         """
@@ -387,7 +387,7 @@ class StoreReading:
     def bucket_ids(self, query: BucketQuery, now_ms: int) -> tuple[list[ContentId], bytes]:
         """Return content ids of a bucket in order, and the next cursor, empty at the end.
 
-        What is expired at ``now_ms`` or past the retention cut-off is passed over.
+        Ids that have expired by ``now_ms`` or are past the retention cut-off are skipped.
 
         Source: retention document, "Responder side"; J4.
         """
@@ -396,7 +396,7 @@ class StoreReading:
             return read_bucket_ids(self._ledger.slices, self.config, query, now_ms)
 
     def head(self, namespace_id: NamespaceId) -> NamespaceHead:
-        """Return how far a namespace reaches; zeros for an unknown one.
+        """Return the head of a namespace; zeros for an unknown one.
 
         Source: LP-6421 §2.2; P22, P25.
         """
@@ -404,7 +404,7 @@ class StoreReading:
             return self._ledger.head(namespace_id)
 
     def contiguous_seq(self, namespace_id: NamespaceId) -> int:
-        """Return that of `head`, without making one."""
+        """Return ``contiguous_seq`` of `head`, without building a head."""
         with self._gate.passage():
             ledger = self._ledger
             state = ledger.states.get(namespace_id) or ledger.remembered(namespace_id)
@@ -437,8 +437,8 @@ class StoreReading:
     def gaps(self, namespace_id: NamespaceId, limit: int = 0) -> list[tuple[int, int]]:
         """Return the lowest ``[first, last]`` without a row, up to the latest sequence.
 
-        Whatever the cause; below the earliest row only what is above the floor. This is what
-        readers are told, `expected` is what peers are asked for.
+        This includes gaps of any cause, but below the earliest row only those above the floor.
+        These gaps are reported to readers; those of `expected` are requested from peers.
 
         Args:
             namespace_id: The namespace; an unknown one has no gaps.

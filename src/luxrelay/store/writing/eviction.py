@@ -30,11 +30,11 @@ from luxrelay.store.ledger import Ledger
 from luxrelay.store.slices import NEVER, Slice, Slices
 
 ROWS_PER_MESSAGE: Final = 8
-"""Rows that a chunk may look at for each message it may find."""
+"""Rows that a chunk may scan for each message of its limit."""
 
 
 class Sweep:
-    """One step over a slice's times; the slice remembers where the next begins."""
+    """One step through a slice's time index; the slice remembers where the next begins."""
 
     __slots__ = ("_earliest", "_last", "_limit", "_now_ms", "_where")
 
@@ -65,7 +65,7 @@ class Sweep:
         return found
 
     def passed(self) -> None:
-        """What the chunk found has been dealt with: the next one goes on after it."""
+        """Move the slice's position past this chunk, once its messages are handled."""
         where = self._where
         where.seen_due = min(where.seen_due, self._earliest)
         if self._last is not None:
@@ -76,7 +76,7 @@ class Sweep:
 
 
 class Evictor:
-    """Names the messages that make room; forget them before asking again."""
+    """Chooses the messages to evict; delete them before asking again."""
 
     __slots__ = ("_config", "_ledger", "_pressed", "_slices", "_store_pressed")
 
@@ -88,7 +88,7 @@ class Evictor:
         self._store_pressed = ledger.size_bytes > config.max_storage_bytes
 
     def victims_for(self, shortage: Shortage, header: MsgHeader) -> list[bytes]:
-        """Return messages to forget so that ``header`` may fit; none when it must not."""
+        """Return messages to evict so that ``header`` may fit; none if it must be refused."""
         if shortage.lack is Lack.ACCOUNT:
             self._pressed.add(shortage.account)
             return self._of_account(shortage.account, header, self._config.gc_chunk_size)
@@ -101,7 +101,7 @@ class Evictor:
         return self._of_store(header, self._config.gc_chunk_size)
 
     def victims_of_pressure(self, limit: int) -> tuple[list[bytes], Lack]:
-        """Return up to ``limit`` messages that still stand above a low-water mark, and whose."""
+        """Return up to ``limit`` messages above a low-water mark, and the limit concerned."""
         if self._config.when_full is WhenFull.REFUSE:
             return [], Lack.STORE
         over = self._ledger.quotas.over()
@@ -131,7 +131,7 @@ class Evictor:
     def aged(self, cutoff_ms: int) -> Iterator[bytes]:
         """Yield the rows of ``times`` up to the cut-off, oldest first.
 
-        What is there has expired as well, unless the window was made shorter since it came.
+        These have expired too, unless the window was shortened after they arrived.
         """
         start = min(self._ledger.time_hint, c.MAX_U64)
         return self._slices.keys(layout.TIMES, layout.u64(start), layout.u64(cutoff_ms + 1))
@@ -152,10 +152,10 @@ class Evictor:
     def _of_account(
         self, account: NamespaceId, header: MsgHeader | None, limit: int
     ) -> list[bytes]:
-        """Return the oldest of the account's payer, towards the account's low-water mark."""
+        """Return the oldest messages of the account's largest namespace, for its low-water mark."""
         payment = self._ledger.quotas.payment(account)
         if payment is None:
-            # Below the mark, and still no room: the message is larger than what lies between.
+            # Below the mark but still full: the message is larger than the space above it.
             payer, needed = self._ledger.quotas.largest(account), 1
             if header is None or payer is None:
                 return []

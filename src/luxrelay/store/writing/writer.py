@@ -1,17 +1,14 @@
 """`Writer`: the single writer of rows, counters and states.
 
-Theory of operation
--------------------
-*Decides* who writes when.
-*Does not know* what a message means to a slot; `Group` does. Nor when a write is safe; `Durable`
-does.
-*Machine*: one lock for changes. Each public method makes one `Group` under it and commits it, so
-states on disk, in the ledger and in the counters move together.
+*Decides* the order of writes. `Group` decides what a message does to its slot, and `Durable`
+decides when a write is safe.
+*Locking*: one lock covers all changes. Each public method builds a `Group` under it and commits it,
+so the states on disk, in the ledger and in the counters change together.
 *Timers*: none; the node calls `expire` by its clock.
 *Bounds*: a put waits for at most one other group, or for one piece of the deletion cycle: a chunk
-goes in pieces of PIECE_MAX messages and ends early when somebody waits. A put that must make room
-does so in runs of one chunk. `FairLock` sees to it that a waiter goes next.
-*What else to change when you change this*: `batch`, docs on durability, tests/chaos.
+is deleted in pieces of PIECE_MAX messages and ends early if another thread waits. A put that must
+evict does so one chunk at a time. `FairLock` ensures that the waiter goes next.
+*Related*: `batch`, the documentation of durability, tests/chaos.
 
 Source: ADR 0006 §3, §7; architecture, rules 5 and 6; decisions P3, P9, P13, P14, J8.
 """
@@ -47,11 +44,11 @@ from luxrelay.store.writing.batch import Group
 from luxrelay.store.writing.eviction import Evictor, Sweep
 
 PIECE_MAX: Final = 100
-"""Messages that a deletion cycle removes before it looks whether somebody waits."""
+"""Messages that a deletion cycle removes between checks for a waiting thread."""
 
 
 class Recent:
-    """The namespaces written last, HEADS_MAX of them; one thread at a time."""
+    """The HEADS_MAX most recently written namespaces; not thread-safe."""
 
     __slots__ = ("_names",)
 
@@ -59,7 +56,7 @@ class Recent:
         self._names: OrderedDict[NamespaceId, None] = OrderedDict()
 
     def wrote(self, names: Iterable[NamespaceId]) -> None:
-        """They have been written just now."""
+        """Record that these namespaces were just written."""
         for name in names:
             self._names[name] = None
             self._names.move_to_end(name)
@@ -67,8 +64,8 @@ class Recent:
             self._names.popitem(last=False)
 
     def mark(self, sequence: int, ledger: Ledger, *, clean: bool = False) -> Mark:
-        """Return the mark of the present moment."""
-        states = ledger.states  # under the writer's lock, so no head is made that need not be
+        """Return a mark of the current state."""
+        states = ledger.states  # this runs under the writer's lock, so avoid building heads
         heads = {
             name: states[name].latest if name in states else ledger.head(name).latest_seq
             for name in self._names
@@ -90,7 +87,7 @@ class WriterRun(NamedTuple):
     removed: int
     """Messages it removed."""
     namespaces: frozenset[NamespaceId]
-    """Where they had been."""
+    """The namespaces that lost messages."""
     done: bool
     """True when nothing more of the kind is left."""
 
@@ -103,19 +100,19 @@ class WriterCounters:
     """Messages by `PutOutcome`."""
     equivocations: int = 0
     removed: int = 0
-    """Messages whose time had passed."""
+    """Messages deleted because they expired."""
     evicted: list[int] = field(default_factory=lambda: [0] * len(Lack))
-    """Messages that made room, by the `Lack` they relieved."""
+    """Evicted messages, by the limit (`Lack`) that caused it."""
     last_evicted: tuple[Lack, NamespaceId] | None = None
     """The limit that caused the latest eviction, and a namespace that lost messages in it."""
     unread: int = 0
-    """Messages that went although an archive had not read them (J8)."""
+    """Messages deleted before an archive had read them."""
     refused: list[int] = field(default_factory=lambda: [0] * len(Lack))
     """Messages that were FULL, by `Lack`."""
     blobs_dropped: int = 0
-    """Blobs that went before their messages (LP-6421 §5.1)."""
+    """Blobs deleted before their messages (LP-6421 §5.1)."""
     thinned: int = 0
-    """Messages that went early because their namespace is thinned (J3)."""
+    """Messages deleted early because their namespace is thinned."""
     superseded: int = 0
     """Candidates that lost their slot to a finalized one."""
     displaced: int = 0
@@ -124,7 +121,7 @@ class WriterCounters:
 
 
 class Writer:
-    """Groups in, batches on disk, outcomes out."""
+    """Applies changes in atomic batches and returns their outcomes."""
 
     def __init__(
         self, database: Database, ledger: Ledger, config: RelayStoreConfig, durable: Durable
@@ -132,7 +129,7 @@ class Writer:
         self._durable = durable
         self.counters = WriterCounters()
         self.lock = FairLock()
-        """Held while anything changes; `verify` holds it to see one picture."""
+        """Locked during every change; `verify` takes it for a consistent view."""
         self._database = database
         self._ledger = ledger
         self._config = config
@@ -147,18 +144,18 @@ class Writer:
         self.read_only = False
         """True for a store that shows another process's database."""
         self.trusts_clock = True
-        """False while messages must not go for their age (P43)."""
+        """False while the wall clock is suspect, so that no message is deleted by age."""
         self.believed_ms: int | None = None
         """The wall clock as last compared with the monotonic one; None without a comparison."""
 
     def go_on_from(self, before: Writer) -> None:
-        """Count on, after the database was opened again."""
+        """Take over the previous writer's counters, after the database was reopened."""
         self.counters, self.evidence = before.counters, before.evidence
         self.recent = before.recent
         self.trusts_clock, self.believed_ms = before.trusts_clock, before.believed_ms
 
     def put(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
-        """Every message is decided, what is stored is written; not yet durable."""
+        """Write the messages and return their outcomes; not yet durable."""
         outcomes: list[PutOutcome] = []
         if self._bounds_blobs:
             messages = self._blobs.admit(messages, now_ms)
@@ -195,10 +192,10 @@ class Writer:
         return decided
 
     def skip_to(self, namespace: NamespaceId, parent: NamespaceId, seq: int) -> None:
-        """The floor of ``namespace`` is ``seq`` or more; not yet durable.
+        """Raise the floor of ``namespace`` to at least ``seq``; not yet durable.
 
         Raises:
-            StoreError: ``store.full`` when one namespace more is too many.
+            StoreError: ``store.full`` if a new namespace would exceed the limit.
 
         """
         with self.lock:
@@ -208,7 +205,7 @@ class Writer:
             self._commit(group)
 
     def resume(self, states: Sequence[NamespaceState]) -> None:
-        """No head, floor or watermark is below that of ``states``; not yet durable."""
+        """Raise heads, floors and watermarks to those of ``states``; not yet durable."""
         with self.lock:
             group = self._begin()
             for state in states:
@@ -216,10 +213,10 @@ class Writer:
             self._commit(group)
 
     def hand_off(self, namespace: NamespaceId, parent: NamespaceId, seq: int | None) -> None:
-        """The archive has read ``namespace`` up to ``seq``; None ends that; not yet durable.
+        """Set the archive's watermark to ``seq``, or remove it with None; not yet durable.
 
         Raises:
-            StoreError: ``store.full`` when one namespace more is too many.
+            StoreError: ``store.full`` if a new namespace would exceed the limit.
 
         """
         with self.lock:
@@ -231,7 +228,7 @@ class Writer:
     def apply_finality(
         self, rows: Sequence[FinalityRow], heads: Mapping[NamespaceId, int]
     ) -> list[FinalityRow]:
-        """What is here has the states said; return what may still come; not yet durable."""
+        """Apply finality states; return the rows whose messages may still come; not yet durable."""
         waiting: list[FinalityRow] = []
         for start in range(0, len(rows), self._config.gc_chunk_size):
             with self.lock:
@@ -251,9 +248,9 @@ class Writer:
             self._commit(group)
 
     def drop_past(self, now_ms: int, cutoff_ms: int) -> WriterRun:
-        """The first slice that is wholly past its time is gone, with all its messages.
+        """Drop the first slice that has expired completely, with all its messages.
 
-        One that the archive has not read to its end stays until it is past the cut-off (J8).
+        A slice that the archive has not finished reading stays until it is past the cut-off.
         """
         with self.lock:
             self._ledger.hot.forget_old(now_ms)
@@ -265,17 +262,17 @@ class Writer:
             self.counters.unread += group.let_go(gone)
             self._commit(group)
             self.counters.removed += gone.messages
-        # The table may go only when the batch that forgets it cannot be lost any more.
+        # Drop the table only after the batch that removes its records is durable.
         self._durable.sync()
         self._ledger.slices.drop(gone)
         return WriterRun(gone.messages, gone.messages, frozenset(gone.shares), done=False)
 
     def remove_expired(self, now_ms: int, limit: int) -> WriterRun:
-        """Up to ``limit`` expired messages are gone, or set aside for the archive (J8)."""
+        """Delete up to ``limit`` expired messages, or set them aside for the archive."""
         return self._in_pieces(lambda some: self._remove_expired(now_ms, some), limit)
 
     def remove_aged(self, cutoff_ms: int, limit: int) -> WriterRun:
-        """Up to ``limit`` messages up to the cut-off are gone, read by the archive or not.
+        """Delete up to ``limit`` messages older than the cut-off, even if not yet archived.
 
         Source: retention document, "Rule".
         """
@@ -291,7 +288,7 @@ class Writer:
         return self._in_pieces(remove, limit)
 
     def remove_released(self, limit: int) -> WriterRun:
-        """Up to ``limit`` expired messages that the archive has read since are gone (J8)."""
+        """Delete up to ``limit`` expired messages that the archive has now read."""
 
         def remove(some: int) -> WriterRun:
             keys = list(islice(self._evictor.released(), some))
@@ -301,20 +298,20 @@ class Writer:
         return self._in_pieces(remove, limit)
 
     def relieve(self, limit: int) -> WriterRun:
-        """Up to ``limit`` messages above a low-water mark are gone.
+        """Evict up to ``limit`` messages from whatever is above its low-water mark.
 
         Source: P13.
         """
 
         def evict(some: int) -> WriterRun:
             victims, lack = self._evictor.victims_of_pressure(some)
-            # Relief comes payer by payer, so only an empty run ends it.
+            # Each run evicts from one namespace, so only an empty run means that it is done.
             return self._evict(victims, lack)
 
         return self._in_pieces(evict, limit)
 
     def trim_blobs(self, now_ms: int | None, limit: int) -> WriterRun:
-        """Up to ``limit`` messages have lost a blob beyond its bounds; None: for bytes only."""
+        """Drop up to ``limit`` blobs that exceed their limits; with None, only the size limit."""
         return self._in_pieces(lambda some: self._trim_blobs(now_ms, some), limit)
 
     def _trim_blobs(self, now_ms: int | None, limit: int) -> WriterRun:
@@ -327,7 +324,7 @@ class Writer:
         return WriterRun(taken, 0, frozenset(), done)
 
     def thin(self, now_ms: int, limit: int) -> WriterRun:
-        """Up to ``limit`` messages of thinned namespaces are gone, their slots remembered (J3)."""
+        """Delete up to ``limit`` messages of thinned namespaces, and remember their slots."""
         return self._in_pieces(lambda some: self._thin(now_ms, some), limit)
 
     def _thin(self, now_ms: int, limit: int) -> WriterRun:
@@ -346,7 +343,7 @@ class Writer:
         return WriterRun(len(keys), len(keys), frozenset(group.changed), done)
 
     def forget_idle(self, limit: int) -> WriterRun:
-        """Up to ``limit`` namespaces without messages have made room for others.
+        """Evict the states of up to ``limit`` empty namespaces from memory.
 
         Source: retention document, "Edge Cases": a head never goes back, so it stays on the disk.
         """
@@ -375,7 +372,7 @@ class Writer:
             return any(True for _ in due) or bool(self._evictor.victims_of_pressure(1)[0])
 
     def _in_pieces(self, step: Callable[[int], WriterRun], limit: int) -> WriterRun:
-        """Run ``step`` on up to ``limit`` messages under one hold, or until somebody waits."""
+        """Run ``step`` on up to ``limit`` messages under the lock; stop if another thread waits."""
         looked_at = removed = 0
         namespaces: set[NamespaceId] = set()
         with self.lock:
@@ -383,7 +380,7 @@ class Writer:
                 run = step(min(PIECE_MAX, limit - begin))
                 looked_at, removed = looked_at + run.looked_at, removed + run.removed
                 namespaces |= run.namespaces
-                time.sleep(0)  # whoever waits for the interpreter comes as far as the lock
+                time.sleep(0)  # release the GIL, so that a waiting thread can reach the lock
                 if run.done or self.lock.is_wanted():
                     break
         return WriterRun(looked_at, removed, frozenset(namespaces), run.done)
@@ -409,9 +406,9 @@ class Writer:
     def _place_with_room(
         self, group: Group, message: IncomingMessage, now_ms: int
     ) -> tuple[Group, PutOutcome]:
-        """Place a message that found no room, after others have made some (P2, P13).
+        """Evict for a message that did not fit, and place it again.
 
-        What was decided before is written first: an eviction must not depend on it.
+        Earlier decisions are committed first, because an eviction must not depend on them.
         """
         outcome = PutOutcome.FULL
         shortage = group.shortage
@@ -430,25 +427,25 @@ class Writer:
         return group, outcome
 
     def _make_room(self, shortage: Shortage, message: IncomingMessage, now_ms: int) -> bool:
-        """One run of victims is gone; False when nobody makes room for this message."""
+        """Evict one run of messages; return False if nothing can be evicted for this message."""
         if shortage.lack is Lack.NAMESPACES:
             before = len(self._ledger.states)
             self._forget_idle(self._config.gc_chunk_size)
             return len(self._ledger.states) < before
         by_age = shortage.lack is Lack.STORE and self.trusts_clock
         if self.believed_ms is not None:
-            # A clock that jumped since the last cycle makes nobody old (P43).
+            # A clock jump since the last cycle must not expire messages.
             now_ms = min(now_ms, self.believed_ms + 2 * self._config.gc_interval_ms)
         while by_age:
             run = self._remove_expired(now_ms, self._config.gc_chunk_size)
             if run.removed:
                 return True
-            by_age = not run.done  # all set aside, or none of those looked at was due
+            by_age = not run.done  # all were set aside, or none of those examined was due
         victims = self._evictor.victims_for(shortage, message.header)
         return bool(self._evict(victims, shortage.lack).removed)
 
     def _remove_expired(self, now_ms: int, limit: int) -> WriterRun:
-        """Sweep over the times of the first slice that has something due; a chunk of it."""
+        """Delete one chunk of expired messages from the first slice that has any."""
         where = self._evictor.due(now_ms)
         if where is None:
             return WriterRun(0, 0, frozenset(), done=True)
