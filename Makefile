@@ -26,6 +26,7 @@ DEMOS ?= 5
 SOAK_MESSAGES ?= 1000000
 SOAK_CONNECTS ?= 10000
 GO ?= $(shell command -v go 2>/dev/null || echo /usr/local/go/bin/go)
+JS := clients/js
 CRATE := packaging/speedups
 CRATE_FILES := $(wildcard $(CRATE)/Cargo.* $(CRATE)/*.toml $(CRATE)/*.pyi $(CRATE)/src/*.rs)
 # Not empty when there is a Rust that can build luxrelay-speedups (1.88 or later); RUST= leaves them out.
@@ -77,12 +78,15 @@ wheel:  ## dist/: the wheels of luxrelay (client) and luxrelay-node (relay); nee
 	rm -f dist/luxrelay*.whl
 	LUXRELAY_PORTABLE_BUILD=1 $(PYTHON) -m pip wheel --quiet --disable-pip-version-check --no-deps --ignore-requires-python --wheel-dir dist . ./packaging/node
 
+.PHONY: npm
+npm: $(STAMPS)/npm  ## dist/: the npm package of the TypeScript client, after its type check and size limit; needs only Node
+
 ##@ Parts of the test
 .PHONY: lint
 lint: $(STAMPS)/packages  ## style, spelling, import layers and the installed dependencies; rustfmt and clippy once the speedups are built
 	$(BIN)/ruff check src tests bench tools examples packaging
 	$(BIN)/ruff format --check src tests bench tools examples packaging
-	$(BIN)/codespell src tests bench tools examples packaging docs README.md CHANGELOG.md
+	$(BIN)/codespell src tests bench tools examples packaging docs README.md CHANGELOG.md $(addprefix $(JS)/,src test README.md)
 	$(BIN)/lint-imports
 	$(BIN)/python tools/check_dependencies.py $(if $(CRATE_BUILT),--crates)
 	$(if $(CRATE_BUILT),cd $(CRATE) && cargo fmt --check)
@@ -113,6 +117,11 @@ speedups: $(STAMPS)/packages $(if $(RUST),$(STAMPS)/speedups)  ## with Rust, fai
 .PHONY: spark
 spark: setup s3  ## the shorter tests that start Spark with Delta, archives of earlier releases included
 	$(PYTEST) -n $(JOBS) --dist worksteal tests/integration tests/chaos tests/compat -m 'spark and not long'
+
+.PHONY: js
+js: $(STAMPS)/packages npm $(STAMPS)/chromium  ## the TypeScript client: lint, vectors, tests against relays, and its tutorial in Chromium
+	cd $(JS) && npm run --silent lint && npm test --silent
+	LUXRELAY_SCREENSHOTS=$(SHOTS) $(PYTEST) tests/browser/test_chat_page.py
 
 .PHONY: s3
 s3: $(STAMPS)/s3/versitygw $(STAMPS)/s3-jars  ## the S3 server of the archive's tests, built by Go, and Spark's jars for s3://
@@ -219,7 +228,7 @@ interop: $(STAMPS)/packages $(STAMPS)/interop-js/peer.mjs $(STAMPS)/interop-go-p
 	LUXRELAY_INTEROP_MESSAGES=$(MESSAGES) LUXRELAY_INTEROP_SDS_MESSAGES=$(if $(filter 1000,$(MESSAGES)),200,$(MESSAGES)) $(PYTEST) tests/interop
 
 .PHONY: browser
-browser: $(STAMPS)/packages $(STAMPS)/browser/node_modules/axe-core/axe.min.js  ## the dashboard in headless Chromium, with an accessibility checker; SHOTS=docs/how-to/images makes the pictures
+browser: $(STAMPS)/packages $(STAMPS)/browser/node_modules/axe-core/axe.min.js  ## the chat page and the dashboard in headless Chromium, with an accessibility checker; SHOTS=docs/how-to/images makes the pictures
 	@command -v chromium >/dev/null || command -v chromium-browser >/dev/null || { echo "make browser needs Chromium (Debian: apt-get install chromium)"; exit 1; }
 	LUXRELAY_SCREENSHOTS=$(SHOTS) $(PYTEST) tests/browser
 
@@ -284,7 +293,7 @@ site: $(STAMPS)/packages  ## build/site: the documentation as HTML; a link that 
 ##@ Cleaning up
 .PHONY: clean
 clean:  ## remove what the targets above made
-	rm -rf $(VENV) $(STAMPS) $(OUT) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache spark-warehouse
+	rm -rf $(VENV) $(STAMPS) $(OUT) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache spark-warehouse $(JS)/dist $(JS)/node_modules
 
 # What the stamps stand for: an environment with the pinned packages, and Delta's jars inside it.
 $(STAMPS)/packages: pyproject.toml packaging/node/pyproject.toml constraints.txt
@@ -315,6 +324,23 @@ $(STAMPS)/pyspark-%:
 	rm -rf $@.new
 	$(PIP_INSTALL) --no-deps --target $@.new 'pyspark==$*.*'
 	mv $@.new $@
+
+$(JS)/node_modules/.package-lock.json: $(JS)/package.json $(JS)/package-lock.json
+	@command -v npm >/dev/null 2>&1 || { echo "the TypeScript client needs Node 20.19 or later with npm"; exit 1; }
+	cd $(JS) && npm ci --ignore-scripts --loglevel=error
+
+$(STAMPS)/npm: $(JS)/node_modules/.package-lock.json $(wildcard $(JS)/src/* $(JS)/scripts/build.js $(JS)/tsconfig.json $(JS)/README.md) $(if $(wildcard dist/luxrelay-*.tgz),,no-npm-package)
+	@mkdir -p $(STAMPS) dist && rm -f dist/luxrelay-*.tgz
+	cd $(JS) && npm run --silent build && npm pack --silent --pack-destination '$(CURDIR)/dist'
+	@touch $@
+
+.PHONY: no-npm-package
+no-npm-package:
+
+$(STAMPS)/chromium:
+	@command -v chromium >/dev/null 2>&1 || command -v chromium-browser >/dev/null 2>&1 || { apt-get update -qq && \
+	  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends chromium; }
+	@mkdir -p $(STAMPS) && touch $@
 
 # The accessibility checker, for `make browser`.
 $(STAMPS)/browser/node_modules/axe-core/axe.min.js:

@@ -30,21 +30,11 @@ SHOTS = Path(os.environ.get("LUXRELAY_SCREENSHOTS", ""))
 """Where pictures go; nowhere unless it is set."""
 
 
-class Browser:
-    """One page of a headless Chromium."""
+class Page:
+    """One tab."""
 
-    def __init__(self, folder: Path, binary: str) -> None:
-        """Start it."""
-        self._profile = folder / "profile"
-        self._process = subprocess.Popen(
-            [
-                binary, "--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars",
-                "--disable-dev-shm-usage", "--no-first-run", "--disable-background-networking",
-                "--disable-component-update", "--remote-debugging-port=0",
-                f"--user-data-dir={self._profile}", "--window-size=1440,1000", "about:blank",
-            ],
-            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
+    def __init__(self, port: str, target_id: str) -> None:
+        """Attach to it."""
         self.errors: list[str] = []
         """Errors that the page's scripts wrote or threw."""
         self.network_errors: list[str] = []
@@ -53,21 +43,9 @@ class Browser:
         """Addresses that the page asked for."""
         self._number = 0
         self._answers: dict[int, dict[str, Any]] = {}
-        self._connect()
-
-    def _connect(self) -> None:
-        port_file = self._profile / "DevToolsActivePort"
-        deadline = time.monotonic() + 60
-        while not (port_file.exists() and port_file.read_text().count("\n")):
-            assert self._process.poll() is None, "chromium ended"
-            assert time.monotonic() < deadline, "chromium is not there after a minute"
-            time.sleep(0.05)
-        port = port_file.read_text().split("\n", 1)[0]
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/json/list", timeout=20) as answer:
-            target = next(each for each in json.load(answer) if each["type"] == "page")
         endpoint = Endpoint.of(f"127.0.0.1:{port}")
         self._line = Line.open(endpoint, 60.0, None)
-        path = target["webSocketDebuggerUrl"].split(port, 1)[1]
+        path = f"/devtools/page/{target_id}"
         received = self._line.run(Exchanges(endpoint).upgrade(path, bytes(16)))
         self._frames = Connection(ConnectionType.CLIENT, trailing_data=received)
         self._parts: list[str] = []
@@ -164,8 +142,48 @@ class Browser:
             (SHOTS / f"{name}.png").write_bytes(base64.b64decode(shot["data"]))
 
     def close(self) -> None:
-        """End it."""
+        """Detach from it."""
         self._line.close()
+
+
+class Browser(Page):
+    """A headless Chromium and its first tab."""
+
+    def __init__(self, folder: Path, binary: str) -> None:
+        """Start it."""
+        self._profile = folder / "profile"
+        self._process = subprocess.Popen(
+            [
+                binary, "--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars",
+                "--disable-dev-shm-usage", "--no-first-run", "--disable-background-networking",
+                "--disable-component-update", "--remote-debugging-port=0",
+                f"--user-data-dir={self._profile}", "--window-size=1440,1000", "about:blank",
+            ],
+            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+        )  # fmt: skip
+        port_file = self._profile / "DevToolsActivePort"
+        deadline = time.monotonic() + 60
+        while not (port_file.exists() and port_file.read_text().count("\n")):
+            assert self._process.poll() is None, "chromium ended"
+            assert time.monotonic() < deadline, "chromium is not there after a minute"
+            time.sleep(0.05)
+        port = self._port = port_file.read_text().split("\n", 1)[0]
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/json/list", timeout=20) as answer:
+            target = next(each for each in json.load(answer) if each["type"] == "page")
+        self._tabs: list[Page] = []
+        super().__init__(port, target["id"])
+
+    def new_tab(self) -> Page:
+        """Open another tab, which shares the first one's storage."""
+        target = self.command("Target.createTarget", url="about:blank")
+        self._tabs.append(Page(self._port, target["targetId"]))
+        return self._tabs[-1]
+
+    def close(self) -> None:
+        """End it."""
+        for tab in self._tabs:
+            tab.close()
+        super().close()
         self._process.terminate()
         self._process.wait(20)
 

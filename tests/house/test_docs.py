@@ -70,6 +70,7 @@ TYPED = {
     "docs/reference/http.md": "test_reference_commands.py",  # the examples of node token
     "docs/reference/text.md": "first_hour/test_pipes.py",
     "docs/tutorial/get-started.md": "first_hour/test_get_started.py",
+    "docs/tutorial/browser-chat.md": "../browser/test_chat_page.py",
     "docs/tutorial/chat.md": "test_docs_commands.py",
     "docs/tutorial/three-relays.md": "test_docs_commands.py",
 }

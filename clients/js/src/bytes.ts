@@ -1,0 +1,33 @@
+/** Conversions between bytes and text. */
+
+import { hexToBytes } from "@noble/hashes/utils.js";
+
+export { bytesToHex as toHex, concatBytes as concat } from "@noble/hashes/utils.js";
+
+export function fromHex(text: string): Uint8Array {
+  return hexToBytes(text.replace(/^0x/, ""));
+}
+
+export function utf8(text: string): Uint8Array {
+  return new TextEncoder().encode(text);
+}
+
+export function viewOf(bytes: Uint8Array): DataView {
+  return new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
+}
+
+export function equal(a: Uint8Array, b: Uint8Array): boolean {
+  return a.length === b.length && a.every((byte, index) => byte === b[index]);
+}
+
+export function isZero(bytes: Uint8Array): boolean {
+  return bytes.every((byte) => byte === 0);
+}
+
+/** Returns the bytes behind their length as a big-endian u16. */
+export function withLength(bytes: Uint8Array): Uint8Array {
+  const field = new Uint8Array(2 + bytes.length);
+  viewOf(field).setUint16(0, bytes.length);
+  field.set(bytes, 2);
+  return field;
+}

@@ -1,0 +1,74 @@
+/** Errors, with the stable codes of the Python client. */
+
+/** The base of every error that this package throws. */
+export abstract class LuxRelayError extends Error {
+  abstract readonly code: string;
+}
+
+/** An argument is invalid, or the object is closed. */
+export class ArgumentError extends LuxRelayError {
+  override readonly name = "ArgumentError";
+  readonly code = "client.argument";
+}
+
+/** The relay cannot be reached, or did not answer in time. */
+export class UnreachableError extends LuxRelayError {
+  override readonly name = "UnreachableError";
+  readonly code = "client.unreachable";
+}
+
+/** The relay sent something malformed or forged. */
+export class RemoteError extends LuxRelayError {
+  override readonly name = "RemoteError";
+  readonly code = "client.remote";
+}
+
+/** The relay, or a proxy in front of it, refused a call. */
+export class RefusedError extends LuxRelayError {
+  override readonly name = "RefusedError";
+  readonly code = "client.refused";
+
+  constructor(
+    message: string,
+    /** The HTTP status. */
+    readonly status: number,
+    /** The relay's problem document; empty if a proxy answered. */
+    readonly problem: Readonly<Record<string, unknown>> = {},
+    /** How long the relay asks to wait; 0 if it does not say. */
+    readonly retryAfterMs = 0,
+  ) {
+    super(message);
+  }
+}
+
+/** A message was refused, or is not stored yet. */
+export class PublishError extends LuxRelayError {
+  override readonly name = "PublishError";
+  readonly code = "client.publish";
+
+  constructor(
+    message: string,
+    /** The relay's verdict code; 0 after a timeout. */
+    readonly verdictCode = 0,
+    options?: ErrorOptions,
+  ) {
+    super(message, options);
+  }
+}
+
+/** A store fails, is in use, or holds a damaged value. */
+export class StoreError extends LuxRelayError {
+  override readonly name = "StoreError";
+  readonly code = "client.file";
+}
+
+export function describe(error: unknown): string {
+  return error instanceof Error ? error.message : String(error);
+}
+
+/** Throws unless every value is a number above zero. */
+export function requirePositive(values: Record<string, number>): void {
+  for (const [name, value] of Object.entries(values)) {
+    if (typeof value !== "number" || !(value > 0)) throw new ArgumentError(`${name} must be above zero`);
+  }
+}

@@ -1,0 +1,75 @@
+/** The JSON frames of a subscription. */
+
+import type { SubscriberEvent } from "./events.js";
+import { parsing, refusal } from "./http.js";
+import { array, hex, integer, type JsonObject, object, string } from "./json.js";
+import type { Position } from "./position.js";
+
+/** The most positions that every gateway takes. What it repeats of other lanes is dropped here. */
+const NAMED_MAX = 4096;
+/** Members that older relays refuse. */
+export const OPTIONAL_MEMBERS = ["displaced", "timestamps"];
+
+export interface Subscribed {
+  readonly type: "subscribed";
+  /** Where each lane starts. */
+  readonly lanes: readonly (readonly [string, { seq: number; timestamp: number }])[];
+}
+
+export function subscribeFrame(position: Position, latest: boolean, omitted: ReadonlySet<string>): string {
+  const lanes = [...position.lanes].slice(-NAMED_MAX);
+  const members = {
+    type: "subscribe",
+    namespaces: [position.namespace],
+    after: latest ? "latest" : 0,
+    positions: Object.fromEntries(lanes.map(([name]) => [name, position.resumeAfter(name)])),
+    timestamps: Object.fromEntries(lanes.flatMap(([name, { timestamp }]) => (timestamp ? [[name, timestamp]] : []))),
+    format: "binary",
+    blobs: "later",
+    displaced: true,
+  };
+  return JSON.stringify(Object.fromEntries(Object.entries(members).filter(([name]) => !omitted.has(name))));
+}
+
+/** Returns undefined for a frame that needs no action, or that only a newer relay sends. */
+export function parseFrame(url: string, text: string): SubscriberEvent | Subscribed | undefined {
+  return parsing(url, () => eventOf(url, object(JSON.parse(text))));
+}
+
+function eventOf(url: string, frame: JsonObject): SubscriberEvent | Subscribed | undefined {
+  const { type } = frame;
+  const lane = (): string => hex(frame["namespaceId"], 20);
+  const number = (name: string): number => integer(frame[name]);
+  switch (type) {
+    case "subscribed": {
+      const timestamps = object(frame["timestamps"] ?? {});
+      const lanes = Object.entries(object(frame["positions"])).map(
+        ([name, seq]) => [hex(name, 20), { seq: integer(seq), timestamp: integer(timestamps[name] ?? 0) }] as const,
+      );
+      return { type, lanes };
+    }
+    case "live":
+      if (!array(frame["notCarried"] ?? []).length) return { type };
+      throw refusal(url, 404, {
+        code: "gateway.absent",
+        detail: "the relay does not carry this topic",
+        hint: "check its spelling, or have the operator add a [[namespace]] for it",
+      });
+    case "gap":
+      return { type, lane: lane(), first: number("first"), last: number("last"), reason: string(frame["reason"]) };
+    case "waiting":
+      return { type, lane: lane(), first: number("first"), last: number("last") };
+    case "beyond":
+      return { type, lane: lane(), held: number("held"), position: number("position"), anew: frame["anew"] === true };
+    case "displaced":
+      return { type, lane: lane(), seq: number("seq"), contentId: hex(frame["contentId"], 32) };
+    case "dropped":
+      return { type, lanes: number("lanes"), late: number("late"), blobs: integer(frame["blobs"] ?? 0) };
+    case "error": {
+      const problem = object(frame["problem"]);
+      throw refusal(url, integer(problem["status"]), problem);
+    }
+    default:
+      return undefined;
+  }
+}

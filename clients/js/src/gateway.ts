@@ -1,0 +1,150 @@
+/** The HTTP calls of one relay for one topic. */
+
+import { RemoteError } from "./errors.js";
+import type { Header } from "./header.js";
+import { type Http, jsonOf, parsing } from "./http.js";
+import { array, hex, integer, type JsonObject, object, string } from "./json.js";
+import { openPolicyHash } from "./namespace.js";
+import type { Range } from "./ranges.js";
+import { checkPayload, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
+
+export interface Limits {
+  readonly network: string;
+  /** The network's name if it uses bound signatures; otherwise empty. */
+  readonly boundNetwork: string;
+  readonly publishItemsMax: number;
+  readonly bodyBytesMax: number;
+}
+
+export interface Head {
+  readonly lane: string;
+  readonly latestSeq: number;
+  readonly contiguousSeq: number;
+  /** Everything up to here has expired. */
+  readonly floorSeq: number;
+  readonly latestTimestamp: number;
+}
+
+/** A relay's answer to one published message. */
+export interface Verdict {
+  readonly stored: boolean;
+  /** False for a message that the relay had already. */
+  readonly accepted: boolean;
+  readonly code: number;
+  readonly reason: string;
+  /** 0 if waiting does not help. */
+  readonly retryAfterMs: number;
+}
+
+export interface Page {
+  readonly records: Iterable<MessageRecord>;
+  /** Empty on the last page. */
+  readonly cursor: string;
+  /** An archive may have more, but did not answer. */
+  readonly unanswered: boolean;
+}
+
+function headOf(value: JsonObject): Head {
+  return {
+    lane: hex(value["namespaceId"], 20),
+    latestSeq: integer(value["latestSeq"]),
+    contiguousSeq: integer(value["contiguousSeq"]),
+    floorSeq: integer(value["floorSeq"] ?? 0),
+    latestTimestamp: integer(value["latestTimestamp"]),
+  };
+}
+
+function verdictOf(value: JsonObject): Verdict {
+  return {
+    stored: value["stored"] === true,
+    accepted: value["verdict"] === "accept",
+    code: integer(value["code"]),
+    reason: string(value["reason"]),
+    retryAfterMs: integer(value["retryAfterMs"] ?? 0),
+  };
+}
+
+export class Gateway {
+  constructor(
+    readonly http: Http,
+    readonly namespace: string,
+  ) {}
+
+  limits(): Promise<Limits> {
+    return this.#json("/v1/limits", (value) => {
+      // Only then, because older relays refuse the header in a browser's preflight.
+      this.http.namesTopic = "topicPrefixes" in value;
+      const network = string(value["network"] ?? "");
+      return {
+        network,
+        boundNetwork: value["signing"] === "bound" ? network : "",
+        publishItemsMax: Math.max(1, integer(value["publishItemsMax"])),
+        bodyBytesMax: integer(value["bodyBytesMax"]),
+      };
+    });
+  }
+
+  async policyHash(): Promise<string> {
+    const answer = await this.http.send(`/v1/namespaces/${this.namespace}/policy`);
+    const value = jsonOf(answer);
+    // An open relay starts to carry a topic at its first message; another relay will refuse that.
+    if (answer.status === 404 && value["code"]) return openPolicyHash(this.namespace);
+    if (!value["policyHashes"]) throw this.http.refusal(answer);
+    return parsing(this.http.url, () => hex(array(value["policyHashes"])[0], 32));
+  }
+
+  head(lane: string): Promise<Head> {
+    return this.#json(`/v1/namespaces/${lane}`, headOf);
+  }
+
+  /** Returns a page of the heads of the topic's lanes, and the next cursor. */
+  heads(cursor: string): Promise<[Head[], string]> {
+    const query = new URLSearchParams({ parent: this.namespace, limit: "1000", cursor });
+    return this.#json(`/v1/namespaces?${query.toString()}`, (value) => [
+      array(value["heads"]).map(object).map(headOf),
+      string(value["nextCursor"]),
+    ]);
+  }
+
+  /** Returns the sequences below a head that the relay lacks. */
+  async holes(head: Head): Promise<Range[]> {
+    if (head.contiguousSeq >= head.latestSeq) return [];
+    const rangeOf = (gap: JsonObject): Range => [integer(gap["first"]), integer(gap["last"])];
+    return this.#json(`/v1/namespaces/${head.lane}/gaps`, (value) => array(value["gaps"]).map(object).map(rangeOf));
+  }
+
+  async page(lane: string, [first, last]: Range, cursor: string, boundNetwork: string): Promise<Page> {
+    const query = new URLSearchParams({ after_seq: `${first - 1}`, to_seq: `${last}`, limit: "256", cursor });
+    const path = `/v1/namespaces/${lane}/messages?${query.toString()}`;
+    const answer = await this.http.get(path, { headers: { Accept: MESSAGES_TYPE } });
+    return parsing(this.http.url, () => {
+      const about = object(JSON.parse(answer.headers.get("luxrelay-page") ?? ""));
+      return {
+        records: verifiedRecords(answer.body, this.namespace, boundNetwork),
+        cursor: about["hasMore"] ? string(about["nextCursor"]) : "",
+        unanswered: about["unanswered"] === true,
+      };
+    });
+  }
+
+  async payload(header: Header): Promise<Uint8Array> {
+    const { body } = await this.http.get(`/v1/blobs/${header.blobCommitment}`);
+    checkPayload(header, body);
+    return body;
+  }
+
+  /** Publishes `count` encoded messages. A refused message has a verdict and is no error. */
+  async publish(body: Uint8Array, count: number): Promise<Verdict[]> {
+    const answer = await this.http.send("/v1/messages", { headers: { "Content-Type": MESSAGES_TYPE }, body });
+    const { receipts } = jsonOf(answer);
+    if (!receipts) throw this.http.refusal(answer);
+    const verdicts = parsing(this.http.url, () => array(receipts).map(object).map(verdictOf));
+    if (verdicts.length !== count) throw new RemoteError(`${this.http.url}: the receipts do not match the messages`);
+    return verdicts;
+  }
+
+  async #json<T>(path: string, parse: (value: JsonObject) => T): Promise<T> {
+    const answer = await this.http.get(path);
+    return parsing(this.http.url, () => parse(jsonOf(answer)));
+  }
+}

@@ -1,0 +1,168 @@
+/** Requests to one relay: token, deadline, size limit and error responses. */
+
+import { utf8 } from "./bytes.js";
+import type { Connection } from "./connection.js";
+import { describe, LuxRelayError, RefusedError, RemoteError, UnreachableError } from "./errors.js";
+import { type JsonObject, object } from "./json.js";
+import { within } from "./wait.js";
+
+const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
+/** Bytes extend a deadline at this rate. */
+const BYTES_PER_MS = 128;
+const SLOWDOWN_MAX = 16;
+const SLOWDOWN_LASTS_MS = 300_000;
+
+export interface Answer {
+  readonly status: number;
+  readonly headers: Headers;
+  readonly body: Uint8Array;
+}
+
+export interface Call {
+  readonly headers?: Record<string, string>;
+  readonly body?: Uint8Array;
+}
+
+/** Returns the body as a JSON object; an empty one if it is something else. */
+export function jsonOf(answer: Answer): JsonObject {
+  try {
+    return object(JSON.parse(new TextDecoder().decode(answer.body)));
+  } catch {
+    return {};
+  }
+}
+
+/** Returns the error for a problem document, or for a proxy's page. */
+export function refusal(url: string, status: number, problem: JsonObject, retryAfterS = 0): RefusedError {
+  const { code, detail, where, hint, retryAfterMs } = problem;
+  const parts = [code, detail, where, hint].filter((part) => typeof part === "string" && part);
+  const text =
+    typeof code === "string"
+      ? parts.join(": ").slice(0, 600)
+      : `status ${status} is not a gateway's answer; check the address (redirects are not followed)`;
+  const waitMs = typeof retryAfterMs === "number" ? retryAfterMs : retryAfterS * 1000;
+  return new RefusedError(`${url}: ${text}`, status, problem, waitMs > 0 ? waitMs : 0);
+}
+
+/** Runs a parser, and blames the relay for whatever it throws. */
+export function parsing<T>(url: string, parse: () => T): T {
+  try {
+    return parse();
+  } catch (error) {
+    if (error instanceof LuxRelayError) throw error;
+    throw new RemoteError(`${url}: unexpected response: ${describe(error).slice(0, 200)}`);
+  }
+}
+
+export class Http {
+  /** Whether requests name the topic, as a token for a topic prefix requires. */
+  namesTopic = false;
+  #slowdown = 1;
+  #stalledAt = -Infinity;
+
+  constructor(
+    readonly url: string,
+    private readonly connection: Connection,
+    private readonly topic: string,
+    /** Aborts when the publisher or subscriber closes. */
+    readonly signal: AbortSignal,
+  ) {}
+
+  /** How long the relay may be silent. It doubles after a timeout, so that a slow link gets through. */
+  get timeoutMs(): number {
+    if (performance.now() - this.#stalledAt > SLOWDOWN_LASTS_MS) this.#slowdown = 1;
+    return this.connection.timeoutMs * this.#slowdown;
+  }
+
+  /** Notes a timeout and returns its error. */
+  readonly stalled = (): UnreachableError => {
+    const error = new UnreachableError(`${this.url} did not answer within ${this.timeoutMs} ms`);
+    this.#slowdown = Math.min(2 * this.#slowdown, SLOWDOWN_MAX);
+    this.#stalledAt = performance.now();
+    return error;
+  };
+
+  /** Returns the answer, whatever its status. After a 401 it tries one fresh token. */
+  async send(path: string, call: Call = {}): Promise<Answer> {
+    const token = await this.#token();
+    const answer = await this.#fetch(path, call, token);
+    if (answer.status !== 401 || !this.connection.token.discard(token)) return answer;
+    return this.#fetch(path, call, await this.#token());
+  }
+
+  /** Returns a gateway's answer with status 200. */
+  async get(path: string, call?: Call): Promise<Answer> {
+    const answer = await this.send(path, call);
+    if (answer.status === 200 && !answer.headers.get("content-type")?.startsWith("text/html")) return answer;
+    throw this.refusal(answer);
+  }
+
+  refusal(answer: Answer): RefusedError {
+    return refusal(this.url, answer.status, jsonOf(answer), Number(answer.headers.get("retry-after")));
+  }
+
+  async openSocket(): Promise<WebSocket> {
+    // Browsers cannot set the headers of a WebSocket.
+    const protocols = ["luxrelay.v1"];
+    const token = await this.#token();
+    if (token) protocols.push(`luxrelay.token.${token}`);
+    if (this.namesTopic) {
+      const base64 = btoa(String.fromCharCode(...utf8(this.topic)));
+      protocols.push(`luxrelay.topic.${base64.replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "")}`);
+    }
+    return this.connection.webSocket(`ws${this.url.slice("http".length)}/v1/stream`, protocols);
+  }
+
+  #token(): Promise<string> {
+    const late = (): Error => new UnreachableError("the token callback did not return in time");
+    return within(2 * this.timeoutMs, this.signal, late, (signal) => this.connection.token.get(signal));
+  }
+
+  #fetch(path: string, call: Call, token: string): Promise<Answer> {
+    const headers = { ...call.headers };
+    if (token) headers["Authorization"] = `Bearer ${token}`;
+    if (this.namesTopic) headers["Luxrelay-Topic"] = encodeURIComponent(this.topic);
+    const body = (call.body ?? null) as Uint8Array<ArrayBuffer> | null;
+
+    return within(this.timeoutMs, this.signal, this.stalled, async (signal, extend) => {
+      const moved = (bytes: number): void => {
+        extend((bytes / BYTES_PER_MS) * this.#slowdown);
+      };
+      moved(body?.length ?? 0);
+      try {
+        // A redirect could carry the token or a message elsewhere.
+        const init = { method: body ? "POST" : "GET", headers, body, signal, redirect: "manual" } as const;
+        const response = await this.connection.fetch(this.url + path, init);
+        return { status: response.status, headers: response.headers, body: await this.#read(response, moved) };
+      } catch (error) {
+        if (error instanceof RemoteError) throw error;
+        // Node names the cause. A browser hides it, and a refused origin looks the same.
+        const { cause } = error as Error;
+        const why = cause ? describe(cause) : "is it running, and is this page's origin in gateway.cors_origins?";
+        throw new UnreachableError(`${this.url} cannot be reached: ${why}`, { cause: error });
+      }
+    });
+  }
+
+  async #read(response: Response, moved: (bytes: number) => void): Promise<Uint8Array> {
+    const reader = response.body?.getReader();
+    const chunks: Uint8Array[] = [];
+    let size = 0;
+    for (let chunk; (chunk = (await reader?.read())?.value);) {
+      size += chunk.length;
+      if (size > RESPONSE_BYTES_MAX) {
+        await reader?.cancel();
+        throw new RemoteError(`${this.url}: a response exceeds ${RESPONSE_BYTES_MAX} bytes`);
+      }
+      chunks.push(chunk);
+      moved(chunk.length);
+    }
+    const body = new Uint8Array(size);
+    let offset = 0;
+    for (const chunk of chunks) {
+      body.set(chunk, offset);
+      offset += chunk.length;
+    }
+    return body;
+  }
+}

@@ -1,0 +1,20 @@
+/** The LuxRelay client for browsers and Node. */
+
+export { browserStore } from "./browser-store.js";
+export { connect, type Connection, type ConnectOptions } from "./connection.js";
+export {
+  ArgumentError,
+  LuxRelayError,
+  PublishError,
+  RefusedError,
+  RemoteError,
+  StoreError,
+  UnreachableError,
+} from "./errors.js";
+export { type Gap, logEvent, type SubscriberEvent } from "./events.js";
+export type { Header } from "./header.js";
+export { SigningKey } from "./key.js";
+export { Publisher, type PublisherOptions, type PublisherStats, type Receipt } from "./publisher.js";
+export { memoryStore, type Release, type Store } from "./store.js";
+export { type Message, Subscriber, type SubscriberOptions } from "./subscriber.js";
+export type { TokenCallback } from "./token.js";

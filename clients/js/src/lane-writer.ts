@@ -1,0 +1,208 @@
+/**
+ * Takes messages through to their outcome, one request at a time.
+ *
+ * Publishers with one key and one store take turns: a turn holds the lane's lock until all of its
+ * messages have an outcome. They are saved before they are sent, so if the tab or process dies, the
+ * next turn of any publisher finishes them.
+ */
+
+import { concat } from "./bytes.js";
+import { RefusedError, UnreachableError } from "./errors.js";
+import { type Failover, isRelayError } from "./failover.js";
+import type { Gateway, Head, Limits, Verdict } from "./gateway.js";
+import { signHeader } from "./header.js";
+import type { SigningKey } from "./key.js";
+import { laneOf } from "./namespace.js";
+import { Code, type Entry, type LaneView, Outbox, PASSING, type Sign, type Signed } from "./outbox.js";
+import { encodeRecord } from "./records.js";
+import { type Store, storing, valueName } from "./store.js";
+import { waitUpTo } from "./wait.js";
+
+const BATCH_MAX = 256;
+const BATCH_BYTES = 1024 * 1024;
+/** The share of the timeout for which opening waits for the heads of the other relays. */
+const HEADS_SHARE = 0.4;
+
+export interface LaneWriterOptions {
+  readonly key: SigningKey;
+  readonly keyIsShared: boolean;
+  readonly store: Store;
+  readonly clock: () => number;
+  readonly settled: (entries: Entry[]) => void;
+  readonly warn: (error: Error) => void;
+}
+
+export class LaneWriter {
+  readonly lane: string;
+  readonly outbox: Outbox;
+  /** Why messages are not being stored. */
+  trouble = "";
+  readonly #relays: Failover;
+  readonly #options: LaneWriterOptions;
+  readonly #name: string;
+  #limits: Limits;
+  #policyHash = "";
+  /** The relay that `#limits` and `#policyHash` come from. */
+  #surveyed: Gateway | undefined;
+  #saved: string | undefined;
+  #window = BATCH_MAX;
+  #largestStored = -1;
+
+  constructor(relays: Failover, limits: Limits, options: LaneWriterOptions) {
+    this.#relays = relays;
+    this.#limits = limits;
+    this.#options = options;
+    this.lane = laneOf(relays.namespace, options.key.publicField);
+    this.#name = valueName("lane", limits.network, this.lane);
+    const sign: Sign = (payload, seq, timestamp) => {
+      const fields = { namespaceId: this.lane, seq, timestamp, policyHash: this.#policyHash };
+      return signHeader(options.key, fields, payload, limits.boundNetwork);
+    };
+    this.outbox = new Outbox(sign, options.clock, options.keyIsShared);
+  }
+
+  /** Finds the end of the lane. One relay may be behind, so all are asked. */
+  async open(): Promise<void> {
+    const relays = this.#relays;
+    await relays.retrying(() => this.#survey(relays.current));
+    const others = relays.all.filter((each) => each !== relays.current);
+    const heads: Head[] = [];
+    const asked = others.map(async (gateway) => {
+      await relays.limits(gateway);
+      heads.push(await gateway.head(this.lane));
+    });
+    await waitUpTo(HEADS_SHARE * relays.current.http.timeoutMs, Promise.allSettled(asked));
+    for (const head of heads) this.outbox.follow(head);
+    relays.opened = true;
+  }
+
+  /** Settles what a dead publisher has left, and then a batch from the front of the queue. */
+  async turn(queue: Entry[]): Promise<void> {
+    const { store } = this.#options;
+    const urls = this.#relays.all.map((gateway) => gateway.http.url);
+    this.trouble = "another tab or process is publishing with this key";
+    const release = await storing(this.#name, () => store.lock(this.#name, this.#relays.signal));
+    this.trouble = "";
+    try {
+      await storing(this.#name, async () => {
+        this.#saved = await store.get(this.#name);
+        if (this.#saved !== undefined) this.outbox.restore(this.#saved, urls);
+      });
+      if (!this.outbox.entries.length) this.outbox.entries = queue.splice(0, this.#batchLength(queue));
+      while (this.outbox.entries.length) await this.#attempt();
+    } finally {
+      await release();
+    }
+  }
+
+  #batchLength(queue: readonly Entry[]): number {
+    let count = 0;
+    let bytes = 0;
+    for (const { payload } of queue.slice(0, this.#window)) {
+      count++;
+      bytes += payload.length;
+      // If a policy refuses this size, nothing must be stored above it.
+      if (bytes >= BATCH_BYTES || payload.length > this.#largestStored) break;
+    }
+    return count;
+  }
+
+  async #attempt(): Promise<void> {
+    const relays = this.#relays;
+    try {
+      const askedMs = await this.#round(relays.current);
+      relays.succeeded();
+      if (askedMs) await relays.pause(askedMs);
+    } catch (error) {
+      if (!isRelayError(error)) throw error;
+      const limited = error instanceof RefusedError && error.status === 429;
+      if (!limited) this.#surveyed = undefined;
+      const first = !this.trouble;
+      this.trouble = error.message;
+      await relays.failed(error);
+      if (first && !limited) this.#options.warn(error);
+    }
+  }
+
+  /** Sends one batch; returns how long the relay asks us to wait. */
+  async #round(gateway: Gateway): Promise<number> {
+    const relay = gateway.http.url;
+    if (this.#surveyed !== gateway) await this.#survey(gateway);
+    const batch = this.outbox.batch(Math.min(this.#window, this.#limits.publishItemsMax));
+    await this.#save();
+    const verdicts = await this.#exchange(gateway, batch);
+    if (!verdicts) {
+      this.#window = batch.length >> 1;
+      return 0;
+    }
+    const refusals = verdicts.filter((verdict) => !verdict.stored);
+    // A refused message costs the relay its checks, so send no more than it has just taken.
+    const window = refusals.length ? batch.length - refusals.length : 2 * this.#window;
+    this.#window = Math.min(Math.max(1, window), BATCH_MAX);
+    const unclear = this.outbox.answered(batch, verdicts, relay);
+    await this.#settle();
+
+    const [refusal] = refusals;
+    if (refusal?.code === Code.notCarried && this.#triesAnother(batch)) throw new UnreachableError(refusal.reason);
+    if (unclear.length) {
+      this.outbox.review(unclear, await this.#survey(gateway));
+      await this.#settle();
+    }
+    const needsAnother = unclear.some((entry) => !entry.outcome && entry.holders.size);
+    const askedMs = Math.max(0, ...refusals.map((verdict) => verdict.retryAfterMs));
+    if (refusal && (needsAnother || refusals.some(({ code }) => PASSING.includes(code)))) {
+      throw new RefusedError(`${relay}: ${refusal.reason}`, 503, {}, askedMs);
+    }
+    this.trouble = refusal?.reason ?? "";
+    return askedMs;
+  }
+
+  #triesAnother(batch: readonly Signed[]): boolean {
+    return batch.some((entry) => !entry.outcome && entry.sendings < this.#relays.all.length);
+  }
+
+  /** Returns the verdicts of a batch, or undefined if it has to be split. */
+  async #exchange(gateway: Gateway, batch: readonly Signed[]): Promise<Verdict[] | undefined> {
+    const body = concat(...batch.map((entry) => encodeRecord(gateway.namespace, entry.header, entry.payload)));
+    let reason = `a request of ${body.length} bytes exceeds gateway.body_bytes_max`;
+    try {
+      // The relay might close the connection on a larger request before its answer is read.
+      if (body.length <= this.#limits.bodyBytesMax) return await gateway.publish(body, batch.length);
+    } catch (error) {
+      const refused =
+        error instanceof RefusedError && error.status >= 400 && error.status < 500 && error.status !== 408;
+      if (!refused) for (const entry of batch) entry.holders.add(gateway.http.url);
+      if (!refused || !(error.status === 413 || (error.status === 429 && error.message.includes("never fit"))))
+        throw error;
+      reason = error.message;
+    }
+    if (batch.length > 1) return undefined;
+    return [{ stored: false, accepted: false, code: Code.blobTooLarge, reason, retryAfterMs: 0 }];
+  }
+
+  async #survey(gateway: Gateway): Promise<LaneView> {
+    this.#limits = await this.#relays.limits(gateway);
+    this.#policyHash = await gateway.policyHash();
+    const head = await gateway.head(this.lane);
+    const holes = await gateway.holes(head);
+    this.outbox.follow(head);
+    this.#surveyed = gateway;
+    return { relay: gateway.http.url, head, holes, policyHash: this.#policyHash };
+  }
+
+  /** Saves before it reports, or the next publisher could send a message that was called refused. */
+  async #settle(): Promise<void> {
+    await this.#save();
+    const ended = this.outbox.drain();
+    for (const { outcome, payload } of ended) {
+      if (outcome === "stored") this.#largestStored = Math.max(this.#largestStored, payload.length);
+    }
+    if (ended.length) this.#options.settled(ended);
+  }
+
+  async #save(): Promise<void> {
+    const state = this.outbox.save();
+    if (state !== this.#saved) await storing(this.#name, () => this.#options.store.set(this.#name, state));
+    this.#saved = state;
+  }
+}

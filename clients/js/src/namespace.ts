@@ -1,0 +1,33 @@
+/** Namespace ids of topics and lanes (LP-6410), as 40 hex digits. */
+
+import { sha3_256 } from "@noble/hashes/sha3.js";
+
+import { concat, fromHex, toHex, utf8 } from "./bytes.js";
+import { ArgumentError } from "./errors.js";
+
+const TOPIC_BYTES_MAX = 4096;
+
+function derive(tag: string, ...parts: Uint8Array[]): string {
+  return toHex(sha3_256(concat(utf8(tag), ...parts)).subarray(0, 20));
+}
+
+/** Returns the namespace of a content topic such as `/chat/1/room`. */
+export function topicNamespace(topic: string): string {
+  const encoded = typeof topic === "string" && !/\p{Surrogate}/u.test(topic) ? utf8(topic) : undefined;
+  if (!encoded?.length || encoded.length > TOPIC_BYTES_MAX) {
+    throw new ArgumentError(`a topic is text of 1 to ${TOPIC_BYTES_MAX} bytes, such as "/chat/1/room"`);
+  }
+  return derive("lux.topic.v1", encoded);
+}
+
+/** Returns the lane of a sender's key field in a namespace. */
+export function laneOf(namespace: string, senderKey: Uint8Array): string {
+  return derive("lux.ns.derived.v1", fromHex(namespace), senderKey);
+}
+
+/** Returns the hash of the policy that holds where nobody has signed another. */
+export function openPolicyHash(namespace: string): string {
+  // PolicyV1 with the namespace as its owner and every other field at its default.
+  const policy = `0001010014${namespace}00000000000000006400000000001000000000012c000001000000`;
+  return toHex(sha3_256(fromHex(policy)));
+}

@@ -1,0 +1,211 @@
+/**
+ * The messages of a lane that are on their way: what is signed, sent again, signed again or given
+ * up. There is no I/O here.
+ *
+ * Without an answer, the same bytes go again. A message or a sequence is signed a second time only
+ * when every relay that may have stored the first header has said that it did not. So the network
+ * never sees two messages with one sequence, and a refusal leaves no gap.
+ */
+
+import { fromHex, toHex } from "./bytes.js";
+import type { Head, Verdict } from "./gateway.js";
+import { decodeHeader, type Header } from "./header.js";
+import { array, integer, object, string } from "./json.js";
+import { covers, type Range } from "./ranges.js";
+
+export const Code = {
+  notCarried: 1001,
+  sequenceGap: 1002,
+  timestampInvalid: 1008,
+  blobTooLarge: 1108,
+  contention: 1208,
+  expired: 1209,
+  storeFull: 1211,
+  localFault: 1212,
+  catchingUp: 1215,
+} as const;
+
+/** Refusals that may end by themselves, and that another relay may not share. */
+export const PASSING: readonly number[] = [Code.sequenceGap, Code.storeFull, Code.localFault, Code.catchingUp];
+const STALE: readonly number[] = [Code.timestampInvalid, Code.expired];
+/** Relays refuse a timestamp that is further from their clock. */
+const TOLERANCE_MS = 30_000;
+/** From this age, a refused timestamp is blamed on the delay and not on the clock. */
+const AGED_MS = 10_000;
+/** How long a refused message waits for the answer of a relay that may have stored it. */
+const DOUBT_MS = 15_000;
+/** Beyond this many duplicates of one message, the likelier cause is a proxy that repeats requests. */
+const TWINS_MAX = 4;
+
+export type Outcome = "stored" | "refused" | "unknown";
+
+/** One payload on its way. */
+export class Entry {
+  header: Header | undefined;
+  /** Times that this header was sent. */
+  sendings = 0;
+  /** The relays that may have stored this header without confirming it. */
+  holders = new Set<string>();
+  refusedAtMs: number | undefined;
+  twins = 0;
+  /** The last answer. */
+  verdict: Verdict | undefined;
+  outcome: Outcome | undefined;
+
+  constructor(readonly payload: Uint8Array) {}
+}
+
+export type Signed = Entry & { header: Header };
+export type Sign = (payload: Uint8Array, seq: number, timestamp: number) => Header;
+
+/** What a relay said about the lane after it refused messages. */
+export interface LaneView {
+  readonly relay: string;
+  readonly head: Head;
+  readonly holes: readonly Range[];
+  readonly policyHash: string;
+}
+
+function isSigned(entry: Entry): entry is Signed {
+  return !!entry.header;
+}
+
+export class Outbox {
+  /** In order. */
+  entries: Entry[] = [];
+  /** The highest sequence that is or may be taken, apart from those of `entries`. */
+  usedSeq = 0;
+  #timestamp = 0;
+
+  constructor(
+    private readonly sign: Sign,
+    private readonly clock: () => number,
+    /** Whether a publisher that does not share our store may have the key. */
+    private readonly keyIsShared: boolean,
+  ) {}
+
+  follow(head: Pick<Head, "latestSeq" | "latestTimestamp">): void {
+    this.usedSeq = Math.max(this.usedSeq, head.latestSeq);
+    this.#timestamp = Math.max(this.#timestamp, head.latestTimestamp);
+  }
+
+  /** Returns what to send next. Messages get sequences only when no earlier one is open. */
+  batch(countMax: number): Signed[] {
+    if (!this.entries.some(isSigned)) {
+      for (const [index, entry] of this.entries.slice(0, countMax).entries())
+        this.#sign(entry, this.usedSeq + 1 + index);
+    }
+    const batch = this.entries.filter(isSigned).slice(0, countMax);
+    for (const entry of batch) entry.sendings++;
+    return batch;
+  }
+
+  /** Takes a relay's verdicts; returns the refused messages that need `review`. */
+  answered(batch: readonly Signed[], verdicts: readonly Verdict[], relay: string): Signed[] {
+    return batch.filter((entry, index) => {
+      const verdict = (entry.verdict = verdicts[index]);
+      if (!verdict?.stored) {
+        if (verdict?.code === Code.localFault) entry.holders.add(relay);
+        return !verdict?.retryAfterMs && !PASSING.includes(verdict?.code ?? 0);
+      }
+      this.usedSeq = Math.max(this.usedSeq, entry.header.seq);
+      // A duplicate at the first sending is another publisher's: equal payload, same millisecond.
+      if (verdict.accepted || entry.holders.size || !this.keyIsShared) entry.outcome = "stored";
+      else if (++entry.twins < TWINS_MAX) this.#unsign(entry);
+      else entry.outcome = "unknown";
+      return false;
+    });
+  }
+
+  /** Decides on refused messages, by the lane as it stood after their verdicts. */
+  review(refused: readonly Signed[], view: LaneView): void {
+    this.follow(view.head);
+    const absent = refused.filter((entry) => this.#isAbsent(entry, view));
+    const open = this.entries.filter(isSigned).filter((entry) => !entry.outcome);
+    const elsewhere = open.filter((entry) => [...entry.holders].some((relay) => relay !== view.relay));
+    const fixedSeq = Math.max(this.usedSeq, ...elsewhere.map((entry) => entry.header.seq));
+
+    let freeSeq = Infinity;
+    for (const entry of absent) {
+      const { seq } = entry.header;
+      if (!this.#isOutdated(entry, view)) entry.outcome = "refused";
+      else if (seq <= fixedSeq) this.#sign(entry, seq);
+      if (seq > fixedSeq) freeSeq = Math.min(freeSeq, seq);
+    }
+    for (const entry of open) if (!entry.outcome && entry.header.seq >= freeSeq) this.#unsign(entry);
+  }
+
+  /** Removes and returns the messages that have an outcome. */
+  drain(): Entry[] {
+    const ended = this.entries.filter((entry) => entry.outcome);
+    this.entries = this.entries.filter((entry) => !entry.outcome);
+    return ended;
+  }
+
+  /** Returns what the next publisher of the lane has to know. */
+  save(): string {
+    const open = this.entries.filter((entry) => !entry.outcome);
+    const pending = open.map(({ header, payload }) => [header ? toHex(header.bytes) : "", toHex(payload)]);
+    return JSON.stringify({ format: 1, usedSeq: this.usedSeq, timestamp: this.#timestamp, pending });
+  }
+
+  /** Continues from `save`. Any of the relays may have stored the messages that were left. */
+  restore(text: string, relays: readonly string[]): void {
+    const saved = object(JSON.parse(text));
+    if (saved["format"] !== 1) throw new TypeError("unknown format");
+    this.follow({ latestSeq: integer(saved["usedSeq"]), latestTimestamp: integer(saved["timestamp"]) });
+    for (const [header, payload] of array(saved["pending"]).map(array)) {
+      const entry = new Entry(fromHex(string(payload)));
+      if (header) {
+        entry.header = decodeHeader(fromHex(string(header)));
+        entry.sendings = 1;
+        entry.holders = new Set(relays);
+      }
+      this.entries.push(entry);
+    }
+  }
+
+  /** Returns true if no relay has the message and its slot is empty; handles every other case. */
+  #isAbsent(entry: Signed, { relay, head, holes }: LaneView): boolean {
+    const { seq } = entry.header;
+    const contended = entry.verdict?.code === Code.contention;
+    const taken = contended || (seq <= head.latestSeq && !covers(holes, seq));
+    // Without contention, the slot may have been taken by this very message, which has expired.
+    if (contended || !taken) entry.holders.delete(relay);
+    if (entry.holders.size) {
+      entry.refusedAtMs ??= this.clock();
+      if (entry.holders.has(relay) || Math.abs(this.clock() - entry.refusedAtMs) >= DOUBT_MS) {
+        entry.outcome = "unknown";
+        this.usedSeq = Math.max(this.usedSeq, seq);
+      }
+      return false;
+    }
+    if (taken) {
+      this.usedSeq = Math.max(this.usedSeq, seq);
+      this.#unsign(entry);
+    }
+    return !taken;
+  }
+
+  /** Returns whether a new header may pass where this one did not. */
+  #isOutdated({ header, sendings, verdict }: Signed, { head, policyHash }: LaneView): boolean {
+    if (header.policyHash !== policyHash) return true;
+    const nowMs = this.clock();
+    const overtaken = header.timestamp < head.latestTimestamp && head.latestTimestamp <= nowMs + TOLERANCE_MS;
+    return STALE.includes(verdict?.code ?? 0) && (sendings > 1 || nowMs - header.timestamp > AGED_MS || overtaken);
+  }
+
+  #sign(entry: Entry, seq: number): void {
+    // Timestamps never decrease in a lane, unless they came from a clock that no relay accepted.
+    const nowMs = Math.floor(this.clock());
+    this.#timestamp = this.#timestamp > nowMs + TOLERANCE_MS ? nowMs : Math.max(this.#timestamp, nowMs);
+    this.#unsign(entry);
+    entry.header = this.sign(entry.payload, seq, this.#timestamp);
+  }
+
+  #unsign(entry: Entry): void {
+    entry.header = entry.refusedAtMs = undefined;
+    entry.sendings = 0;
+    entry.holders.clear();
+  }
+}

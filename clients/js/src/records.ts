@@ -1,0 +1,62 @@
+/** Messages in the gateway's binary format, `application/vnd.luxrelay.messages`. */
+
+import { concat, fromHex, viewOf } from "./bytes.js";
+import { RemoteError } from "./errors.js";
+import { commitsTo, decodeHeader, type Header, verifyHeader } from "./header.js";
+import { laneOf } from "./namespace.js";
+
+export const MESSAGES_TYPE = "application/vnd.luxrelay.messages";
+const PREFIX_BYTES = 43;
+const FLAG_PAYLOAD = 1;
+/** `late`, and `completes`: it was sent before without its payload. */
+const FLAGS_OUT_OF_ORDER = 2 | 8;
+
+/** A verified message from a relay. */
+export interface MessageRecord {
+  readonly type: "record";
+  readonly header: Header;
+  /** Undefined if the relay has only the header. */
+  readonly payload: Uint8Array | undefined;
+  /** It is out of order: it fills a gap, or is another candidate for its sequence. */
+  readonly late: boolean;
+}
+
+/** Encodes one message of a publish request. */
+export function encodeRecord(namespace: string, header: Header, payload: Uint8Array): Uint8Array {
+  const lengths = new Uint8Array(6);
+  viewOf(lengths).setUint16(0, header.bytes.length);
+  viewOf(lengths).setUint32(2, payload.length);
+  return concat(fromHex(namespace), lengths, header.bytes, payload);
+}
+
+export function checkPayload(header: Header, payload: Uint8Array): void {
+  if (!commitsTo(header, payload)) throw forged(header, "its payload does not match the commitment");
+}
+
+function forged(header: Header, why: string): RemoteError {
+  return new RemoteError(`rejected message ${header.seq} of lane ${header.namespaceId}: ${why}`);
+}
+
+/** Yields the messages of a topic's namespace, each after verifying it. */
+export function* verifiedRecords(data: Uint8Array, namespace: string, boundNetwork: string): Generator<MessageRecord> {
+  const view = viewOf(data);
+  for (let offset = 0; offset < data.length;) {
+    const start = offset + PREFIX_BYTES;
+    if (start > data.length) throw new RemoteError("a response ends inside a message");
+    const flags = view.getUint8(offset);
+    const middle = start + view.getUint16(start - 6);
+    offset = middle + view.getUint32(start - 4);
+    if (offset > data.length) throw new RemoteError("a response ends inside a message");
+
+    // Copies, so that a message which the application keeps does not retain the whole frame.
+    const header = decodeHeader(data.slice(start, middle));
+    const payload = flags & FLAG_PAYLOAD || !header.blobLen ? data.slice(middle, offset) : undefined;
+    // A valid signature does not say that its sender wrote to this topic, or owns this lane.
+    if (header.namespaceId !== namespace && header.namespaceId !== laneOf(namespace, header.senderPubKey)) {
+      throw forged(header, "that is not its sender's lane in this topic");
+    }
+    if (!verifyHeader(header, boundNetwork)) throw forged(header, "its signature is invalid");
+    if (payload) checkPayload(header, payload);
+    yield { type: "record", header, payload, late: !!(flags & FLAGS_OUT_OF_ORDER) };
+  }
+}

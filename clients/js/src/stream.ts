@@ -1,0 +1,104 @@
+/** Keeps a subscription open at some relay, and fills the inbox from it. */
+
+import { RefusedError, RemoteError } from "./errors.js";
+import type { SubscriberEvent } from "./events.js";
+import { type Failover, isRelayError } from "./failover.js";
+import { OPTIONAL_MEMBERS, parseFrame, type Subscribed, subscribeFrame } from "./frames.js";
+import type { Gateway } from "./gateway.js";
+import type { Inbox } from "./inbox.js";
+import type { Position } from "./position.js";
+import { verifiedRecords } from "./records.js";
+import { Socket } from "./socket.js";
+
+export class Stream {
+  #socket: Socket | undefined;
+  #outage = false;
+  readonly #omitted = new Set<string>();
+
+  constructor(
+    private readonly relays: Failover,
+    private readonly position: Position,
+    private readonly inbox: Inbox,
+    /** Whether the first subscription skips the stored messages. Later ones must not. */
+    private latest: boolean,
+    private readonly onSubscribed: () => void,
+  ) {}
+
+  /** Runs until the subscriber closes, or no relay can serve it. */
+  async run(): Promise<never> {
+    for (;;) {
+      await this.inbox.drained();
+      const gateway = this.relays.current;
+      try {
+        await this.#follow(gateway);
+        await this.relays.pause(0);
+      } catch (error) {
+        if (!this.#omitRefusedMember(error)) await this.#failed(gateway, error);
+      }
+    }
+  }
+
+  /** Continues at another relay. */
+  moveTo(gateway: Gateway): void {
+    this.relays.current = gateway;
+    this.#outage = true;
+    this.#socket?.close();
+  }
+
+  async #follow(gateway: Gateway): Promise<void> {
+    const { http, namespace } = gateway;
+    // A browser hides why a handshake failed. This call shows a refused token, and refreshes it.
+    const { boundNetwork } = await this.relays.limits(gateway);
+    const request = subscribeFrame(this.position, this.latest, this.#omitted);
+    const socket = (this.#socket = new Socket(await http.openSocket(), http, request));
+    try {
+      if (gateway !== this.relays.current) return; // `moveTo` was called meanwhile
+      let subscribed = false;
+      for await (const frame of socket.frames()) {
+        const event = typeof frame === "string" ? parseFrame(http.url, frame) : undefined;
+        subscribed ||= event?.type === "subscribed";
+        if (!subscribed) throw new RemoteError(`${http.url}: the stream does not start with "subscribed"`);
+        if (event) await this.#handle(event, gateway);
+        if (typeof frame === "string") continue;
+        for (const record of verifiedRecords(frame, namespace, boundNetwork))
+          await this.inbox.putRecord(record, gateway);
+      }
+    } finally {
+      socket.close();
+    }
+  }
+
+  #handle(event: SubscriberEvent | Subscribed, gateway: Gateway): Promise<void> {
+    if (event.type === "subscribed") return this.#subscribed(event, gateway);
+    if (event.type === "live") this.relays.succeeded();
+    // Another relay may still have what has expired at this one; `Refill` asks them all.
+    const doubtful = event.type === "gap" && event.reason === "expired" && this.relays.all.length > 1;
+    return this.inbox.put(doubtful ? { ...event, reason: "missing" } : event);
+  }
+
+  async #subscribed({ lanes }: Subscribed, gateway: Gateway): Promise<void> {
+    if (this.latest) for (const [name, start] of lanes) this.position.update(name, start);
+    this.latest = false;
+    this.relays.opened = true;
+    this.onSubscribed();
+    if (this.#outage) await this.inbox.put({ type: "reconnected", relay: gateway.http.url });
+    this.#outage = false;
+  }
+
+  #omitRefusedMember(error: unknown): boolean {
+    const where = error instanceof RefusedError && error.problem["where"];
+    const member = OPTIONAL_MEMBERS.find((name) => where === `subscribe.${name}` && !this.#omitted.has(name));
+    if (member) this.#omitted.add(member);
+    else this.#omitted.clear(); // the next relay may be newer
+    return !!member;
+  }
+
+  async #failed(gateway: Gateway, error: unknown): Promise<void> {
+    if (this.relays.opened && isRelayError(error)) {
+      if (error instanceof RemoteError) await this.inbox.put({ type: "rejected", relay: gateway.http.url, error });
+      else if (!this.#outage) await this.inbox.put({ type: "disconnected", error });
+      this.#outage = true;
+    }
+    await this.relays.failed(error);
+  }
+}

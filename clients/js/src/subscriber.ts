@@ -1,0 +1,209 @@
+/**
+ * `Subscriber`: the messages of a topic, over restarts of either side.
+ *
+ * The position moves when `receive` returns a message, and is saved at the next `receive` or `ack`.
+ * So the saved position never includes a message that the application has not handled.
+ */
+
+import { connect, type Connection } from "./connection.js";
+import { ArgumentError, requirePositive } from "./errors.js";
+import { logEvent, type SubscriberEvent } from "./events.js";
+import { Failover } from "./failover.js";
+import type { Header } from "./header.js";
+import { Inbox } from "./inbox.js";
+import { checkLag } from "./lag-check.js";
+import { Position } from "./position.js";
+import type { MessageRecord } from "./records.js";
+import { Refill } from "./refill.js";
+import { SavedPosition } from "./saved-position.js";
+import { addressOf } from "./schemes.js";
+import { lockSoon, type Release, type Store, valueName } from "./store.js";
+import { Stream } from "./stream.js";
+
+export interface SubscriberOptions {
+  /** The result of `connect`; by default `connect()`. */
+  relay?: Connection;
+  /** Keeps the position, from which a later subscriber resumes. */
+  store?: Store;
+  /** Tells apart several positions in one topic and store. Each has one subscriber at a time. */
+  name?: string;
+  /** Where to start without a saved position: at all stored messages (the default), or after them. */
+  start?: "earliest" | "latest";
+  /** Called during `receive`, in order with the messages; by default `logEvent`. */
+  onEvent?: (event: SubscriberEvent) => void;
+  /** Pause between the first attempts to fetch missing messages: 5 s. */
+  refillMs?: number;
+}
+
+/** A message whose signature, lane and payload have been verified. */
+export class Message {
+  constructor(
+    readonly header: Header,
+    readonly payload: Uint8Array,
+    /** Whether it comes after later messages of its lane. */
+    readonly late: boolean,
+  ) {}
+
+  /** The payload as UTF-8, with invalid bytes replaced. */
+  get text(): string {
+    return new TextDecoder("utf-8", { ignoreBOM: true }).decode(this.payload);
+  }
+
+  /** The address of the sender's key, 40 hex digits. */
+  get sender(): string {
+    return addressOf(this.header.senderPubKey);
+  }
+}
+
+/** Follows all lanes of a topic, and reconnects for as long as it is open. */
+export class Subscriber implements AsyncIterable<Message> {
+  readonly #stop = new AbortController();
+  readonly #inbox = new Inbox(this.#stop.signal);
+  readonly #relays: Failover;
+  readonly #position: Position;
+  readonly #refill: Refill;
+  readonly #onEvent: (event: SubscriberEvent) => void;
+  #saved: SavedPosition | undefined;
+  #release: Release | undefined;
+  #failure: { error: unknown } | undefined;
+  #receiving = false;
+  #closed = false;
+
+  /** Resolves once a relay has taken the subscription. */
+  static async open(topic: string, options: SubscriberOptions = {}): Promise<Subscriber> {
+    const { relay = connect(), start = "earliest", refillMs = 5000, onEvent = logEvent } = options;
+    requirePositive({ refillMs });
+    if (!["earliest", "latest"].includes(start)) throw new ArgumentError('start must be "earliest" or "latest"');
+    const subscriber = new Subscriber(topic, relay, refillMs, onEvent);
+    try {
+      const resumed = options.store && (await subscriber.#restore(options.store, options.name ?? ""));
+      await subscriber.#subscribe(start === "latest" && !resumed, relay.timeoutMs);
+    } catch (error) {
+      await subscriber.close();
+      throw error;
+    }
+    return subscriber;
+  }
+
+  private constructor(
+    readonly topic: string,
+    relay: Connection,
+    refillMs: number,
+    onEvent: (event: SubscriberEvent) => void,
+  ) {
+    this.#relays = new Failover(relay, topic, this.#stop.signal);
+    this.#position = new Position(this.#relays.namespace);
+    this.#refill = new Refill(this.#relays, this.#position, this.#inbox, refillMs);
+    this.#onEvent = onEvent;
+  }
+
+  /**
+   * Returns the next message, or undefined after the timeout or once closed. The previous message
+   * counts as handled.
+   */
+  async receive(timeoutMs = Infinity): Promise<Message | undefined> {
+    if (!(timeoutMs >= 0)) throw new ArgumentError("the timeout must be 0 or more milliseconds");
+    if (this.#receiving) throw new ArgumentError("another receive() is still waiting");
+    this.#receiving = true;
+    try {
+      return await this.#next(performance.now() + timeoutMs);
+    } finally {
+      this.#receiving = false;
+    }
+  }
+
+  /** Leaving the loop neither acknowledges the last message nor closes the subscriber. */
+  async *[Symbol.asyncIterator](): AsyncGenerator<Message, void> {
+    for (let message; (message = await this.receive());) yield message;
+  }
+
+  /** Marks the last message as handled, and saves the position. */
+  async ack(): Promise<void> {
+    if (this.#closed) throw new ArgumentError("the subscriber is closed");
+    await this.#saved?.save();
+  }
+
+  /** Closes without acknowledging the last message. */
+  async close(): Promise<void> {
+    this.#closed = true;
+    this.#stop.abort();
+    this.#inbox.changed.notify();
+    await this.#saved?.idle();
+    const release = this.#release;
+    this.#release = undefined;
+    await release?.();
+  }
+
+  async #restore(store: Store, name: string): Promise<boolean> {
+    const { network } = await this.#relays.retrying(() => this.#relays.limits());
+    const value = valueName("position", network, this.topic, name);
+    this.#release = await lockSoon(store, value, this.#stop.signal);
+    this.#saved = new SavedPosition(this.#position, store, value);
+    return this.#saved.load();
+  }
+
+  async #subscribe(latest: boolean, lagCheckMs: number): Promise<void> {
+    const relays = this.#relays;
+    const stream = new Stream(relays, this.#position, this.#inbox, latest, () => {
+      this.#refill.hurry();
+      this.#inbox.changed.notify();
+    });
+    this.#background(stream.run());
+    while (!relays.opened) {
+      if (this.#failure) throw this.#failure.error;
+      await this.#inbox.changed.wait();
+    }
+    await this.#saved?.save();
+    this.#background(this.#refill.run());
+    if (relays.all.length > 1)
+      this.#background(checkLag(relays, this.#position, lagCheckMs, stream.moveTo.bind(stream)));
+  }
+
+  #background(task: Promise<never>): void {
+    task.catch((error: unknown) => {
+      this.#failure ??= { error };
+      this.#stop.abort();
+      this.#inbox.changed.notify();
+    });
+  }
+
+  async #next(deadline: number): Promise<Message | undefined> {
+    while (!this.#closed) {
+      if (this.#saved?.behind) {
+        await this.#saved.save();
+        continue;
+      }
+      const item = this.#inbox.peek();
+      if (item) {
+        const message = this.#deliver(item);
+        if (message) return message;
+        continue;
+      }
+      if (this.#failure) throw this.#failure.error;
+      const leftMs = deadline - performance.now();
+      if (leftMs <= 0) break;
+      await this.#inbox.changed.wait(leftMs);
+    }
+    return undefined;
+  }
+
+  /** Applies the first item of the inbox to the position. */
+  #deliver(item: MessageRecord | SubscriberEvent): Message | undefined {
+    const position = this.#position;
+    // The message stays in the inbox meanwhile, so it survives an `onEvent` that throws.
+    let events: SubscriberEvent[] = item.type === "record" ? position.approach(item) : [];
+    if (!events.length) {
+      this.#inbox.shift();
+      if (item.type === "beyond" && item.anew) position.rewind(item.lane, item.held);
+      if (item.type !== "record") events = item.type === "gap" ? position.pass(item) : [item];
+      else if (!item.payload) events = position.postpone(item);
+      else {
+        const late = item.late || item.header.seq < position.of(item.header.namespaceId).seq;
+        return position.take(item) ? new Message(item.header, item.payload, late) : undefined;
+      }
+    }
+    if (events.some((event) => event.type === "gap" && event.reason !== "expired")) this.#refill.hurry();
+    for (const event of events) this.#onEvent(event);
+    return undefined;
+  }
+}

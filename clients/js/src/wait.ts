@@ -1,0 +1,119 @@
+/** Waits that a deadline or an abort ends. */
+
+/** A longer delay makes `setTimeout` fire at once. */
+const DELAY_MS_MAX = 2 ** 31 - 1;
+
+/** Calls `action` after a delay, which may be infinite; returns a function that cancels it. */
+export function after(delayMs: number, action: () => void): () => void {
+  const timer = delayMs < Infinity ? setTimeout(action, Math.min(delayMs, DELAY_MS_MAX)) : undefined;
+  return () => {
+    clearTimeout(timer);
+  };
+}
+
+/** Wakes the tasks that wait for shared state to change. */
+export class Condition {
+  readonly #waiters = new Set<() => void>();
+
+  notify(): void {
+    for (const wake of [...this.#waiters]) wake();
+  }
+
+  /** Resolves at the next `notify`, after the timeout, or on abort. */
+  wait(timeoutMs = Infinity, signal?: AbortSignal): Promise<void> {
+    return new Promise((resolve) => {
+      const wake = (): void => {
+        cancel();
+        this.#waiters.delete(wake);
+        signal?.removeEventListener("abort", wake);
+        resolve();
+      };
+      const cancel = after(timeoutMs, wake);
+      this.#waiters.add(wake);
+      signal?.addEventListener("abort", wake);
+      if (signal?.aborted) wake();
+    });
+  }
+
+  /** Resolves once `reached` holds; rejects on abort. */
+  async until(reached: () => boolean, signal: AbortSignal): Promise<void> {
+    while (!reached() && !signal.aborted) await this.wait(Infinity, signal);
+    signal.throwIfAborted();
+  }
+}
+
+/** Rejects on abort. */
+export async function sleep(delayMs: number, signal: AbortSignal): Promise<void> {
+  await new Condition().wait(delayMs, signal);
+  signal.throwIfAborted();
+}
+
+/**
+ * Runs `work` with a signal that aborts with the outer one, or with `late()` after the timeout.
+ * `work` may extend its time.
+ */
+export async function within<T>(
+  timeoutMs: number,
+  signal: AbortSignal,
+  late: () => Error,
+  work: (signal: AbortSignal, extend: (moreMs: number) => void) => Promise<T>,
+): Promise<T> {
+  signal.throwIfAborted();
+  const inner = new AbortController();
+  const forward = (): void => {
+    inner.abort(signal.reason);
+  };
+  signal.addEventListener("abort", forward);
+  let extraMs = 0;
+  const expire = (): void => {
+    if (extraMs) cancel = after(extraMs, expire);
+    else inner.abort(late());
+    extraMs = 0;
+  };
+  let cancel = after(timeoutMs, expire);
+  try {
+    return await work(inner.signal, (moreMs) => (extraMs += moreMs));
+  } catch (error) {
+    inner.signal.throwIfAborted();
+    throw error;
+  } finally {
+    cancel();
+    signal.removeEventListener("abort", forward);
+  }
+}
+
+/** Stops waiting for a promise on abort. */
+export function abortable<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const abort = (): void => {
+      reject(signal.reason as Error);
+    };
+    signal.addEventListener("abort", abort);
+    if (signal.aborted) abort();
+    void promise.then(resolve, reject).finally(() => {
+      signal.removeEventListener("abort", abort);
+    });
+  });
+}
+
+/** Waits for a promise, but no longer than the timeout. */
+export async function waitUpTo(timeoutMs: number, promise: Promise<unknown>): Promise<void> {
+  let cancel: (() => void) | undefined;
+  try {
+    await Promise.race([promise, new Promise<void>((resolve) => (cancel = after(timeoutMs, resolve)))]);
+  } finally {
+    cancel?.();
+  }
+}
+
+/** Lets a page render and handle input. Background tabs delay timers by a second, but not messages. */
+export function nextTask(): Promise<void> {
+  const { port1, port2 } = new MessageChannel();
+  return new Promise((resolve) => {
+    port1.onmessage = () => {
+      port1.close();
+      resolve();
+    };
+    port2.postMessage(0);
+  });
+}

@@ -1,0 +1,60 @@
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { mkdtempSync, readdirSync, rmSync, statSync, utimesSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { test } from "node:test";
+import { promisify } from "node:util";
+
+import { fileStore } from "../dist/node.js";
+import { a, b, inSequence, openPublisher, storedIn, topicOf } from "./support.js";
+
+function folderOf(t) {
+  const parent = mkdtempSync(join(tmpdir(), "luxrelay-store-"));
+  t.after(() => rmSync(parent, { recursive: true }));
+  return join(parent, "store");
+}
+
+/** Runs statements in another process, which has a `publisher`. */
+function elsewhere(t, folder, relay, statements) {
+  const program = `
+    import { connect, Publisher } from "luxrelay";
+    import { fileStore } from "luxrelay/node";
+    const [topic, folder, url, token] = process.argv.slice(1);
+    const publisher = await Publisher.open(topic, { relay: connect(url, token), store: fileStore(folder) });
+    ${statements}`;
+  const values = [topicOf(t), folder, relay.url, relay.token];
+  return promisify(execFile)(process.execPath, ["--input-type=module", "-e", program, ...values]);
+}
+
+test("processes share a key and its sequences, in private files", async (t) => {
+  const folder = folderOf(t);
+  const statements = `for (let n = 0; n < 10; n++) await publisher.publish("equal"); console.log(publisher.lane);`;
+  const outputs = await Promise.all([a, b].map((relay) => elsewhere(t, folder, relay, statements)));
+
+  const lane = outputs[0].stdout.trim();
+  const stored = [...(await storedIn(a, lane)), ...(await storedIn(b, lane))].sort(([x], [y]) => x - y);
+  assert.deepEqual(stored, inSequence(Array(20).fill("equal")));
+  for (const name of [".", ...readdirSync(folder)]) assert.equal(statSync(join(folder, name)).mode & 0o077, 0);
+});
+
+test("a message of a process that was killed while sending it is stored by the next", async (t) => {
+  const folder = folderOf(t);
+  const statements = `globalThis.fetch = () => process.kill(process.pid, "SIGKILL"); await publisher.publish("orphan");`;
+  await assert.rejects(elsewhere(t, folder, a, statements), { signal: "SIGKILL" });
+  const [lock] = readdirSync(folder).filter((name) => name.endsWith("~lock"));
+  utimesSync(join(folder, lock), 0, 0); // instead of waiting until it is stale
+
+  const publisher = await openPublisher(t, { store: fileStore(folder) });
+  assert.deepEqual(await storedIn(a, publisher.lane), [[1, "orphan"]]);
+});
+
+test("a lock excludes others until it is released", async (t) => {
+  const folder = folderOf(t);
+  const release = await fileStore(folder).lock("name", AbortSignal.timeout(60_000));
+  await assert.rejects(fileStore(folder).lock("name", AbortSignal.timeout(100)), { name: "TimeoutError" });
+  await release();
+  await (
+    await fileStore(folder).lock("name", AbortSignal.timeout(60_000))
+  )();
+});

@@ -1,0 +1,225 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { ArgumentError, connect, memoryStore, Publisher, StoreError, UnreachableError } from "../dist/index.js";
+import * as support from "./support.js";
+import { a, b, direct, inSequence, keyNumber, loseAnswer, loseRequest, Network, numbered } from "./support.js";
+import { openPublisher, storedIn, strict } from "./support.js";
+
+const refuse = (code, count = 1) => {
+  const receipt = { verdict: "ignore", stored: false, code, reason: `code ${code}` };
+  return () => Response.json({ receipts: Array(count).fill(receipt) }, { status: 422 });
+};
+
+/** A clock that is a minute slow until a request is lost: as if the outage had lasted that long. */
+function longOutage(network, lose) {
+  let offsetMs = -60_000;
+  network.onPublish.push((forward) => ((offsetMs = 0), lose(forward)));
+  return () => Date.now() + offsetMs;
+}
+
+test("queued messages are stored in order, in few requests", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]) });
+  for (const text of numbered(100)) await publisher.send(text);
+  await publisher.close();
+
+  assert.deepEqual(await storedIn(a, publisher.lane), inSequence(numbered(100)));
+  assert.deepEqual(publisher.stats, { stored: 100, refused: 0, unknown: 0, pending: 0 });
+  assert.ok(network.published.length <= 6);
+  await assert.rejects(publisher.publish("late"), ArgumentError);
+});
+
+test("a lost answer, a lost request and a proxy's pages store a message once", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]), key: keyNumber(1) });
+  const page = (status) => () => new Response("<html>", { status, headers: { "Content-Type": "text/html" } });
+  network.onPublish.push(loseRequest, loseAnswer, page(404), page(200));
+
+  const { header } = await publisher.publish("once");
+
+  assert.equal(header.seq, 1);
+  assert.deepEqual(await storedIn(a, publisher.lane), [[1, "once"]]);
+  assert.equal(new Set(network.published.map(({ body }) => `${body}`)).size, 1);
+  assert.equal(publisher.warnings.length, 1);
+});
+
+test("a message that aged during an outage is signed again in its slot", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]), clock: longOutage(network, loseRequest) });
+  await Promise.all(numbered(3).map((text) => publisher.publish(text)));
+  assert.deepEqual(await storedIn(a, publisher.lane), inSequence(numbered(3)));
+});
+
+test("a wrong clock is refused, and leaves no gap", async (t) => {
+  let offsetMs = 3_600_000;
+  const publisher = await openPublisher(t, { clock: () => Date.now() + offsetMs });
+  await assert.rejects(publisher.publish("early"), { code: "client.publish", verdictCode: 1008, message: /clock/ });
+  await publisher.send("unnoticed");
+  await assert.rejects(publisher.flush(), /an earlier message was refused/);
+  offsetMs = 0;
+  await publisher.publish("on time");
+  assert.deepEqual(await storedIn(a, publisher.lane), [[1, "on time"]]);
+});
+
+test("a timeout drops nothing", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]), waitMs: 100 });
+  network.down.add(a);
+  await assert.rejects(publisher.publish("patient"), { verdictCode: 0, message: /stay queued.*1 pending/ });
+  network.down.clear();
+  await support.eventually(() => publisher.stats.stored);
+  assert.deepEqual(await storedIn(a, publisher.lane), [[1, "patient"]]);
+});
+
+test("publishers of one store take turns, even at relays that are not connected", async (t) => {
+  const store = memoryStore();
+  const tabs = await Promise.all([a, b].map((relay) => openPublisher(t, { relay: direct(relay), store })));
+  const write = async (tab) => {
+    for (let count = 0; count < 10; count++) await tab.publish("the same text");
+  };
+  await Promise.all(tabs.map(write));
+
+  assert.equal(tabs[0].sender, tabs[1].sender);
+  const stored = [...(await storedIn(a, tabs[0].lane)), ...(await storedIn(b, tabs[0].lane))];
+  assert.deepEqual(
+    stored.sort(([x], [y]) => x - y),
+    inSequence(Array(20).fill("the same text")),
+  );
+});
+
+test("publishers of one key without a common store lose nothing at one relay", async (t) => {
+  const nowMs = Date.now();
+  const open = () => openPublisher(t, { key: keyNumber(1), clock: () => nowMs });
+  const [first, second] = [await open(), await open()];
+  await first.publish("equal");
+  await second.publish("equal"); // the very same bytes at first
+  await first.publish("different");
+  assert.deepEqual(await storedIn(a, first.lane), inSequence(["equal", "equal", "different"]));
+});
+
+for (const lose of [loseAnswer, loseRequest]) {
+  test(`the next publisher finishes what a closed one left: ${lose.name}`, async (t) => {
+    const [store, network] = [memoryStore(), new Network()];
+    const first = await openPublisher(t, { relay: network.connect([a]), store });
+    network.onPublish.push((forward) => (network.down.add(a), lose(forward)));
+    await first.send("left behind");
+    await support.eventually(() => first.warnings.length);
+    await assert.rejects(first.close({ flush: false }), /1 pending/);
+
+    const second = await openPublisher(t, { store });
+    await second.publish("next");
+    assert.deepEqual(await storedIn(a, second.lane), inSequence(["left behind", "next"]));
+  });
+}
+
+test("a relay that lost its store does not make a publisher reuse sequences", async (t) => {
+  const store = memoryStore();
+  await (await openPublisher(t, { store })).publish("before");
+  const { header } = await (await openPublisher(t, { relay: direct(b), store })).publish("after");
+  assert.equal(header.seq, 2);
+});
+
+test("opening continues behind the relay that is furthest", async (t) => {
+  await support.put(b, support.signed(t, keyNumber(1), 1, "only at b"));
+  const publisher = await openPublisher(t, { relay: new Network().connect([a, b]), key: keyNumber(1) });
+  assert.equal((await publisher.publish("second")).header.seq, 2);
+});
+
+const failures = {
+  "dies before it answers": (network) => network.onPublish.push((send) => (network.down.add(a), loseAnswer(send))),
+  "is full": (network) => network.onPublish.push(refuse(1211)),
+  "does not carry the topic": (network) => network.onPublish.push(refuse(1001)),
+  "answers garbage": (network) => network.onPublish.push(() => Response.json({ receipts: [7] })),
+};
+for (const [name, fail] of Object.entries(failures)) {
+  test(`the same bytes go to the next relay when one ${name}`, async (t) => {
+    const network = new Network();
+    const publisher = await openPublisher(t, { relay: network.connect([a, b]) });
+    fail(network);
+    await publisher.publish("moved");
+    assert.deepEqual(await storedIn(b, publisher.lane), [[1, "moved"]]);
+    assert.equal(new Set(network.published.map(({ body }) => `${body}`)).size, 1);
+  });
+}
+
+test("a silent relay is left", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a, b], { timeoutMs: 500 }) });
+  network.silent.add(a);
+  await publisher.publish("moved");
+  assert.deepEqual(await storedIn(b, publisher.lane), [[1, "moved"]]);
+});
+
+test("a sequence that an absent relay may hold is never signed again", async (t) => {
+  const network = new Network();
+  let offsetMs = -60_000;
+  const publisher = await openPublisher(t, { relay: network.connect([a, b]), clock: () => Date.now() + offsetMs });
+  network.onPublish.push(() => (network.down.add(a), loseRequest()));
+  network.onPublish.push(...Array(2).fill((forward) => ((offsetMs += 30_000), forward())));
+
+  await assert.rejects(publisher.publish("in doubt"), /may have been stored/);
+  await publisher.publish("next");
+
+  assert.deepEqual(await storedIn(b, publisher.lane), [[2, "next"]]);
+  assert.equal(publisher.stats.unknown, 1);
+});
+
+test("bound signatures, a rate limit and small requests", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([strict]) });
+  const texts = numbered(40).map((text) => text.padEnd(1000));
+  const receipts = texts.map((text) => publisher.publish(text));
+  await assert.rejects(publisher.publish(new Uint8Array(9000)), { verdictCode: 1108 });
+  await Promise.all([...receipts, publisher.publish("last")]);
+
+  assert.deepEqual(await storedIn(strict, publisher.lane), inSequence([...texts, "last"]));
+  assert.ok(network.published.length < 60);
+  const subscriber = await support.openSubscriber(t, { relay: direct(strict) });
+  assert.deepEqual(await support.take(subscriber, 41), [...texts, "last"]);
+});
+
+test("a relay of another network gets no message", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a, strict]) });
+  network.onPublish.push(loseRequest);
+  await publisher.publish("stays");
+  assert.ok(network.published.every(({ url }) => url.startsWith(a.url)));
+});
+
+test("a failing store stops the publisher before it sends", async (t) => {
+  const [store, network] = [memoryStore(), new Network()];
+  const publisher = await openPublisher(t, { relay: network.connect([a]), store });
+  store.set = () => Promise.reject(new Error("quota exceeded"));
+  await assert.rejects(publisher.publish("unsaved"), /quota exceeded/);
+  assert.deepEqual(network.published, []);
+});
+
+test("a damaged store is reported and not overwritten", async (t) => {
+  const store = { ...memoryStore(), get: async () => "{", set: assert.fail };
+  await assert.rejects(openPublisher(t, { store }), { code: "client.file", message: /64 hex digits/ });
+  await assert.rejects(openPublisher(t, { store, key: keyNumber(1) }), StoreError);
+});
+
+test("opening gives up on a relay that is away", async (t) => {
+  const network = new Network();
+  network.down.add(a);
+  await assert.rejects(openPublisher(t, { relay: network.connect([a], { connectMs: 200 }) }), UnreachableError);
+});
+
+test("bad arguments are refused before anything is sent", async (t) => {
+  for (const relays of [[], "ftp://relay", "http://user:secret@relay", "http://", 7]) {
+    assert.throws(() => connect(relays), ArgumentError);
+  }
+  assert.throws(() => connect("relay.example:9643", "token"), /in clear/);
+  assert.throws(() => connect(a.url, "token\r\nHost: other"), ArgumentError);
+  for (const topic of ["", "\ud800", "x".repeat(4097), undefined]) {
+    await assert.rejects(Publisher.open(topic, { relay: direct(a) }), ArgumentError);
+  }
+  for (const options of [{ relay: a.url }, { key: "alice.pem" }, { waitMs: 0 }]) {
+    await assert.rejects(openPublisher(t, options), ArgumentError);
+  }
+  const publisher = await openPublisher(t);
+  for (const payload of [{}, 7, new Uint8Array(2 ** 21 + 1)])
+    await assert.rejects(publisher.send(payload), ArgumentError);
+});

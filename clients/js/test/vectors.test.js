@@ -1,0 +1,61 @@
+// The conformance vectors of the repository.
+import assert from "node:assert/strict";
+import { readdirSync, readFileSync } from "node:fs";
+import { test } from "node:test";
+
+import { fromHex, toHex } from "../dist/bytes.js";
+import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
+import { ArgumentError, RemoteError, SigningKey } from "../dist/index.js";
+import { laneOf, topicNamespace } from "../dist/namespace.js";
+import { addressOf } from "../dist/schemes.js";
+
+function casesOf(kind) {
+  const folder = new URL(`../../../vectors/${kind}/`, import.meta.url);
+  const files = readdirSync(folder).filter((name) => name.endsWith(".json"));
+  return files.flatMap((name) => JSON.parse(readFileSync(new URL(name, folder), "utf8")).cases);
+}
+
+const headers = casesOf("header");
+const prefixed = (value) => `0x${typeof value === "string" ? value : toHex(value)}`;
+
+test("malformed headers are refused", () => {
+  const cases = headers.filter(({ expect }) => !expect.wellFormed);
+  assert.ok(cases.length > 90);
+  for (const { name, given } of cases) assert.throws(() => decodeHeader(fromHex(given.header)), RemoteError, name);
+});
+
+test("well-formed headers of all five schemes have the expected fields and verdict", () => {
+  const verdicts = new Set();
+  for (const { name, given, expect } of headers.filter(({ expect }) => expect.wellFormed)) {
+    const header = decodeHeader(fromHex(given.header));
+    assert.equal(verifyHeader(header), expect.signature, name);
+    assert.equal(prefixed(header.contentId), expect.contentId, name);
+    if (expect.senderAddress) assert.equal(prefixed(addressOf(header.senderPubKey)), expect.senderAddress, name);
+    for (const field of ["seq", "timestamp", "blobLen"]) assert.equal(header[field], expect.json[field], name);
+    for (const field of ["namespaceId", "blobCommitment", "policyHash", "senderPubKey", "signature", "feeProof"]) {
+      assert.equal(prefixed(header[field]), expect.json[field], name);
+    }
+    verdicts.add(`${header.senderPubKey[0]} ${expect.signature}`);
+  }
+  assert.equal(verdicts.size, 10);
+});
+
+test("signing reproduces vector V1 byte for byte", () => {
+  const { given, expect } = headers.find(({ name }) => name === "V1");
+  const key = new SigningKey(fromHex("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")); // RFC 8032
+  assert.equal(prefixed(signHeader(key, expect.json, new Uint8Array()).bytes), given.header);
+});
+
+test("topics and lanes have the expected ids", () => {
+  const derivations = {
+    topic: ({ topic }) => topicNamespace(topic),
+    lane: ({ parent, senderPubKey }) => laneOf(parent, fromHex(senderPubKey)),
+  };
+  const cases = casesOf("namespace").filter(({ given }) => given.derive in derivations);
+  assert.equal(new Set(cases.map(({ given }) => given.derive)).size, 2);
+  for (const { name, given, expect } of cases) {
+    const derive = () => prefixed(derivations[given.derive](given));
+    if (expect.wellFormed) assert.equal(derive(), expect.namespaceId, name);
+    else if (given.derive === "topic") assert.throws(derive, ArgumentError, name);
+  }
+});

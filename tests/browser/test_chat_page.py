@@ -1,0 +1,243 @@
+"""The tutorial of the browser chat, with the packed npm package, in Chromium.
+
+Only ports, the home folder and the token differ from the page.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import socketserver
+import subprocess
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from ports import held_port  # in tests/doors
+
+import luxrelay
+from luxrelay import Subscriber, connect
+
+ROOT = Path(__file__).resolve().parents[2]
+TUTORIAL = (ROOT / "docs/tutorial/browser-chat.md").read_text()
+CLIENT = ROOT / "clients/js"
+MARKUP = "<img src=x onerror=alert(1)> grüß dich"
+LINES = """[...document.querySelectorAll("#lines p")].map(p => [p.dataset.sender, p.textContent])"""
+
+# The first two commands install the wheels, as in the tutorial that tests/integration types.
+(_, _, PACK, INSTALL, COPY, DEV, SERVE, NEW_TOKEN, PUB, SUB, BOT) = re.findall(
+    r"(?m)^ {4}(\S.*)$", TUTORIAL
+)
+
+
+class Reader:
+    """A reader of the tutorial, with a home folder outside the checkout."""
+
+    def __init__(self, home: Path) -> None:
+        self.home = home
+        self.gateway, self.port = f"127.0.0.1:{held_port()}", held_port()
+        self.token = ""
+        self.running: list[subprocess.Popen[str]] = []
+        self._environment = os.environ | {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "XDG_DATA_HOME": str(home / ".local/share"),
+            "XDG_CONFIG_HOME": str(home / ".config"),
+            "PYTHONUNBUFFERED": "1",
+        }
+
+    def begin(self, line: str, **variables: str) -> subprocess.Popen[str]:
+        """Start a command in the clone."""
+        line = line.replace("127.0.0.1:9643", self.gateway).replace(" 8000", f" {self.port}")
+        line = line.replace("TOKEN", self.token).replace("~", shlex.quote(str(self.home)))
+        process = subprocess.Popen(
+            ["/bin/sh", "-c", f"exec {line}"],
+            cwd=ROOT,
+            env=self._environment | variables,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self.running.append(process)
+        return process
+
+    def type(self, line: str) -> str:
+        """Run a command, which must succeed; return what it printed."""
+        process = self.begin(line)
+        output, _ = process.communicate(timeout=600)
+        assert process.returncode == 0, f"{line}\n{output}"
+        return output
+
+    def start_relay(self) -> None:
+        """Start the development relay, always at the same address."""
+        self.relay = self.begin(f"{DEV} --port 0", LUXRELAY_GATEWAY_LISTEN=self.gateway)
+        assert any(line.startswith("ready") for line in self.relay.stdout)
+
+    def address(self, gateway: str = "") -> str:
+        """Return the address of the chat page."""
+        return f"http://localhost:{self.port}/#token={self.token}&relay={gateway or self.gateway}"
+
+
+@pytest.fixture(scope="module")
+def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
+    """A reader who has followed the tutorial up to opening the page."""
+    if shutil.which("npm") is None:
+        pytest.skip("npm is not installed")
+    made = Reader(tmp_path_factory.mktemp("home"))
+    try:
+        for line in (PACK, INSTALL, COPY):
+            made.type(line)
+        made.start_relay()
+        assert made.begin(SERVE).stdout.readline().startswith("Serving")
+        (made.token,) = re.findall(r"lrt_[\w-]+", made.type(NEW_TOKEN))
+        yield made
+    finally:
+        for process in made.running:
+            process.kill()
+            process.communicate()
+
+
+def open_chat(page: Any, address: str) -> Any:
+    page.open(address, width=720, height=420, dark=False)
+    page.until("!document.querySelector('button').disabled", 120)
+    return page
+
+
+def write(page: Any, *texts: str) -> None:
+    page.evaluate(
+        f"""for (const text of {json.dumps(texts)}) {{
+            document.querySelector("input").value = text;
+            document.querySelector("button").click();
+        }}"""
+    )
+
+
+def shown(page: Any, *texts: str) -> list[list[str]]:
+    """Return sender and text of the page's lines, once these texts are among them."""
+    page.until(f"{json.dumps(texts)}.every(t => {LINES}.some(line => line[1] === t))", 120)
+    return page.evaluate(LINES)
+
+
+@contextmanager
+def altering_proxy(gateway: str, old: bytes, new: bytes) -> Iterator[str]:
+    """Yield the address of a proxy that changes what the gateway sends."""
+
+    def copy(source: socket.socket, target: socket.socket) -> None:
+        with suppress(OSError):
+            while data := source.recv(1 << 20):
+                target.sendall(data.replace(old, new))
+            target.shutdown(socket.SHUT_WR)
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            host, port = gateway.split(":")
+            with socket.create_connection((host, int(port))) as relay:
+                threading.Thread(target=copy, args=(self.request, relay), daemon=True).start()
+                copy(relay, self.request)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+
+
+def test_two_tabs_and_python_chat_through_a_restart(reader: Reader, browser: Any) -> None:
+    """Tabs with one key lose nothing, markup stays text, and an altered message is not shown."""
+    tabs = [open_chat(page, reader.address()) for page in (browser, browser.new_tab())]
+    before = [MARKUP, "same words", "same words", "hello from a shell"]
+    during = ["tab one, while the relay is down", "tab two, while the relay is down"]
+    with Subscriber("/chat/1/room", relay=connect(reader.gateway), start="latest") as subscriber:
+        write(tabs[0], MARKUP, "same words")
+        write(tabs[1], "same words")
+        reader.type(PUB)
+        received = [subscriber.receive(120) for _ in before]
+        reader.relay.send_signal(signal.SIGKILL)
+        reader.relay.wait()
+        for tab, text in zip(tabs, during, strict=True):
+            write(tab, text)
+        reader.start_relay()
+        received += [subscriber.receive(120) for _ in during]
+
+    assert Counter(message.text for message in received) == Counter(before + during)
+    of_tabs = [message.header for message in received if "shell" not in message.text]
+    assert [header.seq for header in of_tabs] == [1, 2, 3, 4, 5]
+    expected = sorted([each.header.sender_address.hex()[:8], each.text] for each in received)
+    for tab in tabs:
+        assert (
+            sorted(e for e in shown(tab, *before, *during) if e[1] in before + during) == expected
+        )
+        assert tab.evaluate("document.images.length") == 0
+    assert reader.begin(SUB).stdout.readline().strip()
+    tabs[1].picture("browser-chat")
+
+    with altering_proxy(reader.gateway, b"pay 10 to bob", b"pay 99 to eve") as proxy:
+        victim = open_chat(browser.new_tab(), reader.address(proxy))
+        shown(victim, *during)
+        write(tabs[0], "pay 10 to bob")
+        shown(tabs[1], "pay 10 to bob")
+        victim.until(f"{LINES}.at(-1)[0] === 'notice'", 120)
+        *_, (_, notice) = lines = victim.evaluate(LINES)
+        victim.picture("browser-chat-forged")
+    assert re.fullmatch(r"rejected message 6 of lane \w+: its payload does not match.*", notice)
+    assert not [text for _, text in lines if text.startswith("pay")]
+
+
+def test_a_closed_tab_leaves_its_message_to_the_next(
+    reader: Reader, browser: Any, eventually: Callable[..., Any]
+) -> None:
+    """The message is in IndexedDB before it is sent, and the tab's lock ends with the tab."""
+    tab = open_chat(browser.new_tab(), reader.address())
+    tab.evaluate("void (window.fetch = () => new Promise(() => (window.sending = true)))")
+    write(tab, "written in a tab that closed")
+    eventually(lambda: tab.evaluate("window.sending"))
+    tab.command("Page.close")
+
+    lines = shown(open_chat(browser, reader.address()), "written in a tab that closed")
+
+    assert [text for _, text in lines].count("written in a tab that closed") == 1
+
+
+def test_the_package_runs_and_has_types_outside_the_checkout(reader: Reader) -> None:
+    """The tutorial's Node program resumes, and passes a strict check against the packed types."""
+    (program,) = re.findall(r"```js\n(.*?)```", TUTORIAL, re.DOTALL)
+    site = reader.home / "chat"
+    (site / "bot.mjs").write_text(program)
+
+    first, second = (reader.type(BOT).splitlines() for _ in range(2))
+
+    assert first[-1] == second[-1] == "hello from Node"
+    assert second.count("hello from Node") == 1
+    (site / "bot.mts").write_text(f"{program}\n// @ts-expect-error\nawait publisher.publish(7);\n")
+    tools = CLIENT / "node_modules"
+    reader.type(
+        f"{tools}/.bin/tsc --noEmit --strict --skipLibCheck --module nodenext --target es2022 "
+        f"--typeRoots {tools}/@types --types node ~/chat/bot.mts"
+    )
+
+
+def test_the_page_has_at_most_25_lines_of_script() -> None:
+    """The client does the work."""
+    page = (ROOT / "examples/browser_chat.html").read_text()
+    (script,) = re.findall(r"<script.*?>\n(.*?)</script>", page, re.DOTALL)
+
+    assert len(script.splitlines()) <= 25
+
+
+def test_the_package_has_the_projects_version_and_names_no_registry() -> None:
+    """A lock file with addresses would work with one registry only."""
+    lock = json.loads((CLIENT / "package-lock.json").read_text())
+
+    assert json.loads((CLIENT / "package.json").read_text())["version"] == luxrelay.__version__
+    assert not [name for name, package in lock["packages"].items() if "resolved" in package]
