@@ -1,9 +1,9 @@
 """The causes for which a peer, a stream or an answer is given up, and which of them are misconduct.
 
-The rule: what a network could have done by itself is nobody's fault. A stream that ended early, a
-frame that was cut, a deadline that passed and a byte that nothing authenticates cost the connection
-or the request, and nothing else. Only what came whole, over an authenticated connection, and is
-wrong counts against its sender: a ban, a score, a penalty, a word in the log.
+The rule: a peer is never blamed for what the network could have caused. An early end of a stream, a
+truncated frame, a missed deadline or unauthenticated bad bytes cost only the connection or the
+request. Only wrong data that arrived complete over an authenticated connection counts against its
+sender, as a ban, a score, a penalty or a log line.
 
 Source: decision G38.
 """
@@ -15,7 +15,7 @@ from typing import Final
 
 
 class Cause(Enum):
-    """Why a peer, a stream or an answer was given up; the value is what people read."""
+    """Why a peer, a stream or an answer was given up; the value is the text for users."""
 
     ENDED = "the connection ended"
     CLOSED = "it was closed from this side"
@@ -39,7 +39,7 @@ class Cause(Enum):
 
     @property
     def misconduct(self) -> bool:
-        """Whether no network could have caused it."""
+        """Whether the network cannot have caused it."""
         return self not in _NETWORK
 
 

@@ -1,9 +1,10 @@
-"""`FailureLog`: failures counted by kind, each kind due for a line of log once in a while.
+"""`FailureLog`: counts failures by kind, and limits how often each kind is logged.
 
-What fails may fail a thousand times a second, at a stranger's will. Each failure is counted; a line
-is due for the first of a kind and then once in ``every_s``, with the number since the last one.
+A remote client may be able to cause a failure a thousand times a second. Each failure is counted,
+but only the first of a kind is logged, and then one every ``every_s`` with the count since the
+last.
 
-*Bounds*: `KINDS_MAX` kinds are told apart, a further one counts as ``other``.
+*Bounds*: `KINDS_MAX` kinds are counted separately; further ones count as ``other``.
 
 Source: architecture, rules 4 and 9.
 """
@@ -15,13 +16,13 @@ from collections.abc import Callable
 from typing import Final
 
 KINDS_MAX: Final = 64
-"""Kinds that are told apart; a further one counts as ``other``."""
+"""The most kinds that are counted separately; further ones count as ``other``."""
 EVERY_S: Final = 60.0
 """Seconds between two lines of log about one kind."""
 
 
 class FailureLog:
-    """Counts failures and says which are due for a line; any thread may note one.
+    """Counts failures and decides which to log; thread-safe.
 
     Args:
         clock: Monotonic seconds.
@@ -35,7 +36,7 @@ class FailureLog:
         self._lock = threading.Lock()
         self._counts: dict[str, int] = {}
         self._told: dict[str, tuple[float, int]] = {}
-        """When a kind was due last, and how many there were by then."""
+        """For each kind, when it was last logged and its count at that time."""
 
     def counts(self) -> dict[str, int]:
         """Return how many failures of each kind there were."""
@@ -46,10 +47,10 @@ class FailureLog:
         """Count a failure.
 
         Args:
-            kind: What failed, from a closed set of the program's own words.
+            kind: What failed; one of a fixed set of strings, never user input.
 
         Returns:
-            The kind as it is counted, and how many of it a line of log has to tell; 0 for no line.
+            The kind as it is counted, and the number of failures to log; 0 if no line is due.
 
         """
         now = self._clock()

@@ -1,13 +1,13 @@
-"""Files: whole durable writes, bounded reads, locks with a deadline, private folders.
+"""Files: atomic durable writes, bounded reads, locks with a deadline, private folders.
 
-*Write*: beside the target under a name of its own, mode 0600, fsync of the file, rename, fsync of
-the folder. Whatever happens, the old file or the new one is there, whole; a draft that a killed
-process left is removed at the next write of that file, because nobody holds its lock any more.
-*Read*: regular files to a bound; opening a pipe does not wait.
-*Lock*: on a file of mode 0600, waited for with a deadline; the error names the holder.
-*Private*: a folder and all in it belong to this user and nobody else may open them.
+*Write*: to a draft beside the target with mode 0600, then fsync of the file, rename, and fsync of
+the folder. After any failure, either the old or the new file is complete. A draft left by a killed
+process is no longer locked, so the next write of that file removes it.
+*Read*: regular files only, up to a limit; opening a pipe does not block.
+*Lock*: on a file of mode 0600, with a deadline; the error names the holder.
+*Private*: a folder and its contents belong to this user, and no other user may open them.
 
-Everything raises OSError with a text for people in ``strerror``; callers say whose file it was.
+Every function raises OSError with a readable ``strerror``; the caller adds what the file is for.
 
 Source: docs/explanation/threat-model.md.
 """
@@ -28,9 +28,9 @@ from typing import Final
 from luxrelay._system import HAS_FLOCK, OTHERS, FileLock, open_file, open_to_others, sync
 
 LOCK_WAIT_S: Final = 5.0
-"""Seconds that a lock is waited for."""
+"""Seconds to wait for a lock."""
 PRIVATE_UMASK: Final = 0o077
-"""Files that a process of ours makes are its user's only."""
+"""Files that our processes create are accessible only to their user."""
 _DRAFT_AGE_S: Final = 3600
 _RENAME_RETRIES: Final = 20
 _LOCK_PAUSE_S: Final = 0.05
@@ -43,8 +43,9 @@ _URI: Final = re.compile(r"\s*([A-Za-z][A-Za-z0-9+.-]*):(?:/|$)")
 def uri_fault(path: Path | str) -> str:
     """Return why a URI cannot stand for a file or folder; empty for a path.
 
-    The system takes ``s3a://bucket/x`` for a folder named ``s3a:`` in the current one, and data
-    would be written where nobody looks for it. A folder of such a name has its absolute path.
+    The system would read ``s3a://bucket/x`` as a folder named ``s3a:`` in the current one, and
+    write the data where no user expects it. To use a folder with such a name, give its absolute
+    path.
     """
     found = _URI.match(str(path))
     if found is None:
@@ -53,7 +54,7 @@ def uri_fault(path: Path | str) -> str:
 
 
 class Disk:
-    """The calls of the operating system that a whole write makes, in one place for tests."""
+    """The system calls of `write_whole`, in one class so that tests can replace them."""
 
     def create(self, path: Path) -> int:
         """Open a new file of mode 0600."""
@@ -64,11 +65,11 @@ class Disk:
         return os.write(handle, data)
 
     def sync(self, handle: int) -> None:
-        """Wait until the disk has the file."""
+        """Flush the file to disk."""
         sync(handle)
 
     def rename(self, draft: Path, path: Path) -> None:
-        """The draft takes the place of ``path``."""
+        """Replace ``path`` with the draft."""
         # Windows refuses while another program, such as a virus scanner, has either file open.
         for _ in range(0 if HAS_FLOCK else _RENAME_RETRIES):
             with suppress(PermissionError):
@@ -78,11 +79,11 @@ class Disk:
         draft.replace(path)
 
     def link(self, draft: Path, path: Path) -> None:
-        """The draft gets the name ``path``, which nothing may have."""
+        """Link the draft as ``path``, which must not exist."""
         os.link(draft, path)
 
     def sync_folder(self, folder: Path) -> None:
-        """Wait until the disk has the names of a folder."""
+        """Flush a folder's entries to disk."""
         if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open a folder
             return
         handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -103,13 +104,13 @@ def write_whole(
     mode: int = 0o600,
     disk: Disk = DISK,
 ) -> None:
-    """Write a file that is there whole and durably, or as it was before.
+    """Write a file atomically and durably; on failure the old file is unchanged.
 
     Args:
         path: The file; its folder exists.
         data: Its bytes, or parts of them.
         fresh: Refuse a file that exists already.
-        mode: Who may open it.
+        mode: Its permission bits.
         disk: The operating system.
 
     Raises:
@@ -149,15 +150,15 @@ def write_whole(
 
 
 def move_whole(draft: Path, path: Path, *, disk: Disk = DISK) -> None:
-    """Give a file that was written in parts its name, durably: the file first, then the folder.
+    """Durably rename a file that was written in parts: sync the file, then the folder.
 
     Args:
         draft: The file, closed by its writer, in the same folder or file system.
-        path: Its name from now on; what has it goes.
+        path: Its new name; an existing file is replaced.
         disk: The operating system.
 
     Raises:
-        OSError: It cannot be done; the draft stays.
+        OSError: The sync or rename failed; the draft stays.
 
     """
     handle = open_file(draft, os.O_RDONLY if HAS_FLOCK else os.O_RDWR)  # as Windows' fsync needs
@@ -170,7 +171,7 @@ def move_whole(draft: Path, path: Path, *, disk: Disk = DISK) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Wait until the disk has the names of a folder.
+    """Flush a folder's entries to disk.
 
     Raises:
         OSError: The folder cannot be opened, or the disk refuses.
@@ -185,11 +186,11 @@ def read_bounded(
     *,
     private: bool = False,
 ) -> bytes:
-    """Return the bytes of a regular file; what is checked is what is read.
+    """Return the bytes of a regular file; the checks apply to the opened descriptor.
 
     Args:
         path: The file.
-        bytes_max: Its most bytes.
+        bytes_max: The largest allowed size.
         private: Refuse a file that others may open, as ssh does with keys.
 
     Raises:
@@ -225,16 +226,16 @@ def locked(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> Iterator[None]:
-    """Keep others out who lock the same file, in this process and in others.
+    """Lock a file exclusively, against other threads and processes.
 
     Args:
-        path: The lock file, made when it is missing; nobody else may open it.
-        wait_s: Seconds that the lock is waited for.
+        path: The lock file; created if missing, and made private to this user.
+        wait_s: Seconds to wait for the lock.
         clock: Monotonic seconds.
-        sleep: How the time passes.
+        sleep: Waits for the given seconds.
 
     Raises:
-        TimeoutError: Somebody has it; ``strerror`` says who and what to do.
+        TimeoutError: The lock stayed taken; ``strerror`` names the holder and a remedy.
         OSError: The lock file cannot be used.
 
     """
@@ -244,7 +245,7 @@ def locked(
         if not stat.S_ISREG(found.st_mode):
             raise OSError(errno.EINVAL, "it is not a regular file", str(path))
         if open_to_others(found):
-            os.fchmod(handle, 0o600)  # who cannot open it cannot lock it
+            os.fchmod(handle, 0o600)  # so that other users cannot lock it
         until = clock() + wait_s
         while not lock.acquire():
             if clock() >= until:
@@ -255,7 +256,7 @@ def locked(
 
 
 def holder(handle: int) -> str:
-    """Return which process holds the lock on an open file, as far as the system tells."""
+    """Name the process that has locked an open file, if the system reports it."""
     found = os.fstat(handle)
     with suppress(OSError, AttributeError), _HOLDERS.open("rb") as file:  # both are Linux's
         name = f"{os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}:{found.st_ino}"
@@ -269,14 +270,14 @@ def holder(handle: int) -> str:
 def make_private(
     folder: Path, *, owner: int | None = None, apart: Collection[Path] = ()
 ) -> list[str]:
-    """Return what of a folder others could open, and no longer can; the folder itself is ``.``.
+    """Make a folder tree private; return the paths that had to be changed (``.`` for itself).
 
     A link is left as it is when what it points to is private.
 
     Args:
         folder: The folder.
         owner: The user it has to belong to; this process's user by default.
-        apart: Folders below it that are somebody else's and stay as they are.
+        apart: Subfolders that belong to another owner and are left unchanged.
 
     Raises:
         OSError: Something belongs to another user, or its mode cannot be changed, or a link
@@ -307,7 +308,7 @@ def make_private(
 
 
 def make_folder(folder: Path) -> None:
-    """Make a folder and what is missing above it; the folder itself is this user's only.
+    """Create a folder and its missing parents; the folder itself is private to this user.
 
     Raises:
         OSError: It cannot be made.
@@ -320,7 +321,7 @@ def make_folder(folder: Path) -> None:
 
 
 def _made_private(path: Path, found: os.stat_result, user: int) -> bool:
-    """Return whether only ``user`` could open it before; now nobody else can."""
+    """Make a path private to ``user``; return whether it already was."""
     if found.st_uid != user:
         words = f"it belongs to user {found.st_uid}, not to {user}: run as that user, or chown it"
         raise PermissionError(errno.EPERM, words, str(path))
@@ -341,7 +342,7 @@ def _check_link(path: Path) -> None:
 
 
 def _forget_drafts(path: Path) -> None:
-    """Remove what killed processes left of earlier writes of this file."""
+    """Remove the drafts of this file that killed processes have left."""
     form = re.compile(rf"\.{re.escape(path.name)}\.[0-9a-f]{{16}}\.new")
     with suppress(OSError):
         for name in [each.name for each in path.parent.iterdir() if form.fullmatch(each.name)]:

@@ -1,18 +1,19 @@
-"""Listening sockets with a queue of their own for each group of source addresses, and their pace.
+"""Listening sockets with a separate, rate-limited accept queue for each group of source addresses.
 
 Theory of operation
 -------------------
-*Why*: who connects and leaves, as fast as a machine can, costs the listener an accept each time. A
-pace bounds that; but with one queue everybody else waits behind the flood. So the port has
-`QUEUES` sockets, and the system sorts connections into them by source address (IPv6: /64), by a
-small program on the group (`SO_ATTACH_REUSEPORT_CBPF`) with numbers that are drawn again each time.
-Each queue has its `AcceptPace`: a flood from one address fills one queue.
+*Why*: a client that connects and disconnects as fast as it can costs the listener an accept each
+time. A rate limit bounds that, but with one queue all other clients would wait behind the flood. So
+the port has `QUEUES` sockets, and the kernel sorts connections into them by source address (IPv6:
+/64), using a small BPF program (`SO_ATTACH_REUSEPORT_CBPF`) with fresh random constants. Each queue
+has its own `AcceptPace`, so a flood from one address fills only one queue.
 
-*Descriptors*: each queue is one; a process that may open few has fewer (`queues`).
+*Descriptors*: each queue uses one; a process with a low limit gets fewer queues (`queues`).
 
-*Elsewhere*: a system that knows no such programs has one queue with the same pace.
+*Other systems*: without such programs there is one queue, with the same rate.
 
-*A port in use stays an error*: sockets of one group share it, so it is asked for alone first.
+*A port in use stays an error*: the sockets of a group share their port, so it is first bound
+exclusively as a check.
 
 Source: architecture, rule 4.
 """
@@ -29,11 +30,12 @@ from contextlib import suppress
 from typing import Final
 
 QUEUES: Final = 64
-"""Most queues of one port, a power of two; one address in so many shares its queue with a flood."""
+"""The most queues of one port, a power of two; one address in this many shares a flood's queue."""
 _DESCRIPTORS_A_QUEUE: Final = 64
-"""A process has so many descriptors for each queue of one port, so that six ports take a tenth."""
+"""A port gets one queue for this many allowed descriptors, so that six ports use a tenth of
+them."""
 AT_ONCE: Final = 32
-"""Connections that are taken from a queue at once before its pace counts."""
+"""The burst of a queue's accept rate."""
 _ATTACH: Final = 51
 """``SO_ATTACH_REUSEPORT_CBPF`` of Linux."""
 _NET: Final = 0xFFF0_0000
@@ -41,17 +43,17 @@ _NET: Final = 0xFFF0_0000
 _WORD: Final = 0xFFFF_FFFF
 _DRAWN: Final = random.SystemRandom()
 ROUNDS: Final = 3
-"""Rounds of the sum over an address: after one, neighbours of a network met in four queues."""
+"""Rounds of the address hash; after only one, the addresses of a network fell into four queues."""
 
 
 class AcceptPace:
-    """How fast connections are taken from one queue.
+    """The accept rate of one queue.
 
     Args:
         per_s: Connections a second.
-        at_once: Those that are taken at once after a rest.
-        slower: How many times as long this machine takes as the one of the prices; on a slower one
-            fewer are taken, so that a flood costs the same share of a core.
+        at_once: The burst after an idle time.
+        slower: Returns this machine's slowness relative to the reference machine. A slower one
+            accepts fewer, so that a flood costs the same share of a core.
 
     """
 
@@ -70,15 +72,15 @@ class AcceptPace:
         self._due = float("-inf")
 
     def took(self, now: float) -> None:
-        """Count a connection that was taken at ``now``, monotonic seconds."""
+        """Count a connection that was accepted at ``now``, monotonic seconds."""
         self._due = max(self._due, now - self._at_once_s) + self._step_s * max(1.0, self._slower())
 
     def pause(self, now: float, pause_s: float) -> None:
-        """Take none for ``pause_s`` seconds."""
+        """Accept none for ``pause_s`` seconds."""
         self._due = max(self._due, now + pause_s)
 
     def wait_s(self, now: float) -> float:
-        """Return in how many seconds the next one may be taken; 0 for now."""
+        """Return the seconds until the next may be accepted; 0 for now."""
         return max(0.0, self._due - now)
 
 
@@ -96,16 +98,16 @@ def queues() -> int:
 def listen_sorted(
     host: str, port: int, backlog: int, drawn: random.Random = _DRAWN
 ) -> list[socket.socket]:
-    """Return the sockets of a port that listen; they do not block.
+    """Return the non-blocking listening sockets of a port.
 
     Args:
         host: Name or address; a name may have several.
         port: TCP port; 0 lets the system choose one for all.
         backlog: Connections that wait in each queue.
-        drawn: Where the numbers come from by which connections are sorted.
+        drawn: The source of the hash's random constants.
 
     Raises:
-        OSError: the port cannot be had.
+        OSError: the port cannot be bound.
         OverflowError: there is no such port.
 
     """
@@ -116,7 +118,7 @@ def listen_sorted(
     try:
         for family, kind, protocol, _, address in found:
             place = (address[0], port, *address[2:])
-            if port:  # sockets that share a port would join another listener's
+            if port:  # a shared socket would silently join another listener's group
                 _bound(family, kind, protocol, place, shared=False).close()
             group = _group(family, kind, protocol, place, backlog, drawn=drawn)
             opened += group
@@ -137,7 +139,7 @@ def _group(
     *,
     drawn: random.Random,
 ) -> list[socket.socket]:
-    """Return the queues of one address, or the one that is to be had."""
+    """Return the queues of one address; a single one if the system cannot sort."""
     sockets: list[socket.socket] = []
     try:
         count = queues()
@@ -191,7 +193,7 @@ def _sort(first: socket.socket, count: int, drawn: random.Random) -> None:
         (0x05, 0, 0, 1),
         (0x20, 0, 0, _NET + 12),  # the source of IPv4
         (0xA4, 0, 0, drawn.getrandbits(32)),
-        # A product carries upwards only: one alone would sort neighbours into few queues.
+        # A product carries only upwards, so one round would put neighbours into few queues.
         *(step for _ in range(ROUNDS) for step in _spread(drawn.getrandbits(32) | 1)),
         (0x74, 0, 0, 32 - (count.bit_length() - 1)),  # the highest bits are the queue
         (0x16, 0, 0, 0),
@@ -203,7 +205,7 @@ def _sort(first: socket.socket, count: int, drawn: random.Random) -> None:
 
 
 def _spread(factor: int) -> Iterator[tuple[int, int, int, int]]:
-    """Return the steps of one round: a product by an odd number, and its upper half below it."""
+    """Yield one round of the hash: multiply by an odd number, then XOR in the upper bits."""
     yield 0x24, 0, 0, factor
     yield 0x07, 0, 0, 0
     yield 0x74, 0, 0, 15

@@ -1,24 +1,26 @@
-"""A small HTTP server for whole answers to GET, in threads: the operator's pages, the archive's.
+"""A small threaded HTTP server for GET requests: the monitoring pages of relay and archive.
 
 Theory of operation
 -------------------
-*Decides*: who has one of ``clients_max`` places, and how long. *Does not know* the pages.
-*Places*: a connection *reads* until its request is whole, is then *answered*, and *takes* the
-answer. When all places are taken, the oldest that reads goes, of the address that has most of them;
-when none reads, the oldest that takes. One whose answer is being made stays.
-*Timers*: ``timeout_s`` for the whole request, by however many bytes it comes, and again for each
-64 KiB of the answer.
-*Queues*: connections wait in queues by their source address, and each is emptied at a pace
-(`luxrelay.listening`), so that a flood costs little and holds up nobody else.
-*Browsers*: the gate is asked as soon as the headers are there, for every method and path.
-*Faults*: a page that fails is a 500; want of descriptors at accept frees a place and pauses; what a
-handler did not expect ends its connection. All are told to ``fault``.
-*Cost*: with a `Toll`, a connection is charged when it comes, whatever it asks, and what its thread
-spends afterwards. One whose address is in debt, or holds half of the places with answers that are
-being made, is *held*: no thread, nothing read, until the debt is paid or `HOLD_S` is over (429).
-`HELD_OF_ONE_MAX` of an address are held; a further one is refused at once. Those held take no place
-from others.
-*Shared*: `Shared` makes one page at a time; who comes meanwhile gets the next one, together.
+*Decides*: which connections get the ``clients_max`` slots, and for how long. The caller makes the
+pages.
+*Slots*: a connection is *reading* until its request is complete, then *answered* while its page is
+made, then *taking* the response. When all slots are in use, the oldest reading connection of the
+address with most of them is evicted; if none is reading, the oldest taking one. A connection whose
+page is being made is never evicted.
+*Timers*: ``timeout_s`` for the whole request, however slowly it arrives, and again for each 64 KiB
+of the response.
+*Queues*: connections wait in accept queues by source address, each with its own rate
+(`luxrelay.listening`), so that a flood costs little and does not delay the other queues.
+*Browsers*: `BrowserGate` checks the headers of every request, for any method and path.
+*Faults*: a page that raises gives a 500; running out of descriptors at accept evicts a connection
+and pauses; an unexpected exception ends its connection. All are passed to ``fault``.
+*Cost*: with a `Toll`, a connection is charged on arrival, and afterwards for its thread's CPU time.
+If its address is over budget, or is having pages made in half of the slots, the connection is
+*delayed* without a thread or a read, until that ends or `HOLD_S` has passed (429). An address may
+have `HELD_OF_ONE_MAX` delayed connections; a further one is refused at once. Delayed connections
+use no slots.
+*Shared*: `Shared` makes one page at a time; all callers that arrive meanwhile share the next one.
 
 Source: LP-6440, LP-6490, LP-6491.
 """
@@ -53,26 +55,26 @@ Answer = tuple[int, str, bytes]
 CHUNK_BYTES: Final = 64 * 1024
 """Bytes sent at once."""
 TOLD_MAX: Final = 20
-"""Refusals a second that one address is told, while as many of its connections are held as may be;
-further ones are closed without a word."""
+"""The most 429 responses a second to an address that is at its limit of delayed connections;
+further connections are closed without a response."""
 TOLD_ADDRESSES_MAX: Final = 1_024
 """Addresses whose refusals are counted."""
 ACCEPT_PAUSE_S: Final = 0.1
-"""Seconds until the next connection is taken after one could not be."""
+"""The pause after ``accept`` has failed, in seconds."""
 HOLD_S: Final = 2.0
-"""Seconds until a connection whose address is in debt is refused."""
+"""The longest delay of a connection whose address is over budget; then it is refused."""
 HELD_MAX: Final = 128
-"""Connections held at once."""
+"""The most delayed connections."""
 HELD_OF_ONE_MAX: Final = 32
-"""Of one address."""
+"""The same for one address."""
 CROWDED_S: Final = 0.1
-"""Seconds until an address that has half of the places is looked at again."""
+"""The retry interval for an address that uses half of the slots, in seconds."""
 _POLL_S: Final = 0.1
 _TEXT_MAX: Final = 200
 
 
 class Toll(Protocol):
-    """What requests of one address may cost; called by any thread."""
+    """The CPU budget of each address; called from any thread."""
 
     def take(self, host: str) -> float:
         """Charge a connection and return 0, or return the seconds to wait and charge nothing."""
@@ -81,15 +83,15 @@ class Toll(Protocol):
         """Charge the CPU time that its answer has cost, microseconds."""
 
     def refuse(self, host: str, wait_s: float) -> str:
-        """Return why a connection is refused, with numbers and when to ask again."""
+        """Return the reason for a refusal, with the limit and a retry time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PageRules:
-    """Who may ask a `PageServer`, and how long that may take."""
+    """The access rules and limits of a `PageServer`."""
 
     gate: BrowserGate
-    """Which browsers' pages may ask."""
+    """Decides which web origins may send requests."""
     hints: Mapping[str, str]
     """What to do about a refused ``Host`` or ``Origin``."""
     clients_max: int
@@ -97,18 +99,18 @@ class PageRules:
     timeout_s: float
     """Seconds for a whole request, and for each 64 KiB of the answer."""
     fault: Callable[[str, BaseException], object]
-    """Told what failed although nobody expected it: what, and how."""
+    """Called after an unexpected failure, with the operation's name and the exception."""
     toll: Toll | None = None
-    """What one address may cost; None charges nothing."""
+    """The CPU budget of each address; None charges nothing."""
     accepts_per_s: float = 100.0
-    """Connections taken from one queue a second."""
+    """Connections accepted a second from one queue."""
     pace: Callable[[], float] = lambda: 1.0
-    """How many times as long this machine takes as the one of the prices."""
+    """Returns this machine's slowness relative to the one on which the prices were measured."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PageStats:
-    """What a `PageServer` did; `held` is of now, the others only grow."""
+    """The counters of a `PageServer`; all but `held` only grow."""
 
     asked: int = counter("luxrelay_pages_asked", "Connections accepted on the monitoring port.")
     cut: int = counter(
@@ -132,8 +134,8 @@ class PageStats:
 class Shared:
     """One page, made by one thread at a time.
 
-    Whoever asks while it is made gets the next one, which is made once for all of them: it is never
-    older than the question.
+    Callers that arrive while it is being made share the next one, so a page is never older than its
+    request.
     """
 
     def __init__(self, make: Callable[[], Answer]) -> None:
@@ -173,11 +175,11 @@ class PageServer:
     Args:
         address: Where it listens; port 0 lets the system choose.
         answer: Called with the target of the request, path and parameters, by any thread.
-        rules: Who may ask.
-        name: Of its thread.
+        rules: Its access rules and limits.
+        name: The name of its thread.
 
     Raises:
-        OSError: the port cannot be had.
+        OSError: the port cannot be bound.
         OverflowError: there is no such port.
 
     """
@@ -200,11 +202,11 @@ class PageServer:
 
     @property
     def cut(self) -> int:
-        """Clients that were cut off: too slow, or others wanted the place."""
+        """Connections that were closed because they were too slow or were evicted."""
         return self._server.cut
 
     def stats(self) -> PageStats:
-        """Return the counters as they stand."""
+        """Return a snapshot of the counters."""
         server = self._server
         return PageStats(
             asked=server.asked_in_all,
@@ -233,7 +235,7 @@ class _Place:
 
     client: socket
     address: bytes
-    """What it is counted under."""
+    """The key under which its address is counted."""
     until: float
     """When it is cut off, monotonic seconds."""
     phase: _Phase = _Phase.READS
@@ -249,7 +251,7 @@ class _Told:
 
 @dataclass(slots=True)
 class _Held:
-    """A connection whose address is in debt."""
+    """A connection that is delayed because its address is over budget."""
 
     client: socket
     came_from: Any
@@ -277,14 +279,14 @@ class _Server(ThreadingHTTPServer):
         self, address: tuple[str, int], answer: Callable[[str], Answer], rules: PageRules
     ) -> None:
         self.held: list[_Held] = []
-        """The accepting thread's; there before the port is asked for, which may be refused."""
+        """Used only by the accepting thread; set before binding, which may fail."""
         super().__init__(address, _Handler, bind_and_activate=False)
         self.socket.close()
         sockets = listen_sorted(*address, self.request_queue_size)
         self._listeners = [_Listener(each, rules) for each in sockets]
         self.server_address = sockets[0].getsockname()[:2]
         self._paused = set(self._listeners)
-        """Queues that are not looked at before their pace allows it; at first all of them."""
+        """Listeners that wait for their accept rate and are not polled; at first all of them."""
         self._stopping = threading.Event()
         self._stopped = threading.Event()
         self.answer = answer
@@ -296,7 +298,7 @@ class _Server(ThreadingHTTPServer):
         self._told: dict[bytes, _Told] = {}
 
     def serve_forever(self, poll_interval: float = _POLL_S) -> None:
-        """Take connections from every queue until `shutdown`."""
+        """Accept connections from every queue until `shutdown`."""
         try:
             with selectors.DefaultSelector() as selector:
                 while not self._stopping.is_set():
@@ -310,7 +312,7 @@ class _Server(ThreadingHTTPServer):
         self._stopped.wait()
 
     def _turn(self, selector: selectors.BaseSelector, patience_s: float) -> None:
-        """Take what has come, and do what is due."""
+        """Accept the waiting connections and run the due timers."""
         now = time.monotonic()
         for listener in list(self._paused):
             wait_s = listener.pace.wait_s(now)
@@ -329,15 +331,15 @@ class _Server(ThreadingHTTPServer):
     def _take(self, listener: _Listener) -> None:
         """Accept one connection from a queue that is readable.
 
-        Only one: without a free descriptor, ``accept`` fails on an empty queue too, and making
-        room then would end the connection that was just accepted, for nobody.
+        Only one: without a free descriptor, ``accept`` fails on an empty queue too, and the
+        eviction that follows would needlessly close the connection that was just accepted.
         """
         now = time.monotonic()
         try:
             request, client_address = listener.socket.accept()
         except BlockingIOError:
             return
-        except OSError as error:  # no descriptors: one makes room, and we wait a little
+        except OSError as error:  # out of descriptors: evict a connection and pause
             self.rules.fault("accept", error)
             with self._lock:
                 self._make_room()
@@ -347,16 +349,16 @@ class _Server(ThreadingHTTPServer):
         request.setblocking(True)
         try:
             self.process_request(request, client_address)
-        except Exception:  # noqa: BLE001  one connection's fault ends no listener
+        except Exception:  # noqa: BLE001  the listener must survive any connection
             self.handle_error(request, client_address)
             self.shutdown_request(request)
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Let a connection in when its address may cost that, hold it, or refuse it."""
+        """Admit, delay or refuse a connection, according to its address's budget."""
         key = _key(client_address[0])
         told = self._told.get(key)
         if told is not None and told.count >= TOLD_MAX and time.monotonic() < told.until:
-            self.refused += 1  # it has been told often enough for now, and words cost us
+            self.refused += 1  # it has had enough 429s for now, and each one costs CPU time
             request.close()
             return
         wait_s = self._wait_s(client_address[0], key)
@@ -375,7 +377,7 @@ class _Server(ThreadingHTTPServer):
         )
 
     def _note_told(self, key: bytes, now: float) -> None:
-        """Count a refusal of an address that asks although many of its connections are held."""
+        """Count a refusal of an address that keeps connecting while it is being delayed."""
         told = self._told.get(key)
         if told is None or told.until <= now:
             if len(self._told) >= TOLD_ADDRESSES_MAX:
@@ -384,7 +386,7 @@ class _Server(ThreadingHTTPServer):
         told.count += 1
 
     def _wait_s(self, host: str, key: bytes) -> float:
-        """Charge a connection and return 0, or return in how many seconds to look again."""
+        """Charge a connection and return 0, or return the seconds until the next try."""
         if self.rules.toll is None:
             return 0.0
         with self._lock:
@@ -397,7 +399,7 @@ class _Server(ThreadingHTTPServer):
         return self.rules.toll.take(host)
 
     def _admit(self, request: Any, client_address: Any, key: bytes) -> None:
-        """Give a connection a place and a thread, or close it."""
+        """Give a connection a slot and a thread, or close it."""
         with self._lock:
             room = len(self._places) < self.rules.clients_max or self._make_room()
             if room:
@@ -409,12 +411,12 @@ class _Server(ThreadingHTTPServer):
         self.asked_in_all += 1
         try:
             super().process_request(request, client_address)
-        except BaseException:  # no thread can be had
+        except BaseException:  # no thread could be started
             self._leave(request)
             raise
 
     def _refuse(self, request: Any, host: str, wait_s: float) -> None:
-        """Say why and when again, without reading what was asked, and close."""
+        """Send a 429 with the reason and a retry time, without parsing the request, and close."""
         self.refused += 1
         why = self.rules.toll.refuse(host, wait_s) if self.rules.toll else ""
         body = json.dumps({"error": clean(why, _TEXT_MAX)}).encode() + b"\n"
@@ -431,7 +433,7 @@ class _Server(ThreadingHTTPServer):
         self.shutdown_request(request)
 
     def _look_at_held(self, now: float) -> None:
-        """Let in whose address has paid, and refuse who has waited long enough."""
+        """Admit the delayed connections that are within budget; refuse those that timed out."""
         for each in [held for held in self.held if held.look_at <= now]:
             wait_s = self._wait_s(each.came_from[0], each.key)
             if wait_s and now < each.until:
@@ -443,12 +445,12 @@ class _Server(ThreadingHTTPServer):
                     self._refuse(each.client, each.came_from[0], wait_s)
                 else:
                     self._admit(each.client, each.came_from, each.key)
-            except Exception as error:  # noqa: BLE001  one connection's fault ends no listener
+            except Exception as error:  # noqa: BLE001  the listener must survive any connection
                 self.rules.fault("connection", error)
                 self.shutdown_request(each.client)
 
     def server_close(self) -> None:
-        """Free the port, and let go who is held."""
+        """Free the port and close the delayed connections."""
         for listener in self._listeners:
             listener.socket.close()
         while self.held:
@@ -464,7 +466,7 @@ class _Server(ThreadingHTTPServer):
                 self.rules.toll.settle(client_address[0], time.thread_time() * 1e6)
 
     def service_actions(self) -> None:
-        """Cut off who has had its time; called several times a second."""
+        """Close the connections that have timed out; called several times a second."""
         now = time.monotonic()
         with self._lock:
             for number, place in list(self._places.items()):
@@ -473,11 +475,11 @@ class _Server(ThreadingHTTPServer):
         self._look_at_held(now)
 
     def asked(self, request: socket) -> None:
-        """Note that a whole request is there: the place is safe while the answer is made."""
+        """Record that a request is complete, which protects its slot while the page is made."""
         self._enter(request, _Phase.ANSWERED, float("inf"))
 
     def takes(self, request: socket) -> None:
-        """Note that a client took a part of its answer, and may take the next one."""
+        """Restart the timeout, because the client has received a part of its response."""
         self._enter(request, _Phase.TAKES, time.monotonic() + self.rules.timeout_s)
 
     def _enter(self, request: socket, phase: _Phase, until: float) -> None:
@@ -500,13 +502,13 @@ class _Server(ThreadingHTTPServer):
         return False
 
     def _cut(self, number: int) -> None:
-        """Let a client go; its thread finds the end of the stream and ends."""
+        """Shut a connection down; its thread then sees the end of the stream and exits."""
         self.cut += 1
-        with suppress(OSError):  # it went by itself
+        with suppress(OSError):  # the client has already closed it
             self._places.pop(number).client.shutdown(SHUT_RDWR)
 
     def handle_error(self, request: socket | Any, client_address: Any) -> None:
-        """Drop a client that broke off, which is not worth a line; tell what is no such thing."""
+        """Report an unexpected exception; ignore a client that merely disconnected."""
         del request, client_address
         error = sys.exception()
         if error is not None and not isinstance(error, OSError):
@@ -518,7 +520,7 @@ class _Handler(BaseHTTPRequestHandler):
     server_version = "luxrelay"
     sys_version = ""
     default_request_version = "HTTP/1.0"
-    """What is no request, or one of HTTP/0.9, is answered with a status line all the same."""
+    """So that malformed and HTTP/0.9 requests are also answered with a status line."""
 
     def setup(self) -> None:
         """Bound each single read and write as well."""
@@ -526,13 +528,13 @@ class _Handler(BaseHTTPRequestHandler):
         super().setup()
 
     def parse_request(self) -> bool:
-        """Return whether a request is to be answered: HTTP, and past the gate."""
+        """Return whether a request is valid HTTP and passes the browser checks."""
         if not super().parse_request():
             return False
         self.server.asked(self.connection)
         hosts = self.headers.get_all("Host") or []
         origins = self.headers.get_all("Origin")
-        host = ", ".join(hosts) if hosts else None  # two of them are no name
+        host = ", ".join(hosts) if hosts else None  # several values match no allowed name
         refusal = self.server.rules.gate.refusal(
             host, None if origins is None else ", ".join(origins)
         )
@@ -573,22 +575,22 @@ class _Handler(BaseHTTPRequestHandler):
             self.server.takes(self.connection)
 
     def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
-        """Refuse what is no GET, or no request, in the form of all other answers."""
+        """Refuse a malformed request or another method than GET, with a JSON body."""
         del explain
         shown = {"error": clean(message or HTTPStatus(code).phrase, _TEXT_MAX)}
         more = {}
-        if code == HTTPStatus.NOT_IMPLEMENTED:  # it knows the path, and no method but one
+        if code == HTTPStatus.NOT_IMPLEMENTED:  # the path exists, but only for GET
             code, more = HTTPStatus.METHOD_NOT_ALLOWED, {"Allow": "GET"}
             shown["hint"] = "only GET is supported"
         body = b"" if self.command == "HEAD" else json.dumps(shown).encode() + b"\n"
         self._reply(code, "application/json", body, more)
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002  its name there
-        """Requests of monitors are not worth a line each."""
+        """Log nothing: monitoring requests are too frequent for a line each."""
 
 
 def _key(text: str) -> bytes:
-    """Return what a client is counted under: its IPv4 address, or the /64 of its IPv6 one."""
+    """Return the key under which a client is counted: its IPv4 address or IPv6 /64."""
     try:
         address = ip_address(text.partition("%")[0])
     except ValueError:

@@ -49,14 +49,14 @@ class Pending:
         self.kind = kind
         self.data = data
         self.since = since
-        """When it came."""
+        """When it arrived."""
         self.deadline = since
         self.hint: BlobAvailabilityHint | None = None
-        """What it says, when it is a hint."""
+        """Its decoded content, if it is a hint."""
         self.senders: dict[PeerId, None] = {}
-        """Who sent exactly these bytes, the first one first; at most ``peers_max`` at a time."""
+        """The peers that sent exactly these bytes, in order of arrival; at most ``peers_max``."""
         self.holders: dict[PeerId, None] = {}
-        """Who announced the id; they need not be sent the message either."""
+        """The peers that announced the id; they need not be sent the message either."""
 
     def add_sender(self, peer: PeerId, peers_max: int) -> None:
         """Note another peer that sent these bytes, up to ``peers_max``."""
@@ -98,7 +98,7 @@ class PendingTable:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the messages held."""
+        """The total size of the waiting messages."""
         return self._bytes
 
     def by_digest(self, digest: EnvelopeDigest) -> Pending | None:
@@ -114,7 +114,7 @@ class PendingTable:
         return self.places(peer, size) > 0
 
     def places(self, peer: PeerId, size: int) -> int:
-        """Return how many messages from ``peer`` may wait that came in ``size`` bytes."""
+        """Return how many messages of an envelope of ``size`` bytes from ``peer`` may wait."""
         params = self._params
         if self._bytes + size > params.pending_bytes_max:
             return 0
@@ -130,13 +130,13 @@ class PendingTable:
         data: bytes,
         now: float,
     ) -> Pending:
-        """Let a message wait that ``peer`` brought; the caller has looked at `room`."""
+        """Add a message from ``peer``; the caller must have checked `room`."""
         pending = Pending(slot=slot, digest=digest, kind=kind, data=data, since=now)
         self.insert(peer, pending)
         return pending
 
     def insert(self, peer: PeerId, pending: Pending) -> None:
-        """Give ``pending`` its token and deadline; the caller has looked at `places`."""
+        """Add ``pending`` and set its token and deadline; the caller must have checked `places`."""
         pending.token = self._next
         pending.deadline = pending.since + self._params.validation_timeout_s
         pending.senders[peer] = None
@@ -150,7 +150,7 @@ class PendingTable:
         self._bytes += len(pending.data)
 
     def of_peer(self, peer: PeerId) -> int:
-        """Return how many messages wait that ``peer`` brought first."""
+        """Return the number of waiting messages that ``peer`` sent first."""
         return self._by_peer.get(peer, 0)
 
     def note_holder(self, slot: Slot, peer: PeerId) -> bool:
@@ -163,7 +163,7 @@ class PendingTable:
         return True
 
     def take(self, token: int) -> Pending | None:
-        """Return the message of a token and let it wait no longer."""
+        """Remove and return the message of a token."""
         pending = self._by_token.pop(token, None)
         if pending is None:
             return None
@@ -182,13 +182,13 @@ class PendingTable:
         return pending
 
     def postpone(self, seconds: float, now: float) -> None:
-        """Give every verdict so much more time, but none more than one that begins now."""
+        """Extend every deadline by ``seconds``, but not beyond that of a message added now."""
         latest = now + self._params.validation_timeout_s
         for pending in self._by_token.values():
             pending.deadline = min(pending.deadline + seconds, latest)
 
     def overdue(self, now: float) -> list[int]:
-        """Return the tokens whose time is over; they stand in order of age."""
+        """Return the tokens whose deadline has passed, oldest first."""
         tokens = []
         for token, pending in self._by_token.items():
             if pending.deadline > now:

@@ -1,6 +1,6 @@
 """Actions of the router for its driver, in the order of `GossipRouter.drain`.
 
-Slotted and not frozen: they are made for every message and read once (an eighth of the cost).
+They are not frozen: one is created for every message, and a plain one costs an eighth as much.
 
 Source: LP-6420 §1.2, §4.2; decisions G2, G16, G21.
 """
@@ -20,23 +20,23 @@ class Send:
     """Send one RPC to a peer."""
 
     peer: PeerId
-    """To whom."""
+    """The recipient."""
     data: bytes
     """The serialized RPC without a length prefix; at most ``GossipParams.rpc_max`` bytes unless
     it holds a single longer message."""
     urgent: bool = False
-    """Whether it holds no message, and goes before the messages that wait for the peer: what we
-    decline must come before what is declined is sent (G39)."""
+    """It contains no message and overtakes the peer's queued messages, so that an IDONTWANT arrives
+    before the peer sends what it declines."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Validate:
-    """Judge a message and tell the router with `GossipRouter.validated`."""
+    """Validate a message and report the verdict to `GossipRouter.validated`."""
 
     token: int
-    """Names this validation."""
+    """The id of this validation."""
     peer: PeerId
-    """Who brought it first."""
+    """The peer that sent it first."""
     topic: str
     """Canonical topic; ``message.topic`` may be its alias (G5)."""
     message: RelayMessage
@@ -49,7 +49,7 @@ class Validate:
 
     @property
     def count(self) -> int:
-        """How many messages are to be judged."""
+        """The number of messages to validate."""
         return 1 if self.batch is None else len(self.batch.entries)
 
 
@@ -70,11 +70,11 @@ class Disconnect:
     """Close the connection; the router has forgotten the peer already."""
 
     peer: PeerId
-    """Whom."""
+    """The peer to disconnect."""
     reason: str
     """For the log: what was wrong."""
     refuse_s: float = 0.0
-    """Seconds for which the peer is not to be let in again; 0 when it may come back at once."""
+    """Seconds for which the peer must be refused; 0 if it may reconnect at once."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -82,16 +82,16 @@ class Dial:
     """Connect to a peer that another one suggested; asked for with `GossipParams.peer_exchange`."""
 
     peer: PeerId
-    """Whom the record is to be of."""
+    """The peer id that the record must have."""
     record: bytes
     """Its signed peer record, unverified: the driver checks signature, peer id and addresses."""
     by: PeerId
-    """Who suggested it."""
+    """The peer that suggested it."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Discover:
-    """Connect to peers that we are not connected with, chosen by chance; part of a rotation."""
+    """Connect to new peers, chosen at random; part of a rotation."""
 
     count: int
     """How many."""
@@ -99,12 +99,12 @@ class Discover:
 
 @dataclass(slots=True, kw_only=True)
 class Echo:
-    """A peer has shown that it holds messages of ours: it sent or announced them to us."""
+    """A peer has shown that it has our messages, by sending or announcing them to us."""
 
     peer: PeerId
-    """Who."""
+    """The peer."""
     message_ids: tuple[MessageId, ...]
-    """Which ones, each once; a peer may show the same again later."""
+    """The messages' ids, without duplicates; a later action may repeat them."""
 
 
 Action = Send | Validate | Deliver | Disconnect | Dial | Discover | Echo

@@ -44,7 +44,7 @@ from luxrelay.gossip.seen import CachedMessage, Memory
 from luxrelay.gossip.stats import GossipStats
 
 BURST_S: Final = 3.0
-"""Seconds' worth of bytes that a topic may take at once (S1)."""
+"""The burst of a topic's quota, in seconds of its rate."""
 
 
 class TopicQuota:
@@ -64,10 +64,10 @@ class TopicQuota:
         return bool(self._rate) and self._left(topic, now) <= 0
 
     def take(self, topic: str, size: int, now: float) -> None:
-        """Pay for an accepted message; the last one may overdraw."""
+        """Charge an accepted message; this may overdraw the bucket."""
         if self._rate:
             bucket = self._buckets.get(topic)
-            # Messages of one instant find nothing to add.
+            # Skip the refill if no time has passed.
             left = bucket[0] if bucket is not None and bucket[1] == now else self._left(topic, now)
             self._buckets[topic] = (left - size, now)
 
@@ -88,7 +88,7 @@ _TYPE_BYTES: Final = frozenset({b"", *(bytes([kind]) for kind in MessageType)})
 
 
 class Flow:
-    """Takes messages in, judges duplicates, and spreads what was accepted."""
+    """Receives messages, drops duplicates, and forwards the accepted ones."""
 
     def __init__(
         self,
@@ -116,14 +116,14 @@ class Flow:
     def on_messages(
         self, state: PeerState, messages: Sequence[tuple[str, bytes]], now: float
     ) -> None:
-        """Take in the messages of a frame, each with its topic as the peer spelled it."""
+        """Handle the messages of a frame, each with its topic in the peer's spelling."""
         for spelled, data in messages:
             self.on_message(state, spelled, data, now)
 
     def on_message(self, state: PeerState, spelled: str, data: bytes, now: float) -> None:
         """Ask for the verdict on a message, unless its bytes are known (LP-6420 §4.2; 20-18).
 
-        Cheap first: the bytes' digest decides about most copies before anything is decoded.
+        The digest of the bytes identifies most duplicates before anything is decoded.
         """
         self._stats.received += 1
         state.stats.received += 1
@@ -139,9 +139,9 @@ class Flow:
         self._take(state, topic, data, now)
 
     def _take(self, state: PeerState, topic: str, data: bytes, now: float) -> None:
-        """Take in an envelope of an allowed size on a topic that we follow."""
-        # Of a message that reaches the mesh each peer sends a copy or announces it: most of what
-        # comes ends at this digest, undecoded.
+        """Handle an envelope of an allowed size on a subscribed topic."""
+        # Every mesh peer sends or announces each message, so most envelopes are duplicates that
+        # this digest identifies without decoding.
         digest = EnvelopeDigest(hashlib.sha256(data).digest())
         if self._known(state, topic, digest, data, now):
             return
@@ -169,7 +169,7 @@ class Flow:
         )
 
     def on_verdict(self, token: int, kind: VerdictKind, now: float) -> list[PeerState]:
-        """Let the verdict have its effect; return the peers it speaks against (G19; 20-57)."""
+        """Apply a verdict; return the peers to blame for a rejection (20-57)."""
         pending = self._memory.pending.take(token)
         if pending is None:
             self._stats.strangers += 1
@@ -227,7 +227,7 @@ class Flow:
         self._memory.delivered.add(slot[1], now)
         self._count_published(topic, 1)
         pending = self._memory.pending.by_digest(digest)
-        # Who sent it to us while we were about to publish it is not sent it again.
+        # Do not send it to peers that sent it to us just before we published it.
         spared = set(pending.senders) if pending is not None else set()
         self._memory.echoes.published(slot, digest)
         for peer in spared:
@@ -248,9 +248,9 @@ class Flow:
         return count
 
     def needs_global(self, topic: str) -> bool:
-        """Return False when all who follow ``headers/global`` take a header by ``topic`` (G34)."""
+        """Return False if all subscribers of ``headers/global`` get the header on ``topic``."""
         name = self._headers_of(topic)
-        # A copy, because other threads ask. Without followers it is kept for the first to come.
+        # Copy, since other threads call this. With no subscriber it is cached for the first.
         followers = list(self._peers.subscribers(name).values())
         covered = followers and all(state.has_beside(topic) for state in followers)
         return not (covered and topic in self._mesh.topics)
@@ -303,10 +303,10 @@ class Flow:
     def _known(
         self, state: PeerState, topic: str, digest: EnvelopeDigest, data: bytes, now: float
     ) -> bool:
-        """Return True, and count, when exactly these bytes were dealt with already.
+        """Return True, and count it, if exactly these bytes were seen before.
 
-        A copy of what is in validation waits for that verdict: its sender is not sent the message,
-        and shares the blame when it is rejected.
+        A copy of a message in validation shares its verdict: the copy's sender is not sent the
+        message, and is blamed too if it is rejected.
         """
         self._memory.echoes.sent(digest, state.peer)
         pending = self._memory.pending.by_digest(digest)
@@ -334,7 +334,7 @@ class Flow:
         self._stats.topics[topic].duplicates += count
 
     def _keeps_promise(self, state: PeerState, topic: str, data: bytes) -> None:
-        """Note that a message we asked for came, though we ignored the same bytes lately."""
+        """Credit a requested message as delivered, even though we recently ignored those bytes."""
         if state.wanted:
             with suppress(EnvelopeError):
                 self._lazy.kept((topic, relay_message_id(RelayMessage.decode(data))), state)
@@ -345,7 +345,7 @@ class Flow:
             message = RelayMessage.decode(data)
         except EnvelopeError:
             if data[:1] == bytes([VERSION]) and data[1:2] not in _TYPE_BYTES:
-                # Unknown types are rejected by name, because G4 leaves no default case.
+                # An unknown type is an explicit rejection: no type is accepted by default.
                 self._rejected(state, topic)
             else:
                 self.malformed(state, topic=topic)
@@ -383,13 +383,13 @@ class Flow:
         self._stats.forward_ms.observe((now - pending.since) * 1000)
         self._charge(pending, len(pending.data), now)
         self._forward(mesh, pending, cached)
-        # A hint that was let through says something new under the same id (G3).
+        # An accepted hint has new information under the same id.
         if self._memory.delivered.add(message_id, now) or pending.hint is not None:
             self._stats.delivered += 1
             self._actions.append(Deliver(topic=topic, data=pending.data, message_id=message_id))
 
     def _charge(self, pending: Pending, size: int, now: float) -> None:
-        """Take accepted bytes from their topic's quota, unless who brought them is exempt."""
+        """Charge accepted bytes to their topic's quota, unless their sender is exempt."""
         source = self._peers.get(next(iter(pending.senders)))
         if source is None or not source.unmetered:
             self.quota.take(pending.slot[0], size, now)
@@ -397,7 +397,7 @@ class Flow:
     def _forward(
         self, mesh: Mapping[PeerId, PeerState], pending: Pending, cached: CachedMessage
     ) -> None:
-        """Send an accepted message to the mesh, but to nobody known to have it (20-19)."""
+        """Send an accepted message to the mesh peers that are not known to have it (20-19)."""
         topic, message_id = pending.slot
         large = len(pending.data) >= self._params.idontwant_size_min
         first = self._memory.seen_of(pending.kind).count(pending.slot) == 1
@@ -408,7 +408,7 @@ class Flow:
             holds = peer in pending.holders
             if holds or (state.declined and first and message_id in state.declined):
                 self._stats.idontwant_heeded += not holds
-                if large and state.lazy_pushes:  # else it would send its copy after all (G42)
+                if large and state.lazy_pushes:  # or it would push its copy to us after all
                     self._lazy.decline(state, message_id)
                 continue
             if lazy and self._lazy.push(state, cached):
@@ -419,15 +419,15 @@ class Flow:
                 self._stats.forwarded += 1
 
     def _spared(self, state: PeerState, count: int = 1) -> bool:
-        """Return True, and count it, for a slow peer: it asks, or catches up (G39, G41)."""
+        """Return True, and count it, for a slow peer, which fetches by IWANT or catch-up."""
         self._stats.slow_spared += count * state.slow
         return state.slow
 
     def _beside(self, slot: Slot, data: bytes, message: RelayMessage | None = None) -> str:
-        """Return the topic of a namespace on which its followers get this header of us (G34).
+        """Return the namespace topic on which we also send this ``headers/global`` header.
 
-        Empty for what is not on ``headers/global``, and for a header that we know from there alone:
-        then we may be the only way to a part of the namespace's mesh.
+        Empty for other topics, and for a header that we received only on ``headers/global``,
+        because we may then be its only path to a part of the namespace's mesh.
         """
         topic = parse_topic(slot[0])
         if topic.kind is not TopicKind.HEADERS_GLOBAL:
@@ -437,9 +437,9 @@ class Flow:
         return other if self._memory.has((other, slot[1])) else ""
 
     def _pass_on(self, pending: Pending, now: float) -> None:
-        """Announce a namespace's header to those that follow ``headers/global`` alone (G34).
+        """Forward a namespace's header to peers that subscribe only to ``headers/global``.
 
-        Nothing is made while there is nobody; who comes later finds it by comparing sets.
+        Without such peers no envelope is made; one that joins later finds it by set reconciliation.
         """
         topic, message_id = pending.slot
         name = self._headers_of(topic)
@@ -454,7 +454,7 @@ class Flow:
             return
         cached = self._keep((name, message_id), data, topic)
         for peer, state in mesh.items():
-            # Who published into the namespace without following it has the header already.
+            # A peer that published to the namespace without subscribing has the header already.
             if state.has_beside(topic) or peer in pending.senders:
                 continue
             if state.outbox.message(cached.wire(state.spell(name))):
@@ -466,7 +466,7 @@ class Flow:
         return cached
 
     def _credit(self, pending: Pending, digests: Sequence[EnvelopeDigest], now: float) -> None:
-        """Count accepted messages for those that brought them; the first one may be gone."""
+        """Credit accepted messages to their senders; the first may have disconnected."""
         source = self._peers.get(next(iter(pending.senders)))
         if source is None:
             return
@@ -480,7 +480,7 @@ class Flow:
             self._scores.accepted(ledgers, pending.slot[0], digest, now, beside=beside)
 
     def _headers_of(self, topic: str) -> str:
-        """Return ``headers/global`` beside a namespace's topic, where we follow it; or nothing."""
+        """Return ``headers/global`` of a namespace topic's network; empty unless subscribed."""
         parsed = parse_topic(topic)
         if parsed.kind is not TopicKind.NAMESPACE:
             return ""

@@ -5,48 +5,43 @@ G42.
 """
 
 # Theory of operation
-#
-# Decides: to whom recent ids are announced, which announced ids are asked of whom, what is sent
-#   again on request, and which large messages are declined to whom (gossipsub 1.2).
-# Does not know: whether a message is valid; it looks ids up in what was accepted, in what is in
-#   validation and in the message cache.
-# Machines and their states: each id on a topic is unknown, wanted, or known. Wanted means asked of
-#   at least one peer whose promise runs, with further holders in waiting:
+# Decides: to which peers recent ids are announced, from which peer an announced id is requested,
+#   what is resent on request, and which peers get IDONTWANT for a large message (gossipsub 1.2).
+# Does not know: whether a message is valid. It looks ids up among the accepted messages, those in
+#   validation, and the message cache.
+# States: each id on a topic is unknown, wanted, or known. A wanted id was requested from at least
+#   one peer whose promise has not expired, and may have further holders to ask:
 #     unknown -> wanted   an IHAVE names it
-#     wanted  -> wanted   a heartbeat later the next holder is asked; later still where every peer
-#                         takes longer for what it is asked, because our own link is slow then, and
-#                         a second copy makes it slower (G39)
+#     wanted  -> wanted   a heartbeat later the next holder is asked; later still if all peers are
+#                         slow, because then our own link is slow and a second copy would make it
+#                         slower
 #     wanted  -> unknown  every promise is broken and no holder is left
-#     wanted  -> known    a message of the id arrives; whether it is valid is not known yet, and
-#                         when it is not the id is unknown again and the next IHAVE asks anew (G1)
-# Inputs and what they may cause: `on_ihave` may ask; `on_iwant` may send; `arrived` ends the
-#   wanting; `kept` ends one peer's promise; `peer_left` and `topic_left` forget; `heartbeat` asks,
-#   counts broken promises and announces. Peers below the gossip threshold are not heard, asked or
-#   told (G16).
-# Timers: none of its own; `heartbeat(now)`. What a peer declines is remembered for
-#   idontwant_heartbeats.
-# Bounds, per peer and heartbeat: ihave_messages_max RPCs with IHAVE heard, ihave_ids_max ids in
-#   them looked up, asked of it and announced to it, iwant_ids_max ids looked up for it,
-#   idontwant_ids_max ids declined by it. Over all:
-#   wanted_max ids wanted, half of them shared out among peers_max peers, wanted_peer_max asked of
-#   one peer, iwant_retransmit_max sends of a message to a peer.
-# Lazy push (G42): a large message is forwarded as IDONTWANT and IHAVE of its id in one frame, to
-#   peers that said in their hello that they take it so. Who neither asks nor declines within
-#   lazy_push_heartbeats is sent the message, if it is still in the mesh and its queue has room.
-# While our own link is slow nothing is asked for: catching up brings it (G41).
-# Deviations from the specification: an id is asked of one holder a heartbeat, not of all at once:
-#   copies are costly here, and a peer that announces and never delivers delays by one heartbeat
-#   each. Promises are per id, not one chosen id a request. D_lazy is literal, without gossipsub's
-#   factor of a quarter of all peers (LP-6420 §4.1). A heartbeat in which promises break is one
-#   offence however many they are: with a promise for each id a slow link would look like an attack.
-#   A message is declined when it was accepted, not when its first copy arrived: ids name slots
-#   (LP-6420 §4.3), so a forged copy would keep the true one away (G1). For the same reason a peer's
-#   IDONTWANT holds back only the first message of a slot here; of two candidates that exclude each
-#   other on two sides of the network, sync brings the second.
-#   A broken promise is no offence while messages of that peer wait for verdicts here: then it is
-#   we who are slow.
-# What else to change when you change this: `flow` uses the holders, so that a message does not go
-#   to peers known to have it.
+#     wanted  -> known    a message with the id arrives; if it proves invalid, the id is unknown
+#                         again and the next IHAVE causes a new request
+# Inputs: `on_ihave` may request; `on_iwant` may send; `arrived` ends a want; `kept` ends one peer's
+#   promise; `peer_left` and `topic_left` forget; `heartbeat` requests, counts broken promises and
+#   announces. Peers below the gossip threshold are ignored and get no gossip.
+# Timers: only `heartbeat(now)`. A peer's IDONTWANT is remembered for idontwant_heartbeats.
+# Bounds, per peer and heartbeat: ihave_messages_max RPCs with IHAVE; ihave_ids_max ids each looked
+#   up from those, requested from it and announced to it; iwant_ids_max ids in its IWANTs;
+#   idontwant_ids_max in its IDONTWANTs. Overall: wanted_max wanted ids, half of them reserved in
+#   equal shares for peers_max peers; wanted_peer_max requested from one peer; iwant_retransmit_max
+#   sends of one message to one peer.
+# Lazy push: a large message is forwarded as IDONTWANT and IHAVE of its id in one frame, to peers
+#   that offered this in their hello. A peer that neither requests nor declines it within
+#   lazy_push_heartbeats is sent the message, if it is still in the mesh and its queue has space.
+# While our own link is slow nothing is requested, because catch-up fetches the messages.
+# Deviations from the specification: an id is requested from one holder a heartbeat, not from all at
+#   once, because copies are costly here; each peer that announces and never delivers delays it by
+#   one heartbeat. Every id has a promise, not just one chosen id of a request. D_lazy is literal,
+#   without gossipsub's factor of a quarter of all peers (LP-6420 §4.1). All promises broken in one
+#   heartbeat count as one offence, or a slow link would look like an attack. IDONTWANT is sent when
+#   a message is accepted, not when its first copy arrives: ids name slots (LP-6420 §4.3), so a
+#   forged copy would keep the real one away. For the same reason a peer's IDONTWANT suppresses only
+#   the first message of a slot; if two candidates exclude each other on two sides of the network,
+#   sync brings the second. A broken promise is no offence while that peer's messages wait for our
+#   verdicts, because then we are the slow side.
+# Related code: `flow` uses the holders to avoid sending a message to peers that have it.
 
 from __future__ import annotations
 
@@ -71,33 +66,34 @@ if TYPE_CHECKING:
 
 ID_BYTES: Final = 32
 _FOLLOWUPS_MAX: Final = 10
-"""Times `iwant_followup_s` that a peer has to deliver while other messages of it keep coming."""
+"""The longest extension of a promise, in `iwant_followup_s`, while the peer delivers other
+messages."""
 _PATIENCE: Final = 2
-"""Times what the quickest peer takes, and times `iwant_followup_s` at most, before a second holder
-is asked."""
+"""A second holder is asked after this multiple of the quickest peer's response time, which counts
+as at most `iwant_followup_s`."""
 _QUICK_S: Final = 30.0
-"""For so many seconds it counts how long a peer took for what it was asked."""
+"""A measured response time stays valid for this many seconds."""
 
 
 class Want:
-    """An id that was asked for."""
+    """An id that was requested with IWANT."""
 
     __slots__ = ("asked", "holders", "look_at", "retry_at", "since")
 
     def __init__(self, retry_at: float) -> None:
         self.holders: dict[PeerId, None] = {}
-        """Who announced it and was not asked."""
+        """The peers that announced it and were not asked yet."""
         self.asked: dict[PeerId, float] = {}
-        """Who was asked, and when the promise is broken."""
+        """The peers that were asked, each with the deadline of its promise."""
         self.since: dict[PeerId, float] = {}
         """When each of them was asked."""
         self.retry_at = retry_at
         """When a second holder may be asked; from then on one each heartbeat."""
         self.look_at = retry_at
-        """Before this nothing is due; a heartbeat with many wants looks at few of them."""
+        """Nothing is due before this time, so a heartbeat can skip most wants."""
 
     def plan(self) -> None:
-        """Note when something is due: a promise, or the next holder."""
+        """Set `look_at` to the next promise deadline or retry."""
         due = min(self.asked.values(), default=self.retry_at)
         self.look_at = min(due, self.retry_at) if self.holders else due
 
@@ -126,13 +122,13 @@ class Lazy:
         self._wants: dict[Slot, Want] = {}
         self._beats = 0
         self._patience_s = 0.0
-        """Nobody else is asked for an id within so many seconds of the last request."""
+        """No other holder is asked for an id within this many seconds of the last request."""
 
     def __len__(self) -> int:
         return len(self._wants)
 
     def hears(self, state: PeerState, rpc: Rpc) -> bool:
-        """Return True when another RPC with IHAVE of this peer is heard in this heartbeat."""
+        """Count an RPC with IHAVE; return False if the peer's score or limit rules it out."""
         if state.score < self._scores.params.gossip_threshold:
             return False
         if rpc.idontwant:
@@ -148,7 +144,7 @@ class Lazy:
         return True
 
     def flooded(self, state: PeerState) -> None:
-        """Count that a peer exceeded a cap, once a heartbeat (P7; 20-36)."""
+        """Penalise a peer for exceeding a limit, once a heartbeat (gossipsub's P7; 20-36)."""
         if not state.flooded:
             state.flooded = state.suspect = True
             state.stats.control_floods += 1
@@ -156,18 +152,18 @@ class Lazy:
             self._scores.misbehaved(state.ledger, self._scores.params.control_flood)
 
     def on_ihave(self, topic: str, state: PeerState, ids: Sequence[bytes], now: float) -> None:
-        """Ask for what is neither known nor in validation nor just asked of another (20-35)."""
+        """Request the ids that are not known, in validation or already requested (20-35)."""
         ask: list[MessageId] = []
         room = min(self._asking_room(state), self._table_room(state))
         heard = ids[: max(0, self._params.ihave_ids_max - state.ihave_heard)]
         state.ihave_heard += len(heard)
         self._stats.ihave_refused += len(ids) - len(heard)
         has, pending = self._memory.has, self._memory.pending
-        # Of a header that came by its namespace's topic nobody is asked the other one (G34).
+        # Do not request a header on headers/global that has arrived on its namespace's topic.
         came = self._memory.delivered if topic.endswith(TopicKind.HEADERS_GLOBAL) else ()
         echoes = self._memory.echoes or None
         for raw in heard:
-            slot: Slot = (topic, raw)  # type: ignore[assignment]  # of any length still
+            slot: Slot = (topic, raw)  # type: ignore[assignment]  # its length is checked below
             if has(slot):
                 if echoes is not None:
                     echoes.announced(slot, state.peer)
@@ -225,7 +221,7 @@ class Lazy:
                     yield message
 
     def on_idontwant(self, state: PeerState, ids: Sequence[bytes]) -> None:
-        """Remember what a peer does not want to be sent (20-36)."""
+        """Remember the ids that a peer does not want to be sent (20-36)."""
         heard = ids[: max(0, self._params.idontwant_ids_max - state.declined_heard)]
         state.declined_heard += len(heard)
         if len(heard) < len(ids):
@@ -237,14 +233,14 @@ class Lazy:
             state.lazy_pushed.pop(raw, None)
 
     def decline(self, state: PeerState, message_id: MessageId) -> None:
-        """Tell a peer that speaks 1.2 not to send a message."""
+        """Send IDONTWANT for a message, if the peer speaks gossipsub 1.2."""
         if self._may_decline(state):
             state.outbox.idontwant(message_id)
             state.declined_sent += 1
             self._stats.idontwant_sent += 1
 
     def push(self, state: PeerState, message: CachedMessage) -> bool:
-        """Forward a message as its id; False when it has to be sent as it is (G42)."""
+        """Forward a message as its id; return False if it must be sent in full."""
         if not (state.takes_lazy_push and self._may_decline(state)):
             return False
         if not state.outbox.lazy_push(state.spell(message.topic), message.message_id):
@@ -256,7 +252,7 @@ class Lazy:
         return True
 
     def _may_decline(self, state: PeerState) -> bool:
-        # Two of our heartbeats may fall into one of the peer's, and above its cap we are a flood.
+        # Use half the limit: two of our heartbeats may fall into one of the peer's.
         return state.declines and 2 * state.declined_sent < self._params.idontwant_ids_max
 
     def _push_overdue(self, state: PeerState) -> None:
@@ -276,12 +272,12 @@ class Lazy:
     def arrived(
         self, slot: Slot, state: PeerState | None = None, now: float = 0.0
     ) -> dict[PeerId, None]:
-        """End the wanting of an id; return the peers that announced it.
+        """Stop wanting an id; return the peers that announced it.
 
         Args:
             slot: The id on its topic.
-            state: Who sent it; None when it is wanted no more.
-            now: When.
+            state: The peer that sent it; None if it is no longer wanted.
+            now: Monotonic seconds.
 
         """
         want = self._wants.pop(slot, None)
@@ -294,7 +290,7 @@ class Lazy:
         return want.holders | dict.fromkeys(want.asked)
 
     def kept(self, slot: Slot, state: PeerState) -> None:
-        """End the promise of one peer: it sent the message, though we could not take it in."""
+        """End one peer's promise: it sent the message, although we could not process it."""
         want = self._wants.get(slot)
         if want is not None and want.asked.pop(state.peer, None) is not None:
             self._release(state.peer)
@@ -302,7 +298,7 @@ class Lazy:
                 del self._wants[slot]
 
     def topic_left(self, topic: str) -> None:
-        """Expect nothing more on a topic that we left; nobody breaks a promise by it."""
+        """Drop the wants of a topic that we left, without counting broken promises."""
         for slot in [slot for slot in self._wants if slot[0] == topic]:
             self.arrived(slot)
 
@@ -315,7 +311,7 @@ class Lazy:
                 del self._wants[slot]
 
     def postpone(self, seconds: float, now: float) -> None:
-        """Give every promise so much more time, but none more than one that is made now."""
+        """Extend every promise by ``seconds``, but not beyond that of a request made now."""
         latest = now + self._params.iwant_followup_s
         for want in self._wants.values():
             for peer, until in want.asked.items():
@@ -361,18 +357,18 @@ class Lazy:
                 self._scores.misbehaved(state.ledger, self._scores.params.broken_promise)
 
     def _asked_lately(self, want: Want, now: float) -> bool:
-        """Return True while somebody may still deliver, as quickly as the quickest peer does."""
+        """Return True while a request is recent enough that its answer may still come."""
         return any(now - want.since[peer] < self._patience_s for peer in want.asked)
 
     def _expire(self, want: Want, unreliable: dict[PeerId, PeerState], now: float) -> None:
-        """Count the promises of one id that are broken, and who broke one by its own fault."""
+        """Count an id's broken promises, and collect the peers at fault in ``unreliable``."""
         for peer in [peer for peer, until in want.asked.items() if until <= now]:
             if self._still_delivers(want, peer, now):
                 continue
             del want.asked[peer]
             state = self._release(peer)
             if state is not None and state.heard_at <= want.since[peer]:
-                self._stats.promises_stalled += 1  # it may be cut off: nobody's fault (G38)
+                self._stats.promises_stalled += 1  # it may be disconnected: no penalty
                 continue
             self._stats.promises_broken += 1
             if state is not None:
@@ -380,9 +376,10 @@ class Lazy:
                 unreliable[peer] = state
 
     def _still_delivers(self, want: Want, peer: PeerId, now: float) -> bool:
-        """Return True, and give it more time, when messages of the peer keep coming (G38).
+        """Return True, and extend the promise, if other messages keep arriving from the peer.
 
-        Its link is slow then, and the one asked for is behind them; ten times the usual at most.
+        Then its link is slow and the requested message is queued behind them. The extension is
+        limited by `_FOLLOWUPS_MAX`.
         """
         state, params = self._peers.get(peer), self._params
         since = want.since[peer]
@@ -409,7 +406,7 @@ class Lazy:
             self._stats.ihave_refused += 1
 
     def _announce(self) -> None:
-        """Tell ``d_lazy`` subscribers outside mesh and fan-out what is recent (LP-6420 §4.2)."""
+        """Announce recent ids to ``d_lazy`` peers outside mesh and fan-out (LP-6420 §4.2)."""
         threshold = self._scores.params.gossip_threshold
         for (topic, beside), ids in self._memory.cache.recent().items():
             near = self._mesh.near(topic)
@@ -421,7 +418,7 @@ class Lazy:
                 and not state.has_beside(beside)
                 and state.score >= threshold
             ]
-            # By spelling: most peers are told the same.
+            # Encode once for each spelling of the topic: most peers get the same ids.
             whole: dict[str, list[bytes]] = {}
             for state in self._rng.sample(others, min(self._params.d_lazy, len(others))):
                 room = self._params.ihave_ids_max - state.ihave_sent
@@ -438,9 +435,10 @@ class Lazy:
                     state.outbox.ihave(count, bodies)
 
     def _announce_to_slow(self) -> None:
-        """Tell each slow peer the newest ids that its link has room for (G39).
+        """Announce to each slow peer the newest ids whose messages its link could carry.
 
-        It asks for those it lacks, so that its link carries each message once, whoever announces.
+        It requests those that it lacks, so its link carries each message once, however many
+        announce it.
         """
         threshold = self._scores.params.gossip_threshold
         for state in self._peers:
@@ -472,8 +470,8 @@ class Lazy:
     def _table_room(self, state: PeerState) -> int:
         """Return how many more ids of this peer fit among all that are wanted.
 
-        Half of the places are shares that a peer has to itself, so that a few peers that announce
-        what they never deliver leave room for what the others have.
+        Half of the table is reserved in equal shares, so that a few peers that announce and never
+        deliver cannot crowd out the others.
         """
         params = self._params
         share = params.wanted_max // (2 * params.peers_max)

@@ -4,36 +4,34 @@ Source: LP-6420 §1.2, §4.1, §5.3; decisions G13, G14, G16, G21, G26; gossipsu
 """
 
 # Theory of operation
-#
 # Decides: which subscribers of a topic exchange full messages with us (the mesh), which ones get
 #   our own messages on topics we do not subscribe to (the fan-out), and when a GRAFT is refused.
-# Does not know: messages, ids, bytes, drivers. It writes GRAFT and PRUNE into the outbox of a peer.
-# Machines and their states: for each topic we subscribe to, each subscriber is out, in, or out and
-#   in back-off:
-#     out      -> in        we graft it, or its GRAFT is taken
+# Does not know: messages, ids, bytes, drivers. It writes GRAFT and PRUNE into a peer's outbox.
+# States: for each topic we subscribe to, each subscriber is out, in, or out and in back-off:
+#     out      -> in        we graft it, or accept its GRAFT
 #     in       -> back-off  we prune it, it prunes us, or we leave the topic
-#     in       -> back-off  its score is below zero at a heartbeat, or its link is slow (G39)
+#     in       -> back-off  its score is below zero at a heartbeat, or its link is slow
 #     in       -> out       it disconnects, unsubscribes, or turns out to be a light node
-#     back-off -> out       the time is over; GRAFTs before that start the time anew
+#     back-off -> out       the back-off expires; an earlier GRAFT restarts it
 #   A fan-out exists from the first publish until `fanout_ttl_s` after the last, or until we join.
-# Inputs and what they may cause: `join` grafts; `leave` prunes; `peer_subscribed` may set
-#   `hurry_at`; `peer_unsubscribed` and `peer_left` forget; `on_graft` takes or prunes; `on_prune`
-#   takes the peer out; `hurry` grafts; `heartbeat` grafts and prunes towards the degree, and now
-#   and then grafts better peers into a poor mesh.
+# Inputs: `join` grafts; `leave` prunes; `peer_subscribed` may set `hurry_at`; `peer_unsubscribed`
+#   and `peer_left` forget; `on_graft` accepts or prunes; `on_prune` removes the peer; `hurry`
+#   grafts; `heartbeat` grafts and prunes towards the degree, and periodically grafts better peers
+#   into a poor mesh.
 # Timers: `hurry_at`, graft_delay_s after a subscriber appeared while a mesh was below d_lo.
-#   `heartbeat(now)` is called at each heartbeat; back-offs and fan-outs expire there, a back-off
-#   one heartbeat late when it is we who graft, because clocks differ.
+#   Back-offs and fan-outs expire in `heartbeat(now)`. We graft only one heartbeat after a back-off
+#   has expired, because clocks differ.
 # Bounds: a mesh ends each heartbeat with at most d_hi peers; between heartbeats only peers that we
 #   dialed ourselves can exceed it. Topics and fan-outs: topics_max each. Back-offs: backoffs_max.
 # Deviations from the specification: LP-6420 calls d an outbound degree; it is the mesh degree of
-#   gossipsub (G13). While a mesh is below d_lo new subscribers are grafted after graft_delay_s,
-#   up to d_lo, not at the next heartbeat: a small network works soon. (Tried: grafting each at
-#   once, in the order they appear. When many nodes start together all take the same first ones,
-#   which then prune most of them into a back-off.) A GRAFT from a peer that does not subscribe is
-#   refused. Light nodes are in no mesh (G26). A PRUNE suggests other subscribers whose signed
-#   records we have, never to a peer of low score (G21); one without a record is not suggested.
-# What else to change when you change this: `lazy` announces to subscribers outside mesh and
-#   fan-out; tests/property/test_router.py states the bounds.
+#   gossipsub (G13). While a mesh is below d_lo, new subscribers are grafted up to d_lo after
+#   graft_delay_s, not at the next heartbeat, so that a small network works soon. Grafting each at
+#   once would be worse: nodes that start together would all pick the same first peers, which would
+#   then prune most of them into a back-off. A GRAFT from a peer that does not subscribe is refused.
+#   Light nodes are in no mesh (G26). A PRUNE suggests other subscribers whose signed records we
+#   have, but never to a peer with a low score (G21).
+# Related code: `lazy` announces to subscribers outside mesh and fan-out;
+#   tests/property/test_router.py checks the bounds.
 
 from __future__ import annotations
 
@@ -56,7 +54,7 @@ MeshPeers = dict[PeerId, PeerState]
 
 
 class Backoffs:
-    """Until when which peer must not graft which topic; bounded, the oldest entry goes first."""
+    """The GRAFT back-offs by topic and peer; at the limit, the oldest entry is dropped."""
 
     __slots__ = ("_entries", "_entries_max")
 
@@ -79,11 +77,11 @@ class Backoffs:
         return max(0.0, self._entries.get((topic, peer), now) - now)
 
     def waits(self, topic: str, peer: PeerId) -> bool:
-        """Return True while an entry exists, the slack of `expire` included."""
+        """Return True until `expire` removes the entry, which is later than the back-off's end."""
         return (topic, peer) in self._entries
 
     def expire(self, before: float) -> None:
-        """Forget what was over before a time."""
+        """Remove the back-offs that ended before a time."""
         over = [key for key, until in self._entries.items() if until <= before]
         for key in over:
             del self._entries[key]
@@ -115,7 +113,7 @@ class Mesh:
         self._scores = scores
         self._beats = 0
         self._merits: dict[PeerId, float] = {}
-        """Of the peers that this heartbeat has asked about."""
+        """A cache of `_merit` for this heartbeat."""
         self._rng = rng
         self._peers = peers
         self._stats = stats
@@ -127,7 +125,7 @@ class Mesh:
         """When to call `hurry`."""
         self.backoffs = Backoffs(params.backoffs_max)
         self.pulls = False
-        """Whether our own link is slow: we are in no mesh, and say so (G41)."""
+        """Our own link is slow, so we stay out of all meshes and notify our peers."""
         self._renew_at = 0.0
 
     def join(self, topic: str, now: float) -> bool:
@@ -194,19 +192,19 @@ class Mesh:
                 self._send_prune(topic, state, self._params.prune_backoff_s, now)
 
     def peer_is_slow(self, state: PeerState, now: float) -> None:
-        """Take a slow peer out of every mesh and fan-out, for a while as short as ours (G39)."""
+        """Remove a slow peer from every mesh and fan-out, with the short unsubscribe back-off."""
         for topic in self._spare(state, now):
             wait_s = self._params.unsubscribe_backoff_s
             self._send_prune(topic, state, wait_s, now, suggest=False)
 
     def _spare(self, state: PeerState, now: float) -> list[str]:
-        """Take a peer out of every mesh and fan-out for a slow link; return whose meshes."""
+        """Remove a slow peer from every mesh and fan-out without penalty; return its topics."""
         for fanout in self.fanouts.values():
             fanout.peers.pop(state.peer, None)
         return [each for each in self.topics if self._take_out(each, state, now, forgiven=True)]
 
     def pull(self, *, pulls: bool, now: float) -> None:
-        """Be in no mesh while our own link is slow, and tell every peer; or take part again."""
+        """Leave all meshes and notify every peer while our link is slow; or rejoin them."""
         self.pulls = pulls
         if not pulls:
             return
@@ -217,7 +215,7 @@ class Mesh:
         self._renew_pull(now)
 
     def _renew_pull(self, now: float) -> None:
-        """Tell every peer, on one topic that we share with it, in time before it forgets."""
+        """Remind each peer that we pull, on one shared topic, before the last notice expires."""
         wait_s = self._params.unsubscribe_backoff_s
         self._renew_at = now + wait_s / 2
         for state in self._peers:
@@ -226,7 +224,7 @@ class Mesh:
                 self._send_prune(topic, state, wait_s, now)
 
     def peer_pulls(self, state: PeerState, until: float, now: float) -> None:
-        """Take a peer out of every mesh and fan-out that said its own link is slow (G41)."""
+        """Remove a peer that reports a slow link from every mesh and fan-out."""
         state.pulls_until = until
         for topic in self._spare(state, now):
             self.backoffs.set(topic, state.peer, until)
@@ -234,7 +232,7 @@ class Mesh:
     def on_graft(self, topic: str, state: PeerState, now: float) -> None:
         """Take the peer into the mesh, or answer with a PRUNE (LP-6420 §7.2; 20-35).
 
-        A GRAFT for a topic that we do not follow is passed over, so that nobody can make us write.
+        A GRAFT for a topic that we do not subscribe to is ignored, so that it cannot make us write.
         """
         mesh = self.topics.get(topic)
         if mesh is None or state.peer in mesh:
@@ -260,7 +258,7 @@ class Mesh:
         self._send_prune(topic, state, wait_s, now, suggest=suggest)
 
     def on_prune(self, topic: str, state: PeerState, backoff_s: int, now: float) -> bool:
-        """Take the peer out of the mesh and keep to its back-off (LP-6420 §7.2; 20-35).
+        """Remove the peer from the mesh and honour its back-off (LP-6420 §7.2; 20-35).
 
         Args:
             topic: Canonical topic.
@@ -280,7 +278,7 @@ class Mesh:
         return True
 
     def publish_peers(self, topic: str, now: float) -> Mapping[PeerId, PeerState]:
-        """Return who gets a message of ours, and keep the fan-out alive (LP-6420 §4.1).
+        """Return the peers to publish to, and keep the fan-out alive (LP-6420 §4.1).
 
         The mesh when we follow the topic, else the fan-out; with ``flood_publish`` all subscribers.
         A light node has no mesh and floods.
@@ -358,10 +356,10 @@ class Mesh:
             self._send_prune(topic, state, self._params.prune_backoff_s, now, suggest=False)
 
     def _enrich(self, topic: str, mesh: MeshPeers, now: float) -> None:
-        """Graft a few better peers when half of the mesh is hardly better than strangers (G14).
+        """Graft a few better peers if the mesh's median score is hardly above a new peer's.
 
-        Judged without the credit for time in the mesh: with it, mute peers that surround us look
-        good before the first look, and honest ones outside never look better.
+        The credit for time in the mesh is left out. With it, silent peers that surround us would
+        look good before the first check, and honest peers outside would never look better.
 
         Source: gossipsub v1.1, opportunistic grafting.
         """
@@ -375,13 +373,13 @@ class Mesh:
             self._stats.grafts_opportunistic += len(mesh) - before
 
     def _merit(self, state: PeerState, now: float) -> float:
-        """Return a peer's merit, found once a heartbeat: it is a sum over all topics."""
+        """Return a peer's merit, cached for the heartbeat because it sums over all topics."""
         if state.peer not in self._merits:
             self._merits[state.peer] = self._scores.merit(state.ledger, now)
         return self._merits[state.peer]
 
     def _shrink(self, topic: str, mesh: MeshPeers, now: float) -> None:
-        """Prune down to ``d``: the ``d_score`` best stay, then chance, then outbound peers (20-15).
+        """Prune to ``d``: keep the ``d_score`` best, random others and ``d_out`` outbound (20-15).
 
         Source: LP-6420 §4.1, G13; gossipsub v1.1, mesh maintenance.
         """
@@ -394,7 +392,7 @@ class Mesh:
         kept, spare = ranked[: self._params.d], ranked[self._params.d :]
         missing = self._params.d_out - sum(state.outbound for state in kept)
         for state in [state for state in spare if state.outbound][: max(0, missing)]:
-            # The last inbound peer that chance kept gives up its place.
+            # An outbound peer replaces the last inbound one that was kept.
             place = max(i for i, other in enumerate(kept) if not other.outbound)
             spare.append(kept[place])
             spare.remove(state)
@@ -419,7 +417,7 @@ class Mesh:
         outbound: bool = False,
         above: float | None = None,
     ) -> None:
-        """Graft up to ``count`` subscribers chosen by chance among those that may be.
+        """Graft up to ``count`` eligible subscribers, chosen at random.
 
         Args:
             topic: Canonical topic.
@@ -448,7 +446,7 @@ class Mesh:
         return self._fit(state) and not self.backoffs.waits(topic, state.peer)
 
     def _fit(self, state: PeerState) -> bool:
-        """Return True when the peer may be in a mesh of ours at all (G16, G26, G39, G41)."""
+        """Return True if the peer is eligible for any of our meshes."""
         return (
             not state.slow
             and not self.pulls
@@ -483,7 +481,7 @@ class Mesh:
         state.outbox.prune(state.spell(topic), backoff_s, suggested, pulls=self.pulls)
 
     def _suggestions(self, topic: str, pruned: PeerState) -> list[tuple[PeerId, bytes]]:
-        """Return other subscribers with their signed records, for a peer that has to go (20-03)."""
+        """Return other subscribers and their signed records, to suggest in a PRUNE (20-03)."""
         threshold = self._scores.params.gossip_threshold
         if not self._params.peer_exchange or pruned.score < threshold:
             return []

@@ -1,4 +1,4 @@
-"""`GossipParams`: every number that steers the router, checked as a set when it is built.
+"""`GossipParams`: the router's parameters, validated together on construction.
 
 Source: LP-6420 §1.2, §4.1; decisions G1, G13, G14, G15, G21, G25, G26.
 """
@@ -19,18 +19,20 @@ class GossipParams:
 
     # The mesh (LP-6420 §4.1, G13).
     d: int = 6
-    """Mesh degree a topic tends to, peers. Higher: faster, and more copies of each message."""
+    """The target mesh degree of a topic. A higher one is faster, with more copies of each
+    message."""
     d_lo: int = 4
     """Below this many mesh peers the heartbeat grafts up to ``d``."""
     d_hi: int = 12
     """Above this many mesh peers the heartbeat prunes down to ``d``."""
     d_score: int = 4
-    """When pruning, this many of the best-scored peers stay; the rest is chance. At most ``d``."""
+    """Pruning keeps this many of the best-scored peers, and picks the rest at random. At most
+    ``d``."""
     d_out: int = 2
-    """Outbound peers a mesh keeps, so that dialing in cannot fill it. Below ``d_lo``, at most
-    half of ``d``."""
+    """Outbound peers that a mesh keeps, so that inbound peers cannot fill it. Below ``d_lo``, and
+    at most half of ``d``."""
     d_lazy: int = 6
-    """Peers outside the mesh that each heartbeat tells what was received, per topic."""
+    """Peers outside the mesh that get an IHAVE in each heartbeat, per topic."""
 
     # Timers.
     heartbeat_interval_s: float = setting(
@@ -48,7 +50,7 @@ class GossipParams:
     prune_backoff_s: float = 60.0
     """Seconds a pruned peer has to wait before it may graft again (G14)."""
     unsubscribe_backoff_s: float = 10.0
-    """The same after we left the topic: we may well come back (G14)."""
+    """The same after we left the topic; shorter, because we may soon rejoin."""
     backoff_max_s: float = 3600.0
     """Longest back-off that a peer may impose on us, seconds."""
     backoffs_max: int = 32_768
@@ -56,35 +58,34 @@ class GossipParams:
 
     # Validation and duplicates (G1).
     validation_timeout_s: float = 30.0
-    """Seconds after which a message without a verdict is let go as ignored."""
+    """Seconds after which a message without a verdict counts as ignored."""
     pending_max: int = 8_192
     """Messages in validation; one more is ignored as busy."""
     pending_bytes_max: int = 64 * 1024 * 1024
     """Bytes of the messages in validation."""
     pending_peer_max: int = 2_048
-    """Messages in validation that one peer may have brought; keeps room for the others."""
+    """Messages in validation from one peer, so that it cannot crowd out the others."""
     digests_max: int = 4
     """Distinct validated messages per message id (G1)."""
     seen_ttl_s: float = 120.0
-    """Seconds an accepted message is known after it came last (G14); the store knows it for
-    longer."""
+    """Seconds for which an accepted message is remembered after its last copy; the store remembers
+    it for longer."""
     hint_ttl_s: float = 30.0
     """The same for blob hints, which are renewed (G3)."""
     hint_renewals_max: int = 64
-    """Hints of one blob that are let through in ``hint_ttl_s``, each with something new (G3)."""
+    """Hints for one blob that are forwarded within ``hint_ttl_s``, each with new information."""
     topic_bytes_per_s: float = 8.0 * 1024 * 1024
-    """Bytes that may be accepted on a topic in a second, three seconds' worth at once; more is
-    ignored without blame. 0 limits nothing (G24; 20-47)."""
+    """The accepted bytes a second on one topic, with a burst of three seconds; more is ignored
+    without blame. 0 for no limit (20-47)."""
     seen_max: int = 131_072
-    """Message ids known at once; beyond it the one that came longest ago is forgotten."""
+    """The most message ids in the seen set; beyond it the oldest is forgotten."""
     rejected_ttl_s: float = 30.0
     """Seconds the digest of a rejected message is kept, so that the same bytes cost no second
     validation."""
     ignored_ttl_s: float = 2.0
-    """The same for an ignored one: short, because what was in the way may pass."""
+    """The same for an ignored one; short, because the reason may be temporary."""
     published_max: int = 8_192
-    """Messages of ours of which it is told who has shown them; beyond it the oldest is
-    forgotten."""
+    """The most messages of ours for which `Echo` is reported; beyond it the oldest is forgotten."""
     failures_max: int = 16_384
     """Digests of failed messages kept; beyond it the oldest is forgotten."""
 
@@ -94,13 +95,13 @@ class GossipParams:
     history_gossip: int = 3
     """Heartbeats for which it is announced; at most ``history_length``."""
     cache_messages_max: int = 65_536
-    """Messages in the cache; beyond it the oldest goes."""
+    """Messages in the cache; beyond it the oldest is evicted."""
     cache_bytes_max: int = 64 * 1024 * 1024
-    """Bytes in the cache; beyond it the oldest goes."""
+    """Bytes in the cache; beyond it the oldest message is evicted."""
     ihave_ids_max: int = 5_000
-    """Ids announced to a peer, heard from a peer and asked of a peer, each per heartbeat."""
+    """The limit per peer and heartbeat on ids announced to it, accepted from it, and requested."""
     ihave_messages_max: int = 10
-    """RPCs with an IHAVE that are heard from a peer per heartbeat."""
+    """RPCs with an IHAVE that are accepted from a peer per heartbeat."""
     iwant_ids_max: int = 5_000
     """Ids that a peer may ask for per heartbeat."""
     iwant_retransmit_max: int = 3
@@ -108,36 +109,36 @@ class GossipParams:
     iwant_followup_s: float = 3.0
     """Seconds a peer has to deliver what it announced and was asked for."""
     idontwant_size_min: int = 1_024
-    """Size of a message, bytes, from which mesh peers are told not to send it once it is accepted
-    (gossipsub 1.2); above ``message_max`` nobody is told."""
+    """Once a message of at least this many bytes is accepted, mesh peers get an IDONTWANT for it
+    (gossipsub 1.2); a value above ``message_max`` turns that off."""
     idontwant_ids_max: int = 1_000
-    """Ids that a peer may decline per heartbeat; half as many are declined to one, because the
-    heartbeats of two routers do not keep step."""
+    """Ids that a peer may send in IDONTWANTs per heartbeat. We send half as many, because the
+    heartbeats of two routers are not in step."""
     idontwant_heartbeats: int = 3
     """Heartbeats for which an id stays declined."""
     lazy_push_size_min: int = 8_192
-    """Size of a message, bytes, from which it is forwarded as its id, to mesh peers that ask for
-    what they lack (G42): one copy each for one round trip a hop. Above ``message_max`` every
-    message is pushed."""
+    """A message of at least this many bytes is forwarded as its id to mesh peers that support it.
+    Each then gets one copy, at the cost of a round trip per hop. A value above ``message_max``
+    pushes every message."""
     lazy_push_heartbeats: int = 4
-    """Heartbeats after which it is pushed to who has neither asked for it nor declined it; one
-    less than ``history_length`` when that is fewer."""
+    """Heartbeats after which it is pushed to a peer that has neither requested nor declined it; at
+    most one less than ``history_length``."""
     wanted_max: int = 50_000
-    """Ids asked for and not yet received; half of them are shares of ``peers_max`` peers, which no
-    other peer can take."""
+    """Ids requested and not yet received; half of them are reserved in equal shares for
+    ``peers_max`` peers."""
     wanted_peer_max: int = 5_000
     """Of these, asked of one peer."""
 
     # Peers and frames (G21, G25).
     peers_max: int = 50
-    """Peers the router speaks with; one more is disconnected."""
+    """The most connected peers; a further one is disconnected."""
     topics_max: int = 2_048
     """Topics a peer may subscribe to, topics we may subscribe to, and topics with a fan-out."""
     subscriptions_max: int = 2_048
     """Subscriptions in one RPC; a frame with more is malformed."""
     messages_max: int = 4_096
-    """Messages in one RPC; a frame with more is malformed. One that is worth sending has more than
-    256 bytes, so that 1 MiB never holds as many."""
+    """Messages in one RPC; a frame with more is malformed. A useful message has more than 256
+    bytes, so an honest frame of 1 MiB never has as many."""
     controls_max: int = 4_096
     """IHAVE, IWANT, GRAFT and PRUNE entries in one RPC; a frame with more is malformed."""
     frame_max: int = 1024 * 1024
@@ -154,14 +155,14 @@ class GossipParams:
     flood_publish: bool = True
     """Send our own messages to every subscriber, not to the mesh alone (G14)."""
     exempt_loopback: bool = False
-    """Peers on this machine are neither a crowd at one address nor one network: for development
-    networks only (G23)."""
+    """Exempt peers on this machine from the limits per address and network; for development
+    networks only."""
     light: bool = False
-    """We are a light node: no mesh of ours, we are reached by flood publish and IHAVE (G26)."""
+    """We are a light node: we have no mesh, and get messages by flood publish and IHAVE."""
     opportunistic_graft_heartbeats: int = 60
-    """Heartbeats between looks for better peers for a mesh of poor ones (G14)."""
+    """Heartbeats between attempts to graft better peers into a poor mesh."""
     opportunistic_graft_peers: int = 2
-    """Better peers grafted at such a look, per topic."""
+    """Better peers grafted in such an attempt, per topic."""
     peer_exchange: bool = False
     """Suggest peers in a PRUNE, and ask the driver to `Dial` those that are suggested to us; the
     driver has to hand in signed records with `GossipRouter.peer_record` (LP-6420 §1.2, G21)."""
@@ -170,10 +171,10 @@ class GossipParams:
     px_record_max: int = 2_048
     """Longest signed peer record, bytes; a longer one is not passed on."""
     px_dials_max: int = 16
-    """`Dial` asked for in one heartbeat, whoever suggests peers."""
+    """The most `Dial` actions in one heartbeat, over all suggesting peers."""
 
     def __post_init__(self) -> None:
-        """Refuse a set of numbers that does not fit together; the error names each fault."""
+        """Validate the fields and their relations; the error names each fault."""
         faults = [*self._range_faults(), *self._relation_faults()]
         if faults:
             raise GossipArgumentError(", ".join(faults), where="GossipParams")
@@ -221,7 +222,7 @@ class GossipParams:
         for field in fields(self):
             value = getattr(self, field.name)
             low = 0 if field.name in may_be_zero else 1e-9
-            # Written so that a value that is not a number is a fault as well.
+            # The comparison is negated so that NaN fails it too.
             if not isinstance(value, bool) and not low <= value < inf:
                 faults.append(f"{field.name} is {value}")
         return faults

@@ -1,4 +1,4 @@
-"""Admission of peers: limits, judgement by score, rotation, departure.
+"""Admits peers, and disconnects them for their score or for rotation.
 
 Source: LP-6420 §1.3, §5.3, §6; decisions G16, G21, G22, G23, G24.
 """
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Guards:
-    """What a router is given to judge peers by."""
+    """The router's inputs for admitting and scoring peers."""
 
     diversity: DiversityParams | None
-    """How different peers have to be; None turns admission by network and rotation off."""
+    """The limits on peers per network; None turns them and rotation off."""
     resolver: PlaceResolver | None
     """Knows autonomous systems and regions."""
     validators: Container[bytes]
@@ -41,7 +41,7 @@ class Guards:
 
 @dataclass(frozen=True, slots=True)
 class NewPeer:
-    """How a peer came."""
+    """The properties of a new connection."""
 
     protocol: str
     """The negotiated stream protocol."""
@@ -54,7 +54,7 @@ class NewPeer:
 
 
 class PeerAdmission:
-    """Lets peers in and shows them out; tells every machine of those who leave."""
+    """Admits and disconnects peers, and removes departed ones from the router's other parts."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class PeerAdmission:
             )
 
     def let_in(self, peer: PeerId, arrival: NewPeer, now: float) -> PeerState | None:
-        """Return the state of a peer that may be here, or ask for its disconnection."""
+        """Admit a peer and return its state, or emit `Disconnect` and return None."""
         state = self._peers.get(peer)
         if state is None:
             reason, refuse_s = self._refusal(peer, arrival, now)
@@ -112,7 +112,7 @@ class PeerAdmission:
             )
             state.since = now
         state.protocol = arrival.protocol
-        # Whom we once dialled stays one of our choice: its place in a mesh was given as that.
+        # A peer that we once dialled stays outbound: it got its mesh slots as such.
         state.outbound = state.outbound or arrival.outbound
         state.protected = arrival.protected
         state.declines = arrival.protocol == PROTOCOLS[0]
@@ -121,7 +121,7 @@ class PeerAdmission:
         return state
 
     def refuses(self, address: str, *, outbound: bool) -> str:
-        """Return why a peer at an address would not be let in, empty when it would."""
+        """Return why a peer at an address would be refused; empty if it would not."""
         if self._diversity is None:
             return ""
         return self._diversity.refusal(address, outbound=outbound)
@@ -133,7 +133,7 @@ class PeerAdmission:
             self.judge(state, now)
 
     def judge(self, state: PeerState, now: float) -> None:
-        """Count a peer's score anew, and have it disconnected when that is too low (G16)."""
+        """Recompute a peer's score, and disconnect the peer if it is too low."""
         params = self._scores.params
         state.suspect = False
         state.score = self._scores.score(state.ledger, now)
@@ -169,7 +169,7 @@ class PeerAdmission:
         self.see_off(state.peer, now)
 
     def _refusal(self, peer: PeerId, arrival: NewPeer, now: float) -> tuple[str, float]:
-        """Return why a peer is not let in and for how long not, or an empty reason."""
+        """Return why a peer is refused and for how long, or an empty reason."""
         if peer == self._own_id:
             return "this is ourselves", 0.0
         if arrival.protocol not in PROTOCOLS:
@@ -184,12 +184,12 @@ class PeerAdmission:
         return self.refuses(arrival.address, outbound=arrival.outbound), 0.0
 
     def _locate(self, state: PeerState, arrival: NewPeer) -> None:
-        """Count a peer where it is (P6, LP-6420 §6.1)."""
+        """Record a peer's address for diversity and IP colocation (LP-6420 §6.1)."""
         if self._diversity is not None:
             self._diversity.joined(state.peer, arrival.address, outbound=state.outbound)
         location = locate(arrival.address)
-        # An operator's own relays share a machine, a NAT or a proxy. There the penalty would put
-        # all of them out of the mesh; the limits of admission bound such a crowd instead.
+        # An operator's own relays share a machine, a NAT or a proxy. The colocation penalty would
+        # remove them all from the mesh, so the admission limits bound them instead.
         if location is None or location.private or arrival.protected:
             self._scores.at(state.ledger, "")
         else:

@@ -1,6 +1,6 @@
 """State of each peer in the router: its subscriptions, and its outbox until the next `drain`.
 
-An outbox is bounded; what is in it twice goes out once, and announcements go together.
+An outbox is bounded; it removes duplicate entries and combines announcements.
 
 Source: LP-6420 §1, §8; decisions G5, G21, G25; LP-6420 §4.2; 20-58.
 """
@@ -36,8 +36,8 @@ class PeerOutbox:
     """The queue of one peer.
 
     Subscriptions, GRAFTs and PRUNEs are kept as state by topic, so a later one replaces an earlier
-    one and there are never more than topics. Messages and gossip are bounded together by
-    ``queue_bytes_max``: announcements make room for messages, messages for nothing.
+    one and their number is bounded by the topics. Messages and gossip share the limit
+    ``queue_bytes_max``: a message may evict announcements, but nothing evicts a message.
     """
 
     __slots__ = (
@@ -67,7 +67,7 @@ class PeerOutbox:
         self._params = params
         self._stats = stats
         self._peer = peer
-        # Shared with the other outboxes: who has something waiting, so that nobody looks at all.
+        # The peers with queued output, shared by all outboxes so that `drain` need not scan them.
         self._waiting = waiting
         self._subscriptions: dict[str, bool] = {}
         self._grafts: dict[str, None] = {}
@@ -85,12 +85,12 @@ class PeerOutbox:
         return self._bytes
 
     def subscription(self, topic: str, *, subscribe: bool) -> None:
-        """Tell the peer that we subscribe to a topic or no longer do."""
+        """Queue a subscription or an unsubscription."""
         self._subscriptions[topic] = subscribe
         self._waiting[self._peer] = None
 
     def graft(self, topic: str) -> None:
-        """Tell the peer that it is in our mesh of a topic."""
+        """Queue a GRAFT, replacing a queued PRUNE."""
         self._prunes.pop(topic, None)
         self._grafts[topic] = None
         self._waiting[self._peer] = None
@@ -103,13 +103,13 @@ class PeerOutbox:
         *,
         pulls: bool = False,
     ) -> None:
-        """Tell the peer that it is not in our mesh of a topic and for how long not to ask.
+        """Queue a PRUNE with its back-off, replacing a queued GRAFT.
 
         Args:
             topic: The peer's spelling.
             backoff_s: Seconds.
             suggested: Other subscribers and their signed records.
-            pulls: Whether we fetch messages by catching up meanwhile.
+            pulls: Whether we fetch messages by catch-up meanwhile.
 
         """
         self._grafts.pop(topic, None)
@@ -118,7 +118,7 @@ class PeerOutbox:
         self._waiting[self._peer] = None
 
     def message(self, fragment: bytes) -> bool:
-        """Queue an encoded message; False, and counted, when there is no room."""
+        """Queue an encoded message; if the queue is full, count it and return False."""
         size = len(fragment)
         if self._bytes + size > self._params.queue_bytes_max:
             self._drop_announcements()
@@ -131,7 +131,7 @@ class PeerOutbox:
         return True
 
     def idontwant(self, message_id: MessageId) -> None:
-        """Decline a message, when there is room."""
+        """Queue an IDONTWANT, unless the queue is full."""
         if self._bytes + MESSAGE_ID_WIRE_BYTES <= self._params.queue_bytes_max:
             self._idontwant.append(message_id)
             self._waiting[self._peer] = None
@@ -140,7 +140,7 @@ class PeerOutbox:
             self._stats.dropped_gossip += 1
 
     def lazy_push(self, topic: str, message_id: MessageId) -> bool:
-        """Decline a message and announce it in the same frame; False when there is no room."""
+        """Queue IDONTWANT and IHAVE of a message for one frame; False if the queue is full."""
         if not self.ids_room():
             return False
         self.idontwant(message_id)
@@ -152,14 +152,14 @@ class PeerOutbox:
         return max(0, self._params.queue_bytes_max - self._bytes) // (MESSAGE_ID_WIRE_BYTES * 2)
 
     def iwant(self, ids: Sequence[MessageId]) -> None:
-        """Ask for ``ids``; the caller has looked at `ids_room`."""
+        """Queue an IWANT; the caller must have checked `ids_room`."""
         for body in encode_iwant(ids, self._params.rpc_max):
             self._iwant.append(body)
             self._waiting[self._peer] = None
             self._bytes += len(body)
 
     def ihave(self, count: int, bodies: list[bytes]) -> None:
-        """Announce ``count`` ids, or count them as dropped when there is no room.
+        """Queue an IHAVE of ``count`` ids, or count them as dropped if the queue is full.
 
         Args:
             count: How many ids are in the bodies.
@@ -175,10 +175,10 @@ class PeerOutbox:
         self._bytes += size
 
     def take_urgent(self) -> list[bytes]:
-        """Return what goes before messages as frames, and wait for it no more.
+        """Remove and return the control frames that must precede the messages.
 
-        Order: subscriptions, then who is in the mesh, then what we decline, with the lazy pushes,
-        then what is asked. A peer reads a GRAFT with the subscription that justifies it before it.
+        The order is subscriptions, GRAFT and PRUNE, IDONTWANT with the lazy pushes, then IWANT. So
+        a peer sees our subscription before the GRAFT that depends on it.
         """
         if not (self._idontwant or self._iwant or self._subscriptions or self._marks()):
             return []
@@ -201,7 +201,7 @@ class PeerOutbox:
         return packer.finish()
 
     def take_frames(self) -> list[bytes]:
-        """Return the messages that wait, then the announcements, as frames, and wait no more."""
+        """Remove and return the queued messages, followed by the announcements, as frames."""
         if not self._ihave and len(self._messages) <= 1:
             # A message alone is a frame already.
             frames, self._messages = self._messages, []
@@ -220,7 +220,7 @@ class PeerOutbox:
         return packer.finish()
 
     def _marks(self) -> bool:
-        """Return True when the peer is to be told that it is in a mesh, or is not."""
+        """Return True if a GRAFT or PRUNE is queued."""
         return bool(self._grafts or self._prunes)
 
     def _pack_mesh(self, packer: RpcPacker) -> None:
@@ -302,7 +302,7 @@ class PeerState:
         self.score = 0.0
         """As of the last heartbeat or offence; higher is better."""
         self.suspect = False
-        """An offence was counted since the score was."""
+        """It has committed an offence since its score was last computed."""
         self.protected = False
         """Chosen by the operator: not subject to rotation and diversity."""
         self.unmetered = False
@@ -310,41 +310,41 @@ class PeerState:
         self.light = False
         """A light node, which is in no mesh (G26)."""
         self.passes_on = False
-        """It said that it makes the announcement on ``headers/global`` from a namespace's (G34)."""
+        """It reported that it derives ``headers/global`` from the namespace topics."""
         self.record = b""
         """Its signed peer record; empty when it gave none."""
         self.room: int | None = None
-        """Bytes of messages that a slow peer may be sent now; None for one that is not slow, which
-        may be sent any (G39)."""
+        """For a slow peer, the bytes of messages that it may be sent now; None if it is not
+        slow."""
         self.pulls_until = 0.0
-        """Until when it fetches messages by catching up, as it said; 0 for one that does not
-        (G41)."""
+        """Until when it fetches messages by catch-up, by its own report; 0 if it does not."""
         self.heard_at = self.delivered_at = 0.0
-        """When anything came from it last, and when a message."""
+        """When it last sent any frame, and when it last sent a message."""
         self.took_s = 0.0
-        """How long it takes for what it is asked, smoothed, seconds."""
+        """Its smoothed response time to IWANT, in seconds."""
         self.took_at = -inf
-        """When it delivered last what it was asked for."""
+        """When it last delivered a requested message."""
         self.declined: OrderedDict[bytes, int] = OrderedDict()
-        """Ids it does not want, each with the heartbeat in which it said so; the oldest first."""
+        """The ids of its IDONTWANTs, each with its heartbeat; oldest first."""
         self.takes_batches = False
-        """It said that it takes many headers in one envelope (G43)."""
+        """It reported that it accepts many headers in one envelope."""
         self.takes_lazy_push = False
-        """It said that it asks for large messages that are forwarded as their id (G42)."""
+        """It reported that it accepts ids in place of large messages."""
         self.lazy_pushes = False
-        """It has forwarded one so: it waits to hear of each that we have it."""
+        """It has pushed an id to us, so it needs our IDONTWANT for each large message that we
+        have."""
         self.lazy_pushed: dict[bytes, tuple[CachedMessage, int]] = {}
-        """What it was told the id of and has not answered, each with the heartbeat; the oldest
+        """The messages whose ids we pushed to it without an answer, each with its heartbeat; oldest
         first."""
         self.declines = False
-        """It speaks gossipsub 1.2 and so heeds what we decline."""
+        """It speaks gossipsub 1.2, and so honours IDONTWANT."""
         self.wanted = 0
         """Ids it was asked for and has not delivered."""
         self._renew()
 
     @property
     def slow(self) -> bool:
-        """Whether it is in no mesh and is not sent messages unasked (G39, G41)."""
+        """Whether it is kept out of meshes and gets messages only on request."""
         return self.room is not None or self.pulls_until > 0
 
     def spell(self, topic: str) -> str:
@@ -352,17 +352,17 @@ class PeerState:
         return self.topics.get(topic, topic)
 
     def took(self, seconds: float, now: float) -> None:
-        """Note how long it took for a message that it was asked for."""
+        """Record its response time for a requested message."""
         first = self.took_at == -inf
         self.took_s = seconds if first else self.took_s + (seconds - self.took_s) / 4
         self.took_at = now
 
     def takes(self, size: int, *, overdraw: int = 0) -> bool:
-        """Return whether a message of so many bytes may be sent to it, and count it as sent.
+        """Return whether a message of ``size`` bytes may be sent to it; if so, charge it.
 
         Args:
             size: Bytes.
-            overdraw: Bytes below its room that it may still be sent, because it was promised them.
+            overdraw: How far `room` may go below 0, for messages that we have announced to it.
 
         """
         if self.room is None:
@@ -373,18 +373,18 @@ class PeerState:
         return True
 
     def has_beside(self, topic: str) -> bool:
-        """Return True when it needs no second copy of a header that it gets on a topic (G34)."""
+        """Return True if it gets headers on ``topic`` and needs no copy on ``headers/global``."""
         return self.passes_on and topic in self.topics
 
     def new_heartbeat(self, now: float) -> None:
-        """Renew the allowances, and forget that it pulls when it has not said so again."""
+        """Reset the limits per heartbeat, and clear an expired `pulls_until`."""
         if self.pulls_until <= now:
             self.pulls_until = 0.0
         self._renew()
 
     def _renew(self) -> None:
         self.ihave_rpcs = 0
-        """RPCs with IHAVE since the last heartbeat; the next six are ids since then."""
+        """RPCs with IHAVE since the last heartbeat; the next six count ids since then."""
         self.ihave_heard = 0
         self.ihave_sent = 0
         self.iwant_asked = 0
@@ -395,7 +395,7 @@ class PeerState:
         """A cap on control messages was exceeded since the last heartbeat."""
 
     def forget_declined(self, before: int) -> None:
-        """Forget what was declined before a heartbeat."""
+        """Forget the IDONTWANTs from before a heartbeat."""
         while self.declined:
             oldest = next(iter(self.declined))
             if self.declined[oldest] >= before:
@@ -406,8 +406,8 @@ class PeerState:
 class PeerTable:
     """The connected peers, at most ``peers_max``, and the subscribers of each topic.
 
-    Dictionaries stand for sets throughout: they keep their order, so that with one seed the router
-    does the same thing in every process.
+    Dictionaries are used in place of sets because they keep their order, so that the router behaves
+    the same in every process for a given seed.
     """
 
     __slots__ = ("_params", "_peers", "_stats", "_subscribers", "_waiting")
@@ -430,7 +430,7 @@ class PeerTable:
         return self._peers.get(peer)
 
     def take_waiting(self) -> list[PeerState]:
-        """Return the peers in whose outbox something waits, the one that waits longest first."""
+        """Return the peers with queued output, the one that has waited longest first."""
         if not self._waiting:
             return []
         states = [self._peers[peer] for peer in self._waiting]
@@ -460,7 +460,7 @@ class PeerTable:
         return state
 
     def _remember(self, state: PeerState) -> None:
-        """Keep what a peer that leaves has done; beyond ``peers_max`` the oldest goes."""
+        """Keep a departed peer's statistics; beyond ``peers_max`` the oldest are dropped."""
         departed = self._stats.departed
         departed[state.peer] = replace(state.stats, score=state.score, since=state.since)
         while len(departed) > self._params.peers_max:
@@ -469,8 +469,8 @@ class PeerTable:
     def subscribe(self, state: PeerState, spelled: str) -> str | None:
         """Note a subscription; return the canonical topic when it is new, else None.
 
-        A topic that is not ours is passed over; one beyond ``topics_max`` is refused and counted.
-        A peer that uses both spellings is written to in the canonical one.
+        A name that is no valid topic is ignored; a topic beyond ``topics_max`` is refused and
+        counted. A peer that uses both spellings is written to in the canonical one.
         """
         topic = fold_topic(spelled)
         if topic is None:

@@ -5,20 +5,19 @@ G29.
 """
 
 # Theory of operation
-#
-# Decides: which bytes are a frame, who is heard, and when a heartbeat is due. It leaves who may be
-#   here to `peer_admission`, hands messages to `flow`, everything else in a frame through
-#   `Control` to `mesh` and `lazy`, and gathers what they leave in the peers' outboxes. What peers
-#   did is counted in `score`.
-# Does not know: sockets, streams, clocks, stores. Whether a message is valid is asked of the driver
-#   with `Validate`. Batches take `_batch_flow`, which signs new envelopes with the given `Signer`.
-# Machines and their states:
+# Decides: which bytes are a valid frame, whose frames are processed, and when a heartbeat is due.
+#   `peer_admission` admits peers, `flow` handles messages, and `Control` passes the rest of a frame
+#   to `mesh` and `lazy`. The router collects what they put into the peers' outboxes. `score` counts
+#   the peers' behaviour.
+# Does not know: sockets, streams, clocks, stores. It asks the driver to `Validate` each message.
+#   Batches go through `_batch_flow`, which signs new envelopes with the given `Signer`.
+# States:
 #   a peer     unknown -> connected -> unknown; what it sends while unknown is counted and dropped.
-#   a message  unknown -> in validation -> accepted | failed -> unknown. Accepted means in the seen
-#              set, in the cache, sent on, delivered. Failed means in the failure cache, by its
-#              bytes alone. While in validation further copies wait for the same verdict.
+#   a message  unknown -> in validation -> accepted | failed -> unknown. An accepted message is in
+#              the seen set and the cache, forwarded and delivered. A failed one is in the failure
+#              cache, keyed by its bytes. Copies that arrive during validation share its verdict.
 #   `mesh` and `lazy` describe theirs.
-# Inputs and what they may cause:
+# Inputs and the actions that they may cause:
 #   peer_connected      Send (our subscriptions) or Disconnect (too many, foreign protocol, refused)
 #   peer_disconnected, peer_record   nothing
 #   app_score           Disconnect (score)
@@ -29,20 +28,20 @@ G29.
 #   publish             Send, Echo
 #   validated           Send (forward), Deliver, Disconnect (score)
 #   wake                Send (GRAFT, PRUNE, IWANT, IHAVE), Disconnect (score, rotation), Discover
-# Timers: the heartbeat, and `mesh.hurry_at`. A late `wake` runs one heartbeat, not those that were
-#   missed. All other times (back-off, fan-out, seen, promises, validation) are looked at in the
-#   heartbeat. When a whole heartbeat was missed, the process stood still: verdicts and promised
-#   messages get the time back, because what came meanwhile waits unread behind this `wake`.
-# Bounds: all in `GossipParams`. Peers, topics a peer, entries a frame, frames in bytes, messages in
-#   validation, ids known, failures, cache, ids wanted, back-offs, bytes waiting for a peer. Beyond
-#   a bound the oldest memory or the newest work goes, and a counter says so.
-# Deviations from the specification: the id enters the seen set after ACCEPT only, and up to
-#   digests_max envelopes share an id (G1); the seen key has the topic in it (G2); the `0x` spelling
-#   of a namespace topic is the same topic, and a peer is answered in the spelling it uses (G5);
-#   control travels as libp2p's, not as LP-6420 §7.2's codes (G6, G29). A score is counted anew at
-#   each heartbeat and after each offence; credit waits for the heartbeat.
-# What else to change when you change this: `luxrelay.net.driver` and `luxrelay.sim` drive it;
-#   tests/property/test_router.py holds the invariants.
+# Timers: the heartbeat, and `mesh.hurry_at`. A late `wake` runs one heartbeat, not the missed ones.
+#   All other deadlines (back-off, fan-out, seen, promises, validation) are checked in the
+#   heartbeat. If a whole heartbeat was missed, the process was stalled, and what arrived meanwhile
+#   is still unread. So the deadlines of verdicts and promised messages are extended by that time.
+# Bounds: all in `GossipParams`: peers, topics a peer, entries a frame, frame size, messages in
+#   validation, known ids, failures, cache, wanted ids, back-offs, bytes queued for a peer. At a
+#   limit the oldest record or the newest work is dropped and counted.
+# Deviations from the specification: an id enters the seen set only after ACCEPT, and up to
+#   digests_max envelopes may share an id (G1); the seen key includes the topic (G2); the `0x`
+#   spelling of a namespace topic is the same topic, and a peer is answered in its own spelling
+#   (G5); control messages use libp2p's format, not the codes of LP-6420 §7.2 (G6, G29). A score is
+#   recomputed at each heartbeat and after each offence; credit counts from the next heartbeat.
+# Related code: `luxrelay.net.driver` and `luxrelay.sim` drive it; tests/property/test_router.py
+#   checks the invariants.
 
 from __future__ import annotations
 
@@ -80,7 +79,7 @@ from luxrelay.gossip.actions import Dial
 
 
 class Control:
-    """Hands the entries of a frame to the machines they are for."""
+    """Dispatches the subscriptions and control messages of a frame to `Mesh` and `Lazy`."""
 
     def __init__(
         self,
@@ -105,7 +104,7 @@ class Control:
         self._dials = 0
 
     def subscriptions(self, state: PeerState, rpc: Rpc, now: float) -> None:
-        """Note what the peer follows and no longer follows."""
+        """Handle a peer's subscriptions and unsubscriptions."""
         for subscribe, spelled in rpc.subscriptions:
             if subscribe:
                 topic = self._peers.subscribe(state, spelled)
@@ -117,11 +116,11 @@ class Control:
                     self._mesh.peer_unsubscribed(topic, state, now)
 
     def hear(self, state: PeerState, rpc: Rpc, now: float) -> None:
-        """Take in the control messages of a frame."""
+        """Handle the control messages of a frame."""
         for spelled in rpc.graft:
             topic = fold_topic(spelled)
             if topic is not None:
-                state.pulls_until = 0.0  # it takes part again
+                state.pulls_until = 0.0  # a GRAFT means that it has stopped pulling
                 self._mesh.on_graft(topic, state, now)
         if rpc.pulls_s:
             until = now + min(rpc.pulls_s, self._params.backoff_max_s)
@@ -140,12 +139,13 @@ class Control:
             self._ihave(state, rpc, now)
 
     def heartbeat(self) -> None:
-        """Renew the allowance of dials."""
+        """Reset the limit on dials."""
         self._dials = 0
 
     def _ihave(self, state: PeerState, rpc: Rpc, now: float) -> None:
         if self._mesh.pulls:
-            # Catching up brings it; what waited for our own link comes at once, and is no flood.
+            # Catch-up fetches these. IHAVEs queued on our slow link come in bursts, which is no
+            # flood.
             self._stats.ihave_left += sum(len(ids) for _, ids in rpc.ihave)
         elif self._lazy.hears(state, rpc):
             for spelled, ids in rpc.ihave:
@@ -154,7 +154,7 @@ class Control:
                     self._lazy.on_ihave(topic, state, ids, now)
 
     def _exchange(self, state: PeerState, rpc: Rpc, now: float) -> None:
-        """Ask the driver to dial suggested peers, of peers that we trust so far (20-03; G21)."""
+        """Ask the driver to dial the peers that a trusted peer suggests (20-03)."""
         trusted = state.protected or state.score >= self._scores.params.px_threshold
         for spelled, peer, record in rpc.suggested:
             suggested = PeerId(peer)
@@ -177,21 +177,21 @@ class Control:
 
 
 class GossipRouter:
-    """LP-6420's gossip as a machine without I/O.
+    """The gossip protocol of LP-6420, as a state machine without I/O.
 
-    Feed inputs; after each, `drain()` and do the actions in order; sleep until `wake_at()`;
-    `wake(now)`; never call the router from inside one of its own actions.
+    The driver must call `drain()` after each input and run the actions in order, then sleep until
+    `wake_at()` and call `wake(now)`. An action must never call back into the router.
 
     Args:
         params: Degrees, timers, bounds.
-        rng: The only chance the router draws from; seeded, the router is deterministic.
+        rng: The only source of randomness; with a seeded one the router is deterministic.
         own_id: Our peer id; a connection to ourselves is refused.
-        scores: What peers' behaviour is worth; the defaults of the decisions when None.
-        diversity: How different peers have to be and how often they change; None turns both off.
-        resolver: Knows autonomous systems and regions; for ``diversity``.
-        validators: Key fields of the validators, by which a peer can prove to be one (G24).
-        signer: Makes it take and send batches (G43): it signs with this when a peer needs a part of
-            a batch, or single envelopes.
+        scores: The weights and thresholds of peer scoring; None for the defaults.
+        diversity: The limits on peers per network, and peer rotation; None turns both off.
+        resolver: Maps addresses to autonomous systems and regions, for ``diversity``.
+        validators: The validators' key fields, against which a peer's proof is checked.
+        signer: Enables batches. It signs new envelopes when a peer needs part of a batch, or single
+            envelopes.
 
     """
 
@@ -268,17 +268,17 @@ class GossipRouter:
         address: str = "",
         protected: bool = False,
     ) -> None:
-        """Greet a peer with our subscriptions, or ask for its disconnection.
+        """Send a new peer our subscriptions, or ask the driver to disconnect it.
 
         Args:
-            peer: Who; a second call for a connected peer updates it, greets again, and tells it
-                again in which meshes it is.
+            peer: Its id. A second call for a connected peer updates it, and resends our
+                subscriptions and the GRAFTs of its meshes.
             protocol: The negotiated stream protocol, one of `PROTOCOLS`.
             outbound: True when we dialed.
             now: Monotonic seconds.
-            address: Its IP address, by which crowds and networks are counted; empty when unknown.
-            protected: True for a peer that the operator chose: it is let in wherever it is, not
-                rotated, and what it suggests is followed.
+            address: Its IP address, for the limits per host and network; empty if unknown.
+            protected: True for a peer that the operator chose: it is admitted from any address,
+                never rotated, and its suggestions are dialled.
 
         """
         self._start(now)
@@ -287,7 +287,7 @@ class GossipRouter:
         if state is not None:
             for topic, mesh in self._mesh.topics.items():
                 state.outbox.subscription(topic, subscribe=True)
-                if peer in mesh:  # a second call: what it knew of us may be gone
+                if peer in mesh:  # a second call: it may have lost its state
                     state.outbox.graft(topic)
 
     def peer_disconnected(self, peer: PeerId, now: float) -> None:
@@ -299,7 +299,7 @@ class GossipRouter:
         """Remember the signed peer record of a connected peer, to suggest it to others (20-03).
 
         Args:
-            peer: Whose it is.
+            peer: The record's subject.
             record: As the peer signed it; the driver has checked signature and peer id, and that
                 the peer can be reached at its addresses.
 
@@ -314,13 +314,13 @@ class GossipRouter:
         return True
 
     def peer_role(self, peer: PeerId, role: NodeRole, now: float, *, proof: bytes = b"") -> bool:
-        """Note what a connected peer says it is (G24, G26; 20-48).
+        """Record the role that a connected peer claims (20-48).
 
         Args:
-            peer: Who, as its connection has proven.
+            peer: Its id, as proven by its connection.
             role: What it claims; a light node leaves every mesh, other claims alone change nothing.
             now: Monotonic seconds.
-            proof: Of a validator, made with `validator_proof`; any bytes.
+            proof: A validator's proof from `validator_proof`; untrusted bytes.
 
         Returns:
             True when the peer has proven to be a validator.
@@ -336,21 +336,22 @@ class GossipRouter:
         return state.ledger.validator
 
     def peer_passes_on(self, peer: PeerId) -> None:
-        """Note that a connected peer makes headers on ``headers/global`` from namespaces' (G34)."""
+        """Record that a connected peer derives ``headers/global`` from the namespace topics."""
         state = self._peers.get(peer)
         if state is not None:
             state.passes_on = True
 
     @property
     def takes_lazy_push(self) -> bool:
-        """Whether peers may forward large messages to us as their ids (G42).
+        """Whether peers may forward large messages to us as ids only.
 
-        Not where mesh deliveries are scored: an id is no delivery, so honest peers would have none.
+        False if mesh deliveries are scored: an id is not a delivery, so honest peers would be
+        penalised.
         """
         return not self._scores.watches_mesh
 
     def peer_takes_lazy_push(self, peer: PeerId) -> None:
-        """Note that a connected peer asks for large messages that it is told the id of (G42)."""
+        """Record that a connected peer accepts ids in place of large messages."""
         state = self._peers.get(peer)
         if state is not None:
             state.takes_lazy_push = True
@@ -361,7 +362,7 @@ class GossipRouter:
         return self._signer is not None
 
     def peer_takes_batches(self, peer: PeerId, *, takes: bool = True) -> None:
-        """Note whether a connected peer takes many headers in one envelope (G43)."""
+        """Record whether a connected peer accepts many headers in one envelope."""
         state = self._peers.get(peer)
         if state is not None:
             state.takes_batches = takes
@@ -373,13 +374,13 @@ class GossipRouter:
             state.unmetered = True
 
     def peer_room(self, peer: PeerId, room: int | None, now: float) -> None:
-        """Note how much a connected peer's link takes (G39).
+        """Record how many bytes a connected peer's link can take.
 
-        A peer that becomes slow leaves every mesh and fan-out. It is told ids in place of messages,
-        as many as fit, and is sent those that it asks for.
+        A peer that becomes slow leaves every mesh and fan-out. It gets ids in place of messages, as
+        many as its link could carry, and is sent the messages that it requests.
 
         Args:
-            peer: Whose.
+            peer: Its id.
             room: Bytes of messages that it may be sent now, 0 or more; None when it is not slow.
             now: Monotonic seconds.
 
@@ -394,9 +395,9 @@ class GossipRouter:
             self._mesh.peer_is_slow(state, now)
 
     def pull(self, *, pulls: bool, now: float) -> None:
-        """Note whether our own link is slow, so that messages are fetched by catching up (G41).
+        """Record whether our own link is slow, so that catch-up must fetch the messages.
 
-        We are in no mesh then, ask for nothing that is announced, and tell every peer.
+        While it is, we are in no mesh, ignore announcements, and notify every peer.
         """
         if pulls == self._mesh.pulls:
             return
@@ -404,12 +405,12 @@ class GossipRouter:
         self._mesh.pull(pulls=pulls, now=now)
 
     def peer_pulls(self, peer: PeerId) -> bool:
-        """Return True while a connected peer said that it fetches messages by catching up."""
+        """Return True while a connected peer reports that it fetches messages by catch-up."""
         state = self._peers.get(peer)
         return state is not None and state.pulls_until > 0
 
     def app_score(self, peer: PeerId, score: float, now: float) -> None:
-        """Set what the application thinks of a connected peer (P5); 0 until it says so."""
+        """Set the application's score of a connected peer (gossipsub's P5); initially 0."""
         state = self._peers.get(peer)
         if state is not None:
             state.ledger.app = score
@@ -423,7 +424,7 @@ class GossipRouter:
             self._mesh.peer_is_light(state, now)
 
     def received(self, peer: PeerId, rpc_bytes: bytes, now: float) -> None:
-        """Take in one RPC; whatever it holds, nothing is raised.
+        """Handle one RPC; malformed input never raises.
 
         Args:
             peer: A connected peer; frames of others are counted and dropped.
@@ -452,7 +453,7 @@ class GossipRouter:
             self._doorkeeper.judge(state, now)
 
     def subscribe(self, topic: str, now: float) -> None:
-        """Follow a topic; does nothing when we do already (20-41).
+        """Subscribe to a topic; does nothing if already subscribed (20-41).
 
         Raises:
             TopicError: it is no topic of LP-6420 §2.
@@ -467,7 +468,7 @@ class GossipRouter:
                 state.outbox.subscription(name, subscribe=True)
 
     def unsubscribe(self, topic: str, now: float) -> None:
-        """Follow a topic no longer; does nothing when we do not (20-41)."""
+        """Unsubscribe from a topic; does nothing if not subscribed (20-41)."""
         self._start(now)
         name = fold_topic(topic)
         if name is not None and self._mesh.leave(name, now):
@@ -484,8 +485,8 @@ class GossipRouter:
     def publish(self, topic: str, data: bytes, now: float) -> int:
         """Send a message of ours and return to how many peers it goes.
 
-        The message counts as accepted: whoever publishes has validated it (LP-6420 §4.2). 0 also
-        when exactly these bytes were published or received before.
+        The message counts as accepted, because the caller has validated it (LP-6420 §4.2). Returns
+        0 if exactly these bytes were published or received before.
 
         Args:
             topic: The topic, ours or not.
@@ -508,7 +509,7 @@ class GossipRouter:
         return self._flow.needs_global(topic)
 
     def validated(self, token: int, kind: VerdictKind, now: float) -> None:
-        """Let the verdict on a `Validate` have its effect; an unknown token is counted only."""
+        """Apply the verdict on a `Validate`; an unknown token is only counted."""
         self._start(now)
         for state in self._flow.on_verdict(token, kind, now):
             self._doorkeeper.judge(state, now)
@@ -557,8 +558,8 @@ class GossipRouter:
     def drain(self) -> list[Action]:
         """Return what is to be done since the last call, in order.
 
-        Everything that waits for a peer is put into as few `Send` as ``rpc_max`` allows; they
-        stand last, so that the driver starts validations first.
+        A peer's queued output is packed into as few `Send` actions as ``rpc_max`` allows. These
+        come last, so that the driver starts validations first.
         """
         actions = self._actions.copy()
         self._actions.clear()
@@ -610,25 +611,25 @@ class GossipRouter:
         )
 
     def explain(self, peer: PeerId, now: float) -> ScoreTerms | None:
-        """Return the score of a connected peer with each of its terms; None for a stranger."""
+        """Return a connected peer's score with each of its terms; None if it is not connected."""
         state = self._peers.get(peer)
         return None if state is None else self._scores.explain(state.ledger, now)
 
     def refuses(self, address: str, *, outbound: bool) -> str:
-        """Return why a peer at an IP address would not be let in now, empty when it would.
+        """Return why a peer at an IP address would be refused now; empty if it would not.
 
-        For the driver, before it dials and before it answers; a protected peer is always let in.
+        The driver asks before it dials or accepts; a protected peer is always admitted.
         """
         return self._doorkeeper.refuses(address, outbound=outbound)
 
-    # What serves them.
+    # Helpers.
 
     def _start(self, now: float) -> None:
         if self._heartbeat_at is None:
             self._heartbeat_at = now + self._params.heartbeat_initial_s
 
     def _hear(self, state: PeerState, rpc: Rpc, now: float) -> None:
-        """Take in what a frame holds, its control messages only from a peer of fair score (G16)."""
+        """Handle a decoded frame; ignore its control messages if the peer is graylisted."""
         if rpc.malformed:
             self._flow.malformed(state, rpc.malformed)
         self._control.subscriptions(state, rpc, now)

@@ -1,8 +1,8 @@
 """What the router remembers of messages, within the limits of `GossipParams`.
 
 It keeps the ids that it has seen, the contents that failed validation, recent messages for
-resending, the blob hints of each slot, and which of our own messages peers have shown to have. An
-IHAVE names a slot, so a peer with another candidate for that slot counts as having the message.
+resending, the blob hints of each slot, and which of our own messages peers have echoed. An IHAVE
+names a slot, so a peer with another candidate for that slot counts as having the message.
 
 The id of a hint is its commitment's, so a later hint with other providers or a longer life would
 look like a duplicate. It passes if it expires a minute later than the latest known one, or names a
@@ -32,17 +32,17 @@ from luxrelay.gossip.rpc import message_data, respell_message
 class SeenSet:
     """Accepted messages by slot, each slot with up to ``digests_max`` distinct envelopes (G1).
 
-    Only accepted messages enter, so a forged one never makes the true one a duplicate. A slot is
-    forgotten ``ttl_s`` after its first message or the last copy of an accepted one, so that bytes
-    which keep coming are accepted once (G14). Other envelopes prolong nothing, and a full slot is
-    not prolonged: nobody can keep others out of it for longer than ``ttl_s``.
+    Only accepted messages enter, so a forged one never makes the real one a duplicate. A slot is
+    forgotten ``ttl_s`` after its first message or the last copy of an accepted one, so bytes that
+    keep arriving are accepted only once. Other envelopes do not extend that time, and a full slot
+    is never extended, so an attacker cannot block a slot for longer than ``ttl_s``.
     """
 
     __slots__ = ("_digests", "_digests_max", "_entries_max", "_slots", "_ttl_s")
 
     FRESH: ClassVar[float] = 0.75
-    """Part of its time that a slot must have left for a copy to change nothing: most copies come
-    within seconds and cost no more than a look."""
+    """A copy does not extend a slot that has more than this fraction of its time left. Most copies
+    arrive within seconds, and so cost only a lookup."""
 
     def __init__(self, *, ttl_s: float, entries_max: int, digests_max: int) -> None:
         self._ttl_s = ttl_s
@@ -91,19 +91,19 @@ class SeenSet:
         return True
 
     def sighted(self, digest: EnvelopeDigest, now: float) -> Slot | None:
-        """Note a copy of accepted bytes; the slot that is remembered for longer, or None."""
+        """Record a copy of accepted bytes; return its slot if that was extended, else None."""
         slot = self._digests.get(digest)
         if slot is None:
             return None
         expires, digests = self._slots[slot]
         if expires - now > self.FRESH * self._ttl_s or len(digests) >= self._digests_max:
             return None
-        del self._slots[slot]  # entries stand in order of expiry
+        del self._slots[slot]  # entries are kept in order of expiry
         self._slots[slot] = (now + self._ttl_s, digests)
         return slot
 
     def expire(self, now: float) -> None:
-        """Forget what is older than its time; entries stand in order of age."""
+        """Forget the expired entries, which are at the front."""
         while self._slots:
             slot, (expires, _) = next(iter(self._slots.items()))
             if expires > now:
@@ -117,7 +117,7 @@ class SeenSet:
 
 
 class OnceSet:
-    """Message ids handed to the application, each once for ``ttl_s`` from its last sight (G2)."""
+    """The message ids delivered to the application, each until ``ttl_s`` after its last copy."""
 
     __slots__ = ("_entries", "_entries_max", "_ttl_s")
 
@@ -142,12 +142,12 @@ class OnceSet:
         return True
 
     def sighted(self, message_id: MessageId, now: float) -> None:
-        """Remember an id that is known for ``ttl_s`` from now."""
+        """Extend a known id's life to ``ttl_s`` from now."""
         if self._entries.pop(message_id, None) is not None:
             self._entries[message_id] = now + self._ttl_s
 
     def expire(self, now: float) -> None:
-        """Forget what is older than its time; entries stand in order of age."""
+        """Forget the expired entries, which are at the front."""
         while self._entries:
             oldest = next(iter(self._entries))
             if self._entries[oldest] > now:
@@ -156,7 +156,7 @@ class OnceSet:
 
 
 class FailureCache:
-    """Digests of messages that were not accepted, for a short time and apart from ids (G1)."""
+    """Digests of messages that were not accepted, kept briefly and separately from the ids."""
 
     __slots__ = ("_entries", "_entries_max")
 
@@ -174,12 +174,12 @@ class FailureCache:
         self._entries[digest] = (until, kind)
 
     def verdict(self, digest: EnvelopeDigest, now: float) -> VerdictKind | None:
-        """Return how these bytes failed, or None when they are not known to."""
+        """Return the verdict on these bytes, or None if they are not known to have failed."""
         entry = self._entries.get(digest)
         return entry[1] if entry is not None and entry[0] > now else None
 
     def expire(self, now: float) -> None:
-        """Forget what is over; times differ by kind, so all are looked at."""
+        """Forget the expired entries; lifetimes differ by verdict, so all are scanned."""
         over = [digest for digest, (until, _) in self._entries.items() if until <= now]
         for digest in over:
             del self._entries[digest]
@@ -194,7 +194,7 @@ class CachedMessage:
         self, topic: str, message_id: MessageId, fragment: bytes, beside: str = ""
     ) -> None:
         self.topic = topic
-        # The topic on which those that follow it get the same header from us (G34).
+        # The namespace topic whose subscribers get the same header from us, if any.
         self.beside = beside
         self.message_id = message_id
         self.size = len(fragment)
@@ -246,11 +246,11 @@ class MessageCache:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the messages held."""
+        """The total size of the cached messages."""
         return self._bytes
 
     def put(self, message: CachedMessage) -> None:
-        """Hold a message; the oldest ones make room."""
+        """Add a message, evicting the oldest if necessary."""
         self._windows[0].append(message)
         self._by_id.setdefault(message.message_id, []).append(message)
         self._count += 1
@@ -265,7 +265,7 @@ class MessageCache:
     def recent(self) -> dict[tuple[str, str], list[MessageId]]:
         """Return the distinct ids of the last ``history_gossip`` heartbeats.
 
-        By topic, and by the one beside it on which followers of both get the same header.
+        The key is the topic and its `CachedMessage.beside`.
         """
         found: dict[tuple[str, str], dict[MessageId, None]] = {}
         for window in list(self._windows)[: self._gossip]:
@@ -279,7 +279,7 @@ class MessageCache:
             yield from reversed(window)
 
     def shift(self) -> None:
-        """Begin a new heartbeat's window and let the oldest go."""
+        """Start a new heartbeat's window and drop the oldest one."""
         for message in self._windows.pop():
             self._forget(message)
         self._windows.appendleft(deque())
@@ -300,11 +300,11 @@ class MessageCache:
 
 
 EXPIRY_STEP_MS: Final = 60_000
-"""How much later a hint has to expire to be news, milliseconds."""
+"""How much later a hint must expire to count as new, in milliseconds."""
 
 
 class HintSet(SeenSet):
-    """Accepted hints, and what each slot is known to promise."""
+    """Accepted hints, with the latest expiry and the providers known for each slot."""
 
     __slots__ = ("_known",)
 
@@ -313,7 +313,7 @@ class HintSet(SeenSet):
         self._known: dict[Slot, tuple[int, frozenset[bytes]]] = {}
 
     def news(self, slot: Slot, hint: BlobAvailabilityHint) -> bool:
-        """Return True when a hint says what no accepted one of its slot has said."""
+        """Return True if a hint adds a provider or a later expiry to what its slot has."""
         known = self._known.get(slot)
         return (
             known is None
@@ -340,7 +340,7 @@ class HintSet(SeenSet):
 
 
 class Echoes:
-    """What we published lately, and who has shown it since the last `take`."""
+    """Our recently published messages, and the peers that echoed them since the last `take`."""
 
     __slots__ = ("_by_digest", "_by_slot", "_heard", "_published_max")
 
@@ -374,7 +374,7 @@ class Echoes:
             self._heard.setdefault(peer, {})[slot[1]] = None
 
     def take(self) -> list[Echo]:
-        """Return one action for each peer that showed something since the last call."""
+        """Return one action for each peer that echoed a message since the last call."""
         if not self._heard:
             return []
         heard, self._heard = self._heard, {}
@@ -434,16 +434,16 @@ class Memory:
         return self.seen.has_digest(digest) or self.hints.has_digest(digest)
 
     def sighted(self, digest: EnvelopeDigest, now: float) -> None:
-        """Remember accepted bytes that came again for as long as they keep coming (G14).
+        """Extend the life of accepted bytes that arrived again.
 
-        Hints are renewed under one id and are forgotten on time (G3).
+        Hints are not extended, because they are renewed under the same id.
         """
         slot = self.seen.sighted(digest, now)
         if slot is not None:
             self.delivered.sighted(slot[1], now)
 
     def expire(self, now: float) -> None:
-        """Forget what is over."""
+        """Forget all expired entries."""
         self.seen.expire(now)
         self.hints.expire(now)
         self.delivered.expire(now)
