@@ -12,18 +12,18 @@ from luxrelay.channel.wire import HistoryEntry
 
 
 class Purpose(Enum):
-    """Why a message goes to the network."""
+    """Why a message is sent."""
 
     FIRST = 0
     """A content message for the first time."""
     AGAIN = 1
-    """A content message that nobody has acknowledged."""
+    """A retransmission of an unacknowledged content message."""
     SYNC = 2
-    """What we have, and what we miss."""
+    """Our causal history, filter and repair requests."""
     EPHEMERAL = 3
-    """A message that nobody keeps."""
+    """A message that is not stored."""
     ANSWER = 4
-    """A message that somebody asked for."""
+    """The answer to a repair request."""
 
 
 @dataclass(slots=True)
@@ -31,27 +31,27 @@ class Broadcast:
     """Send bytes; for `FIRST` and `AGAIN` then call `Sds.dispatched`."""
 
     message_id: str
-    """Which message."""
+    """The message's id."""
     data: bytes
     """Its bytes."""
     purpose: Purpose
-    """Why."""
+    """Why it is sent."""
     attempt: int = 0
     """0 for the first transmission, then the number of the retransmission."""
     acknowledges: int = 0
-    """Of a sync message: messages of others that it is the first to acknowledge."""
+    """For a sync message: how many messages of others it is the first to acknowledge."""
 
 
 @dataclass(slots=True)
 class DeliverMessage:
-    """Hand content to the layer above: everything it depends on went before, or is lost."""
+    """Pass content to the layer above; all its dependencies were delivered or are lost."""
 
     message_id: str
-    """Which message."""
+    """The message's id."""
     sender_id: str
-    """Whose."""
+    """Its sender."""
     content: bytes
-    """The segment; of an ephemeral message the payload."""
+    """The segment; for an ephemeral message, the whole payload."""
     ephemeral: bool = False
     """It was an ephemeral message."""
 
@@ -61,17 +61,17 @@ class Acknowledged:
     """Another participant has delivered a message of ours."""
 
     message_id: str
-    """Which message."""
+    """The message's id."""
 
 
 @dataclass(slots=True)
 class Exhausted:
-    """Nobody has acknowledged a message of ours after all retransmissions."""
+    """One of our messages is still unacknowledged after all retransmissions."""
 
     message_id: str
-    """Which message."""
+    """The message's id."""
     error: str
-    """What is known of the cause, for people."""
+    """The probable cause, as text for users."""
 
 
 @dataclass(slots=True)
@@ -89,9 +89,9 @@ class Lost:
     """A message that others depend on did not come in time; they are delivered without it."""
 
     message_id: str
-    """Which message."""
+    """The message's id."""
     sender_id: str
-    """Whose, or empty when nobody said."""
+    """Its sender; empty if unknown."""
 
 
 @dataclass(slots=True)
@@ -99,7 +99,7 @@ class Fetch:
     """Get a message from a store and feed it to `Sds.receive`; call `Sds.fetched` in any case."""
 
     entry: HistoryEntry
-    """Which message; its hint is set."""
+    """The message's entry, which has a retrieval hint."""
 
 
 Action = Broadcast | DeliverMessage | Acknowledged | Exhausted | Clash | Lost | Fetch

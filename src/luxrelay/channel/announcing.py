@@ -1,8 +1,8 @@
-"""Events on their way to the application: numbered, kept until they are taken.
+"""The queue of events for the application: numbered, and kept until they are taken.
 
-Bounds: `ChannelConfig.events_max` and ``event_bytes_max``; at either, the channel receives nothing
-until the application takes events. What ends requests of ours is announced all the same: there are
-never more of those than requests.
+Bounds: `ChannelConfig.events_max` and ``event_bytes_max``. At either, the channel receives nothing
+until the application takes events. Events that end our own requests are still added, because the
+number of requests bounds them.
 
 Source: reliable-channel-api (MessageEvents); decision C2.
 """
@@ -32,10 +32,10 @@ from luxrelay.channel.state import Journal, Row, StateTable
 
 @dataclass(slots=True)
 class Announce:
-    """Tell the application."""
+    """Deliver an event to the application."""
 
     event: ChannelEvent
-    """What."""
+    """The event."""
 
 
 class Announcer:
@@ -43,7 +43,7 @@ class Announcer:
 
     Args:
         config: Profile and bounds.
-        journal: Where changes are written down.
+        journal: Records the changes of state.
 
     """
 
@@ -60,22 +60,22 @@ class Announcer:
 
     @property
     def full(self) -> bool:
-        """The application takes no events."""
+        """Whether the pending events have reached a limit."""
         return (
             len(self._events) >= self._config.events_max
             or self._size >= self._config.event_bytes_max
         )
 
     def received(self, message: bytes, sender_id: str, *, ephemeral: bool = False) -> None:
-        """Tell that a payload is whole."""
+        """Report a complete payload."""
         self._happen(MessageReceived(0, message, sender_id, ephemeral))
 
     def lost(self, sender_id: str, reference: str, reason: str) -> None:
-        """Tell that something will not be received."""
+        """Report a message that will not be received."""
         self._happen(MessageLost(0, sender_id, reference, reason))
 
     def clash(self, sender_id: str, reference: str) -> None:
-        """Tell that another instance has our sender id."""
+        """Report that another instance uses our sender id."""
         reason = (
             "another instance is running with this sender id, and neither receives what the other "
             "sends; give each its own id"
@@ -83,7 +83,7 @@ class Announcer:
         self._happen(SenderClash(0, sender_id, reference, reason))
 
     def changed(self, change: RequestChange) -> None:
-        """Tell what the profile calls a change of a request."""
+        """Report a request's change of state, as the event that the profile defines for it."""
         seed = self._config.event_profile is EventProfile.SEED
         match change.outcome:
             case RequestOutcome.DISPATCHED:
@@ -112,12 +112,12 @@ class Announcer:
                 return
 
     def drain(self) -> list[Announce]:
-        """Return what is to be told, in order."""
+        """Return the new events, in order."""
         out, self._out = self._out, []
         return out
 
     def restore(self, rows: list[Row], taken: int) -> None:
-        """Tell again what was not taken; rows of others are not looked at.
+        """Restore the events that were not taken, and deliver them again.
 
         Args:
             rows: All rows, in the order of table and key.
@@ -136,7 +136,7 @@ class Announcer:
         self._out = [Announce(event) for event in self._events]
 
     def _happen(self, event: ChannelEvent) -> None:
-        """Give an event its position, keep it, and tell it."""
+        """Give an event its position, save it and queue it."""
         event = replace(event, position=self._next)
         self._journal.put(StateTable.EVENTS, self._next.to_bytes(8, "big"), encode_event(event))
         self._next += 1
@@ -147,5 +147,5 @@ class Announcer:
 
 
 def _weight(event: ChannelEvent) -> int:
-    """Return the bytes of an event that count."""
+    """Return the bytes of an event that count against ``event_bytes_max``."""
     return len(event.message) if isinstance(event, MessageReceived) else 0

@@ -1,8 +1,8 @@
-"""Events for an application, and the promise of each.
+"""The events that an application gets, and what each guarantees.
 
-Every event has a *position*, a number that rises by one and survives restarts. An event that the
-application has not taken is told again after a restart, with the same position; so an application
-that keeps the last position beside what it did with the event sees each exactly once.
+Every event has a *position*, a number that increases by one and survives restarts. An event that
+the application has not taken is delivered again after a restart, with the same position. So an
+application that saves the last position together with the event's effect sees each exactly once.
 
 | event | promises | does not promise |
 |---|---|---|
@@ -134,7 +134,7 @@ class SenderClash(ChannelEvent):
 
 
 _CLASH_MARK: Final = b"\x01"
-"""Behind the row of a loss, makes it a `SenderClash`; an earlier version reads a loss."""
+"""Appended to the row of a loss to make it a `SenderClash`; an earlier version reads a loss."""
 _KINDS: Final[tuple[type[ChannelEvent], ...]] = (
     MessageReceived,
     MessageDispatched,
@@ -144,14 +144,14 @@ _KINDS: Final[tuple[type[ChannelEvent], ...]] = (
     MessageDeliveryError,
     MessageLost,
 )
-"""Their places are on disk and do not change."""
+"""Their indexes are stored on disk and must not change."""
 
 EVENT_NAMES: Final = (*(kind.name for kind in _KINDS), SenderClash.name)
-"""What callbacks may be registered for."""
+"""The event names for which callbacks can be registered."""
 
 
 def encode_event(event: ChannelEvent) -> bytes:
-    """Return the row of an event: its kind, then its fields, each behind its length."""
+    """Return the row of an event: its kind, then its length-prefixed fields."""
     if isinstance(event, SenderClash):
         return encode_event(MessageLost(*astuple(event))) + _CLASH_MARK
     parts = [bytes((_KINDS.index(type(event)),))]

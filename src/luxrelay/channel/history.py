@@ -1,17 +1,17 @@
 """The local log: delivered and sent messages in the order of their clocks.
 
-Beside the log stand the *tips*: messages that no message of the log names yet. A message names the
-newest of the log, the tips and what its sender has to acknowledge, so that whoever has it can find
-out about everything its sender had. The specification names the newest alone; then messages sent at
-the same time by more participants than that number are named by nobody, and who misses one never
-learns of it.
+The log also tracks its *tips*: the messages that no other message in the log refers to yet. A
+causal history has the newest messages of the log, the tips, and the messages that its sender must
+acknowledge, so that a receiver can discover everything that the sender had. The specification has
+only the newest few. If more participants than that send at once, no message refers to some of
+theirs, and a participant that misses one never learns of it.
 
-A message of ours is *pending* from `hold` until `publish`: it is named by our next messages, which
-leave after it, but not by sync messages, and it is not sent to those who ask; the others must not
-hear of what may have to wait for an epoch.
+One of our messages is *pending* from `hold` until `publish`. Our next messages refer to it, because
+they leave after it. Sync messages do not, and it is not sent for repair, because others must not
+learn of a message that may have to wait for an epoch.
 
-Bounds: ``log_max`` entries, ``repairable_bytes_max`` bytes of messages; the oldest go first, but
-the bytes of a message that still waits for its acknowledgement go only with its entry.
+Bounds: ``log_max`` entries, ``repairable_bytes_max`` bytes of messages. The oldest are dropped
+first, but an unacknowledged message keeps its bytes as long as its entry.
 
 Source: SDS (local history); decisions C6, C7.
 """
@@ -39,15 +39,15 @@ class LogEntry:
     lamport: int
     """Its clock."""
     sender_id: str
-    """Who sent it."""
+    """Its sender."""
     names: tuple[str, ...]
-    """The ids it names."""
+    """The ids in its causal history."""
     hint: bytes = b""
-    """The name under which a store has it; empty when unknown."""
+    """Its retrieval hint (its id in a store); empty if unknown."""
     pending: bool = False
-    """It is ours and has not gone out yet."""
+    """It is ours and has not been sent yet."""
     _wire: tuple[bytes, bytes] = (b"?", b"")
-    """The hint it was encoded with, and the bytes."""
+    """A cache for `wire`: the hint that it was encoded with, and the bytes."""
 
     def entry(self) -> HistoryEntry:
         """Return the entry that names this message."""
@@ -65,8 +65,8 @@ class LocalLog:
 
     Args:
         config: Bounds.
-        journal: Where changes are written down.
-        keep: Says whether the bytes of a message must stay.
+        journal: Records the changes of state.
+        keep: Returns whether a message's bytes must be kept.
 
     """
 
@@ -81,7 +81,7 @@ class LocalLog:
         self._bodies: dict[str, bytes] = {}
         self._body_bytes = 0
         self.floor: Place = (-1, "")
-        """Place of the last entry that was forgotten; what lies at or below it is too old."""
+        """The `Place` of the last forgotten entry; messages at or below it are stale."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -95,12 +95,12 @@ class LocalLog:
 
     @property
     def tips(self) -> dict[str, None]:
-        """Ids that no message of the log names, pending ones aside, oldest first."""
+        """The ids that no sent or delivered message refers to, oldest first."""
         return self._tips
 
     @property
     def pending(self) -> dict[str, None]:
-        """Ids of ours that have not gone out, in order."""
+        """The ids of our messages that have not been sent, in order."""
         return self._pending
 
     @property
@@ -121,7 +121,7 @@ class LocalLog:
         return self._bodies.get(message_id)
 
     def can_answer(self, message_id: str) -> bool:
-        """Return whether a message may be sent to those who ask for it."""
+        """Return whether a message may be resent for a repair request."""
         return message_id in self._bodies and message_id not in self._pending
 
     def ordered(self, ids: Iterable[str]) -> list[LogEntry]:
@@ -130,18 +130,18 @@ class LocalLog:
         return sorted(entries, key=lambda entry: (entry.lamport, entry.message_id))
 
     def deliver(self, message: SdsMessage, clock: int, hint: bytes, body: bytes) -> None:
-        """Have a message of somebody else, at the place of as much of its clock as is believed.
+        """Add another participant's message, ordered by ``clock``, the trusted part of its clock.
 
-        A clock far ahead would otherwise hold the end of the log for ever.
+        Otherwise a clock that is far ahead would stay at the end of the log for ever.
         """
         names = tuple(entry.message_id for entry in message.causal_history)
         entry = LogEntry(message.message_id, clock, message.sender_id, names, hint)
         self._insert(entry)
-        entry.names = ()  # what is kept has them; in memory nobody asks for them again
+        entry.names = ()  # the journal has them, and they are not needed in memory
         self._keep_body(entry.message_id, body)
 
     def hold(self, entry: LogEntry, body: bytes) -> None:
-        """Have a message of ours that has not gone out."""
+        """Add one of our messages as pending."""
         entry.pending = True
         self._entries[entry.message_id] = entry
         self._pending[entry.message_id] = None
@@ -149,7 +149,7 @@ class LocalLog:
         self._keep_body(entry.message_id, body)
 
     def publish(self, message_id: str, hint: bytes) -> None:
-        """Note that a message of ours has gone out, and under which name a store has it."""
+        """Record that one of our messages was sent, and its retrieval hint."""
         entry = self._entries.get(message_id)
         if entry is None:
             return
@@ -163,7 +163,7 @@ class LocalLog:
             self._journal.put(StateTable.LOG, message_id.encode(), _pack(entry))
 
     def _insert(self, entry: LogEntry) -> None:
-        """Give a message its place; the oldest make room."""
+        """Insert a message in order, and evict the oldest if the log is full."""
         self._entries[entry.message_id] = entry
         place = (entry.lamport, entry.message_id)
         if not self._order or place > self._order[-1]:
@@ -178,7 +178,7 @@ class LocalLog:
             self._forget_oldest()
 
     def _keep_body(self, message_id: str, body: bytes) -> None:
-        """Keep the bytes of a message that still has its place."""
+        """Keep the bytes of a message that is still in the log."""
         if message_id in self._entries:
             self._bodies[message_id] = body
             self._body_bytes += len(body)
@@ -186,7 +186,7 @@ class LocalLog:
             self._shrink()
 
     def restore(self, rows: Iterable[Row]) -> None:
-        """Begin from what was kept; rows of tables other than LOG and BODIES are not looked at."""
+        """Restore the log from the rows of LOG and BODIES; others are ignored."""
         named: set[str] = set()
         for row in rows:
             assert row.value is not None
@@ -217,7 +217,7 @@ class LocalLog:
         self._drop_body(message_id)
 
     def _shrink(self) -> None:
-        """Drop the oldest bytes above the bound that nobody waits for."""
+        """Drop the oldest bodies above the limit, except those of unacknowledged messages."""
         if self._body_bytes <= self._config.repairable_bytes_max:
             return
         for message_id in list(self._bodies):

@@ -1,13 +1,13 @@
 """Received messages that wait for their dependencies.
 
-A message waits for ids. Of these some are *missing*: nobody has sent them to us yet, and they are
-fetched and asked for. Others wait themselves. A missing id that does not come within
-``lost_timeout_ms`` is *lost*: from then on nobody waits for it.
+A message waits for the ids in its causal history. Some of those are *missing*: we have not received
+them, so they are fetched and requested. Others are waiting themselves. A missing id that does not
+arrive within ``lost_timeout_ms`` is *lost*, and no message waits for it any more.
 
-Bounds: ``incoming_max`` messages, ``incoming_bytes_max`` bytes. A full buffer takes no message,
-except one that others wait for: then the message with the highest clock gives way. ``incoming_max``
-missing ids; those beyond are not looked for, and come up again with the next message that names
-them. ``recent_max`` lost ids are remembered, and ids of ephemeral messages.
+Bounds: ``incoming_max`` messages, ``incoming_bytes_max`` bytes. A full buffer accepts only a
+message that others wait for, and then evicts the one with the highest clock. At most
+``incoming_max`` missing ids are tracked; further ones come up again with the next message that
+refers to them. ``recent_max`` lost ids are remembered, and as many ids of ephemeral messages.
 
 Source: SDS (incoming buffer, sweep); decision C6.
 """
@@ -36,21 +36,21 @@ class WaitingMessage:
     data: bytes
     """Its bytes."""
     hint: bytes
-    """The name under which a store has it."""
+    """Its retrieval hint (its id in a store)."""
     unmet: set[str]
-    """What it waits for."""
+    """The ids that it waits for."""
     lost: list[str]
-    """What it no longer waits for, because it is lost."""
+    """The ids that it no longer waits for, because they are lost."""
 
 
 @dataclass(slots=True)
 class Missing:
-    """One message that somebody named and nobody has sent us."""
+    """A message that another refers to and that we have not received."""
 
     entry: HistoryEntry
-    """As it was named."""
+    """The history entry that refers to it."""
     since: float
-    """When, monotonic seconds."""
+    """Since when it is missing, in monotonic seconds."""
 
 
 class Incoming:
@@ -58,7 +58,7 @@ class Incoming:
 
     Args:
         config: Times and bounds.
-        journal: Where changes are written down.
+        journal: Records the changes of state.
 
     """
 
@@ -73,7 +73,7 @@ class Incoming:
         self._size = 0
         self._recent: OrderedDict[str, None] = OrderedDict()
         self.lost: OrderedDict[str, None] = OrderedDict()
-        """Ids nobody waits for any more."""
+        """The ids that were given up as lost."""
         self._overlooked = False
 
     def __len__(self) -> int:
@@ -93,7 +93,7 @@ class Incoming:
         return self._missing
 
     def sought(self) -> list[HistoryEntry]:
-        """Return what is missing and would be taken: first what others wait for."""
+        """Return the missing messages that would be accepted, those with dependents first."""
         wanted: list[HistoryEntry] = []
         named: list[HistoryEntry] = []
         for name, missing in self._missing.items():
@@ -109,7 +109,7 @@ class Incoming:
         return message_id in self._dependents
 
     def seen_lately(self, message_id: str) -> bool:
-        """Return whether an ephemeral message is a repetition; from now on it is."""
+        """Return whether an ephemeral message is a duplicate, and remember its id."""
         if message_id in self._recent:
             return True
         self._recent[message_id] = None
@@ -118,9 +118,9 @@ class Incoming:
         return False
 
     def add(self, waiting: WaitingMessage) -> list[WaitingMessage]:
-        """Have a message; return those that give way, among which may be this one.
+        """Buffer a message; return the evicted ones, which may include it.
 
-        The caller looks for what gave way if others wait for it.
+        The caller must mark an evicted message as missing if others wait for it.
         """
         message_id = waiting.message.message_id
         if self._over(waiting) and not (self.wanted(message_id) and self._waiting):
@@ -155,7 +155,7 @@ class Incoming:
         return count > self._config.incoming_max or size > self._config.incoming_bytes_max
 
     def miss(self, entry: HistoryEntry, now: float, fetch_at: float) -> bool:
-        """Look for a message that was named; returns whether that is new."""
+        """Mark a message as missing; return False if it is already known or cannot be tracked."""
         if entry.message_id in self._missing or entry.message_id in self._waiting:
             return False
         if len(self._missing) >= self._config.incoming_max and not self._displace(entry):
@@ -167,7 +167,7 @@ class Incoming:
         return True
 
     def _displace(self, entry: HistoryEntry) -> bool:
-        """Stop looking for one that nobody waits for, if somebody waits for the entry."""
+        """If a message waits for ``entry``, stop tracking a missing one without dependents."""
         if not self.wanted(entry.message_id):
             return False
         named = (one for one in reversed(self._missing) if one not in self._dependents)
@@ -178,7 +178,7 @@ class Incoming:
         return True
 
     def look_again(self, now: float) -> None:
-        """Look for what waiting messages depend on and there was no room to look for."""
+        """Track the dependencies that were skipped while too many were missing."""
         if not self._overlooked or 2 * len(self._missing) > self._config.incoming_max:
             return
         self._overlooked = False
@@ -193,7 +193,7 @@ class Incoming:
         self._fetches.remove(message_id)
 
     def met(self, message_id: str) -> list[WaitingMessage]:
-        """Note that an id needs no waiting for; return and forget the messages that are free."""
+        """Resolve a dependency; remove and return the messages that now wait for nothing."""
         self.found(message_id)
         free = []
         for name in self._dependents.pop(message_id, ()):
@@ -205,7 +205,7 @@ class Incoming:
         return free
 
     def lose(self, now: float) -> list[tuple[HistoryEntry, list[WaitingMessage]]]:
-        """Return what is lost, with the messages that this frees; they report it."""
+        """Declare overdue ids lost; return each with the messages that this releases."""
         timeout = self._config.lost_timeout_ms / 1000
         out = []
         while self._missing:
@@ -222,13 +222,13 @@ class Incoming:
         return out
 
     def not_lost(self, message_id: str) -> None:
-        """Wait for an id again when it is named: it came after all, or makes room."""
+        """Remove an id from the lost ones, because it has arrived after all or is evicted."""
         if message_id in self.lost:
             del self.lost[message_id]
             self._journal.remove(StateTable.META, _LOST + message_id.encode())
 
     def due_fetches(self, now: float) -> list[HistoryEntry]:
-        """Return what to fetch from a store now; each counts as under way until `fetched`."""
+        """Return what to fetch from a store now; each counts as in flight until `fetched`."""
         free = self._config.retrievals_max - len(self._fetching)
         out = []
         for message_id in self._fetches.due(now, max(free, 0)):
@@ -237,7 +237,7 @@ class Incoming:
         return out
 
     def fetched(self, message_id: str, now: float) -> None:
-        """Note that a fetch has ended; one in vain is repeated later."""
+        """Record that a fetch has ended; if the message is still missing, retry later."""
         self._fetching.discard(message_id)
         if message_id in self._missing:
             self._fetches.put(message_id, now + self._config.retrieval_interval_ms / 1000)
@@ -265,7 +265,7 @@ class Incoming:
         self._missing = OrderedDict(sorted(self._missing.items(), key=lambda each: each[1].since))
 
     def restore_lost(self, rows: Iterable[Row]) -> None:
-        """Have the lost ids that were kept; other rows are not looked at."""
+        """Restore the lost ids; other rows are ignored."""
         for row in rows:
             if row.table is StateTable.META and row.key.startswith(_LOST):
                 self.lost[row.key[len(_LOST) :].decode()] = None
@@ -273,11 +273,11 @@ class Incoming:
     def restore(
         self, rows: Iterable[Row], unmet: Callable[[SdsMessage], list[HistoryEntry]], now: float
     ) -> list[str]:
-        """Have the messages that were kept, look for what they miss, and return their ids.
+        """Restore the waiting messages, track their dependencies, and return their ids.
 
         Args:
-            rows: Rows of INCOMING; others are not looked at.
-            unmet: Says what a message depends on and we have not delivered.
+            rows: The saved rows; only those of INCOMING are used.
+            unmet: Returns a message's undelivered dependencies.
             now: Monotonic seconds.
 
         """

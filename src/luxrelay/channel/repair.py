@@ -1,8 +1,9 @@
 """SDS-R: repair requests and responses, and their timers.
 
-Everybody who misses a message waits a time of its own before asking, and everybody who has it
-waits a time of its own before answering, so that as a rule one asks and one answers. The times
-follow from ids by a hash; whoever hears another ask or answer puts its own turn off.
+Each participant that misses a message waits its own delay before requesting it, and each that has
+it waits its own delay before answering, so usually only one asks and one answers. The delays are
+hashes of ids. A participant that sees another's request postpones its own, and one that sees the
+message cancels its answer.
 
     T_req  = now + H(own, message) mod (t_max - t_min) + t_min
     T_resp = now + ((H(own) xor H(sender)) * H(message)) mod t_max       the sender itself: now
@@ -11,10 +12,10 @@ follow from ids by a hash; whoever hears another ask or answer puts its own turn
 H is the first eight bytes of SHA-256 over the concatenated text, big-endian, as in the JavaScript
 implementation.
 
-*Deviations from the specification*: a request is repeated after another T_req until the message has
-come, because a request or its answer may itself be lost; the specification asks once. Hearing
-somebody else ask puts our request off and does not cancel it, for the same reason. One id is
-answered at most once in half of ``t_min``, so that requests cannot be used to make us flood.
+*Deviations from the specification*: a request is repeated every T_req until the message arrives,
+because a request or its answer may itself be lost; the specification asks once. For the same
+reason, another participant's request postpones ours and does not cancel it. One id is answered at
+most once in half of ``t_min``, so that requests cannot make us flood the channel.
 
 Source: SDS-R.
 """
@@ -47,18 +48,18 @@ def response_delay_ms(own: str, sender: str, message_id: str, config: RepairConf
 
 
 def in_response_group(own: str, sender: str, message_id: str, config: RepairConfig) -> bool:
-    """Return whether a participant is one of those who answer for a message of ``sender``."""
+    """Return whether a participant is in the group that answers for a message of ``sender``."""
     groups = config.response_groups
     return hash64(own, message_id) % groups == hash64(sender, message_id) % groups
 
 
 class Repair:
-    """What we miss and ask for, and what others asked for and we shall answer.
+    """Schedules our repair requests, and our answers to those of others.
 
     Args:
-        sender_id: Who we are.
+        sender_id: Our id.
         config: Times and bounds.
-        journal: Where changes are written down.
+        journal: Records the changes of state.
 
     """
 
@@ -71,9 +72,9 @@ class Repair:
         self._answers = Schedule()
         self._answered: OrderedDict[str, float] = OrderedDict()
         self.evicted = 0
-        """Missing messages and requests that gave way to others."""
+        """Requests and answers that were evicted from the full buffers."""
         self.short = False
-        """Something is missing that is not asked for: it gave way, or came and was turned away."""
+        """A missing message is not being requested: it was evicted, or arrived and did not fit."""
 
     @property
     def roomy(self) -> bool:
@@ -83,7 +84,7 @@ class Repair:
     # Inputs
 
     def missed(self, entry: HistoryEntry, now: float, now_ms: int) -> None:
-        """Ask for a message when its time has come, unless it arrives."""
+        """Schedule a request for a missing message."""
         if not self._config.enabled or not entry.sender_id or entry.message_id in self._missing:
             return
         delay = request_delay_ms(self._own, entry.message_id, self._config)
@@ -100,7 +101,7 @@ class Repair:
             self.short = True
 
     def ask_anew(self, entries: Iterable[HistoryEntry], now: float, now_ms: int) -> None:
-        """Ask for everything that is missing, as far as there is room; clears `short` if all is."""
+        """Schedule requests for all entries that fit; clear `short` if all do."""
         self.short = False
         for entry in entries:
             if len(self._missing) >= self._config.buffer_max:
@@ -109,14 +110,14 @@ class Repair:
             self.missed(entry, now, now_ms)
 
     def arrived(self, message_id: str) -> None:
-        """Neither ask nor answer any more: the message has just been seen."""
+        """Cancel the request and the answer for a message that has just arrived."""
         self._forget_missing(message_id)
         if message_id in self._answers:
             self._answers.remove(message_id)
             self._journal.remove(StateTable.REPAIR_IN, message_id.encode())
 
     def given_up(self, message_id: str) -> None:
-        """Do not ask any more."""
+        """Cancel the request for a lost message."""
         self._forget_missing(message_id)
 
     def heard(
@@ -126,7 +127,7 @@ class Repair:
         now: float,
         now_ms: int,
     ) -> None:
-        """Take the requests of somebody else: put ours off, and plan answers for what we hold."""
+        """Handle another's requests: postpone ours, and schedule answers for what we have."""
         if not self._config.enabled:
             return
         for entry in entries:
@@ -153,7 +154,7 @@ class Repair:
                 self._journal.remove(StateTable.REPAIR_IN, furthest.encode())
 
     def due_requests(self, now: float) -> tuple[HistoryEntry, ...]:
-        """Return what to ask for in the next message, earliest first; each is asked for again."""
+        """Return the requests for the next message, earliest first, and schedule their repeats."""
         entries = []
         for message_id in self._requests.due(now, self._config.requests_per_message):
             entries.append(self._missing[message_id])
@@ -187,10 +188,10 @@ class Repair:
         now: float,
         now_ms: int,
     ) -> None:
-        """Begin from what was kept.
+        """Restore the saved requests and answers.
 
         Args:
-            rows: Rows of the tables REPAIR_OUT and REPAIR_IN; others are not looked at.
+            rows: The saved rows; only those of REPAIR_OUT and REPAIR_IN are used.
             missing: What is missing still, by id; rows of other ids are forgotten.
             now: Monotonic seconds.
             now_ms: Unix milliseconds.

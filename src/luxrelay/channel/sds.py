@@ -3,33 +3,32 @@
 Theory of operation
 ===================
 
-*Decides*: what a message carries beside its content, when it may be delivered, when it is
-acknowledged, when it is sent again, when a sync message goes out, what is missing and what is lost.
+*Decides*: which metadata a message carries, when it may be delivered, when it is acknowledged, when
+it is resent, when a sync message is sent, and which messages are missing or lost.
 
 *Does not know*: segments, encryption, rate limits, the network, the application.
 
-*Machines and their states*: `LocalLog` (delivered and sent), `OutgoingMessages` (unacknowledged,
-possibly acknowledged, gone), `Incoming` (waiting; missing, lost), `Repair` (to ask, to answer) and
-the `RollingBloom` of what was received. A received content message is new, then waiting or
-delivered; a message of ours is in the log at once.
+*Parts*: `LocalLog` (delivered and sent), `OutgoingMessages` (unacknowledged, possibly acknowledged,
+gone), `Incoming` (waiting; missing, lost), `Repair` (to request, to answer) and the `RollingBloom`
+of received ids. A received content message is new, then waiting or delivered; our own messages
+enter the log at once.
 
-*Inputs and what they may cause*: ``send`` broadcasts. ``dispatched`` starts the timeout.
-``receive`` may acknowledge, deliver the message and others that waited for it, and look for what is
-missing. ``fetched`` ends a fetch. ``wake`` sends again, gives up, fetches, asks, answers, syncs and
-declares lost.
+*Inputs*: ``send`` broadcasts. ``dispatched`` starts the timeout. ``receive`` may acknowledge,
+deliver the message and others that waited for it, and start looking for missing ones. ``fetched``
+ends a fetch. ``wake`` resends, gives up, fetches, requests, answers, syncs and declares losses.
 
-*Timers*: each unacknowledged message, each missing one (fetch, ask, lost), each answer, and two for
-sync messages (`SyncPlan`).
+*Timers*: one for each unacknowledged message, each missing one (fetch, request, loss) and each
+answer, and two for sync messages (`SyncPlan`).
 
-*Bounds*: `SdsConfig`; each field names one.
+*Bounds*: the fields of `SdsConfig`.
 
-*Deviations from the specification*: a causal history holds the tips of the log and what is to be
-acknowledged beside the newest messages (`LocalLog` says why); `causal_history_max` equal to
-`causal_history_size` gives the bare protocol. Waiting messages are released when what they wait for
-comes, not at the next sweep. A clock from others moves ours within reason (`LamportClock`). A
-filter of another length counts as absent. See also `repair`.
+*Deviations from the specification*: besides the newest messages, a causal history has the tips of
+the log and the messages to acknowledge (`LocalLog` explains why); `causal_history_max` equal to
+`causal_history_size` gives the plain protocol. Waiting messages are released when their
+dependencies arrive, not at the next sweep. Other clocks advance ours only within limits
+(`LamportClock`). A filter of another length counts as absent. See also `repair`.
 
-*What else to change when you change this*: ``session.py`` (one branch an action), the model in
+*Related*: ``session.py`` (one branch for each action), the model in
 ``tests/property/test_channel.py``, ``docs/explanation/channel.md``.
 
 Source: SDS; SDS (Lamport clock); docs/explanation/channel.md; decisions C5, C6, C7, P59, P60, P61.
@@ -73,7 +72,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class SdsStats:
-    """What happened, counted since the start."""
+    """Counters since the start."""
 
     sent: int = 0
     """Content messages made."""
@@ -88,7 +87,7 @@ class SdsStats:
     invalid: int = 0
     """Messages without an id or a sender."""
     stale: int = 0
-    """Messages older than the log reaches."""
+    """Messages older than the oldest entry of the log."""
     refused: int = 0
     """Messages that did not fit into the incoming buffer."""
     retransmissions: int = 0
@@ -96,7 +95,7 @@ class SdsStats:
     syncs: int = 0
     """Sync messages made."""
     answers: int = 0
-    """Messages of the log sent again because somebody asked."""
+    """Messages of the log that were resent for a repair request."""
     lost: int = 0
     """Messages given up as lost."""
     filters_ignored: int = 0
@@ -104,22 +103,22 @@ class SdsStats:
 
 
 _FETCH_AFTER_S: Final = 0.25
-"""Grace for a message that is merely late, before a store is asked."""
+"""How long to wait for a message that may just be late, before fetching it from a store."""
 
 
 class Sds:
     """One participant in one channel.
 
-    The driver's contract: feed inputs; after each, `drain` and do the actions in order; sleep
-    until `wake_at`; `wake`; never call the machine from inside one of its own actions. Before
-    the actions of a step take effect, what the journal holds is made durable.
+    The driver must call `drain` after each input and run the actions in order, then sleep until
+    `wake_at` and call `wake`. An action must never call back into the machine. The journal must be
+    made durable before a step's actions take effect.
 
     Args:
         channel_id: The channel.
-        sender_id: Who we are; unique in the channel and kept between sessions.
+        sender_id: Our id; unique in the channel and kept between sessions.
         config: Times and bounds.
-        journal: Where changes are written down.
-        rng: Chance for back-off and the ids of sync messages.
+        journal: Records the changes of state.
+        rng: Randomness for back-off and the ids of sync messages.
         now: Monotonic seconds.
         now_ms: Unix milliseconds; the clock begins here.
 
@@ -195,7 +194,7 @@ class Sds:
         return name
 
     def send_ephemeral(self, content: bytes, now_ms: int) -> str:
-        """Make a message that nobody keeps, orders or acknowledges, and return its id."""
+        """Make a message that is not stored, ordered or acknowledged, and return its id."""
         assert content
         name = content_id(self._own, self._clock.salt(now_ms), content)
         data = SdsMessage(
@@ -205,7 +204,7 @@ class Sds:
         return name
 
     def dispatched(self, name: str, hint: bytes, now: float) -> None:
-        """Note that a content message has gone out, and under which name a store has it."""
+        """Record that a content message was sent, and its retrieval hint."""
         self._log.publish(name, hint)
         self._outgoing.dispatched(name, now)
         entry = self._log.get(name)
@@ -213,11 +212,11 @@ class Sds:
             self._plan.named(entry.names)
 
     def dispatch_failed(self, name: str, now: float, error: str = "") -> None:
-        """Note that a transmission was not taken: it counts, and is repeated at the timeout."""
+        """Record a failed transmission; it counts as an attempt, and is repeated at the timeout."""
         self._outgoing.dispatched(name, now, error)
 
     def abandon(self, name: str) -> None:
-        """Give up a message of ours; no action follows, and those who ask for it may have it."""
+        """Stop resending one of our messages, without an action; it stays available for repair."""
         self._outgoing.forget(name)
         self._log.publish(name, b"")
 
@@ -231,15 +230,15 @@ class Sds:
         *,
         fetched: bool = False,
     ) -> None:
-        """Take a message from the network or a store.
+        """Handle a message from the network or a store.
 
         Args:
             message: The decoded message.
             data: Its bytes, kept to answer repair requests.
-            hint: The name under which a store has it; may be empty.
+            hint: Its retrieval hint (its id in a store); may be empty.
             now: Monotonic seconds.
             now_ms: Unix milliseconds.
-            fetched: It came from a store, and what it depends on may be fetched at once.
+            fetched: It came from a store, so its dependencies may be fetched at once.
 
         """
         if message.sender_id == self._own:
@@ -270,7 +269,7 @@ class Sds:
         self._plan.heard(message, now)
 
     def fetched(self, name: str, now: float) -> None:
-        """Note that a fetch has ended, whatever it brought."""
+        """Record that a fetch has ended, with or without the message."""
         self._incoming.fetched(name, now)
 
     def wake(self, now: float, now_ms: int) -> None:
@@ -297,7 +296,7 @@ class Sds:
             self._sync(now, now_ms)
 
     def flush(self, now: float, now_ms: int) -> None:
-        """Acknowledge at once what others wait for, as far as causal histories have room."""
+        """Send all pending acknowledgements now, as far as they fit into causal histories."""
         owed = self.owed
         while owed:
             self._sync(now, now_ms)
@@ -335,7 +334,7 @@ class Sds:
 
     @property
     def owed(self) -> int:
-        """Delivered messages of others that nobody has acknowledged yet."""
+        """Delivered messages of others that no participant has acknowledged yet."""
         return self._owed_among(self._plan.to_acknowledge)
 
     @property
@@ -345,7 +344,7 @@ class Sds:
 
     @property
     def missing(self) -> list[str]:
-        """Ids that others named and nobody has sent us."""
+        """Ids that others have referred to and that we have not received."""
         return list(self._incoming.missing)
 
     @property
@@ -363,16 +362,16 @@ class Sds:
         return name in self._outgoing
 
     def room_for(self, messages: int, size: int) -> bool:
-        """Return whether `send` may be called so often with so many bytes in all."""
+        """Return whether this many messages of this total size may be sent now."""
         return self._outgoing.room_for(messages, size)
 
     # Restoring
 
     def restore(self, rows: list[Row], now: float, now_ms: int) -> None:
-        """Begin from what was kept: what is unacknowledged is sent again at once.
+        """Restore the saved state, and resend unacknowledged messages at once.
 
         Args:
-            rows: Rows of this room's tables; others are not looked at.
+            rows: The saved rows; those of other tables are ignored.
             now: Monotonic seconds.
             now_ms: Unix milliseconds.
 
@@ -397,7 +396,7 @@ class Sds:
         self._plan.begin(now)
 
     def _restore_outgoing(self, rows: list[Row]) -> None:
-        """Send again what is unacknowledged, oldest first."""
+        """Resend the unacknowledged messages, oldest first."""
         by_name = {row.key.decode(): row for row in rows}
         for name in (*self._log.ids(), *self._log.pending):
             row = by_name.get(name)
@@ -414,7 +413,7 @@ class Sds:
     # Receiving
 
     def _receive_own(self, message: SdsMessage, now: float, now_ms: int) -> None:
-        """Take a message with our sender id: ours, of an earlier run, or of another instance."""
+        """Handle a message with our sender id: ours, of an earlier run, or of another instance."""
         name = message.message_id
         self.stats.own += 1
         if self._incoming.wanted(name):
@@ -437,7 +436,7 @@ class Sds:
         self._actions.append(DeliverMessage(name, message.sender_id, content, ephemeral=True))
 
     def _seen(self, message: SdsMessage, now: float, now_ms: int) -> bool:
-        """Return whether a content message need not be looked at again."""
+        """Return whether a content message is a duplicate or stale, and so is fully handled."""
         name = message.message_id
         if name in self._log:
             self.stats.duplicate += 1
@@ -449,7 +448,7 @@ class Sds:
         assert message.lamport_timestamp is not None
         if (message.lamport_timestamp, name) <= self._log.floor:
             self.stats.stale += 1
-            self._stale[name] = None  # what names it does not wait for it
+            self._stale[name] = None  # so that its dependents do not wait for it
             if len(self._stale) > self._config.recent_max:
                 del self._stale[next(iter(self._stale))]
             self._plan.answer(now)  # its sender learns our clock
@@ -460,7 +459,7 @@ class Sds:
     def _receive_content(
         self, waiting: WaitingMessage, now: float, now_ms: int, fetched: bool
     ) -> None:
-        """Deliver a new message, or have it wait."""
+        """Deliver a new message, or buffer it until its dependencies arrive."""
         message = waiting.message
         entries = self._unmet(message)
         waiting.unmet.update(entry.message_id for entry in entries)
@@ -507,7 +506,7 @@ class Sds:
         self._actions.append(DeliverMessage(message.message_id, message.sender_id, message.content))
 
     def _unmet(self, message: SdsMessage) -> list[HistoryEntry]:
-        """Return what a message depends on and we have not delivered; what is ours never lacks."""
+        """Return a message's undelivered dependencies; our own messages never count as missing."""
         log, lost, own, itself = self._log, self._incoming.lost, self._own, message.message_id
         return [
             entry
@@ -520,13 +519,13 @@ class Sds:
         ]
 
     def _miss(self, entry: HistoryEntry, now: float, now_ms: int, fetched: bool) -> None:
-        """Look for a message that was named."""
+        """Start looking for a message that another refers to."""
         after = 0.0 if fetched else _FETCH_AFTER_S
         if self._incoming.miss(entry, now, now + after):
             self._repair.missed(entry, now, now_ms)
 
     def _ask_anew(self, now: float, now_ms: int) -> None:
-        """Ask for what was turned away or overlooked, once there is room for it."""
+        """Request the messages that were evicted or skipped, once the buffers have space."""
         incoming, repair = self._incoming, self._repair
         missing = len(incoming.missing)
         incoming.look_again(now)
@@ -538,7 +537,7 @@ class Sds:
     # Acknowledging
 
     def _review(self, message: SdsMessage) -> None:
-        """Find out what of ours a message acknowledges, and what of others."""
+        """Process the acknowledgements of our messages in a received one."""
         acknowledged: list[str] = []
         if len(self._outgoing):
             acknowledged = self._outgoing.acknowledge(
@@ -553,7 +552,7 @@ class Sds:
         self._actions.extend(Acknowledged(name) for name in acknowledged)
 
     def _sync(self, now: float, now_ms: int) -> None:
-        """Send what we have and what we miss, without content."""
+        """Send a sync message: our causal history, filter and repair requests, without content."""
         names = self._log.ordered(self._plan.names(content=False))
         owed = self._owed_among(entry.message_id for entry in names)
         self._plan.sent((entry.message_id for entry in names), now)
@@ -574,10 +573,10 @@ class Sds:
         entries = (self._log.get(name) for name in names if name in self._plan.to_acknowledge)
         return sum(entry is not None and entry.sender_id != self._own for entry in entries)
 
-    # What serves them
+    # Helpers
 
     def _give_up(self, name: str, refusal: str, now: float, now_ms: int) -> None:
-        """End a message that nobody has acknowledged, with what is known of the cause."""
+        """Give up an unacknowledged message, and report the probable cause."""
         config, entry = self._config, self._log.get(name)
         error = f"no acknowledgement after {config.max_retransmissions} retransmissions"
         behind_ms = 0 if entry is None else self._clock.last_heard - entry.lamport

@@ -3,29 +3,28 @@
 Theory of operation
 ===================
 
-*Decides*: in which order segmentation, SDS, encryption, pacing and dispatch happen, which request
-ends how, and what the application is told.
+*Decides*: the order of segmentation, SDS, encryption, pacing and dispatch, how each request ends,
+and which events the application gets.
 
 *Does not know*: the transport, where state is kept, which loop runs it.
 
-*Machines and their states*: `Requests` (open, ended), `Sds`, `Outbox` (waiting, leaving),
-`Reassembly`, `Announcer` (events not yet taken). Outgoing: segment, SDS, encrypt, pace, dispatch.
-Incoming: decrypt, SDS, reassemble, event (C1).
+*Parts*: `Requests` (open, ended), `Sds`, `Outbox` (waiting, leaving), `Reassembly`, `Announcer`
+(events not yet taken). Outgoing: segment, SDS, encrypt, pace, dispatch. Incoming: decrypt, SDS,
+reassemble, event.
 
-*Inputs and what they may cause*: ``send`` dispatches. ``dispatched`` and ``dispatch_failed``
-answer a dispatch. ``receive`` may announce events, dispatch and fetch. ``taken`` forgets events.
-``wake`` does what is due.
+*Inputs*: ``send`` dispatches. ``dispatched`` and ``dispatch_failed`` answer a dispatch. ``receive``
+may announce events, dispatch and fetch. ``taken`` forgets events. ``wake`` runs the timers.
 
-*Timers*: those of the machines below; the end of an epoch while something waits for it.
+*Timers*: those of the parts, and the end of an epoch while a message waits for it.
 
-*Bounds*: those of the machines below; `ChannelConfig.events_max` and ``event_bytes_max``: while
-they are reached nothing is received, so nothing is acknowledged, and the senders send again.
+*Bounds*: those of the parts. At `ChannelConfig.events_max` or ``event_bytes_max`` nothing is
+received, so nothing is acknowledged and the senders retransmit.
 
 *Deviations from the specification*: events are kept until taken. A segment that is refused or given
 up ends its request, and its other segments are not sent again.
 
-*What else to change when you change this*: ``runtime/channel.py`` (one branch an action), the
-model in ``tests/property/test_channel.py``, ``docs/explanation/channel.md``.
+*Related*: ``runtime/channel.py`` (one branch for each action), the model in
+``tests/property/test_channel.py``, ``docs/explanation/channel.md``.
 
 Source: reliable-channel-api; decisions C1, C2, C6, C7.
 """
@@ -79,31 +78,31 @@ if TYPE_CHECKING:
     from random import Random
 
 LAYOUT_VERSION: Final = 1
-"""Of the rows; another one is refused."""
+"""The version of the saved rows; any other is refused."""
 _ECHOES_MAX: Final = 4_096
-"""Payloads of ours remembered, so that they need not be decrypted when they come back."""
+"""How many of our own payloads are remembered, so that their echoes need not be decrypted."""
 _SEEN_STEP_MS: Final = 10_000
-"""The time of the last activity is written down when it has moved by this."""
+"""The time of the last activity is saved when it has advanced by this much."""
 
 
 @dataclass(slots=True)
 class SessionStats:
-    """What happened to what came in."""
+    """Counters of received payloads."""
 
     received: int = 0
     """Payloads from the transport."""
     echoes: int = 0
     """Of these, ours."""
     malformed: int = 0
-    """Of these, no message within our limits."""
+    """Of these, malformed or beyond our limits."""
     undecryptable: int = 0
     """Messages that did not decrypt."""
     unproven: int = 0
     """Payloads without a valid rate limit proof."""
     bad_segments: int = 0
-    """Delivered contents that are no segment."""
+    """Delivered contents that are not valid segments."""
     paused: int = 0
-    """Payloads not received because the application takes no events."""
+    """Payloads dropped because the application has too many events pending."""
 
 
 SessionAction = Dispatch | Fetch | Announce
@@ -114,14 +113,14 @@ class ChannelSession:
 
     Args:
         channel_id: The channel.
-        sender_id: Who we are.
-        segmentation: How payloads are cut.
+        sender_id: Our id.
+        segmentation: How payloads are split.
         sds: How they are synchronised.
         rate_limit: How they are paced.
         config: Profiles and bounds.
         encryption: The hook; None for none.
-        payload_bytes_max: What the transport takes.
-        rng: Chance.
+        payload_bytes_max: The transport's largest payload.
+        rng: The source of randomness.
         now: Monotonic seconds.
         now_ms: Unix milliseconds.
     """
@@ -176,10 +175,10 @@ class ChannelSession:
     # Inputs
 
     def send(self, payload: bytes, now: float, now_ms: int) -> ReliableSendId:
-        """Begin to send a payload of any size and return the name of the request.
+        """Start sending a payload of any size, and return the request's id.
 
         Args:
-            payload: The bytes, also none.
+            payload: The bytes; may be empty.
             now: Monotonic seconds.
             now_ms: Unix milliseconds.
 
@@ -200,7 +199,7 @@ class ChannelSession:
         return request_id
 
     def send_ephemeral(self, payload: bytes, now: float, now_ms: int) -> None:
-        """Send a payload once, without order, acknowledgement or repair; nobody keeps it.
+        """Send a payload once, without storage, order, acknowledgement or repair.
 
         Raises:
             ChannelArgumentError: it is empty, or does not fit into one message.
@@ -226,11 +225,11 @@ class ChannelSession:
         *,
         fetched: bool = False,
     ) -> None:
-        """Take a payload from the transport; whatever it is, nothing is raised.
+        """Handle a payload from the transport; malformed input never raises.
 
         Args:
             payload: The bytes.
-            hint: The name under which a store has it; may be empty.
+            hint: Its retrieval hint (its id in a store); may be empty.
             proof: A rate limit proof; may be empty.
             now: Monotonic seconds.
             now_ms: Unix milliseconds.
@@ -254,7 +253,7 @@ class ChannelSession:
         except ChannelWireError:
             self.stats.malformed += 1
             return
-        # What cannot be read is not acknowledged, so the machine must not see it.
+        # Keep a message that does not decrypt from SDS, which would acknowledge it.
         if message.content and self._decrypt(self._inner, message.content) is None:
             return
         self._sds.receive(message, data, hint[:64], now, now_ms, fetched=fetched)
@@ -262,11 +261,11 @@ class ChannelSession:
         self._pump(now, now_ms)
 
     def fetched(self, message_id: str, now: float) -> None:
-        """Note that a fetch has ended, whatever it brought."""
+        """Record that a fetch has ended, with or without the message."""
         self._sds.fetched(message_id, now)
 
     def dispatched(self, ticket: int, hint: bytes, now: float, now_ms: int) -> None:
-        """Note that the transport has taken a payload, and under which name a store has it."""
+        """Record that the transport has accepted a payload, and its retrieval hint."""
         broadcast = self._outbox.settle(ticket)
         if broadcast is not None and self._unflushed is not None:
             self._unflushed -= broadcast.acknowledges
@@ -282,14 +281,14 @@ class ChannelSession:
     def dispatch_failed(
         self, ticket: int, error: str, now: float, now_ms: int, *, refused: bool
     ) -> None:
-        """Note that the transport did not take a payload.
+        """Record that the transport did not accept a payload.
 
         Args:
-            ticket: Which.
-            error: Why.
+            ticket: The dispatch's ticket.
+            error: The reason.
             now: Monotonic seconds.
             now_ms: Unix milliseconds.
-            refused: It never will; otherwise the payload is handed to it again later.
+            refused: The failure is permanent; otherwise the payload is retried later.
         """
         broadcast = self._outbox.settle(ticket)
         if broadcast is None or broadcast.purpose not in {Purpose.FIRST, Purpose.AGAIN}:
@@ -319,7 +318,7 @@ class ChannelSession:
         self._pump(now, now_ms)
 
     def flush(self, now: float, now_ms: int) -> None:
-        """Dispatch the acknowledgements that are due; after it only dispatches are answered."""
+        """Dispatch the pending acknowledgements; afterwards only dispatch results may be fed."""
         self._unflushed = self.acknowledgements_unsent
         self._sds.flush(now, now_ms)
         self._pump(now, now_ms)
@@ -342,7 +341,7 @@ class ChannelSession:
 
     @property
     def paused(self) -> bool:
-        """Nothing is received, because the application takes no events."""
+        """Whether receiving is paused because the application has too many events pending."""
         return self._announcer.full
 
     @property
@@ -354,12 +353,12 @@ class ChannelSession:
 
     @property
     def sds(self) -> Sds:
-        """The machine below; to be read only."""
+        """The SDS state machine; read only."""
         return self._sds
 
     @property
     def outbox(self) -> Outbox:
-        """The way out; to be read only."""
+        """The outgoing queue; read only."""
         return self._outbox
 
     @property
@@ -369,18 +368,18 @@ class ChannelSession:
 
     @property
     def last_seen_ms(self) -> int:
-        """The last activity that was kept, Unix milliseconds; 0 when there was none."""
+        """The saved time of the last activity, Unix milliseconds; 0 if there was none."""
         return self._last_seen_ms
 
     def room_for(self, payload_bytes: int) -> bool:
-        """Return whether a payload may be sent now, beside what is unacknowledged."""
+        """Return whether a payload fits within the limits on unacknowledged data."""
         size = self._segmentation.segment_size_bytes
         return self._sds.room_for(1 + payload_bytes // size, payload_bytes)
 
     # Restoring
 
     def restore(self, rows: list[Row], now: float, now_ms: int, *, taken: int = 0) -> None:
-        """Begin from what was kept.
+        """Restore the saved state.
 
         Args:
             rows: All rows, in the order of table and key.
@@ -414,10 +413,10 @@ class ChannelSession:
         self._reassembly.resume(self._kept.waited_s)
         self._pump(now, now_ms)
 
-    # What serves them
+    # Helpers
 
     def _pump(self, now: float, now_ms: int) -> None:
-        """Do what SDS asks for, and pass on the rest."""
+        """Run the actions of SDS, and collect those for the driver."""
         for action in self._sds.drain():
             self._do(action, now, now_ms)
         out, failures = self._outbox.drain()
@@ -456,7 +455,7 @@ class ChannelSession:
                 self._actions.append(action)
 
     def _deliver(self, action: DeliverMessage, now: float) -> None:
-        """Put a segment to its payload."""
+        """Pass a delivered segment to reassembly, and announce the results."""
         content = self._decrypt(self._inner, action.content)
         if content is None:
             return
@@ -486,7 +485,7 @@ class ChannelSession:
             self._announcer.changed(change)
 
     def _note_activity(self, now_ms: int) -> None:
-        """Write down now and then until when we were there."""
+        """Save the time of the last activity, at most every `_SEEN_STEP_MS`."""
         if now_ms - self._last_seen_ms >= _SEEN_STEP_MS:
             self._last_seen_ms = now_ms
             self._journal.put(StateTable.META, b"seen", now_ms.to_bytes(8, "big"))
@@ -496,7 +495,7 @@ class ChannelSession:
         return bool(proof) and self._proofs.verify(payload, proof, now_ms)
 
     def _encrypt_inner(self, content: bytes) -> bytes:
-        """Return content as the inner hook makes it.
+        """Encrypt content with the inner hook, if there is one.
 
         Raises:
             ChannelError: ``channel.cipher``: the hook failed.
@@ -512,7 +511,7 @@ class ChannelSession:
             ) from error
 
     def _decrypt(self, hook: Encryption | None, payload: bytes) -> bytes | None:
-        """Return what a hook makes of bytes, or None when it refuses them."""
+        """Decrypt bytes with a hook, if there is one; return None if that fails."""
         if hook is None:
             return payload
         try:

@@ -1,13 +1,15 @@
-"""`Account`: cost and merit of one inbound connection. Pure.
+"""`Account`: the CPU cost and the refunds of one inbound connection. Pure.
 
-Theory of operation
-  Decides: how much of what a connection cost is charged to its payer.
-  Does not know: clocks, tasks, buckets. It is told what was spent and what was accepted.
-  Rule: every message of the connection that was accepted as new gives back `ACCEPTED_US`. Every
-    frame gives back `COPY_US`, at most `FRAMES_PER_MESSAGE` for each message that the node has
-    accepted from whomever, or published, since the connection began: an honest peer sends its copy
-    of each, and a word about it. Whoever sends what nobody accepts pays for all of it.
-  Bounds: what is given back is what was charged; `EARNED_MAX_US` more is kept for what comes next.
+*Decides* how much of a connection's cost is charged to its payer. Its inputs are the CPU time spent
+and the messages accepted.
+
+*Rule*: each message of the connection that is accepted as new refunds `ACCEPTED_US`. Each frame
+refunds `COPY_US`, for at most `FRAMES_PER_MESSAGE` frames per message that the node has accepted
+from any peer, or published, since the connection began. That is because an honest peer sends a copy
+of each message and one control frame about it. A peer that sends only useless data pays for all of
+it.
+
+*Bounds*: refunds never exceed the charges; up to `EARNED_MAX_US` more is kept as credit.
 
 Source: decisions P33, P34; LP-6420 §10; `luxrelay._limits.cost`.
 """
@@ -20,46 +22,46 @@ from typing import Final
 from luxrelay._limits.cost import Payer, Price
 
 ACCEPTED_US: Final = 1_000.0
-"""What a message that was accepted as new gives back, microseconds of CPU time."""
+"""The refund for a message that was accepted as new, in microseconds of CPU time."""
 REFUSED_US: Final = 2.0 * Price.SIGNATURE
-"""What a message costs beside its frame that was verified and not accepted, microseconds."""
+"""The cost of a message that was verified and not accepted, beyond its frame, in microseconds."""
 STEP_FACTOR: Final = 2.5
-"""What a task's CPU time is charged at: the loop, the kernel and threads cost half as much again,
-and more than that where each byte comes alone (measured)."""
+"""The factor on a task's CPU time. The loop, the kernel and threads add half as much again, and
+more when bytes arrive one at a time (measured)."""
 STEP_US: Final = 500.0
-"""What may be open on a connection before it is settled, microseconds."""
+"""The unsettled amount at which an account is settled, in microseconds."""
 OPENED_US: Final = 500.0
-"""What a connection costs before it has an account, and after it, microseconds."""
+"""The cost of a connection before its account is opened and after it is closed, in microseconds."""
 COPY_US: Final = 250.0
-"""What a frame gives back that an honest peer may have sent, microseconds."""
+"""The refund for a frame that an honest peer might have sent, in microseconds."""
 FRAMES_PER_MESSAGE: Final = 2
-"""Such frames for each message that the node has accepted: a copy, and a word about it."""
+"""Refundable frames for each message that the node has accepted: a copy and a control frame."""
 FRAMES_MAX: Final = 4_096
-"""Such frames that are kept for later."""
+"""The most refundable frames that are saved up."""
 EARNED_MAX_US: Final = 250_000.0
-"""What a connection may have earned beyond its cost, microseconds."""
+"""The most credit that a connection keeps beyond its cost, in microseconds."""
 
 
 @dataclass(slots=True, eq=False)
 class Account:
-    """One inbound connection; see the theory above."""
+    """The account of one inbound connection; see the module docstring."""
 
     payer: Payer
-    """Whom it is charged to."""
+    """The payer that it is settled with."""
     peer: bytes = b""
-    """Who is at its other end, once that is proven."""
+    """The peer's id, once the handshake has proven it."""
     seen: int = 0
-    """Messages that the node had accepted when this was looked at last."""
+    """The node's count of accepted messages at the last `read`."""
     spent_us: float = OPENED_US
     """CPU time since it was settled last, microseconds."""
     earned_us: float = 0.0
-    """What is given back for it, microseconds."""
+    """Refunds that are not settled yet, in microseconds."""
     charged_us: float = 0.0
-    """What was charged and not given back, microseconds."""
+    """The net amount charged so far, in microseconds."""
     fresh: bool = True
     """Nothing was read from the connection yet."""
     held: bool = False
-    """It is not read from, because its payer is in debt."""
+    """Reading is paused, because its payer is in debt."""
     _frames_left: int = 0
 
     @property
@@ -69,20 +71,20 @@ class Account:
 
     @property
     def settled(self) -> bool:
-        """Whether little is open, or nothing can be given back."""
+        """Whether the unsettled amount is small, or is a refund with no charges left to refund."""
         return self.open_us < STEP_US and (self.open_us > -STEP_US or self.charged_us <= 0)
 
     def spend(self, seconds: float) -> None:
-        """A task of the connection has run for so much CPU time."""
+        """Add the CPU time of one of the connection's tasks."""
         self.spent_us += seconds * 1e6 * STEP_FACTOR
 
     def judged(self, accepted: int, others: int) -> None:
-        """So many of its messages were accepted as new, and so many were verified and were not."""
+        """Count its messages that were accepted as new, and those verified and not accepted."""
         self.earned_us += accepted * ACCEPTED_US
         self.spent_us += others * REFUSED_US
 
     def read(self, frames: int, accepted: int) -> None:
-        """So many frames came, when the node had accepted so many messages since its start."""
+        """Count received frames; ``accepted`` is the node's total of accepted messages."""
         fresh = FRAMES_PER_MESSAGE * (accepted - self.seen)
         self.seen = accepted
         self._frames_left = min(FRAMES_MAX, self._frames_left + fresh)
@@ -91,7 +93,7 @@ class Account:
         self.earned_us += paid * COPY_US
 
     def due(self) -> float:
-        """Settle; return what the payer is charged, or negative what it gets back, microseconds."""
+        """Settle; return the amount to charge in microseconds, negative for a refund."""
         net = self.open_us
         self.spent_us = 0.0
         back = min(-net, self.charged_us) if net < 0 else -net

@@ -1,17 +1,18 @@
-"""`Charges`: what inbound connections cost, on the node's meter for other relays.
+"""`Charges`: charges the CPU time of inbound connections to the node's meter for relays.
 
-Theory of operation
-  Decides: when an inbound connection is read from.
-  How: the tasks of a connection, from its handshake on, carry its `Account` in their context, and
-    an instrument of the loop adds the CPU time of each of their steps to it: Noise, Yamux, every
-    stream, the router. Before the next bytes are taken from the socket the account is settled with
-    the meter; while the payer is in debt they stay where they are, and TCP tells the sender.
-  Who pays: the address until the handshake is done, then the peer's own share.
-  Not charged: connections that we dialled, hosts that the operator has named, and what we write to
-    a peer of our own accord.
-  Bounds: an address overdraws by what 64 KiB of each of its connections cost, and what is owed is
-    paid before more is read. `account.STEP_US` may be open on each connection.
-  Counted: `held`; logged once a minute.
+*Decides* when an inbound connection may be read.
+
+*How*: from the handshake on, a connection's tasks carry its `Account` in their context, and a trio
+instrument adds the CPU time of each of their steps to it: Noise, Yamux, every stream, the router.
+The account is settled with the meter before each read of the socket. While the payer is in debt the
+socket is not read, so TCP slows the sender.
+
+*Payer*: the address until the handshake is done, then the peer's own share. Not charged are
+connections that we dialled, hosts that the operator has named, and what we write to a peer unasked.
+
+*Bounds*: an address can overdraw by the cost of 64 KiB for each of its connections, and must repay
+that before more is read. Each connection may have `account.STEP_US` unsettled. Pauses are counted
+in `held` and logged once a minute.
 
 Source: decisions P33, P34; `luxrelay.net.account`.
 """
@@ -34,9 +35,9 @@ from luxrelay.net.account import Account
 _LOG: Final = logging.getLogger("luxrelay.net")
 _SAID_EVERY_S: Final = 60.0
 _LOOK_S: Final = 0.25
-"""Longest pause before a held connection looks again: it may have earned something."""
+"""The longest pause before a paused connection checks again; it may have earned a refund."""
 _LOOK_MIN_S: Final = 0.05
-"""Shortest pause before it does, seconds."""
+"""The shortest such pause, in seconds."""
 _ACCOUNT: ContextVar[Account | None] = ContextVar("luxrelay_account", default=None)
 
 
@@ -44,18 +45,18 @@ class Meter(Protocol):
     """The part of the meter that gossip needs; `luxrelay._limits.metering` has it."""
 
     pace: Callable[[], float]
-    """How many times as long this machine takes as the one of the prices."""
+    """Returns this machine's slowness relative to the reference machine."""
 
     def take(self, payer: Payer, cost_us: float) -> float:
         """Charge, or return the seconds to wait."""
         ...
 
     def settle(self, payer: Payer, more_us: float) -> None:
-        """Charge afterwards, or give back."""
+        """Charge afterwards, or refund."""
         ...
 
     def limits(self, payer: Payer) -> bool:
-        """Whether it is a stranger whose cost is limited."""
+        """Whether the payer is unauthenticated and such payers have a limit."""
         ...
 
 
@@ -65,7 +66,7 @@ def account() -> Account | None:
 
 
 def without_account() -> None:
-    """What the running task does from now on is charged to nobody."""
+    """Stop charging the running task to any account."""
     _ACCOUNT.set(None)
 
 
@@ -73,7 +74,7 @@ class Charges(trio.abc.Instrument):
     """Accounts of the inbound connections of one host.
 
     Args:
-        meter: Whom they are settled with; None when nothing is charged.
+        meter: The meter that they are settled with; None charges nothing.
         clock: CPU time of the running thread, seconds.
 
     """
@@ -85,7 +86,7 @@ class Charges(trio.abc.Instrument):
         self.accepted = 0
         """Messages that the node has accepted as new, or published."""
         self.held = 0
-        """How often a connection was not read from for a while."""
+        """How many times reading a connection was paused."""
         self._clock = clock
         self._open: set[Account] = set()
         self._of_peer: dict[bytes, Account] = {}
@@ -95,7 +96,7 @@ class Charges(trio.abc.Instrument):
 
     @contextmanager
     def of(self, host: str) -> Iterator[Account | None]:
-        """The task and those it starts work for a connection from the host; None when it is free.
+        """Charge this task and its children to a new account; yield None if the host is exempt.
 
         Args:
             host: IP address of the other end.
@@ -118,21 +119,21 @@ class Charges(trio.abc.Instrument):
             self.meter.settle(opened.payer, opened.due())
 
     def prove(self, peer: bytes) -> None:
-        """The running task's connection is the peer's."""
+        """Move the running task's account to the peer that has completed its handshake."""
         opened = _ACCOUNT.get()
         if opened is not None:
             assert self.meter is not None  # or there were no accounts
-            # The handshake stays with the address, which alone limits how many identities come.
+            # The address pays for the handshake: only that limits the rate of new identities.
             self.meter.settle(opened.payer, opened.due())
             opened.peer, opened.payer = peer, replace(opened.payer, share=peer)
             self._of_peer[peer] = opened
 
     def charge(self, peer: bytes) -> None:
-        """What the running task does from now on is charged to the peer's inbound connection."""
+        """Charge the running task to the peer's inbound connection from now on."""
         _ACCOUNT.set(self._of_peer.get(peer))
 
     async def turn(self, opened: Account, closed: Callable[[], bool]) -> None:
-        """More may be read from the connection, or it is closed."""
+        """Wait until the connection may be read again, or is closed."""
         if not opened.fresh and opened.settled:
             return
         opened.fresh = False
@@ -142,8 +143,8 @@ class Charges(trio.abc.Instrument):
         self.held += 1
         self._say(opened.payer)
         opened.held = True
-        # Waiting is free: charged at the pace of the looks, several connections of one address
-        # would cost as much as it pays back, and owe for ever.
+        # Waiting is free. If each check were charged, several connections of one address would cost
+        # as much as it repays, and stay in debt for ever.
         token = _ACCOUNT.set(None)
         try:
             while wait_s and not closed():
@@ -167,13 +168,13 @@ class Charges(trio.abc.Instrument):
     # The loop's instrument.
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """A task goes on."""
+        """Start timing a task's step."""
         running = task.context.get(_ACCOUNT)
-        if running in self._open:  # every host of a loop is told of every task
+        if running in self._open:  # trio calls every host's instrument for every task
             self._running, self._began = running, self._clock()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """It waits again, or has ended."""
+        """Add the step's CPU time to its account."""
         del task
         running, self._running = self._running, None
         if running is not None:

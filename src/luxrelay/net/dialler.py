@@ -1,14 +1,15 @@
-"""One dialler a peer: a set of addresses, one task, one result for all callers.
+"""Dials each peer in one task, with one set of addresses and one result for all callers.
 
-Theory of operation
-  Decides: which addresses of a peer are tried, one after another, and when a dial is over.
-  Does not know: whom to dial, and when again; callers do.
-  Whoever dials a peer that is being dialled adds its address to the set and waits for the same
-    result. The task belongs to the host, so a caller that is cancelled takes nothing from the
-    others; when the last one has left, the dial is over. Whoever waited looks again, because a
-    connection may have come, or gone, between the result and its waking.
-  Bounds: `dial_addresses_max` addresses a dial, `dial_timeout_s` for each, `outbound_max`
-    connections and dials together.
+*Decides* which addresses of a peer are tried, one after another, and when a dial ends. The callers
+decide which peers to dial, and when to retry.
+
+A caller that dials a peer which is already being dialled adds its address to the set and waits for
+the same result. The task belongs to the host, so cancelling one caller does not affect the others;
+the dial ends when the last one has left. Each caller checks the connection again when it wakes,
+because one may have opened or closed since the result.
+
+*Bounds*: `dial_addresses_max` addresses a dial, `dial_timeout_s` for each, `outbound_max`
+connections and dials together.
 
 Source: LP-6420 §1.3; decisions G21.
 """
@@ -30,7 +31,7 @@ from luxrelay.net.guarded import Faults
 
 @dataclass(slots=True)
 class _Failure:
-    """Why one address, or a whole dial, brought no connection."""
+    """Why one address, or a whole dial, failed."""
 
     text: str
     hint: str = ""
@@ -42,7 +43,7 @@ class _Dial:
     """One peer that is being dialled."""
 
     targets: dict[str, tuple[TcpAddress, bool]] = field(default_factory=dict)
-    """Addresses in the order of trying, and whether somebody here chose the peer."""
+    """The addresses in the order of trying, each with whether the operator chose the peer."""
     tried: set[str] = field(default_factory=set)
     waiting: int = 0
     """Callers that wait for the result."""
@@ -61,14 +62,14 @@ class _Dial:
 
 
 class Dialler:
-    """Dials each peer once at a time.
+    """Runs at most one dial for each peer.
 
     Args:
         config: `dial_timeout_s`, `dial_addresses_max` and `outbound_max`.
         connect: Opens a connection with the peer at an address, or raises.
         is_connected: Whether there is a live connection.
         outbound: Open outbound connections.
-        refusal: Why the address of a peer is not dialled now, and what to do; empty when it is.
+        refusal: Returns why a peer's address must not be dialled now; empty if it may be.
         faults: Where unexpected failures are noted.
 
     """
@@ -91,22 +92,22 @@ class Dialler:
         self._faults = faults
         self._under_way: dict[PeerId, _Dial] = {}
         self.nursery: trio.Nursery | None = None
-        """Where dials run; None while the host does not."""
+        """The nursery for dials; None while the host is not running."""
 
     def __len__(self) -> int:
         """Peers that are being dialled."""
         return len(self._under_way)
 
     async def dial(self, addresses: Sequence[TcpAddress], peer: PeerId, *, chosen: bool) -> None:
-        """There is a connection with the peer, by one of these addresses or of the same dial.
+        """Connect to the peer, at one of these addresses or another of the same dial.
 
         Args:
             addresses: Where the peer may be, at least one.
-            peer: Who has to answer there.
-            chosen: False for a peer that nobody here named.
+            peer: The id that must answer there.
+            chosen: False for a peer that the operator did not name.
 
         Raises:
-            NetError: No address that was tried brought a connection, or it was over at once.
+            NetError: Every address failed, or the connection ended at once.
 
         """
         await trio.lowlevel.checkpoint()
@@ -119,7 +120,7 @@ class Dialler:
         finally:
             dial.waiting -= 1
             if not dial.waiting and not dial.over.is_set():
-                self._leave(peer, dial)  # who dials the peer next does not wait for this one
+                self._leave(peer, dial)  # so that the next caller starts a new dial
                 dial.scope.cancel()
         if self._is_connected(peer):
             return

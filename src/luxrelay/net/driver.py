@@ -83,15 +83,15 @@ from luxrelay.net.streams import (
 from luxrelay.pause import doubled
 
 _RETRY_S: Final = 0.05
-"""Seconds before the gossip stream is tried again on a connection, doubled each time."""
+"""The first delay before the gossip stream is reopened, in seconds; it doubles each time."""
 SPARED_CLOCK_TURNS: Final = 6
-"""Over a link that is too slow the time is asked for once in so many intervals."""
+"""Over a slow link, a peer's clock is queried only once in this many intervals."""
 _ROOM_POLL_S: Final = 0.05
-"""Seconds after which whoever waits for room looks whether a peer has stopped taking."""
+"""While waiting for queue space, check this often (seconds) whether a peer has stalled."""
 _SHARE_MIN: Final = 16
 """Messages of one peer that may always wait for a verdict."""
 _UNBATCHED: Final = 3
-"""Times its size that a batch of the smallest messages takes as single envelopes, at most."""
+"""The most that a batch of the smallest messages grows when sent as single envelopes."""
 
 
 def _sent_bytes(data: bytes) -> int:
@@ -109,7 +109,7 @@ class _MissingStream:
         self._count = 0
 
     def refused(self, connections: Sequence[object], now: float) -> bool:
-        """Note one more try over these connections; True when it was the last."""
+        """Count a failed try over these connections; return True if it is time to give up."""
         if self._connections != connections:
             self._connections, self._since, self._count = connections, now, 0
         self._count += 1
@@ -121,16 +121,16 @@ class GossipDriver:
     """The one driver of a `GossipRouter` on a network.
 
     Args:
-        router: The core; nobody else may call it while the driver runs.
+        router: The state machine; only the driver may call it while the driver runs.
         host: A host that is running, or will be before the first dial.
-        validate: Judges messages in batches, in a task of its own; may use worker threads.
+        validate: Validates messages in batches, in its own task; may use worker threads.
         config: Bounds, and the peers to stay connected with.
         rng: Jitter of re-dials.
         clock: Monotonic seconds, the router's ``now``.
         deliver: Called with each accepted message, once per message id; must neither block nor call
             the driver.
-        echoed: Called with who has shown messages of ours; the same.
-        clocks: Learns what time the peers tell; of its own when None.
+        echoed: Called when a peer has echoed our messages; the same rules apply.
+        clocks: Collects the times that peers report; None creates one.
 
     Raises:
         AddressError: An address in ``config.peers`` names no peer that can be dialled.
@@ -152,11 +152,11 @@ class GossipDriver:
     ) -> None:
         self.counters = DriverCounters()
         self.level: Callable[[], bool] | None = None
-        """Tells whether catching up lacks nothing; None for a node that does not catch up."""
+        """Returns whether catch-up is complete; None for a node that does not catch up."""
         self.on_pull: Callable[[], None] = lambda: None
-        """Called when messages are to come by catching up from now on (G41)."""
+        """Called when the node switches from gossip to catch-up because its link is slow."""
         self.unmetered: Callable[[PeerId], bool] = lambda _: False
-        """Tells whether a peer is exempt from the byte quota of topics."""
+        """Returns whether a peer is exempt from the topics' byte quota."""
         self.pulling_hosts: frozenset[str] = frozenset()
         """IP addresses of the peers whose own links are slow (G41); any thread may read it."""
         self._own_link, self._gossip = OwnLink(config), 0
@@ -241,7 +241,7 @@ class GossipDriver:
         }
 
     async def run(self, *, task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Gossips until cancelled."""
+        """Run gossip until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -280,7 +280,7 @@ class GossipDriver:
     # Calls of the node.
 
     async def connect(self, address: str) -> PeerId:
-        """There is a connection with the peer at the address; its id is returned.
+        """Connect to the peer at an address, unless already connected; return its id.
 
         Raises:
             AddressError: The address cannot be dialled.
@@ -290,29 +290,29 @@ class GossipDriver:
         return await self._host.dial(address)
 
     def subscribe(self, topic: str) -> None:
-        """The router takes part in the topic.
+        """Subscribe to a topic.
 
         Raises:
-            TopicError: It is no topic of ours.
+            TopicError: It is not a valid topic.
 
         """
         self._router.subscribe(topic, self._clock())
         self._act()
 
     def unsubscribe(self, topic: str) -> None:
-        """The router has left the topic."""
+        """Unsubscribe from a topic."""
         self._router.unsubscribe(topic, self._clock())
         self._act()
 
     async def publish(self, items: Sequence[tuple[str, bytes]]) -> list[int]:
-        """Each message is on its way; the number of peers it goes to, in order.
+        """Publish messages; return for each the number of peers that it is sent to.
 
         Waits while queues are more than half full, but no longer than `patience_s` for any peer.
         Cancelling leaves the first messages published and the others not.
 
         Raises:
-            TopicError: A topic is none of LP-6420 §2; what stands before it is published.
-            GossipArgumentError: The bytes are no envelope for their topic; the same.
+            TopicError: A topic is invalid (LP-6420 §2); the messages before it are published.
+            GossipArgumentError: The bytes are not an envelope for their topic; likewise.
 
         """
         sent: list[int] = []
@@ -324,7 +324,7 @@ class GossipDriver:
         return sent
 
     def publish_now(self, items: Sequence[tuple[str, bytes]]) -> list[int] | None:
-        """As `publish`, and written at once; None, with nothing done, where that would wait."""
+        """Like `publish`, but write at once; if that would wait, do nothing and return None."""
         if self._pressed() or len(list(self._batches(items))) > 1:
             return None
         return self._publish(items, last=True)
@@ -342,15 +342,15 @@ class GossipDriver:
         return sent
 
     async def ban(self, peer: PeerId, seconds: float, reason: str) -> None:
-        """The peer is disconnected and not let in for so long, restarts included."""
+        """Disconnect the peer and refuse it for ``seconds``, also across restarts."""
         await self._host.ban(peer, seconds, reason)
 
     def lift_ban(self, peer: PeerId) -> bool:
-        """The peer may come back; False when it was not banned."""
+        """Lift a peer's ban; return False if it had none."""
         return self._host.bans.lift(peer)
 
     def app_score(self, peer: PeerId, score: float) -> None:
-        """What the application thinks of a connected peer counts in its score (P5)."""
+        """Set the application's part of a connected peer's score (gossipsub's P5)."""
         self._router.app_score(peer, score, self._clock())
         self._act()
 
@@ -375,7 +375,7 @@ class GossipDriver:
         )
 
     def quiet_s(self) -> float | None:
-        """Seconds since the last byte of any peer came; None without peers, here and named.
+        """Seconds since any peer last sent a byte; None if none is connected or configured.
 
         Any thread may call it.
         """
@@ -396,24 +396,24 @@ class GossipDriver:
         return self._router.needs_global(topic)
 
     def objection(self) -> str:
-        """Why the last peer of another network or version was none of ours; empty without one."""
+        """Why the last peer of another network or version was refused; empty if none was."""
         return self._greeter.objection
 
     def greeted(self) -> tuple[int, int, int]:
-        """Peers accepted and refused as of another network so far, and connected now."""
+        """Return the counts of accepted peers, peers of another network, and connected peers."""
         counters = self._greeter.counters
         return counters.accepted, counters.foreign, len(self._links)
 
     def explain(self, peer: PeerId) -> ScoreTerms | None:
-        """A peer's score taken apart, for people; None for a stranger."""
+        """Return a peer's score with each of its terms; None if it is not connected."""
         return self._router.explain(peer, self._clock())
 
     # The table from action to effect.
 
     def _act(self, *, last: bool = False) -> None:
-        """Everything the router asks for is under way, and the timer knows the next deadline.
+        """Run the router's pending actions, and update the timer.
 
-        With ``last`` frames wait for no others to share their writes.
+        With ``last``, frames are written at once instead of waiting to be coalesced.
         """
         effects = self._effects
         if last:
@@ -422,7 +422,7 @@ class GossipDriver:
             for action in self._router.drain():
                 try:
                     effects[type(action)](action)
-                except Exception as error:  # noqa: BLE001  one action ends no other
+                except Exception as error:  # noqa: BLE001  the other actions must still run
                     self._host.faults.note("action", error)
             if not self._busy_tokens:
                 break
@@ -501,7 +501,7 @@ class GossipDriver:
                 self._act()
 
     def _look_at_links(self, now: float) -> None:
-        """The router knows which peers are slow, and how much fits their links."""
+        """Report to the router which peers are slow, and how much their links can take."""
         looked_at = trio.current_time()
         self._look_at_own_link(looked_at, now)
         for link in self._links.values():
@@ -521,7 +521,7 @@ class GossipDriver:
         self.pulling_hosts = frozenset(map(self._host.remote_host, pulling))
 
     def _look_at_own_link(self, looked_at: float, now: float) -> None:
-        """The router knows whether our own link is slow (G41); see `level`."""
+        """Report to the router whether our own link is slow; see `level`."""
         if self.level is None:
             return
         was, host = self._own_link.pulls, self._host
@@ -545,7 +545,7 @@ class GossipDriver:
                 for item, kinds in part:
                     self._router.validated_each(item.token, kinds, now)
                 self._act()
-                if len(part) < len(judged) or self._pressed():  # else `take` is the next turn
+                if len(part) < len(judged) or self._pressed():  # otherwise `take` yields next
                     await self._wait_for_room()
             by_peer: dict[PeerId, list[VerdictKind]] = {}
             for item, kinds in judged:
@@ -564,7 +564,7 @@ class GossipDriver:
                 await self._progress.wait()
 
     def _pressed(self) -> bool:
-        """Whether a peer's queue is so full that whoever makes more should wait."""
+        """Whether a peer's queue is so full that producers should wait."""
         now, links = trio.current_time(), self._links.values()
         return any(link.writer is not None and link.writer.pressed(now) for link in links)
 
@@ -573,7 +573,7 @@ class GossipDriver:
         self._progress = trio.Event()
 
     async def _keep_clocks(self) -> None:
-        """The clocks of the peers are asked for again and again, all at once (G36)."""
+        """Query the clocks of all peers periodically."""
         for turn in count(1):
             await trio.sleep(self._config.clock_interval_s)
             await self._ask_clocks(turn)
@@ -581,21 +581,21 @@ class GossipDriver:
     async def _ask_clocks(self, turn: int) -> None:
         async with trio.open_nursery() as nursery:
             for peer in map(PeerId, self.clocks.tellers()):
-                # Over a full link the answer is late, so it says little, and costs messages (G41).
+                # On a full link the answer is too late to be useful, and displaces messages.
                 if not (turn % SPARED_CLOCK_TURNS and self._spared(peer)):
                     self._host.faults.start(nursery, "clock", self._greeter.ask_time, peer)
 
     def _spared(self, peer: PeerId) -> bool:
-        """Whether our link or the peer's is too slow for the messages (G41)."""
+        """Whether our link or the peer's is too slow for gossip."""
         return self._own_link.pulls or self._router.peer_pulls(peer)
 
     async def _keep_heard(self) -> None:
-        """Peers that have nothing to say are asked for a sign of life (G37)."""
+        """Ping the peers when all of them have been quiet for a while."""
         third_s = self._config.silence_max_s / 3
         while third_s:
             await trio.sleep(third_s / 2)
             if (quiet_s := self.quiet_s() or 0.0) >= third_s:
-                # One answer is enough, and on a full link each costs messages (P96).
+                # One answer is enough, and on a full link each ping displaces messages.
                 await self._host.probe(1 if self.pulls() and quiet_s < 1.5 * third_s else None)
 
     # Peers.
@@ -607,7 +607,7 @@ class GossipDriver:
             await self._host.wait_changed()
 
     def _link(self, peer: PeerId) -> Link:
-        """The peer's link; it lives as long as the peer is connected."""
+        """Return the peer's link, creating it if needed; it lives while the peer is connected."""
         link = self._links.get(peer)
         if link is None:
             assert self._nursery is not None
@@ -617,7 +617,7 @@ class GossipDriver:
 
     async def _serve_link(self, link: Link) -> None:
         self._host.charges.charge(link.peer)
-        self._host.lost_why(link.peer)  # of an earlier connection
+        self._host.lost_why(link.peer)  # discard the reason of an earlier connection
         try:
             known = self._host.connections(link.peer)
             with self._host.faults.contained("link"):
@@ -626,14 +626,14 @@ class GossipDriver:
         finally:
             del self._links[link.peer]
         if self._host.is_connected(link.peer):
-            self._link(link.peer)  # it came back before its last link was forgotten
+            self._link(link.peer)  # it reconnected before its last link was removed
 
     async def _talk(self, link: Link) -> None:
-        """Our stream to the peer is kept open until the peer is gone, dropped or unwilling.
+        """Keep our stream to the peer open until the peer is gone, dropped or refuses gossip.
 
-        A stream that breaks, whoever reset it and how often, is opened anew after a pause that
-        grows up to `stream_pause_max_s`, as long as the connection lives. Only a peer that opens
-        none for `idle_s`, and `stream_attempts_max` times in a row, is let go: it takes no gossip.
+        While the connection lives, a broken stream is reopened after a pause that grows up to
+        `stream_pause_max_s`. A peer is disconnected only if it has accepted no stream for `idle_s`,
+        and `stream_attempts_max` times in a row.
         """
         deaf, lost = _MissingStream(self._config), 0
         self.clocks.connected(link.peer, dialled=self._host.dialled(link.peer))
@@ -675,7 +675,7 @@ class GossipDriver:
             self._act()
 
     async def _confirm_batches(self, link: Link) -> None:
-        """A peer on a new connection is asked again: it may have restarted as an older release.
+        """Repeat the hello on a new connection: the peer may have restarted as an older release.
 
         Such a relay would count every batch as an invalid message of ours.
         """
@@ -684,17 +684,17 @@ class GossipDriver:
             link.hello = replace(link.hello, batches=again is not None and again.batches)
 
     async def _pause(self, peer: PeerId, seconds: float) -> None:
-        """So long, or until another connection with the peer has come or the last has gone."""
+        """Sleep for ``seconds``, or until the peer's connections change."""
         known = self._host.connections(peer)
         with trio.move_on_after(seconds):
             while self._host.connections(peer) == known:
                 await self._host.wait_changed()
 
     async def _write(self, link: Link, stream: RelayStream) -> WriterEnd:
-        """What the router sends to the peer goes out; says why that ended.
+        """Write the router's frames to the peer; return why that ended.
 
-        The router knows the peer from the first stream on until the link ends, so a stream that
-        is opened anew costs neither side what it knows of the other; the router greets again.
+        The router keeps the peer from the first stream until the link ends, so neither side loses
+        its state when a stream is reopened. The router resends its subscriptions.
         """
         writer = PeerWriter(stream, self._config)
         writer.on_progress = self._note_progress
@@ -705,7 +705,7 @@ class GossipDriver:
                 self._introduce(link, stream.protocol)
                 self._act()
                 nursery.start_soon(until_over, stream, nursery.cancel_scope)
-                without_account()  # it writes what others said
+                without_account()  # forwarding is not this peer's cost
                 end = await writer.run()
                 nursery.cancel_scope.cancel()
         finally:
@@ -714,7 +714,7 @@ class GossipDriver:
         return end
 
     def _introduce(self, link: Link, protocol: str) -> None:
-        """The router knows the peer, and what it said of itself."""
+        """Register the peer with the router, with the capabilities from its hello."""
         peer, now = link.peer, self._clock()
         self._greet(peer, protocol)
         self._told.met(link)
@@ -744,7 +744,7 @@ class GossipDriver:
         )
 
     async def _vouch(self, link: Link, record: bytes) -> None:
-        """A peer that answers where its record says is remembered, and suggested to others."""
+        """Remember and suggest a peer, if it answers at the address in its record."""
         checked = await self._exchange.vouch(link.peer, record)
         if checked is not None and not link.closed:
             self._news.take(checked, record, Source.HELLO, by=link.peer)
@@ -806,6 +806,6 @@ class GossipDriver:
                 await link.wait_room(self._share())
 
     def _share(self) -> int:
-        """Messages one peer may have waiting, so that all peers together stay within the inbox."""
+        """The most messages that one peer may have waiting, so that all peers fit in the inbox."""
         share = self._config.inbox_max // (2 * max(1, len(self._links)))
         return min(self._config.peer_pending_max, max(share, _SHARE_MIN))

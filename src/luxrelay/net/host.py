@@ -67,12 +67,12 @@ from luxrelay.net.unread import UnreadBudget
 
 _THIS_MACHINE: Final = 2
 _SLOW_UNSENT: Final = 16 * 1024
-"""Bytes that the system holds for a slow peer beside those that are on the wire."""
+"""The kernel's limit on unsent bytes for a slow peer, in addition to those in flight."""
 
 
 _SEED_BYTES: Final = 32
 _CLOSE_S: Final = 2.0
-"""Seconds to close one connection in good order, cancelled or not."""
+"""Seconds allowed for closing one connection gracefully, even when cancelled."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,9 +91,9 @@ class HostStats:
         "luxrelay_net_bytes_out", "Bytes sent by libp2p, including encryption and framing."
     )
     swarm: SwarmCounters
-    """Connections and handlers, counted."""
+    """Counters of connections and handlers."""
     mux: MuxCounters
-    """What the multiplexers stopped."""
+    """Counters of the limits that the multiplexers enforced."""
     accept_errors: int = counter(
         "luxrelay_net_accept_errors",
         "Failures to accept a connection, for example for lack of file descriptors.",
@@ -117,10 +117,10 @@ class RelayHost:
     Args:
         seed: 32 bytes of Ed25519 seed; the peer id follows from it (G7).
         config: Bounds and listen addresses.
-        bans: Who is not let in; an empty list in memory when None.
-        clock_ms: The wall clock: numbers of our records, and until when a ban is in force.
-        steady_ms: A clock that nobody sets, for bans; milliseconds.
-        meter: What inbound connections of strangers are charged to; nothing when None.
+        bans: The banned peers; None for an empty list in memory.
+        clock_ms: The wall clock, for the sequence numbers of our records and to show when bans end.
+        steady_ms: A monotonic clock in milliseconds, for bans.
+        meter: The CPU meter for inbound connections of unconfigured peers; None charges nothing.
 
     Raises:
         ConfigError: The seed has another length.
@@ -149,7 +149,7 @@ class RelayHost:
         self.bans = bans if bans is not None else BanList(config.bans_max)
         self.wall_ms, self.steady_ms = clock_ms, steady_ms
         self.heard_ms = steady_ms()
-        """When the last byte of a peer came, by the steady clock; at first, when it was made."""
+        """When the last byte of any peer arrived, by the steady clock; initially, now."""
         self._seed = seed
         self._listen = [parse_listen_address(text).multiaddr() for text in config.listen]
         self.keys = keys = create_new_key_pair(seed)
@@ -157,11 +157,11 @@ class RelayHost:
         self.peer_id = PeerId(own_id.to_bytes())
         self.mux_counters = MuxCounters()
         self.faults = Faults()
-        """What peers provoked and what went no further than their stream or connection."""
+        """Exceptions caused by peers, each confined to its stream or connection."""
         self.resolver = NameResolver(config.lookups_max, config.name_addresses_max)
         """Looks up the names that are dialled."""
         self.unread = UnreadBudget(config.unread_max)
-        """Bytes of all peers that nobody has read yet."""
+        """Limits the received and unread bytes of all peers together."""
         self._registry = SocketRegistry(faults=self.faults)
         self._transport = RelayTcp(self._registry)
         peerstore = PeerStore()
@@ -193,13 +193,13 @@ class RelayHost:
     def _make_noise(self) -> NoiseTransport:
         pair = new_noise_key_pair()
         self.instance_key: bytes = pair.public_key.to_bytes()
-        """The static Noise key: one for all connections, another after a restart (P62)."""
+        """The static Noise key: the same for all connections, and new after each restart."""
         return NoiseTransport(self.keys, noise_privkey=pair.private_key)
 
     def _listen_to_swarm(self, meter: Meter | None) -> None:
         self._transport.make_room = self._swarm.inbound.doorway.turn_out_one
         self.charges = self._swarm.inbound.charges = Charges(meter)
-        """What inbound connections cost."""
+        """The CPU accounts of inbound connections."""
         self._swarm.peer_meter = meter if isinstance(meter, PeerMeter) else None
         self._swarm.on_change = self._note_change
         self._swarm.on_lost = self._note_lost
@@ -233,10 +233,10 @@ class RelayHost:
     async def run(
         self, *, task_status: ReadyReport[tuple[str, ...]] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Listens and serves until cancelled; `started` gives the bound addresses.
+        """Listen and serve until cancelled; `started` gets the bound addresses.
 
         Raises:
-            NetError: A port cannot be had (``net.port``).
+            NetError: A port cannot be bound (``net.port``).
 
         """
         inner = shielded()
@@ -284,19 +284,19 @@ class RelayHost:
 
     async def _close(self) -> None:
         for listener in self._swarm.listeners.values():
-            await listener.close()  # first, or peers that are hung up on would be let in again
+            await listener.close()  # first, or disconnected peers would reconnect
         async with trio.open_nursery() as nursery:
             for conn in self._swarm.get_connections():
                 nursery.start_soon(self._close_connection, conn)
         await self._host.close()
 
     async def _close_connection(self, conn: INetConn) -> None:
-        # Shielded, or the swarm would keep a connection that nobody closes again.
+        # Shielded, or a cancelled close would leave the connection in the swarm for ever.
         with shielded(_CLOSE_S), contextlib.suppress(BaseLibp2pError):  # it may be closing already
             await conn.close()
 
     def handle(self, protocol: str, handler: StreamHandler) -> None:
-        """Streams of ``protocol`` are given to the handler, and are over when it returns."""
+        """Pass streams of ``protocol`` to the handler, and reset each when the handler returns."""
 
         async def serve(stream: INetStream) -> None:
             relay_stream = RelayStream(stream, protocol)
@@ -319,32 +319,32 @@ class RelayHost:
         await send_identify(stream, message)
 
     def serves(self, protocol: str) -> bool:
-        """Whether streams of ``protocol`` are taken."""
+        """Whether streams of ``protocol`` are accepted."""
         return TProtocol(protocol) in self._host.multiselect.handlers
 
     def expect(self, peer: PeerId, protocols: Collection[str]) -> None:
-        """The first bytes of streams of these go with the proposal: the peer has named them."""
+        """Record protocols that a peer supports, so that data can be sent with their proposal."""
         for conn in self.connections(peer):
             if isinstance(conn.muxed_conn, GuardedYamux):
                 conn.muxed_conn.agreed_to.update(protocols)
 
     def unhandle(self, protocol: str) -> None:
-        """Streams of ``protocol`` are refused; those under way go on."""
+        """Refuse new streams of ``protocol``; open ones continue."""
         self._host.multiselect.handlers.pop(TProtocol(protocol), None)
 
     async def dial(self, address: str, *others: str, chosen: bool = True) -> PeerId:
-        """There is a connection with the peer at the address; its id is returned.
+        """Connect to the peer at an address, unless already connected; return its id.
 
         Args:
             address: Multiaddress with the peer's id.
             others: Further addresses of the same peer, tried in turn.
-            chosen: False for a peer that nobody here named: it counts against the limits of its
-                address and subnet.
+            chosen: False for a peer that the operator did not name: the limits on its address and
+                subnet apply.
 
         Raises:
             AddressError: The address cannot be dialled, or is our own.
-            NetError: The peer cannot be reached, is somebody else, is banned, or we have enough
-                connections. Who dials a peer that is being dialled gets the same result.
+            NetError: The peer is unreachable, has another id or is banned, or we have enough
+                connections. Concurrent dials of one peer get the same result.
 
         """
         parsed, peer = parse_peer_address(address)
@@ -360,7 +360,7 @@ class RelayHost:
         return peer
 
     async def who_answers(self, address: TcpAddress) -> Instance | None:
-        """Who proves an identity at an address within `dial_timeout_s`; no connection stays."""
+        """Return the identity proven at an address within `dial_timeout_s`, and disconnect."""
         # Whatever listens there may provoke any of the library's many exceptions.
         with trio.move_on_after(self.config.dial_timeout_s), contextlib.suppress(Exception):
             raw = await self._transport.dial(address.multiaddr())
@@ -379,12 +379,12 @@ class RelayHost:
         return f"The peer is not dialled: {reason}" if reason else ""
 
     async def ban(self, peer: PeerId, seconds: float, reason: str) -> None:
-        """The peer is disconnected and not let in for so long."""
+        """Disconnect the peer and refuse it for ``seconds``."""
         self.bans.ban(peer, self.steady_ms() + int(seconds * 1000), reason)
         await self.disconnect(peer, reason)
 
     def banned(self) -> dict[PeerId, Ban]:
-        """Who is not let in now, and until when by the wall clock as it stands."""
+        """Return the current bans, with their ends converted to the wall clock."""
         ahead_ms = self.wall_ms() - self.steady_ms()
         found = self.bans.all(self.steady_ms())
         return {peer: Ban(ban.until_ms + ahead_ms, ban.reason) for peer, ban in found.items()}
@@ -400,7 +400,7 @@ class RelayHost:
             self._swarm.peer_meter.names_us(peer, self.remote_host(peer))
 
     def own_record(self) -> bytes:
-        """Our signed peer record; empty when nobody could dial us by it."""
+        """Return our signed peer record; empty if we have no address that can be dialled."""
         addresses = self.own_addresses()
         if addresses != self._sealed:
             self._number = max(self._number + 1, self.wall_ms())
@@ -409,9 +409,9 @@ class RelayHost:
         return self._record
 
     def own_addresses(self) -> list[str]:
-        """Where others can dial us: as configured, or as we listen.
+        """Return the addresses at which we can be dialled: as configured, or as we listen.
 
-        Who listens everywhere is at the addresses that its connections come from.
+        A wildcard address is replaced by the local addresses of our connections.
         """
         texts = self.config.announce or tuple(a.partition("/p2p/")[0] for a in self.addresses)
         found: list[str] = []
@@ -426,14 +426,14 @@ class RelayHost:
         return found[:ADDRESSES_MAX]
 
     def _local_hosts(self) -> list[str]:
-        """Addresses of this machine that connections are from, or were while it has them."""
+        """Return the local addresses of current and past connections that the machine still has."""
         now = {stream.local_host for stream in self._registry.open} - {""}
         self._locals = {host for host in {*self._locals, *now} if self.here(host)}
         far = [host for host in self._locals if nearness(host) != _THIS_MACHINE]
         return sorted(far or self._locals)
 
     async def leave_gone_addresses(self) -> None:
-        """Connections from addresses that this machine no longer has are closed."""
+        """Close the connections from addresses that this machine no longer has."""
         streams = list(self._registry.open)
         gone = {s.local_host for s in streams if s.local_host and not self.here(s.local_host)}
         for stream in streams:
@@ -441,16 +441,16 @@ class RelayHost:
                 await stream.cut()
 
     async def close_if_silent(self, peer: PeerId, seconds: float) -> None:
-        """The connections with a peer over which nothing comes within so long are closed."""
+        """Close the connections with a peer that receive nothing within ``seconds``."""
         await self._swarm.probe(self._swarm.get_connections(ID(peer)), seconds)
 
     async def open_stream(
         self, peer: PeerId, *protocols: str, over: INetConn | None = None, first: bytes = b""
     ) -> RelayStream:
-        """A stream to a connected peer, of the first of ``protocols`` that it speaks.
+        """Open a stream to a connected peer, with the first of ``protocols`` that it supports.
 
-        It runs ``over`` that one of `connections`, or over the newest. The ``first`` bytes are sent
-        if the first protocol is agreed on; with the proposal, once the peer is known to speak it.
+        It uses the connection ``over``, or else the newest. The ``first`` bytes are sent only if
+        the first protocol is chosen; together with the proposal if the peer is known to support it.
 
         Raises:
             NetError: There is no connection, or the peer speaks none of the protocols.
@@ -469,10 +469,10 @@ class RelayHost:
         return RelayStream(stream, str(stream.get_protocol()))
 
     async def let_go(self, peer: PeerId, known: Sequence[INetConn], seconds: float) -> None:
-        """The peer's connections are over, by our hand after so many seconds.
+        """Wait for the peer's connections to end, and close them after ``seconds``.
 
-        Returns at once when there is one that is not among the known ones: whoever serves the peer
-        begins anew with it.
+        Returns at once if a connection appears that is not in ``known``, so that the caller can
+        start again with it.
         """
         with trio.move_on_after(seconds) as scope:
             while (live := self.connections(peer)) and all(conn in known for conn in live):
@@ -481,17 +481,17 @@ class RelayHost:
             await self.disconnect(peer)
 
     async def disconnect(self, peer: PeerId, reason: str = Cause.CLOSED.value) -> None:
-        """All connections with the peer are closed, for a reason that its loss is told with."""
+        """Close all connections with the peer, and record the reason for `lost_why`."""
         self._note_lost(peer, reason)
         async with trio.open_nursery() as nursery:
             for conn in self._swarm.get_connections(ID(peer)):
                 nursery.start_soon(self._close_connection, conn)
 
     def narrow(self, peer: PeerId, *, slow: bool) -> None:
-        """Little of what we write to a slow peer waits in the system's buffers, where it is late.
+        """Limit the unsent bytes in the kernel for a slow peer, or lift that limit.
 
-        So its queue here shows how slow it is, and what is urgent overtakes what is not. On systems
-        without such a bound nothing changes.
+        Data then waits in our own queue, which shows how slow the peer is and lets urgent frames
+        overtake. It has no effect on systems without such a limit.
         """
         for stream in self._sockets(peer):
             stream.narrow(_SLOW_UNSENT if slow else 0)
@@ -501,7 +501,7 @@ class RelayHost:
         return any(each.crowded for each in self._sockets(peer))
 
     def far(self, peer: PeerId) -> bool:
-        """Whether a peer is further away than a local network is long."""
+        """Whether a peer's round trip is longer than that of a local network."""
         return any(each.far for each in self._sockets(peer))
 
     def _sockets(self, peer: PeerId) -> list[RelayTcpStream]:
@@ -510,16 +510,16 @@ class RelayHost:
 
     @property
     def bytes_moved(self) -> int:
-        """Bytes that came and went over all connections, with all framing."""
+        """Bytes received and sent over all connections, including framing."""
         return self._registry.traffic.bytes_in + self._registry.traffic.bytes_out
 
     @property
     def bytes_in(self) -> int:
-        """Bytes that came over all connections, also of frames that are not whole yet."""
+        """Bytes received over all connections, including incomplete frames."""
         return self._registry.traffic.bytes_in
 
     def waits_s(self) -> float:
-        """Seconds that packets of most connections stand in queues; 0 where it is not said."""
+        """The median queueing delay of the connections, in seconds; 0 if none reports one."""
         now = trio.current_time()
         found = (each.waits_s(now) for each in self._registry.open)
         return median_low([each for each in found if each is not None] or [0.0])
@@ -549,14 +549,14 @@ class RelayHost:
         return any(went_out(conn) for conn in self._swarm.get_connections(ID(peer)))
 
     async def wait_changed(self) -> None:
-        """A connection came or went since the call."""
+        """Wait until a connection opens or closes."""
         await self._changed.wait()
 
     def _note_heard(self) -> None:
         self.heard_ms = self.steady_ms()
 
     async def probe(self, most: int | None = None) -> None:
-        """Every connection was pinged, or ``most`` of them, as far as it takes a ping at once."""
+        """Ping all connections, or ``most`` of them, except those that cannot send right now."""
         muxed = [conn.muxed_conn for conns in self._swarm.connections.values() for conn in conns]
         async with trio.open_nursery() as nursery:
             for each in muxed[:most]:
@@ -564,11 +564,11 @@ class RelayHost:
                     self.faults.start(nursery, "probe", each.ping)
 
     def lost_why(self, peer: PeerId) -> str:
-        """Why the last connection with the peer is over, asked once."""
+        """Return and forget the reason why the last connection with the peer ended."""
         return self._lost.pop(peer, Cause.ENDED.value)
 
     def _note_lost(self, peer: PeerId, reason: str) -> None:
-        # What we decided comes before what the connection saw of it.
+        # Keep the first reason: our decision precedes the connection's own report.
         self._lost.setdefault(peer, reason)
         if len(self._lost) > self.config.book_max:
             del self._lost[next(iter(self._lost))]
@@ -578,7 +578,7 @@ class RelayHost:
         self._changed = trio.Event()
 
     def stats(self) -> HostStats:
-        """Numbers as they are now; the counters in it go on counting."""
+        """Return the current numbers; the nested counters are live, not copies."""
         traffic = self._registry.traffic
         return HostStats(
             inbound=self._swarm.count(outbound=False),
@@ -598,7 +598,7 @@ class RelayHost:
 def declined(error: NetError) -> bool:
     """Whether the peer said that it does not speak the protocol.
 
-    A stream that was reset, cut or late before it was agreed on says nothing about protocols.
+    A reset, a cut or a timeout during negotiation does not count.
     """
     found: BaseException | None = error
     while found is not None and not isinstance(found, UnsupportedProtocolError):

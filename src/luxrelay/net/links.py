@@ -14,7 +14,7 @@ from luxrelay.net.hello import Hello
 from luxrelay.net.streams import PeerWriter, RelayStream
 
 _PAUSE_S: Final = 0.05
-"""Seconds between the first two times that a peer is greeted anew; half of go's shortest wait."""
+"""Seconds between the first two repeated greetings; half of go-libp2p's shortest wait."""
 
 
 @dataclass(slots=True, eq=False)
@@ -24,25 +24,25 @@ class Link:
     peer: PeerId
     """Its id."""
     counters: LinkCounters = field(default_factory=LinkCounters)
-    """What it cost and brought."""
+    """Its traffic counters."""
     hello: Hello | None = None
-    """What it said of itself; None for a peer without hello."""
+    """Its hello; None for a peer that sends none."""
     writer: PeerWriter | None = None
     """The queue of our gossip stream to it, while there is one."""
     stream: RelayStream | None = None
     """That stream."""
     talking: trio.CancelScope | None = None
-    """Cancelled to open our stream anew."""
+    """Cancelling it reopens our stream."""
     streams: int = 0
     """Its gossip streams to us."""
     pending: int = 0
     """Its messages waiting for a verdict."""
     account: Account | None = None
-    """What its inbound connection cost; None when it is not charged."""
+    """The CPU account of its inbound connection; None if that is not charged."""
     pulls: bool = False
-    """It fetches messages by catching up: what waited for it was given up (G41)."""
+    """It fetches messages by catch-up, so its queue was trimmed."""
     closed: bool = False
-    """The peer is gone or speaks no gossip; nobody waits any more."""
+    """The peer is gone or speaks no gossip; all waits return."""
     met_at: float | None = None
     """When gossip with it began; None before."""
     readers: set[trio.CancelScope] = field(default_factory=set)
@@ -52,21 +52,21 @@ class Link:
     _pause_s: float = _PAUSE_S
 
     def notify(self) -> None:
-        """Those who wait for this link look again."""
+        """Wake the tasks that wait for this link."""
         self._moved.set()
         self._moved = trio.Event()
 
     def attach(self, stream: RelayStream, writer: PeerWriter, scope: trio.CancelScope) -> None:
-        """There is a stream to the peer."""
+        """Set our stream to the peer."""
         self.stream, self.writer, self.talking = stream, writer, scope
         self.notify()
 
     def came_back(self, stream: RelayStream) -> None:
-        """Our stream is opened anew when the peer comes back over another connection.
+        """Reopen our stream if the peer has opened a second stream on another connection.
 
-        A peer that has restarted may be here again before its old connection is known to be dead;
-        what we send there it never gets. Two peers that dial each other at once open one stream
-        each, so that neither has come back.
+        A restarted peer may reconnect before its old connection is known to be dead, and would
+        never get what we send there. Two peers that dial each other at once open one stream each,
+        so this does not apply to them.
         """
         if (
             self.streams
@@ -77,10 +77,10 @@ class Link:
             self.talking.cancel()
 
     def greets_again(self, now: float) -> bool:
-        """Whether a peer that opens a stream to us is greeted anew.
+        """Whether to resend our subscriptions to a peer that opens a stream to us.
 
-        go-libp2p-pubsub forgets what a peer follows when it gives up an older connection with it,
-        and then opens its stream anew; whoever does so may have forgotten us. The pause between two
+        go-libp2p-pubsub forgets a peer's subscriptions when it drops an older connection, and then
+        reopens its stream. So a peer that does this may have forgotten ours. The pause between
         greetings doubles, because a greeting costs more than a stream.
         """
         if now < self._greeting_at:
@@ -89,25 +89,25 @@ class Link:
         return True
 
     async def wait_ready(self) -> bool:
-        """Whether the router knows the peer; returns False once the peer is gone."""
+        """Wait until the router knows the peer; return False if the peer is gone."""
         while self.writer is None and not self.closed:
             await self._moved.wait()
         return not self.closed
 
     async def wait_room(self, pending_max: int) -> None:
-        """At most ``pending_max`` of its messages wait for a verdict, or the peer is gone."""
+        """Wait until at most ``pending_max`` of its messages lack a verdict, or it is gone."""
         while self.pending > pending_max and not self.closed:
             await self._moved.wait()
 
     def judged(self, count: int, accepted: int = 0) -> None:
-        """So many of its messages have their verdict; so many of these were accepted."""
+        """Record ``count`` verdicts on its messages, of which ``accepted`` were ACCEPT."""
         if self.account is not None:
             self.account.judged(accepted, count - accepted)
-        self.pending = max(0, self.pending - count)  # a peer that came back starts at zero
+        self.pending = max(0, self.pending - count)  # a reconnected peer starts at zero
         self.notify()
 
     def detach(self) -> None:
-        """The stream to the peer is over; its numbers are kept."""
+        """Remove our stream to the peer, and keep its counters."""
         writer = self.writer
         if writer is not None:
             self.counters.frames_out += writer.frames_out
@@ -117,7 +117,7 @@ class Link:
             self.notify()
 
     def close(self) -> None:
-        """The peer is gone."""
+        """Mark the peer as gone and cancel its readers."""
         self.closed = True
         self.detach()
         self.notify()
@@ -125,7 +125,7 @@ class Link:
             scope.cancel()
 
     def snapshot(self) -> LinkCounters:
-        """The counters as they are now, with what is under way."""
+        """Return the counters, including those of the current stream."""
         counters, writer = self.counters, self.writer
         return LinkCounters(
             frames_in=counters.frames_in,

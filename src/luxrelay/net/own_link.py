@@ -1,20 +1,20 @@
-"""`OwnLink`: whether our own link is too slow for what peers send us unasked, without I/O.
+"""`OwnLink`: detects that our own link is too slow for gossip, without I/O.
 
-Theory of operation
-  Decides: when a node leaves the meshes and fetches messages by catching up (G41). Five peers that
-    each send a message find out one by one that our link takes less than they offer, and what they
-    have sent by then stands in its queue, mostly twice. We know at once: whatever we send, its
-    acknowledgement waits in that queue as well.
-  Does not know: sockets, peers, the router. It is told how long packets wait, and how much
-    came and went, as gossip and in all.
-  Machine: normal -> pulling when packets of most connections wait for `pull_after_s` and at least
-    half of what came and went lately is gossip: blobs and pages that fill the link have windows of
-    their own. pulling -> normal when for `pull_hold_s` they waited for half of that or less, or
-    catching up lacked nothing. When that was an error, and the link is full again within a minute,
-    the next time lasts twice as long, `HOLDS_MAX` times at most. When packets waited as long as
-    before although catching up lacked nothing, somebody else fills the link: it would not help to
-    do so again before the queue was gone once.
-  Timers: none of its own; `look` is called once a heartbeat.
+*Decides* when a node leaves the meshes and fetches messages by catch-up instead. Five peers that
+each send us every message notice only one by one that our link cannot keep up, and by then its
+queue is full, mostly of duplicates. We notice at once, because the acknowledgements of whatever we
+send wait in that queue too.
+
+*Inputs*: the queueing delay, and the bytes moved as gossip and in all. `look` is called once a
+heartbeat; there are no other timers.
+
+*Normal to pulling*: the median queueing delay exceeds `pull_after_s`, and at least half of the
+recent traffic is gossip. Blobs and pages that fill the link have their own windows.
+
+*Pulling to normal*: for `pull_hold_s`, the delay was at most half of that, or catch-up was
+complete. If the link is full again within a minute, the next period lasts twice as long, up to a
+factor of `HOLDS_MAX`. If the delay stayed high although catch-up was complete, other traffic fills
+the link, so the node does not pull again until the queue has drained once.
 
 Source: LP-6420 §4.1; decision G41.
 """
@@ -27,20 +27,20 @@ from typing import Final
 from luxrelay.net.config import NetConfig
 
 AGAIN_S: Final = 60.0
-"""A link that is full again within so many seconds was not well."""
+"""A link that is full again within this many seconds had not recovered."""
 HOLDS_MAX: Final = 16
-"""Times `pull_hold_s` that a node catches up at least, after many errors."""
+"""The largest factor on `pull_hold_s`, after repeated premature returns to gossip."""
 
 
 class OwnLink:
-    """One node's own link; see the theory above."""
+    """The state of one node's own link; see the module docstring."""
 
     def __init__(self, config: NetConfig) -> None:
         self._config = config
         self.pulls = False
         """Whether messages are fetched by catching up."""
         self.waits_s = 0.0
-        """Seconds that packets waited at the last look."""
+        """The queueing delay at the last `look`, in seconds."""
         self._holds = 1
         self._well_since: float | None = None
         self._least_s = inf
@@ -53,9 +53,9 @@ class OwnLink:
         """Return whether messages are to be fetched by catching up from now on.
 
         Args:
-            waits_s: Seconds by which the round trips of most connections are above the shortest.
-            moved: Bytes that came and went, as gossip and in all, since the node began.
-            level: Whether catching up lacks nothing.
+            waits_s: By how many seconds the median connection's round trip exceeds its shortest.
+            moved: Bytes sent and received since the start, as gossip and in all.
+            level: Whether catch-up is complete.
             now: Monotonic seconds.
 
         """
@@ -73,7 +73,7 @@ class OwnLink:
         return self.pulls
 
     def _note(self, moved: tuple[int, int]) -> tuple[float, float]:
-        """Return what moved lately, as gossip and in all: half of it since the last look."""
+        """Return the moving averages of gossip and total traffic; the last interval weighs half."""
         for_each = zip(self._lately, moved, self._seen, strict=True)
         gossip, everything = ((before + now - seen) / 2 for before, now, seen in for_each)
         self._lately, self._seen = (gossip, everything), moved

@@ -1,6 +1,6 @@
-"""Signed peer records: where a peer says it can be reached, in its own hand.
+"""Signed peer records: the addresses at which a peer says that it can be reached.
 
-Bytes are libp2p's envelope of a peer record, so that go- and js-libp2p read ours and we theirs.
+The format is libp2p's envelope of a peer record, so go- and js-libp2p can read ours and we theirs.
 rust-libp2p signs under another domain unless its ``_interop`` methods are used.
 
 Source: LP-6420 §1.2; decisions G21; requirement 20-03.
@@ -24,20 +24,20 @@ from luxrelay.gossip import PeerId
 from luxrelay.net.addresses import TcpAddress, parse_address
 
 RECORD_MAX: Final = 4096
-"""Bytes of a record that we look at."""
+"""The largest record that is accepted, in bytes."""
 ADDRESSES_MAX: Final = 8
 """Addresses that a record of ours has at most."""
 HOSTS_MAX: Final = 3
-"""Hosts of a record that we keep, the first address of each: a name and an address of each kind.
-Who signs a record may aim it at strangers, so it names few."""
+"""The most hosts that we keep of a record, with the first address of each: enough for a name, IPv4
+and IPv6. It is low because a signer could point the record at third parties."""
 
 
 @dataclass(frozen=True, slots=True)
 class CheckedRecord:
-    """A record whose signature, key and peer id fit together."""
+    """A record whose signature, key and peer id match."""
 
     peer: PeerId
-    """Who signed it."""
+    """The signer."""
     seq: int
     """A later record of the same peer has a higher number."""
     addresses: tuple[TcpAddress, ...]
@@ -45,7 +45,7 @@ class CheckedRecord:
 
 
 def seal(seed: bytes, addresses: Sequence[str], seq: int) -> bytes:
-    """The record of the peer with this identity seed.
+    """Return the signed record of the peer with this identity seed.
 
     Args:
         seed: 32 bytes of Ed25519 seed.
@@ -60,14 +60,14 @@ def seal(seed: bytes, addresses: Sequence[str], seq: int) -> bytes:
 
 
 def check(data: bytes, peer: PeerId | None = None) -> CheckedRecord:
-    """What the bytes say, when they are a record signed by the peer that it is about.
+    """Parse a record, and verify that it is signed by the peer that it describes.
 
     Args:
         data: An envelope.
-        peer: Whom it has to be about, where that is known.
+        peer: The expected peer, if known.
 
     Raises:
-        RecordError: It is none; nothing else is raised.
+        RecordError: The record is invalid; the only error for any input.
 
     """
     if not 0 < len(data) <= RECORD_MAX:
@@ -98,15 +98,14 @@ def _dialable(texts: Sequence[str]) -> list[TcpAddress]:
 
 
 def told_by(record: CheckedRecord, host: str) -> CheckedRecord:
-    """The record with those of its addresses that a peer at an IP address may name.
+    """Return the record with only the addresses that a peer at ``host`` may name.
 
-    Who is out in the world has no business on this machine or in its private networks, where what
-    we connect to may take a stranger's bytes for ours. Names are left out, because what they stand
-    for is the stranger's to choose.
+    A remote peer must not direct us to this machine or its private networks, where a service might
+    trust its bytes as ours. Names are dropped, because that peer controls what they resolve to.
 
     Args:
-        record: Checked.
-        host: The IP address of the peer that told us; one that is none counts as far away.
+        record: A verified record.
+        host: The IP address of the peer that sent it; anything else counts as public.
 
     """
     near = nearness(host) or 0
@@ -115,9 +114,9 @@ def told_by(record: CheckedRecord, host: str) -> CheckedRecord:
 
 
 def nearness(host: str) -> int | None:
-    """How close an IP address is: 2 this machine, 1 a private network, 0 the world; None nowhere.
+    """Return 2 for loopback, 1 for a private address, 0 for a public one, or else None.
 
-    None also for a name.
+    None stands for names, and for multicast and wildcard addresses.
     """
     try:
         found = ip_address(host.partition("%")[0])
@@ -131,7 +130,7 @@ def nearness(host: str) -> int | None:
 
 
 def is_everywhere(host: str) -> bool:
-    """Whether the host is an address to listen on and not one to dial."""
+    """Whether the host is a wildcard address, which cannot be dialled."""
     try:
         return ip_address(host).is_unspecified
     except ValueError:

@@ -1,25 +1,27 @@
-"""`SendWindow`: how many bytes may be on their way over one TCP connection, without I/O.
+"""`SendWindow`: limits the bytes in flight on one TCP connection, without I/O.
 
-Theory of operation
-  Decides: how many bytes that a peer's machine has not acknowledged may be in the socket's hands:
-    twice what the path holds (its rate times its shortest round trip), as measured by what is
-    acknowledged. More would stand in a queue before the narrowest link, where it is dropped and
-    sent again, and where what is urgent waits behind it.
-  Why beside the system's own congestion control: some of these (BBR) keep what they measured
-    before a pause for as long as a connection sends little, and send at that rate when a blob
-    follows. A link that became slow meanwhile gets a whole blob at once, and drops most of it.
-  A round ends when something was acknowledged that was sent after its begin. The window then
-    follows the rate of that round, at most to twice its size; after a pause it begins anew, and
-    doubles each round until something stands in a queue, however late the acknowledgements of a
-    burst are heard of.
-  The shortest round trip is the shortest round since the last pause, or what the system says: it
-    remembers for minutes, so what it says is left aside where the path must have changed since.
-    Every `FRESH_S` a round is made with the smallest window, so that a longer path is found out.
-  Not on paths shorter than `NEAR_S`: they hold next to nothing, and looking costs more than it
-    brings. A busy receiver makes such a path look longer: its system acknowledges when it reads, or
-    after `LATE_S`. That is no queue, so there the shortest round trip counts as at least `LATE_S`.
-  Bounds: `FLOOR`, `CROWDED_FLOOR` and `CEILING`.
-  What else to change when you change this: `transport.py`, which looks and waits.
+*Decides* how many unacknowledged bytes the socket may have: twice the path's bandwidth-delay
+product (its rate times its shortest round trip), measured from acknowledgements. More would queue
+at the bottleneck, where it is dropped and resent, and where it delays urgent frames.
+
+*Why*, beside the kernel's congestion control: some algorithms (BBR) keep their estimate from before
+a pause for as long as a connection sends little, and then send a blob at that rate. A link that has
+become slow meanwhile gets a whole blob at once, and drops most of it.
+
+*Rounds*: a round ends when a byte that was sent after its start is acknowledged. The window then
+follows that round's rate, and at most doubles. After a pause it restarts, and doubles each round
+until data queues, however late the acknowledgements of a burst are noticed.
+
+*The shortest round trip* is that of the shortest round since the last pause, or the kernel's value.
+The kernel remembers it for minutes, so its value is ignored if the path must have changed. Every
+`FRESH_S` one round uses the smallest window, to detect a longer path.
+
+*Paths shorter than* `NEAR_S` are not limited: they have almost nothing in flight, and sampling
+costs more than it gains. A busy receiver makes such a path look longer, because its kernel
+acknowledges when it reads, or after `LATE_S`. That is not a queue, so there the shortest round trip
+counts as at least `LATE_S`.
+
+*Bounds*: `FLOOR`, `CROWDED_FLOOR` and `CEILING`. `transport.py` samples the socket and waits.
 
 Source: LP-6421 §5.2; decision P51.
 """
@@ -31,54 +33,55 @@ from math import inf
 from typing import Final
 
 FLOOR: Final = 16 * 1024
-"""Bytes that may be on their way at first: about what TCP begins with (RFC 6928)."""
+"""The initial window in bytes: about that of TCP (RFC 6928)."""
 CROWDED_FLOOR: Final = 6 * 1024
-"""The same behind a queue: four segments, so that a few connections do not overflow it together."""
+"""The smallest window behind a queue: four segments, so that a few connections do not overflow
+it."""
 SPARE: Final = 4 * 1024
-"""Bytes more for a window below `FLOOR`. Behind a narrow link a few segments alone double the round
-trip, and without these it would stay at `CROWDED_FLOOR` while the link has room."""
+"""Extra bytes for a window below `FLOOR`. On a narrow link a few segments alone double the round
+trip, so without them the window would stay at `CROWDED_FLOOR` although the link has capacity."""
 CEILING: Final = 16 * 1024 * 1024
-"""Bytes on their way over the longest and fastest path."""
+"""The largest window, in bytes."""
 NEAR_S: Final = 0.004
-"""Shortest round trip of a path that is watched, seconds."""
+"""Paths with a shorter round trip than this, in seconds, are not limited."""
 LATE_S: Final = 0.04
-"""Seconds for which a receiver's system may delay an acknowledgement: Linux's usual time."""
+"""How long a receiver's kernel may delay an acknowledgement, in seconds; Linux's usual value."""
 NEAR_BYTES: Final = 1024 * 1024
-"""Bytes that go over a shorter one before it is looked at again."""
+"""Bytes that are sent over a path below `NEAR_S` before it is sampled again."""
 LOOK_MIN_S: Final = 0.002
 LOOK_MAX_S: Final = 0.05
-"""Seconds between two looks while a window is full: an eighth of a round trip within these."""
+"""The limits, in seconds, of the sampling interval of a full window: an eighth of a round trip."""
 PAUSE_S: Final = 1.0
-"""After so many seconds without anything to send the window begins anew."""
+"""The window restarts after this many seconds with nothing to send."""
 FRESH_S: Final = 10.0
-"""For so many seconds a shortest round trip is believed."""
+"""How long a measured shortest round trip stays valid, in seconds."""
 QUEUED: Final = 1.4
-"""When the usual round trip is so many times the shortest, what is sent stands in a queue."""
+"""A smoothed round trip above this multiple of the shortest means that data is queueing."""
 WAITED: Final = 2
-"""A round that took so many times the usual one waited: for something to send, for credit, or for
-somebody to look."""
+"""A round that took this multiple of the smoothed round trip was stalled: it waited for data, for
+credit, or for the next sample."""
 CHANGED: Final = 16
-"""A shortest round trip of the system's is left aside when the usual one is so many times that."""
+"""The kernel's shortest round trip is ignored if the smoothed one is this many times as long."""
 
 
 @dataclass(frozen=True, slots=True)
 class SocketSample:
-    """What the system says of a connection."""
+    """The kernel's statistics of a connection."""
 
     in_flight: int
-    """Bytes that were handed to it and not acknowledged, unsent ones included."""
+    """Bytes written to the socket and not acknowledged, including unsent ones."""
     rtt_s: float
     """Round trip, smoothed, seconds."""
     shortest_s: float
     """Shortest round trip of the last minutes, seconds."""
     closed: bool = False
-    """Whether the connection is over: nothing will be acknowledged any more."""
+    """The connection has ended, so nothing more will be acknowledged."""
     segment: int = 1
     """Bytes of a full segment."""
 
 
 class SendWindow:
-    """The window of one connection; see the theory above."""
+    """The send window of one connection; see the module docstring."""
 
     __slots__ = (
         "_acknowledged",
@@ -96,11 +99,11 @@ class SendWindow:
 
     def __init__(self) -> None:
         self.size = FLOOR
-        """Bytes that may be on their way now."""
+        """The bytes that may be in flight now."""
         self.crowded = False
-        """Whether what was sent last stood in a queue: the path carries no more."""
+        """Whether the last round's data queued, which means that the path is saturated."""
         self.queued = False
-        """The same by the last look, where `crowded` waits for a round that filled the window."""
+        """The same by the last sample alone; `crowded` needs a round that filled the window."""
         self._looked = self._fresh_until = -inf
         self._draining = False
         self._doubling = True
@@ -108,11 +111,11 @@ class SendWindow:
         self._begin(0, 0, 0.0)
 
     def room(self, sent: int, look: SocketSample, now: float) -> int:
-        """Return how many bytes may be handed to the system; 0 for none now.
+        """Return how many bytes may be written to the socket now; may be 0.
 
         Args:
-            sent: Bytes that were handed to it since the connection began.
-            look: What it says.
+            sent: Bytes written to it since the connection began.
+            look: Its current statistics.
             now: Monotonic seconds.
 
         """
@@ -127,7 +130,7 @@ class SendWindow:
             self._end(acknowledged, look, now)
             self._begin(sent, acknowledged, now)
         self._looked = now
-        # Of less than a few segments the acknowledgement is delayed, which looks like a queue.
+        # Less than a few segments get a delayed acknowledgement, which looks like a queue.
         self.queued = self.crowded or (
             look.in_flight >= CROWDED_FLOOR
             and QUEUED * look.shortest_s < look.rtt_s < CHANGED * look.shortest_s
@@ -136,7 +139,7 @@ class SendWindow:
 
     @staticmethod
     def pause_s(look: SocketSample) -> float:
-        """Return how long to wait before the next look, seconds."""
+        """Return the seconds to wait before the next sample."""
         return min(max(look.rtt_s / 8, LOOK_MIN_S), LOOK_MAX_S)
 
     def _anew(self, now: float) -> None:
@@ -145,23 +148,23 @@ class SendWindow:
         self._doubling = True
 
     def _begin(self, sent: int, acknowledged: int, now: float) -> None:
-        """Begin a round, which ends when a byte was acknowledged that is sent from now on."""
+        """Begin a round, which ends when a byte sent from now on is acknowledged."""
         self._due, self._acknowledged, self._began = sent + 1, acknowledged, now
 
     def _end(self, acknowledged: int, look: SocketSample, now: float) -> None:
-        """Follow what a round measured; one that had little to send or waited measured nothing."""
+        """Adapt the window to a finished round, unless that sent too little or was stalled."""
         count, took_s = acknowledged - self._acknowledged, now - self._began
         if 2 * count < self.size or took_s <= 0:
             return
         if took_s >= WAITED * look.rtt_s:
-            if count >= self.size and not self.crowded:  # whoever looks was late, not the path
+            if count >= self.size and not self.crowded:  # the sample was late, not the path
                 self.size = min(2 * self.size, CEILING)
             return
         if now >= self._fresh_until:
             self._anew(now)
             self._draining = True
             return
-        if self._draining:  # it began with the window before on its way
+        if self._draining:  # this round began with the previous window in flight
             self._draining = False
             return
         known_s = look.shortest_s if look.rtt_s < CHANGED * look.shortest_s else inf

@@ -1,8 +1,9 @@
-"""One budget for bytes that have come and that nobody has read yet.
+"""One budget for the bytes that have been received and not read yet.
 
-A window says what a peer may send; what a node holds is the sum over all streams of all peers, and
-that sum is bounded here. When it is passed, the connection that holds most gives up its fullest
-stream: who fills the budget pays for it, and an honest peer, who is read, holds next to nothing.
+A window limits what a peer may send on one stream, but a node buffers the sum over all streams of
+all peers, and this budget limits that sum. When it is exceeded, the connection that buffers most
+loses its fullest stream. So the peer that fills the budget pays for it; an honest peer's data is
+read at once and uses almost none.
 
 Source: decisions G21, G32; requirement 20-58.
 """
@@ -16,18 +17,18 @@ class UnreadHolder(Protocol):
     """A connection as the budget sees it."""
 
     unread: int
-    """Bytes that it holds."""
+    """The bytes that it buffers."""
 
     def shed(self) -> bool:
-        """The fullest stream is reset and its bytes are gone; False when there is none."""
+        """Reset the fullest stream and discard its bytes; return False if there is none."""
         ...
 
 
 class UnreadBudget:
-    """Bytes that the connections of one host hold together.
+    """The bytes that all connections of one host buffer.
 
     Args:
-        bytes_max: Bytes that they may hold.
+        bytes_max: Their limit.
 
     """
 
@@ -37,15 +38,15 @@ class UnreadBudget:
         self._holders: set[UnreadHolder] = set()
 
     def join(self, holder: UnreadHolder) -> None:
-        """The connection counts from now on."""
+        """Register a connection."""
         self._holders.add(holder)
 
     def leave(self, holder: UnreadHolder) -> None:
-        """The connection, which holds nothing any more, is forgotten."""
+        """Unregister a connection, which must have no bytes left."""
         self._holders.discard(holder)
 
     def take(self, count: int) -> None:
-        """So many more bytes are held; whoever holds most makes room when they are too many."""
+        """Add buffered bytes; above the limit, shed streams of the fullest connections."""
         self.held += count
         while self.held > self.bytes_max:
             fullest = max(self._holders, key=lambda holder: holder.unread, default=None)
@@ -53,10 +54,10 @@ class UnreadBudget:
                 return
 
     def give(self, count: int) -> None:
-        """So many bytes are held no longer."""
+        """Release buffered bytes."""
         self.held -= count
 
     @property
     def roomy(self) -> bool:
-        """Whether less than half is held, so that a stream may be granted more than it had."""
+        """Whether less than half is used, so that a stream's window may grow."""
         return self.held * 2 < self.bytes_max
