@@ -1,26 +1,28 @@
 """Rate limits and reputation as arithmetic over one monotonic clock.
 
-Theory of operation
--------------------
-*Decides* whether one more message of so many bytes fits the four layers: peer, global, namespace,
-sender. *Does not know* messages, verdicts or threads; one caller at a time.
-*Buckets*: each layer has a bucket of messages and one of bytes, full at first, of three seconds'
-worth; both are looked at, then both are taken, so a message that fails on bytes costs no message
-token (S9). A message larger than a bucket never fits.
-*Order* (G20): ``admit_peer`` before anything is parsed; ``peek`` before the signature, which takes
-nothing; ``charge`` after it, so that nobody spends another sender's tokens by claiming its key.
-*Groups* (P101): ``fits`` and ``charge_all`` ask each bucket once for the sum of many messages. They
-say yes only where each message in turn would get a yes, so after a no the caller asks for each.
-*Trusted sources* skip the layers of ``trusted_skip``, and take nothing from their buckets. The rate
-of a namespace's policy is never skipped.
-*Reputation*: 0.5 for a stranger, each event pulls it to 0.5 by 1 % and adds its impact, and time
-pulls it to 0.5 too (S8). Above 0.8 the sender's limit doubles, below 0.3 it halves.
-*Bounds*: ``keys_max`` buckets a layer. A bucket is dropped only when it is full again, and then
-nothing is lost: a fresh one would be the same. While the oldest are not full, newcomers share a
-few overflow buckets, chosen by a hash of the key; who leaves one for a bucket of its own takes
-along what the shared one holds, no more. So filling the table with fresh keys slows the newcomers
-and resets nobody. Reputations are bounded apart; of the oldest few the one nearest to 0.5 is
-dropped, and falling back to 0.5 is what a fresh key gives to anyone at no cost.
+*Decides* whether one more message of a given size fits the four layers: peer, global, namespace,
+sender. It does not know messages or verdicts, and is not thread-safe.
+*Buckets*: each layer has a bucket of messages and one of bytes, initially full, with a burst of
+three seconds. Both are checked before either is charged, so a message that fails on bytes costs no
+message token. A message larger than a bucket never fits.
+
+*Order*: ``admit_peer`` before anything is parsed; ``peek``, which charges nothing, before the
+signature check; ``charge`` after it, so that no client can spend another sender's tokens by
+claiming its key.
+
+*Groups*: ``fits`` and ``charge_all`` check each bucket once for the sum of many messages. They
+succeed only if each message would in turn, so after a failure the caller checks them one by one.
+
+*Trusted sources* skip the layers in ``trusted_skip`` and are not charged there. The rate in a
+namespace's policy is never skipped.
+*Reputation* starts at 0.5. Each event moves it 1 % towards 0.5 and adds its impact; it also decays
+towards 0.5 with time. Above 0.8 the sender's limit doubles, below 0.3 it halves.
+*Bounds*: ``keys_max`` buckets a layer. A bucket is dropped only when it is full again, which loses
+nothing. While the oldest are not full, new keys share a few overflow buckets, chosen by a hash of
+the key; a key that later gets its own bucket starts at the shared one's level. So filling the table
+with fresh keys slows only new keys and resets no limit. Reputations have their own limit: among the
+oldest few, the one nearest to 0.5 is dropped. That gains an attacker nothing, because a fresh key
+starts at 0.5 anyway.
 
 Source: LP-6422; decisions G20, S1, S8, S9.
 """
@@ -41,11 +43,11 @@ from luxrelay.errors import BusArgumentError
 UNLIMITED: Final = float("inf")
 """A rate that limits nothing."""
 _LOOK: Final = 8
-"""How many of the oldest entries are looked at for one to drop."""
+"""How many of the oldest entries are considered for eviction."""
 
 
 class Layer(Enum):
-    """What a message was measured against."""
+    """The scope of a rate limit."""
 
     PEER = "peer"
     GLOBAL = "global"
@@ -62,26 +64,26 @@ _WHOSE: Final = {
 
 
 class Shortfall(NamedTuple):
-    """What a message was refused by, how much that allows and when a message fits again."""
+    """The limit that refused a message, and when the message would fit."""
 
     layer: Layer
-    """Whose rate it is."""
+    """The limit's scope."""
     per_s: float
-    """What it allows, in ``unit`` a second."""
+    """Its rate, in ``unit`` a second."""
     burst: float
-    """What it allows at once after a silence, in ``unit``."""
+    """Its burst, in ``unit``."""
     unit: str
     """``messages`` or ``bytes``."""
     wait_s: float
-    """Seconds until the same message fits, when no other takes the place; infinite for never."""
+    """Seconds until the message fits, if no other uses the tokens; infinite if it never will."""
 
     @property
     def retry_after_ms(self) -> int:
-        """Whole milliseconds until trying again makes sense, 1 at least; 0 when it never does."""
+        """Whole milliseconds until a retry can succeed, at least 1; 0 if it never can."""
         return 0 if math.isinf(self.wait_s) else max(1, math.ceil(self.wait_s * 1000))
 
     def words(self) -> str:
-        """Return it for people: whose rate, how much and when again."""
+        """Return the text for users: which limit, its size, and when to retry."""
         allowed = f"{self.per_s:,.15g} {self.unit}/s, burst {self.burst:,.15g}"
         again = (
             f"again in {self.retry_after_ms:,} ms"
@@ -93,7 +95,7 @@ class Shortfall(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """How much may pass."""
+    """A rate of messages and of bytes, each with its burst."""
 
     messages_per_s: float
     """Messages a second."""
@@ -149,7 +151,7 @@ class LimitConfig:
     """Layers that do not apply to a trusted source: any of peer, namespace and sender."""
 
     def __post_init__(self) -> None:
-        """Refuse bounds that hold nothing."""
+        """Validate the fields."""
         if self.keys_max < 1 or self.overflow_buckets < 1:
             raise BusArgumentError("limits must be at least 1", where="LimitConfig")
         if not self.half_life_s > 0 or not self.burst_factor > 0:
@@ -157,7 +159,7 @@ class LimitConfig:
 
 
 NEUTRAL: Final = 0.5
-"""A stranger's reputation."""
+"""The reputation of an unknown sender."""
 IMPACT_ACCEPTED: Final = 0.004
 """What an accepted message adds: a steady sender ends at 0.9."""
 IMPACT_INVALID: Final = -0.1
@@ -165,7 +167,7 @@ IMPACT_INVALID: Final = -0.1
 
 
 class TokenBucket:
-    """Messages and bytes that may pass now; time that runs backwards adds nothing."""
+    """Tokens for messages and for bytes; time that runs backwards adds none."""
 
     __slots__ = ("_bytes", "_messages", "_updated")
 
@@ -175,11 +177,11 @@ class TokenBucket:
         self._updated = now
 
     def refill(self, rate: Rate, sizes: tuple[float, float], scale: float, now: float) -> None:
-        """Add what the time since the last call brings, up to ``sizes``."""
-        # Comparisons in place of min and max, which cost ten times as much: every message is here.
+        """Add the tokens for the time since the last call, up to ``sizes``."""
+        # Comparisons, because min and max cost ten times as much and this runs for every message.
         messages, size = self._messages, self._bytes
         elapsed = now - self._updated
-        if elapsed > 0:  # unlimited buckets hold inf and stay there: inf * 0.0 would be no number
+        if elapsed > 0:  # unlimited buckets are inf, and inf * 0.0 would be NaN
             self._updated = now
             messages += rate.messages_per_s * scale * elapsed
             size += rate.bytes_per_s * scale * elapsed
@@ -204,7 +206,7 @@ class TokenBucket:
         self._bytes = min(sizes[1], self._bytes + size)
 
     def copy(self, sizes: tuple[float, float]) -> TokenBucket:
-        """Return a bucket of ``sizes`` that holds what this one holds."""
+        """Return a bucket of ``sizes`` at the same level as this one."""
         other = TokenBucket(sizes, self._updated)
         other._messages = min(sizes[0], self._messages)
         other._bytes = min(sizes[1], self._bytes)
@@ -216,7 +218,7 @@ class TokenBucket:
 
 
 def _wait_s(lacking: float, needed: float, holds: float, per_s: float) -> float:
-    """Return the seconds until a bucket that ``holds`` so much at most has what it lacks."""
+    """Return the seconds until a bucket of size ``holds`` has refilled by ``lacking``."""
     if not lacking:
         return 0.0
     return lacking / per_s if needed <= holds and per_s > 0 else math.inf
@@ -257,7 +259,7 @@ class _Table:
         return row[0].holds(size)
 
     def holds_all(self, claims: dict[bytes, _Claim], now: float) -> bool:
-        """Whether each claim fits a bucket that its key has to itself, or would get."""
+        """Whether each claim fits its key's own bucket, existing or new."""
         rows, factor = self._rows, self._config.burst_factor
         room = self._config.keys_max - len(rows)
         for key, claim in claims.items():
@@ -288,7 +290,7 @@ class _Table:
     def lack(
         self, key: bytes, rate: Rate, scale: float, size: int, now: float
     ) -> tuple[float, float, str, float]:
-        """Return per second, burst, unit and wait of the bucket that refuses for longer."""
+        """Return rate, burst, unit and wait of the bucket (messages or bytes) that waits longer."""
         sizes = rate.sizes(self._config.burst_factor, scale)
         row = self._rows.get(key) or self._shared(key)
         bucket = TokenBucket(sizes, now) if row is None else row[0]
@@ -535,10 +537,10 @@ class RateLimiter:
 
 
 class Reputation:
-    """What senders have earned, from 0 to 1."""
+    """The reputation of each sender, from 0 to 1."""
 
     def __init__(self, config: LimitConfig | None = None) -> None:
-        """Start with strangers only."""
+        """Start with every sender at `NEUTRAL`."""
         self._config = config or LimitConfig()
         self._rows: OrderedDict[bytes, tuple[float, float]] = OrderedDict()
 

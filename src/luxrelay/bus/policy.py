@@ -8,9 +8,9 @@
     writersData := nothing (Open, OwnerOnly) | count u16 ‖ Identity… (Allowlist)
                    | kind u8 ‖ chainId u64 ‖ contract 20 ‖ minBalance 32 ‖ flag u8 ‖ tokenId 32
 
-All big-endian. Identities stand in ascending byte order, once each. A tokenId that is not there is
-flag 0 and 32 zero bytes. customData is a CBOR map (`luxrelay.bus.cbor`), or no bytes when there
-are no parameters: an empty map would be a second encoding of the same policy.
+All big-endian. Identities are unique and in ascending byte order. An absent tokenId is flag 0 and
+32 zero bytes. customData is a CBOR map (`luxrelay.bus.cbor`), or no bytes if there are no
+parameters, because an empty map would be a second encoding of the same policy.
 
 Source: LP-6410 §3; docs/reference/fees-and-policies.md; decisions S1, S21, H33.
 """
@@ -44,7 +44,7 @@ MAX_WRITERS: Final = 10_000
 MAX_CUSTOM_BYTES: Final = 4096
 """Longest customData."""
 PREPAID_ISSUERS: Final = "prepaidIssuers"
-"""Parameter of a policy that wants each message prepaid."""
+"""The custom parameter by which a policy requires each message to be prepaid."""
 MAX_POLICY_BYTES: Final = 64 * 1024
 """Longest policy."""
 
@@ -169,7 +169,7 @@ class TokenGate:
     """The one token that counts, u256; MULTI needs it, NON_FUNGIBLE may have it."""
 
     def __post_init__(self) -> None:
-        """Refuse what means nothing or has no encoding."""
+        """Validate the fields."""
         _require(0 <= self.chain_id <= MAX_U64, "chain_id", "a u64")
         _require(len(self.contract) == ADDRESS_BYTES, "contract", f"{ADDRESS_BYTES} bytes")
         _require(1 <= self.min_balance <= MAX_U256, "min_balance", "a u256 from 1")
@@ -409,8 +409,8 @@ def _require(holds: bool, name: str, demand: str) -> None:
 def default_policy(parent: bytes) -> NamespacePolicy:
     """Return the open policy of a content topic: anyone writes, 100 messages a second.
 
-    Its owner is the namespace id itself, taken as a wallet address nobody holds, so that every node
-    derives the same policy, and the same policy hash, from the namespace alone.
+    Its owner is the namespace id itself, read as a wallet address whose key is unknown. So every
+    node derives the same policy, and the same policy hash, from the namespace alone.
     """
     return NamespacePolicy(owner=Identity(IdentityType.WALLET, bytes(parent)))
 

@@ -1,19 +1,18 @@
 """Which policy was in force when: history, grace, and where policies come from.
 
-Theory of operation
--------------------
-*Decides* which policies a header of a namespace may bind to, given its sequence and timestamp.
-*Does not know* chains, files or clocks. A namespace's history is a tuple of records in rising
-version; a change replaces the tuple, so readers on other threads see the old or the new history,
-never half of one. Changes are made by one caller at a time.
-*Rule*: a record is active for (seq, ms) from its activation on; the newest active one is in
-force. The one before it is admitted too until ``grace_ms`` after the activation (H19). Lanes have
-sequences of their own, so for them only the time counts.
+*Decides* which policies a header of a namespace may bind to, given its sequence and timestamp. It
+does not know chains, files or clocks. A namespace's history is a tuple of records in ascending
+version. A change replaces the tuple, so readers on other threads see either the old or the new
+history. Only one caller at a time may make changes.
+*Rule*: a record is active for (seq, ms) from its activation on, and the newest active one is in
+force. The previous one is also accepted until ``grace_ms`` after the activation. Lanes have their
+own sequences, so for them only the time counts.
 *Sources*: a signed document whose namespace id proves its owner (`create`), one that the operator
-trusts (`register`), a policy without an owner who could sign (`pin`), a resolver, or a shelf of
-documents that outlives the process. A document from a shelf is checked again.
-*Bounds*: ``namespaces_max``, ``history_max`` (the oldest record goes), one resolver call a miss.
-A resolver answers from memory: it is asked once for every message of an unknown namespace.
+trusts (`register`), a policy without an owner who could sign (`pin`), a resolver, or a
+`DocumentShelf`, which stores documents across restarts. A document from a shelf is verified again.
+*Bounds*: ``namespaces_max``, ``history_max`` (the oldest record is dropped), one resolver call for
+each miss. A resolver must answer from memory, because it is called for every message of an unknown
+namespace.
 
 Source: LP-6410 §2, LP-6411 §2.6; decisions H19, H20, H21, S2.
 """
@@ -52,7 +51,7 @@ class RegistryConfig:
     """First bytes that `create` refuses (S3)."""
 
     def __post_init__(self) -> None:
-        """Refuse bounds that hold nothing."""
+        """Validate the fields."""
         if self.grace_ms < 0 or self.namespaces_max < 1 or self.history_max < 1:
             raise BusArgumentError(
                 "limits must be at least 1, the grace period at least 0", where="RegistryConfig"
@@ -61,16 +60,16 @@ class RegistryConfig:
 
 @dataclass(frozen=True, slots=True)
 class PolicyRecord:
-    """A policy and from when it holds."""
+    """A policy and its activation."""
 
     policy: NamespacePolicy
     """The rules."""
     policy_hash: bytes
     """What headers bind to, 32 bytes."""
     activation_seq: int = 0
-    """First sequence of the namespace it holds for."""
+    """The first sequence of the namespace to which it applies."""
     activation_ms: int = 0
-    """First header timestamp it holds for, milliseconds."""
+    """The first header timestamp to which it applies, in milliseconds."""
     document: bytes = b""
     """The signed document it came in; empty for a pinned policy."""
 
@@ -85,14 +84,14 @@ class PolicySource(Protocol):
 
 
 class PolicyResolver(Protocol):
-    """Knows policies from elsewhere: a chain, a rule, another service."""
+    """An external source of policies: a chain, a rule, another service."""
 
     def resolve(self, namespace_id: NamespaceId) -> Sequence[PolicyRecord]:
         """Return the namespace's history in rising version, or nothing; answers from memory."""
 
 
 class DocumentShelf(Protocol):
-    """Keeps signed documents beyond the process."""
+    """Stores signed documents across restarts."""
 
     def get(self, namespace_id: NamespaceId) -> Sequence[bytes]:
         """Return the documents of a namespace, oldest first; empty when there are none."""
@@ -102,7 +101,7 @@ class DocumentShelf(Protocol):
 
 
 class DefaultPolicies:
-    """Resolves chosen namespaces to the open policy that every node derives alike."""
+    """Resolves chosen namespaces to the open policy, which is the same on every node."""
 
     def __init__(self, namespaces: Iterable[NamespaceId]) -> None:
         """Answer for these namespaces and for no others."""
@@ -183,7 +182,7 @@ class PolicyRegistry:
     ) -> tuple[PolicyRecord, ...]:
         """Return what a header may bind to, the policy in force first; empty when unknown.
 
-        A change by sequence alone has no grace: an owner who wants one gives a time.
+        An activation by sequence alone has no grace period; to get one, the owner must give a time.
 
         Args:
             namespace_id: The namespace, for a lane its parent.
@@ -303,7 +302,7 @@ class PolicyRegistry:
         return record
 
     def _hold(self, namespace: NamespaceId, history: tuple[PolicyRecord, ...]) -> None:
-        # What memory alone knows is never pushed out: a namespace too many is refused instead.
+        # Policies that exist only in memory are never evicted, so refuse a further namespace.
         if namespace not in self._held and len(self._held) >= self._config.namespaces_max:
             raise PolicyError(
                 f"the registry is full at {self._config.namespaces_max} namespaces",
@@ -333,35 +332,36 @@ class PolicyRegistry:
                     self._identities,
                 )
             elif not document.verify():
-                # Its signer's right was checked when it was taken; what it followed may be gone.
+                # The signer's authority was checked on arrival; its predecessor may be gone.
                 raise PolicyError("the signature does not verify", where="policy shelf")
             records = (*records, _signed_record(document))
         return records[-self._config.history_max :]
 
 
 class PoliciesInForce:
-    """A registry, and hashes of which nothing else is known; replaced whole, any thread may ask.
+    """A registry, plus policies known only by hash; replaced atomically, and thread-safe.
 
-    Reads take one reference and go on with what it refers to, so that a message is judged by the
-    policies before a replacement or by those after it.
+    Each read takes one reference to the current pair, so it sees the policies either before a
+    replacement or after it.
     """
 
     def __init__(
         self, hashes: Mapping[NamespaceId, frozenset[bytes]], registry: PolicyRegistry
     ) -> None:
-        """Begin with these."""
+        """Start with these hashes and this registry."""
         self._current = (hashes, registry)
         self.derived: Callable[[NamespaceId], frozenset[bytes]] | None = None
-        """Gives the hashes of a namespace that nobody described; None where there are none."""
+        """Returns the policy hashes of a namespace that is not configured; None if there are
+        none."""
 
     def replace(
         self, hashes: Mapping[NamespaceId, frozenset[bytes]], registry: PolicyRegistry
     ) -> None:
-        """Go on with these."""
+        """Replace the hashes and the registry."""
         self._current = (hashes, registry)
 
     def get(self, parent: NamespaceId, default: frozenset[bytes], /) -> frozenset[bytes]:
-        """Return the hashes of a namespace of which nothing else is known."""
+        """Return the policy hashes of a namespace whose policy is known only by hash."""
         found = self._current[0].get(parent)
         if found is None:
             return default if self.derived is None else self.derived(parent)
@@ -375,7 +375,7 @@ class PoliciesInForce:
 
 
 def record_of(policy: NamespacePolicy) -> PolicyRecord:
-    """Return the record of a policy that holds from the beginning."""
+    """Return the record of a policy that is active from the beginning."""
     return PolicyRecord(policy, policy.policy_hash)
 
 

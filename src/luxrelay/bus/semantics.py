@@ -1,24 +1,22 @@
 """The rules that need context, as ordered tables, cheapest first.
 
-Theory of operation
--------------------
 *Decides* whether a well-formed header is acceptable here and now: for gossip (`LIVE_RULES`), for
 history that another relay serves (`SYNC_RULES`), and for a validator that keeps a namespace in
-order (`VALIDATOR_RULES`). *Does not know* clocks, stores or sockets: everything comes in a
-`ValidationContext`, and what it leaves out is not asked. Each row is one condition with one code.
-*Order*: rows without a hash, then rows with a hash or a look-up, then the signature, which costs a
-thousand times as much (H29), then `PROVEN_RULES`: what may be asked only of a proven sender,
-because it costs signatures or asks the outside (fee proofs, token balances). A denied writer is
-rejected before the signature, since the key it claims is the one refused; an allowed one is
-nothing until the signature holds. A caller with many messages asks for the first rows, verifies
-signatures in groups, then asks for the last.
-*Profiles*: a relay takes messages out of order, parks up to ``ahead_max`` and ignores what may be
-right elsewhere; a validator takes the next one only and rejects the rest (H16, H18).
-*Deviations from the specification*: ±30 s holds for live messages only (H14), and so does the order
-of timestamps: history that goes back is taken and marked (H13); an unknown policy is ignored by
-relays, not rejected (H19).
-*What else to change when you change this*: `are_plain`, which says yes to the usual case without
-asking the rows; the verdict table in docs/reference/verdicts.md.
+order (`VALIDATOR_RULES`). It does not know clocks, stores or sockets: all inputs are in a
+`ValidationContext`, and what that omits is not checked. Each row is one condition with one code.
+*Order*: rows that need no hash, then rows with a hash or a lookup, then the signature, which costs
+a thousand times as much, then `PROVEN_RULES`. Those run only for a verified sender, because they
+cost signatures or query external services (fee proofs, token balances). A denied writer is rejected
+before the signature check, since the key that it claims is refused either way; an allowed one
+counts only once the signature is verified. A caller with many messages runs the first rows,
+verifies the signatures in groups, then runs the last.
+*Profiles*: a relay accepts messages out of order, up to ``ahead_max`` ahead, and ignores those that
+may be valid elsewhere. A validator accepts only the next message and rejects the rest.
+*Deviations from the specification*: the ±30 s tolerance applies only to live messages (H14), and so
+does the order of timestamps: history that goes back in time is accepted and marked (H13). Relays
+ignore an unknown policy and do not reject it (H19).
+*Related*: `are_plain`, which accepts the usual case without running the rows; the verdict table in
+docs/reference/verdicts.md.
 
 Source: LP-6411 §3.2; decisions H14–H29, G20, G28, J6, J11 and the verdict table.
 """
@@ -48,13 +46,13 @@ from luxrelay.bus.verdict import ACCEPTED, Code, Verdict, VerdictKind, ignore
 from luxrelay.errors import FeeError
 
 SLOT_SENDERS_MAX: Final = 4
-"""Senders a slot keeps."""
+"""The most senders whose candidates a slot keeps."""
 FREE_ONLY: Final = FeeVerifiers("none")
-"""What a node without fee verifiers takes: kind 0."""
+"""The verifiers of a node that has none configured: only kind 0 is accepted."""
 
 
 class SlotRival(NamedTuple):
-    """A message that holds a place in the header's slot already."""
+    """A message that already occupies the header's slot."""
 
     content_id: ContentId
     """What is signed and who signed it."""
@@ -114,7 +112,7 @@ class ValidationContext:
 
 
 class ContextRule(NamedTuple):
-    """One condition with one answer; ``answer`` replaces it where the reason depends on more."""
+    """One condition and its verdict; ``answer`` builds the verdict if the reason varies."""
 
     code: Code
     kind: VerdictKind
@@ -124,7 +122,7 @@ class ContextRule(NamedTuple):
     broken: Callable[[MsgHeader, ValidationContext], bool]
     answer: Callable[[MsgHeader, ValidationContext], Verdict] | None = None
     detail: Callable[[MsgHeader, ValidationContext], str] | None = None
-    """What was found and what was expected, said behind the reason."""
+    """Returns what was found and what was expected, to append to the reason."""
 
     def verdict(self, header: MsgHeader, context: ValidationContext) -> Verdict:
         """Return what a header that breaks the rule gets."""
@@ -136,7 +134,7 @@ class ContextRule(NamedTuple):
 
 
 def equivocates(header: MsgHeader, slot: Iterable[SlotRival]) -> bool:
-    """Return True when the sender has another content in the same slot: evidence."""
+    """Return True if the sender has signed another content for the same slot."""
     return any(
         rival.sender == header.sender_pub_key and rival.content_id != header.content_id
         for rival in slot
@@ -158,7 +156,7 @@ def _sidecar_broken(header: MsgHeader, context: ValidationContext) -> bool:
 
 
 def _access(header: MsgHeader, context: ValidationContext) -> Access:
-    """Return what can be said of the writer without asking a chain."""
+    """Return the writer's access, as far as it can be decided without querying a chain."""
     policy = _policy(header, context)
     if policy is None or policy.writers_mode is WritersMode.TOKEN_GATED:
         return Access.ALLOWED
@@ -177,7 +175,7 @@ def _regresses(header: MsgHeader, context: ValidationContext) -> bool:
 
 
 def _back(kind: VerdictKind, what: str) -> Callable[[MsgHeader, ValidationContext], Verdict]:
-    """Return what says how far a timestamp has gone back, and behind which sequence."""
+    """Return a rule's ``answer`` that reports how far a timestamp is before its predecessor's."""
 
     def answer(header: MsgHeader, context: ValidationContext) -> Verdict:
         assert context.predecessor_ms is not None
@@ -432,7 +430,7 @@ _FEE_PROOF: Final = ContextRule(
 
 
 def _unpaid(header: MsgHeader, context: ValidationContext) -> str:
-    """Return what a policy that wants messages prepaid has against one; empty for nothing."""
+    """Return why a message fails a policy's prepayment rule; empty if it does not."""
     policy = _policy(header, context)
     issuers = None if policy is None else policy.prepaid_issuers
     if issuers is None:
@@ -467,7 +465,7 @@ _NOT_NEXT: Final = ContextRule(
 
 
 def _stricter(rule: ContextRule) -> ContextRule:
-    """Return the rule as a validator has it: what a relay ignores, it rejects."""
+    """Return the validator's form of a rule, which rejects what a relay ignores."""
     answer = rule.answer
     if answer is None:
         return rule._replace(kind=_REJECT)
@@ -478,7 +476,7 @@ def _stricter(rule: ContextRule) -> ContextRule:
 
 
 ORDER_RULES: Final = (_REGRESSION, _PENDING_REGRESSION)
-"""The order of timestamps, asked again of messages that come in one group."""
+"""The rules on timestamp order, which are checked again within a group of messages."""
 _COMMON: Final = (_UNKNOWN_NAMESPACE, _WRONG_TOPIC, _KZG, _SCHEME, _FEE_FORM, _POLICY)
 _BY_POLICY: Final = (_PQ_MODE, _SIDECAR)
 _KNOWN_ALREADY: Final = (_DUPLICATE, _CONTENTION, _RATE, _WRITER, _WRITER_UNKNOWN, _PREPAID)
@@ -533,8 +531,8 @@ VIEW_RULES: Final = (
     _WRITER,
     _WRITER_UNKNOWN,
 )
-"""An ordered view of what a relay holds: those of a validator but for clock, rates and fees, which
-were asked when the message came (LP-6411 §2.2, §2.3, §3.2)."""
+"""For an ordered view of stored messages: a validator's rules without clock, rates and fees, which
+were checked on arrival (LP-6411 §2.2, §2.3, §3.2)."""
 PROVEN_RULES: Final = (_GATE, _GATE_UNKNOWN, _FEE_PROOF)
 """After the signature, in every profile."""
 
@@ -550,14 +548,14 @@ def check_context(
 
 
 def are_plain(headers: Iterable[MsgHeader], context: ValidationContext, *, live: bool) -> bool:
-    """Return True when no rule needs to be asked of these headers, but for rate and signature.
+    """Return True if these headers pass every rule, apart from rate and signature.
 
-    That is the usual case: free messages without sidecar under an open policy, in time and in
-    order. False says nothing; `check_context` names what is broken, if anything is.
+    This is the fast path for the usual case: free messages without a sidecar under an open policy,
+    on time and in order. False proves nothing; call `check_context` then.
 
     Args:
-        headers: Of one context.
-        context: Theirs; ``over_limit`` is not asked.
+        headers: Headers that share one context.
+        context: Their context; ``over_limit`` is not called.
         live: Stands for `LIVE_RULES`, else for `SYNC_RULES`; either with `PROVEN_RULES`.
 
     Source: P101.
@@ -620,7 +618,7 @@ def validate(
 
 
 def signature_verdict(*, holds: bool) -> Verdict:
-    """Return the verdict that a signature checked elsewhere leads to."""
+    """Return the verdict for the result of a signature check that was done elsewhere."""
     if holds:
         return ACCEPTED
     return Verdict(_SIGNATURE.kind, _SIGNATURE.code, f"{_SIGNATURE.reason} ({_SIGNATURE.section})")

@@ -1,6 +1,6 @@
-"""Ascending, disjoint ranges of sequences, such as gaps that were told and may still be filled.
+"""Ascending, disjoint ranges of sequences, such as reported gaps that may still be filled.
 
-Pure functions over lists of ``(first, last)``, both inclusive, and what a subscriber keeps of them.
+Pure functions over lists of ``(first, last)``, both inclusive, and a subscriber's record of gaps.
 
 Source: LP-6421 §2.3; decisions P25, P48.
 """
@@ -18,11 +18,11 @@ from luxrelay.bus.header import NamespaceId
 SeqRanges = Sequence[tuple[int, int]]
 """Ascending and disjoint, each with its first and last sequence."""
 NAMED_MAX: Final = 4096
-"""Positions that a client names when it subscribes, and that every gateway takes."""
+"""The most positions that a client sends when it subscribes; every gateway accepts as many."""
 READ_MAX: Final = 65_536
-"""Messages read into gaps that are known again when the stream brings them too."""
+"""How many messages read into gaps are remembered, to drop them if the stream brings them too."""
 GAPS_MAX: Final = 1024
-"""Told gaps of one namespace that a subscriber remembers."""
+"""The most reported gaps of one namespace that a subscriber remembers."""
 
 
 def inside(ranges: SeqRanges, seq: int) -> bool:
@@ -32,7 +32,7 @@ def inside(ranges: SeqRanges, seq: int) -> bool:
 
 
 def without(ranges: SeqRanges, seq: int) -> list[tuple[int, int]]:
-    """Return the ranges without one sequence; they may be one more."""
+    """Return the ranges without one sequence, which may split a range in two."""
     if not inside(ranges, seq):
         return list(ranges)
     index = bisect_right(ranges, seq, key=_first) - 1
@@ -43,10 +43,10 @@ def without(ranges: SeqRanges, seq: int) -> list[tuple[int, int]]:
 
 
 def gaps_begin(served_seq: int, *, row_seq: int, floor_seq: int, latest_seq: int) -> int:
-    """Return the lowest sequence that is a gap when it is missing, on every transport.
+    """Return the lowest sequence that counts as a gap if it is missing, on every transport.
 
-    What lies below the earliest message has left the window, unless it is above the floor: then it
-    is expected still, or was thinned.
+    Sequences below the earliest message have expired, unless they are above the floor: those are
+    still expected, or were thinned.
 
     Args:
         served_seq: Lowest sequence served; 0 when none is.
@@ -61,7 +61,7 @@ def gaps_begin(served_seq: int, *, row_seq: int, floor_seq: int, latest_seq: int
 def begins_too_early(
     from_seq: int, from_ms: int, *, earliest_seq: int, latest_seq: int, window_start_ms: int
 ) -> bool:
-    """Return True when a query asks for what has left the window, so that it is not complete.
+    """Return True if a query reaches back to expired messages, and so cannot be complete.
 
     Args:
         from_seq: The query's lower bound, exclusive.
@@ -85,7 +85,7 @@ class ToldGaps:
     """By namespace, ascending; `GAPS_MAX` of each, the oldest are forgotten."""
     _filled: tuple[NamespaceId, int] | None = None
     _read: OrderedDict[int, None] = field(default_factory=OrderedDict, compare=False, repr=False)
-    """Hashes of the last `READ_MAX` headers that the subscriber has read into gaps itself."""
+    """Hashes of the last `READ_MAX` headers that the subscriber fetched to fill gaps."""
 
     def read(self, header: bytes) -> None:
         """Remember a message that was read from a page; the stream may still bring it."""
@@ -94,20 +94,20 @@ class ToldGaps:
             del self._read[next(iter(self._read))]
 
     def was_read(self, header: bytes) -> bool:
-        """Return whether a late message of the stream is a repetition."""
+        """Return whether a late message of the stream was already read from a page."""
         return hash(header) in self._read
 
     def tell(self, namespace_id: NamespaceId, first: int, last: int) -> None:
         """Remember a gap, both ends inclusive."""
         gaps = self.ranges.setdefault(namespace_id, [])
-        if gaps and first <= gaps[-1][1] + 1:  # told again, from an earlier begin
+        if gaps and first <= gaps[-1][1] + 1:  # reported again, from an earlier start
             gaps[:] = merged(sorted((*gaps, (first, last))))
         else:
             gaps.append((first, last))
         del gaps[:-GAPS_MAX]
 
     def fill(self, namespace_id: NamespaceId, seq: int) -> bool:
-        """Take a sequence out of the gaps; False when it was in none a moment ago."""
+        """Remove a sequence from the gaps; False unless it was in one or was the last removed."""
         gaps = self.ranges.get(namespace_id, [])
         if not inside(gaps, seq):
             return self._filled == (namespace_id, seq)  # another candidate of the slot
@@ -120,14 +120,14 @@ class ToldGaps:
         return True
 
     def spans(self) -> Iterator[tuple[NamespaceId, int, int]]:
-        """Yield what to ask for: namespace, first and last sequence, as they stand now."""
+        """Yield namespace, first and last sequence of each gap; `fill` may be called meanwhile."""
         for namespace_id, gaps in list(self.ranges.items()):
             for first, last in list(gaps):
                 yield namespace_id, first, last
 
 
 def merged(ranges: SeqRanges) -> list[tuple[int, int]]:
-    """Return ascending ranges, those joined that meet."""
+    """Return the ascending ranges, with overlapping and adjacent ones joined."""
     found: list[tuple[int, int]] = []
     for first, last in ranges:
         if found and first <= found[-1][1] + 1:

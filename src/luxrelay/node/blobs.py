@@ -1,10 +1,10 @@
-"""Fetches the blobs that stored headers lack, in rounds and for one caller.
+"""Fetches the blobs that stored headers lack, in periodic rounds and on request.
 
-A round begins what is due and ends; what it began goes on as long as bytes come, whatever other
-blobs do, and is kept when it has come.
+A round starts the fetches that are due and returns. Each fetch continues independently for as long
+as bytes arrive, and stores its blob when it is complete.
 
-What comes is checked against the header, and is validated and stored by `Ingest.history`. Only
-what a stored header names is asked for, so nobody can make this node ask for what does not exist.
+A blob is checked against its header, then validated and stored by `Ingest.history`. Only blobs of
+stored headers are requested, so a client cannot make this node search for one that does not exist.
 
 Source: LP-6421 §5.2; 21-37, 21-38; decisions J7, P28, P46.
 """
@@ -34,20 +34,20 @@ from luxrelay.sync.rpc.blob_driver import BlobFetcher, FetchStats, OtherSources,
 ROUND_MAX: Final = 256
 """Missing blobs that one round asks for."""
 UNDER_WAY_MAX: Final = 256
-"""Missing blobs that are fetched, or wait for room on a link, at once."""
+"""The most missing blobs that are being fetched or waiting for a link."""
 FETCHING: Final = FetchConfig(absent_s=PAUSE_MIN_MS / 2000)
-"""How the node fetches: what nobody has is remembered by the pauses of `WantedBlobs` (P28)."""
+"""The node's fetch settings; `absent_s` is short because `WantedBlobs` has its own backoff."""
 CALLERS_MAX: Final = 4
 """Callers of `MissingBlobs.one` that may wait for peers at once; others get None."""
 
 
 @dataclass(slots=True)
 class _Fetch:
-    """A fetch that is under way, for whoever waits for its end."""
+    """A running fetch, which callers can wait for."""
 
     over: threading.Event = field(default_factory=threading.Event)
     blob: bytes | None = None
-    """What came, kept or not."""
+    """The received blob, whether or not it was stored."""
 
 
 class MissingBlobs:
@@ -59,11 +59,11 @@ class MissingBlobs:
         take: Validates and stores messages of one parent.
         wanted: What stored headers lack.
         clock_ms: Unix milliseconds.
-        order: Puts addresses best first; what it leaves out is not asked.
-        blamed: Called with a peer that sent something else.
-        others: Who else is asked.
+        order: Sorts addresses, best first; those that it omits are not asked.
+        blamed: Called when a peer has sent wrong data.
+        others: Further peers to ask.
         latency: Called with how long each fetched blob took, milliseconds.
-        kept: Called with the commitment and length of each blob that came and is stored.
+        kept: Called with the commitment and length of each blob that was fetched and stored.
         config: Bounds of the fetches.
 
     """
@@ -92,7 +92,7 @@ class MissingBlobs:
         self._callers = threading.Semaphore(CALLERS_MAX)
         self._changed = threading.Condition()
         self._ends: dict[bytes, _Fetch] = {}
-        """Each fetch that is under way, by its commitment."""
+        """The running fetches, by commitment."""
         self._came = 0
         self._fetcher = BlobFetcher(
             clients,
@@ -106,13 +106,13 @@ class MissingBlobs:
         wanted.came.append(self._fetcher.have)
 
     def round(self, stopping: threading.Event) -> int:
-        """Begin to fetch each missing blob that is due; waits for none of them.
+        """Start fetching each missing blob that is due, without waiting.
 
-        What is being fetched already goes on, and is asked of whoever was heard of since. Only what
-        the round takes is looked up in the store, however long the list is.
+        A running fetch continues, and also asks the peers that have announced the blob since. Only
+        this round's blobs are looked up in the store, however long the list is.
 
         Returns:
-            How many came since the last round.
+            How many blobs were stored since the last round.
 
         Raises:
             StoreError: the store cannot be read.
@@ -133,10 +133,10 @@ class MissingBlobs:
         return came
 
     def settle(self, stopping: threading.Event) -> int:
-        """Begin to fetch what is due, and wait for the end of what is being fetched.
+        """Start the fetches that are due, and wait until all running ones have ended.
 
         Returns:
-            How many came since the last round.
+            How many blobs were stored since the last round.
 
         Raises:
             StoreError: the store cannot be read.
@@ -155,9 +155,9 @@ class MissingBlobs:
         return came
 
     def one(self, commitment: bytes) -> bytes | None:
-        """Return a blob that a stored header lacks, and keep it; None when it is not to be had.
+        """Fetch, store and return a blob that a stored header lacks; None if that fails.
 
-        One that the store has no room for is returned all the same.
+        The blob is returned even if it does not fit into the store.
 
         Raises:
             StoreError: the store cannot be read or written.
@@ -165,7 +165,7 @@ class MissingBlobs:
         """
         wanted = self._wanted.due(commitment, self._clock_ms())
         if wanted is None and self._wanted.coming(commitment):
-            wanted = self._wanted.find(commitment)  # who comes now waits for the same end
+            wanted = self._wanted.find(commitment)  # join the running fetch
         if wanted is None or not self._callers.acquire(blocking=False):
             return None
         try:
@@ -182,11 +182,11 @@ class MissingBlobs:
         return self._fetcher.under_way()
 
     def stats(self) -> FetchStats:
-        """Return what the fetches came to."""
+        """Return the fetch counters."""
         return self._fetcher.stats()
 
     def close(self) -> None:
-        """Ask no more; who waits gets None."""
+        """Stop fetching; waiting callers get None."""
         with suppress(ValueError):
             self._wanted.came.remove(self._fetcher.have)
         self._fetcher.close()
@@ -197,7 +197,7 @@ class MissingBlobs:
             return UNDER_WAY_MAX - len(self._ends)
 
     def _begin(self, wanted: WantedBlob) -> _Fetch | None:
-        """Fetch a blob beside others; return its fetch, None when it is not begun."""
+        """Start or join a blob's fetch and return it; None if it cannot be started."""
         kzg = wanted.header.flags & c.FLAG_KZG_COMMITMENT and not wanted.sidecar
         if kzg and not kzg_available():
             return None  # we could not tell whether it is the right one
@@ -224,18 +224,18 @@ class MissingBlobs:
         return fetch if told is WantedRange.ASKED else None
 
     def _ended(self, wanted: WantedBlob, fetch: _Fetch, began: float, blob: bytes | None) -> None:
-        """Keep what came, and let whoever waits for it go on."""
+        """Store the fetched blob, and wake its waiting callers."""
         try:
             if blob is not None:
                 fetch.blob = blob
                 if self._latency is not None:
                     self._latency.observe(round(1000 * (time.monotonic() - began)))
                 self._keep([(wanted, blob)])
-        except LuxRelayError as error:  # as when the disk is full: it is asked for again
+        except LuxRelayError as error:  # for example a full disk; it is fetched again
             log(logging.ERROR, "cannot keep a fetched blob", error=str(error))
         finally:
             self._over(wanted.commitment)
-            self._wanted.tell()  # another may begin, and what came is counted
+            self._wanted.tell()  # the next round starts another fetch and counts this one
 
     def _over(self, commitment: bytes) -> None:
         self._wanted.ended(commitment, self._clock_ms())
@@ -251,7 +251,7 @@ class MissingBlobs:
             verdicts = self._take(parent, [_message(*each) for each in some])
             for (wanted, _), verdict in zip(some, verdicts, strict=True):
                 if wanted.sidecar and verdict.code is Code.SIDECAR_INVALID:
-                    # The bytes are what the header names, and no sidecar of it: there is no other.
+                    # The bytes match the commitment but are invalid, so no valid sidecar exists.
                     self._wanted.arrived(wanted.commitment, wanted.header.content_id, sidecar=True)
                 elif not (verdict.accepted or verdict.code is Code.DUPLICATE):
                     log(
@@ -268,7 +268,7 @@ class MissingBlobs:
             self._came += len(stored)
 
     def _settled(self, wanted: WantedBlob) -> bool:
-        """Whether the message has its blob; then it is wanted no longer."""
+        """Return whether the message has its blob; if so, stop wanting it."""
         content = wanted.header.content_id
         if not self._store.has_payload(content, sidecar=wanted.sidecar):
             return False
@@ -276,7 +276,7 @@ class MissingBlobs:
         return True
 
     def _copied(self, wanted: WantedBlob) -> bool:
-        """Give a message the equal blob of another one; False when the store has none (P83)."""
+        """Give a message another message's equal blob; return False if the store has none."""
         blob = self._held(wanted.commitment)
         if blob is None:
             return False
@@ -292,7 +292,7 @@ class MissingBlobs:
     def _matches(self, commitment: bytes, blob: bytes) -> bool:
         wanted = self._wanted.find(commitment)
         if wanted is None or wanted.sidecar:
-            # Who answers with what the commitment says is not to blame for what a sender refers to.
+            # Bytes that match the commitment are not the peer's fault, even if they are invalid.
             return sha3_matches(commitment, blob)
         return check_blob(wanted.header, blob).accepted
 

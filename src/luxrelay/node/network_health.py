@@ -11,9 +11,9 @@ messages. Receipts give the numbers (`luxrelay._relay.receipts`).
 peers and none is configured: a relay may run alone.
 
 *Refusals.* It is reported when more than half of what peers sent in a minute was refused for one
-reason. The node stays ready, or anybody could take it out of service by sending invalid messages.
-Refusals of the last minute whose cause somebody can fix are listed by origin and code, with the
-reason of the last verdict.
+reason. The node stays ready, or an attacker could take it out of service by sending invalid
+messages. The last minute's refusals that have a fixable cause are listed by origin and code, with
+the reason of the last verdict.
 
 It keeps `WINDOW_S` / `LOOK_S` samples, and repeats a log line of one kind every `LOG_REPEAT_S`.
 
@@ -40,13 +40,13 @@ from luxrelay.text import clean
 WINDOW_S: Final = 60.0
 """Seconds over which refusals are counted."""
 LOOK_S: Final = 1.0
-"""Seconds between two looks."""
+"""Seconds between two samples."""
 LOG_REPEAT_S: Final = 600.0
-"""Seconds after which a line about something that lasts is repeated."""
+"""Seconds after which the log line of a lasting condition is repeated."""
 LOG_MIN_S: Final = 60.0
-"""Seconds between two lines of one kind, however often it comes and goes."""
+"""The least time between two log lines of one kind, however often the condition changes."""
 NETWORK: Final = "network"
-"""Reason of peers that were let go because they are of another network or version."""
+"""The reason for peers that were disconnected because they are of another network or version."""
 _EVENTS: Final = {
     "clock": ("the clock differs from the peers'", "the clock agrees with the peers' again"),
     "silence": ("no peer sends data", "peers send data again"),
@@ -54,9 +54,9 @@ _EVENTS: Final = {
     "foreign": ("peers are of another network", "a peer of this network is connected"),
     "clash": ("an identity or an address is shared", "no identity or address is shared any more"),
 }
-"""Lines of the log by what they are about: while it lasts, and when it is over."""
+"""The log lines of each condition: while it lasts, and when it ends."""
 _PEER_ORIGINS: Final = frozenset({"gossip", "sync"})
-"""Origins by which peers' messages come."""
+"""The origins of messages from peers."""
 _LISTED: Final = {
     f"{origin} {code.name.lower()}": (origin, code)
     for origin in ("publish", "gossip", "sync")
@@ -73,23 +73,23 @@ _REASON_MAX: Final = 300
 
 
 class MostRefused(NamedTuple):
-    """For what reason most of what arrived was refused."""
+    """The reason for which most arrivals were refused."""
 
     reason: str
     """The verdict's code, or `NETWORK`."""
     refused: int
-    """MostRefused for it in the last minute."""
+    """The number refused for that reason in the last minute."""
     arrived: int
-    """Arrived in the same time, and not known already."""
+    """All arrivals in the same time, except duplicates."""
 
     @property
     def share(self) -> float:
-        """Part of what arrived, 0 to 1."""
+        """The refused fraction, from 0 to 1."""
         return self.refused / self.arrived
 
     @property
     def text(self) -> str:
-        """The same for people."""
+        """The same as text for users."""
         what = "peers that came are" if self.reason == NETWORK else "messages from peers were"
         why = "of another network or version" if self.reason == NETWORK else "refused"
         code = "" if self.reason == NETWORK else f" as {self.reason}"
@@ -111,7 +111,7 @@ class RefusedShare:
         self._samples: deque[tuple[float, int, Mapping[str, int]]] = deque([(0.0, 0, {})])
 
     def take(self, now: float, taken: int, refused: Mapping[str, int]) -> None:
-        """Note the counts since the start as they stand now.
+        """Add a sample of the cumulative counts.
 
         Args:
             now: Monotonic seconds.
@@ -124,7 +124,7 @@ class RefusedShare:
             self._samples.popleft()
 
     def __len__(self) -> int:
-        """Samples kept; bounded by the window and how often counts are taken."""
+        """The number of samples; bounded by the window and the sampling rate."""
         return len(self._samples)
 
     def lately(self) -> dict[str, int]:
@@ -136,8 +136,7 @@ class RefusedShare:
         """Return the reason that more than half was refused for, or None.
 
         Args:
-            standing: What counts as accepted beside what came in the window, such as peers that
-                are connected.
+            standing: An amount to count as accepted in addition, such as the connected peers.
 
         """
         before, after, lately = self._samples[0][1], self._samples[-1][1], self.lately()
@@ -150,7 +149,7 @@ class RefusedShare:
 
 
 class LogThrottle:
-    """Which lines are due: when something begins or ends, and now and then while it lasts. Pure."""
+    """Decides when to log a condition: at its start and end, and periodically meanwhile. Pure."""
 
     def __init__(self) -> None:
         self._logged: dict[str, tuple[float, str]] = {}
@@ -176,33 +175,33 @@ def clock_state(offset: ClockOffset, warn_ms: int) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkSources:
-    """Where `NetworkHealth` looks; any thread may call each."""
+    """The inputs of `NetworkHealth`; any thread may call each."""
 
     clock: Callable[[], ClockOffset]
-    """What the peers' clocks say."""
+    """Our clock's offset from the peers'."""
     quiet_s: Callable[[], float | None]
-    """Seconds since the last byte of any peer; None where nobody is expected."""
+    """Seconds since any peer last sent a byte; None if no peer is expected."""
     greeted: Callable[[], tuple[int, int, int]]
     """Peers accepted and refused so far, and connected now."""
     verdicts: Callable[[], Mapping[tuple[str, VerdictKind, Code], int]]
     """Verdicts so far."""
     clashes: Callable[[], tuple[IdentityClash, ...]] = tuple
-    """Identities and addresses that are shared; reported, and the node stays ready (P62)."""
+    """Identities and addresses that are in use twice; reported, but the node stays ready."""
     reason: Callable[[str, Code], str] = lambda _door, _code: ""
     """The last reason given for an origin and a code."""
     objection: Callable[[], str] = str
-    """Why the last peer of another network was none of ours."""
+    """Why the last peer of another network was refused."""
 
 
 class NetworkHealth:
-    """Looks at the network's word once a second; `view` is for any thread.
+    """Samples the network's health once a second; any thread may call `view`.
 
     Args:
-        sources: Where it looks.
+        sources: Its inputs.
         clock_warn_ms: Offset of the clock above which a warning is logged, milliseconds.
         silence_max_s: Silence of all peers above which the node is not ready; 0 never.
         arrivals_min: Messages of peers in a minute below which refusals are not reported.
-        told: Learns the offset of the clock at each look.
+        told: Called with the clock's offset at each sample.
 
     """
 
@@ -225,16 +224,16 @@ class NetworkHealth:
         self._by_door = RefusedShare(arrivals_min=1)
         self._reasons: list[dict[str, Any]] = []
         self.refused: tuple[MostRefused, ...] = ()
-        """What was mostly refused in the last minute, as of the last look."""
+        """The dominant reasons for refusals in the last minute, as of the last sample."""
 
     async def keep(self) -> None:
-        """Look for ever."""
+        """Sample for ever."""
         while True:
             self.look(trio.current_time())
             await trio.sleep(LOOK_S)
 
     def look(self, now: float) -> None:
-        """Look once, and log what begins, lasts or ends; ``now`` in monotonic seconds."""
+        """Take a sample and log the conditions that are due; ``now`` is in monotonic seconds."""
         clock = self._sources.clock()
         self._told(clock)
         taken, refused = judged(self._sources.verdicts())
@@ -270,7 +269,7 @@ class NetworkHealth:
                 reasons.append(
                     {"door": origin, "code": code.name.lower(), "count": count, "last": last}
                 )
-                if due:  # no warning: anybody can cause it
+                if due:  # not a warning, since any client can cause it
                     log(logging.INFO, "messages are refused", **reasons[-1])
         self._reasons = reasons
 
@@ -281,7 +280,7 @@ class NetworkHealth:
         return f"no peer is connected, and one was refused: {objection}"
 
     def view(self) -> tuple[bool, dict[str, Any]]:
-        """Return whether the network keeps the node from being ready, and what it says."""
+        """Return whether the network's state allows the node to be ready, and the details."""
         clock, quiet_s = self._sources.clock(), self._sources.quiet_s()
         state = clock_state(clock, self._warn_ms)
         silent, wrong = self._silent(), state == "wrong"
@@ -339,7 +338,7 @@ def judged(
 ) -> tuple[int, dict[str, int]]:
     """Return how many of the peers' messages were accepted, and refused by reason.
 
-    What is known already is neither: it was accepted when it came first.
+    Duplicates count as neither, because their first copy was accepted.
     """
     taken, refused = 0, Counter[str]()
     for (origin, kind, code), count in verdicts.items():
