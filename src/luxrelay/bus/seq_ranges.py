@@ -79,7 +79,7 @@ def begins_too_early(
 
 @dataclass(slots=True)
 class ToldGaps:
-    """Gaps that a subscriber was told and that may be filled still; a copy is all that it needs."""
+    """The reported gaps that may still be filled; a subscriber needs only a copy to resume."""
 
     ranges: dict[NamespaceId, list[tuple[int, int]]] = field(default_factory=dict)
     """By namespace, ascending; `GAPS_MAX` of each, the oldest are forgotten."""
