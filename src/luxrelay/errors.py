@@ -291,7 +291,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "gateway.scope",
         "The token does not allow this call.",
-        "Use a token with the scope named in the message.",
+        "Use a token with the scope named in the message, or one that allows the topic.",
     ),
     ErrorEntry(
         "gateway.origin",

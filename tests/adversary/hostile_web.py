@@ -35,6 +35,11 @@ ODD_HEADERS = (
     "Authorization: Bearer lrt_" + "0" * 64, "Accept: application/vnd.luxrelay.messages",
     "Content-Encoding: gzip", "X: " + "y" * 900, "Forwarded: for=1.2.3.4", "Cookie: a=b",
     "X-Forwarded-For: 127.0.0.1, ::1, x", " folded: line", ": nameless", "Range: bytes=0-0,2-3",
+    "Authorization: Bearer e30.e30.", "Authorization: Bearer eyJhbGciOiJub25lIn0.e30.",
+    "Authorization: Bearer " + "." * 3000, "Authorization: Bearer " + "W1tb" * 1500 + ".e30.AA",
+    "Luxrelay-Topic: %2Fchat%2F1%2Froom", "Luxrelay-Topic: %ff%ed%a0%80,,%", "Luxrelay-Topic: \xff",
+    "Luxrelay-Topic: " + "/chat/," * 600, "Sec-WebSocket-Protocol: luxrelay.token.a.b.c",
+    "Sec-WebSocket-Protocol: luxrelay.topic.\xff, luxrelay.topic.A, luxrelay.topic._w",
     "Content-Type: application/json; charset=utf-16", "Accept-Encoding: identity;q=0",
 )  # fmt: skip
 NUMBERS = ("0", "1", "-1", "18446744073709551615", "18446744073709551616", "٣", "1e3", "", "0x1")

@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+import jwt
 import pytest
 import trio
 from crew import Crew
@@ -53,6 +54,7 @@ stayed level.
 """
 UNBOUNDED = {"stranger_ms_per_s": 0, "known_ms_per_s": 0}
 """Nobody waits for the meter of cost, so that a node of two cores takes 100,000 sequences."""
+JWT_SECRET = "a secret that only this test knows"  # noqa: S105
 
 
 class Stand:
@@ -63,11 +65,17 @@ class Stand:
         eventually: Waits for a condition.
         strict: Whether rates and the meter of cost stay as they are by default; they make the
             attackers wait, and those who bring no token.
+        user: Whether the attackers' token is an end user's JWT.
 
     """
 
     def __init__(
-        self, new_node: Callable[[str], Any], eventually: Callable[..., Any], *, strict: bool
+        self,
+        new_node: Callable[[str], Any],
+        eventually: Callable[..., Any],
+        *,
+        strict: bool,
+        user: bool = False,
     ) -> None:
         self.eventually = eventually
         other = new_node("neighbour")
@@ -90,12 +98,22 @@ class Stand:
             "grpc_admin_listen": "127.0.0.1:0",
             "idle_ms": 5000,
         }
+        secret = node.folder / "jwt.secret"
+        secret.touch(0o600)
+        secret.write_text(JWT_SECRET)
+        node.sections["gateway"] |= {
+            "jwt_issuer": "app",
+            "jwt_audience": "relays",
+            "jwt_algorithm": "HS256",
+            "jwt_key_file": str(secret),
+        }
         if not strict:
             node.sections["gossip"] |= {"group_peers_max": 1000}
             node.sections["sync"] |= UNBOUNDED
             node.sections["gateway"] |= {
                 "anonymous_requests_per_s": 1_000_000,
                 "requests_per_s": 1_000_000,
+                "user_subscribers_max": 1000,
                 "publish_bytes_per_s": 2**40,
             }
         self.runtime = runtime = node.start()
@@ -103,6 +121,10 @@ class Stand:
         rate = 100 if strict else 1_000_000
         scopes = ("read", "publish") if strict else ("read", "publish", "admin")
         self.token, _ = tokens.new("attacker", scopes, now_ms(), requests_per_s=rate)
+        if user:
+            claims = {"iss": "app", "aud": "relays", "sub": "attacker", "scope": "read publish"}
+            limit = {"exp": now_ms() // 1000 + 80_000, "topic_prefixes": ["/chat/"]}
+            self.token = jwt.encode(claims | limit, JWT_SECRET, "HS256")
         honest, _ = tokens.new("honest", ("read", "publish"), now_ms())
         self.watch = Watch(runtime.pid, runtime.http, eventually)
         self.honest = Honest(
@@ -157,7 +179,8 @@ def stand(
     request: pytest.FixtureRequest, new_node: Callable[[str], Any], eventually: Callable[..., Any]
 ) -> Iterator[Stand]:
     """A node under attack, with the bounds of the parameter."""
-    made = Stand(new_node, eventually, strict=getattr(request, "param", "raised") == "strict")
+    kind = getattr(request, "param", "raised")
+    made = Stand(new_node, eventually, strict=kind == "strict", user=kind == "user")
     yield made
     made.honest.close()
 
@@ -318,7 +341,9 @@ def again(stand: Stand, door: str) -> None:
     stand.check()
 
 
-@pytest.mark.parametrize("stand", ["raised", "strict"], indirect=True)
+@pytest.mark.parametrize(
+    "stand", ["raised", "strict", pytest.param("user", marks=pytest.mark.long)], indirect=True
+)
 @pytest.mark.parametrize("door", ["http", "websocket", "grpc"])
 def test_sequences_of_bytes_leave_the_node_serving(
     request: pytest.FixtureRequest, stand: Stand, door: str

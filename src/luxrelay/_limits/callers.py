@@ -23,7 +23,7 @@ from cryptography import x509
 
 from luxrelay._limits.acceptor import place_of
 from luxrelay._limits.certificates import PROOF_METADATA, key_fingerprint
-from luxrelay._limits.cost import Payer
+from luxrelay._limits.cost import USER, Payer
 from luxrelay.bus.vouching import TAG_TLS, TLS_PROOF_MAX, vouches, who_vouches
 
 CHECKED_MAX: Final = 1_024
@@ -75,6 +75,8 @@ def _payer_of(context: grpc.ServicerContext, host: str, key: str) -> Payer:
     token = PASS_KEY.get()
     if token.startswith("token:"):
         return Payer(token, known=True)
+    if token.startswith(USER):
+        return Payer(token)
     if key:
         return Payer(f"key:{key}", known=True)
     return Payer.at(getattr(context, "remote_host", "") or host)

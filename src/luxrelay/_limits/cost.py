@@ -14,7 +14,8 @@ time where possible, otherwise by `Price`.
 
 *Payers*: a verified token or certificate has its own bucket. Any other caller (a peer id is free to
 make, so it does not count) pays from three: those of its address (IPv6: /64), of its /16 (IPv6:
-/48), and of all unauthenticated callers together.
+/48), and of all unauthenticated callers together. An end user's token has a bucket as large as that
+of an address, wherever it calls from, and all end users share one as large as that of a token.
 
 *Shares*: distinguishable callers at one address (a connected peer, a subscription) each have a
 `Share`, a small bucket of their own. The share pays first, and borrows the rest from the address's
@@ -56,6 +57,9 @@ from luxrelay.errors import SyncArgumentError
 
 _EVERYBODY: Final = "strangers"
 _POOL: Final = "pool"
+_USERS: Final = "users"
+USER: Final = "user:"
+"""Begins the name of an end user's `Payer`."""
 _SUBSCRIBERS: Final = "subscribers"
 UNKNOWN: Final = "?"
 """The payer name for a host that is not an IP address."""
@@ -140,7 +144,7 @@ class CostConfig:
     """CPU budget of the unauthenticated clients at one address (IPv6: /64), not counting the
     delivery of new messages. A /16 gets four times this, and all of them together ten times. Relays
     that are not configured share a second such budget, and each connected peer has a quarter for
-    itself. 0 for no limit."""
+    itself. Each end user's token has this budget too. 0 for no limit."""
     stranger_burst_us: float = setting(
         1_000_000.0,
         key="sync.stranger_burst_ms",
@@ -198,8 +202,15 @@ class Payer:
         return cls(f"{mapped.exploded[:19]}::/64")
 
     @property
+    def user(self) -> bool:
+        """Whether it has an end user's token."""
+        return self.name.startswith(USER)
+
+    @property
     def group(self) -> str:
-        """The /16 or /48 of an address."""
+        """The /16 or /48 of an address; all end users are one group."""
+        if self.user:
+            return _USERS
         if ":" in self.name:
             return f"{self.name[:14]}::/48"
         return ".".join(self.name.split(".")[:2]) + "/16"
@@ -362,7 +373,7 @@ class CostMeter:
     def _charge(self, payer: Payer, buckets: list[_Bucket], cost_us: float, now: float) -> None:
         for each in buckets:
             each.take(cost_us, now)
-        if not payer.known:
+        if not (payer.known or payer.user):
             self.spent_us += cost_us
 
     def _own(self, payer: Payer, now: float) -> _Bucket | None:
@@ -383,6 +394,9 @@ class CostMeter:
         rate, burst = config.stranger_us_per_s, config.stranger_burst_us
         if not rate:
             return []
+        if payer.user:
+            own, total = self._bucket(payer.name, rate, burst, now, 1.0), config.known_us_per_s
+            return [own, self._bucket(_USERS, total, total, now)]
         levels = (
             [(_POOL, config.strangers_factor)]
             if payer.share and payer in self._pooled

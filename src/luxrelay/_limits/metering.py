@@ -254,7 +254,7 @@ class SharedMeter:
         """Count and charge a refusal; return its message, with the limit and a retry time."""
         self.charge_refused(payer)
         rate, payer = self._rate(payer), self._who(payer)
-        who = self._describe(payer)
+        who, has_token = self._describe(payer), payer.known or payer.user
         setting = "sync.known_ms_per_s" if payer.known else self._setting
         with self._lock:
             self._refused += 1
@@ -268,11 +268,11 @@ class SharedMeter:
             )
         return (
             f"{who} costs more than {rate / 1000:g} ms of CPU time a second ({setting}); "
-            f"ask again in {max(0.1, wait_s):.1f} s{'' if payer.known else ', or with a token'}"
+            f"ask again in {max(0.1, wait_s):.1f} s{'' if has_token else ', or with a token'}"
         )
 
     def _describe(self, payer: Payer) -> str:
-        named = payer.known and payer.name not in self._known
+        named = payer.user or (payer.known and payer.name not in self._known)
         return "this token" if named else f"the address {payer.name}"
 
     def _rate(self, payer: Payer) -> float:

@@ -935,6 +935,8 @@ class NewTokenRequest(_message.Message):
     DAYS_FIELD_NUMBER: _builtins.int
     REQUESTS_PER_S_FIELD_NUMBER: _builtins.int
     PUBLISH_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    TOPIC_PREFIXES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """1 to 64 of A-Z a-z 0-9 . _ @ - and spaces"""
     days: _builtins.int
@@ -947,6 +949,14 @@ class NewTokenRequest(_message.Message):
     def scopes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """read, publish, admin"""
 
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Limit it to these; neither = every topic. A relay that does not know the two fields makes an
+        unlimited token, so check that the answer has them.
+        """
+
+    @_builtins.property
+    def topic_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -955,10 +965,12 @@ class NewTokenRequest(_message.Message):
         days: _builtins.int = ...,
         requests_per_s: _builtins.int = ...,
         publish_bytes_per_s: _builtins.int = ...,
+        topics: _abc.Iterable[_builtins.str] | None = ...,
+        topic_prefixes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["days", b"days", "name", b"name", "publish_bytes_per_s", b"publish_bytes_per_s", "requests_per_s", b"requests_per_s", "scopes", b"scopes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["days", b"days", "name", b"name", "publish_bytes_per_s", b"publish_bytes_per_s", "requests_per_s", b"requests_per_s", "scopes", b"scopes", "topic_prefixes", b"topic_prefixes", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -976,6 +988,8 @@ class Token(_message.Message):
     REQUESTS_PER_S_FIELD_NUMBER: _builtins.int
     PUBLISH_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    TOPIC_PREFIXES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     created_ms: _builtins.int
@@ -987,6 +1001,10 @@ class Token(_message.Message):
     """in the answer of NewToken only"""
     @_builtins.property
     def scopes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def topic_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -998,10 +1016,12 @@ class Token(_message.Message):
         requests_per_s: _builtins.int = ...,
         publish_bytes_per_s: _builtins.int = ...,
         token: _builtins.str = ...,
+        topics: _abc.Iterable[_builtins.str] | None = ...,
+        topic_prefixes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "expires_ms", b"expires_ms", "id", b"id", "name", b"name", "publish_bytes_per_s", b"publish_bytes_per_s", "requests_per_s", b"requests_per_s", "scopes", b"scopes", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "expires_ms", b"expires_ms", "id", b"id", "name", b"name", "publish_bytes_per_s", b"publish_bytes_per_s", "requests_per_s", b"requests_per_s", "scopes", b"scopes", "token", b"token", "topic_prefixes", b"topic_prefixes", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple
@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from luxrelay._relay.hosted import DOCUMENTS_MAX, HostedNamespace
 from luxrelay._relay.parts import BannedPeer, RelayParts
 from luxrelay._relay.tokens import Token
+from luxrelay._relay.topic_limit import TopicLimit
 from luxrelay._relay.work import Work
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
@@ -56,12 +57,17 @@ class Admin:
         days: object,
         requests_per_s: object,
         publish_bytes_per_s: object,
+        limit: Mapping[str, object],
     ) -> tuple[str, Token]:
-        """Create a token; return its text, which is not stored, and its record."""
+        """Create a token; return its text, which is not stored, and its record.
+
+        ``limit`` has those of ``topics`` and ``topicPrefixes`` that the request gives.
+        """
         if not isinstance(name, str):
             raise GatewayError("expected text", where="name")
         if not isinstance(scopes, list) or not all(isinstance(each, str) for each in scopes):
             raise GatewayError("expected a list of scopes", where="scopes")
+        topics = _topic_limit(limit)
         create = partial(
             self._parts.tokens.new,
             name,
@@ -70,6 +76,8 @@ class Admin:
             days=_whole(days, _DAYS_MAX, "days"),
             requests_per_s=_whole(requests_per_s, _REQUESTS_PER_S_MAX, "requestsPerS"),
             publish_bytes_per_s=_whole(publish_bytes_per_s, _BYTES_PER_S_MAX, "publishBytesPerS"),
+            topics=topics.names if topics else (),
+            topic_prefixes=topics.prefixes if topics else (),
         )
         return await self._work.run(create)
 
@@ -150,6 +158,16 @@ class Admin:
                 hint="GET /admin/v1/namespaces shows what it follows",
                 code="gateway.absent",
             )
+
+
+def _topic_limit(given: Mapping[str, object]) -> TopicLimit | None:
+    """Return None if neither is given; empty lists are refused, not taken for every topic."""
+    if not given:
+        return None
+    try:
+        return TopicLimit.of(given.get("topics", ()), given.get("topicPrefixes", ()))
+    except ValueError as error:
+        raise GatewayError(str(error), where="topics") from error
 
 
 def _whole(value: object, maximum: int, where: str) -> int:

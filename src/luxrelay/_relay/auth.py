@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 from ipaddress import ip_address
 
+from luxrelay._relay.topic_limit import TopicLimit
+from luxrelay.bus import NamespaceId
 from luxrelay.errors import GatewayError
 
 
@@ -25,7 +27,7 @@ class Caller:
     """The sender of a request, on any transport."""
 
     key: bytes
-    """What its rates are counted under: a token's id or an address."""
+    """What its rates are counted under: a token's id, a JWT's subject, or an address."""
     scopes: frozenset[Scope]
     name: str = ""
     """The token's name; empty for an anonymous caller."""
@@ -35,28 +37,63 @@ class Caller:
     """Its own rate; 0 for the gateway's."""
     share: bytes = b""
     """Names its own part of its address's CPU budget, while it has a subscription."""
+    topics: TopicLimit | None = None
+    """What an end user's token is limited to; None for every topic."""
+    token_digest: bytes = b""
+    """Distinguishes the JWTs of one subject, which share a ``key``."""
     is_valid: Callable[[], bool] = field(default=lambda: True, compare=False)
     """Returns False once its token is revoked or has expired; call it on the loop."""
 
     @property
     def trusted(self) -> bool:
         """Whether it has a token of the operator, and so skips the default message rates."""
-        return bool(self.name)
+        return bool(self.name) and self.topics is None
+
+    @property
+    def user(self) -> bytes:
+        """Its ``key`` if it has an end user's token, one that is limited to topics; else empty."""
+        return b"" if self.topics is None else self.key
 
 
-def authorize(caller: Caller, scope: Scope, where: str = "") -> None:
-    """Check that a caller has a scope; ``where`` names the call to an anonymous caller.
+def authorize(
+    caller: Caller, scope: Scope, where: str = "", *, topics: Iterable[NamespaceId] | None = None
+) -> None:
+    """Check that a caller has a scope, and that its token allows the topics of a call.
+
+    Args:
+        caller: Who calls.
+        scope: What the call needs.
+        where: Names the call to an anonymous caller.
+        topics: The namespaces of the topics that the call reads or writes. By default it concerns
+            all of them, so a call that does not say is refused to a limited token.
 
     Raises:
-        GatewayError: it has no token (``gateway.token``), or its token lacks the scope
+        GatewayError: it has no token (``gateway.token``), or its token lacks the scope or a topic
             (``gateway.scope``).
 
     """
-    if scope is Scope.NOTHING or scope in caller.scopes:
+    if scope is Scope.NOTHING:
         return
-    if not caller.name:
-        raise GatewayError("the call needs a token", where=where, code="gateway.token")
-    raise GatewayError(f"the token lacks the scope {scope.value!r}", code="gateway.scope")
+    if scope not in caller.scopes:
+        if not caller.name:
+            raise GatewayError("the call needs a token", where=where, code="gateway.token")
+        raise GatewayError(f"the token lacks the scope {scope.value!r}", code="gateway.scope")
+    if caller.topics is None:
+        return
+    if topics is None:
+        raise GatewayError(
+            "the token is limited to topics, and this call concerns the whole relay",
+            hint="use a token that is not limited to topics",
+            code="gateway.scope",
+        )
+    if not all(map(caller.topics.covers, topics)):
+        # Which topic is not said: that of a lane would be news to the caller.
+        by_prefix = "; for a prefix, name the topic in the header Luxrelay-Topic"
+        raise GatewayError(
+            "the token does not allow this topic",
+            hint=f"/v1/limits lists what it allows{by_prefix if caller.topics.prefixes else ''}",
+            code="gateway.scope",
+        )
 
 
 def client_key(text: str) -> bytes:

@@ -54,6 +54,8 @@ class Batch:
     """Verdicts on the inputs that have no row, by position in the input."""
     trusted: bool = False
     """The operator chose the client, by giving it a token or running it in the relay's process."""
+    borrows_sidecars: bool = True
+    """A client's header may come without its sidecar if that is stored with another message."""
 
     def __len__(self) -> int:
         return len(self.headers)

@@ -16,7 +16,7 @@ from typing import Final
 
 import trio
 
-from luxrelay._limits.cost import Payer, Price
+from luxrelay._limits.cost import USER, Payer, Price
 from luxrelay._limits.metering import PAYER, SharedMeter
 from luxrelay._relay.auth import Caller
 from luxrelay._relay.config import GatewayConfig
@@ -53,7 +53,8 @@ class Rates:
         """
         per_s = caller.requests_per_s or self._config.requests_per_s
         limit = "the token's requests_per_s" if caller.requests_per_s else "gateway.requests_per_s"
-        if not caller.name and self._config.anonymous_requests_per_s < per_s:
+        untrusted = not (caller.trusted or caller.requests_per_s)
+        if untrusted and self._config.anonymous_requests_per_s < per_s:
             per_s, limit = self._config.anonymous_requests_per_s, "gateway.anonymous_requests_per_s"
         self._take((per_s, math.inf), caller, 0, now, limit)
         self._charge(caller, Price.CALL)
@@ -82,11 +83,13 @@ class Rates:
             self._meter.charge_refused(payer, Price.REFUSED + handshake_us)
         return wait_s
 
-    def proved(self, host: str) -> None:
-        """Give an address back what a connection cost that turned out to be a token holder's."""
+    def proved(self, host: str, user: bytes = b"") -> None:
+        """Give an address back what a token holder's connection cost; an end ``user`` pays it."""
         if self._meter is not None:
             handshake_us = Price.HANDSHAKE * bool(self._config.tls_certificate)
             self._meter.settle(Payer.at(host), -Price.CONNECTION - handshake_us)
+            if user:
+                self._meter.settle(_user_payer(user), Price.CONNECTION + handshake_us)
 
     @contextmanager
     def subscription(self, caller: Caller) -> Iterator[Caller]:
@@ -154,7 +157,13 @@ def _too_fast(why: str, wait_s: float, limit: str = "") -> GatewayError:
 
 def payer_of(caller: Caller) -> Payer:
     """Return what a caller's work is charged to: its token, or its address."""
+    if caller.user:
+        return _user_payer(caller.key, caller.share)
     return _payer(caller.key, bool(caller.name), caller.share)
+
+
+def _user_payer(key: bytes, share: bytes = b"") -> Payer:
+    return Payer(f"{USER}{key.hex()}", share=share)
 
 
 @lru_cache(maxsize=PAYERS_KEPT)

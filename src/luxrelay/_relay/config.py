@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final
 
-from luxrelay._settings.checks import list_of, match, one_of
+from luxrelay._settings.checks import list_of, match, one_of, text
 from luxrelay._settings.field import setting
 from luxrelay._settings.paths import path_text
 from luxrelay._settings.units import KIB, MIB
@@ -185,8 +185,8 @@ class GatewayConfig:
     anonymous_requests_per_s: int = setting(
         100, key="gateway.anonymous_requests_per_s", unit="requests/s", low=1, high=1_000_000
     )
-    """Rate of requests and WebSocket messages of one address without a valid token; at most
-    requests_per_s."""
+    """Rate of requests and WebSocket messages of one address without a valid token, and of one end
+    user; at most requests_per_s."""
     publish_bytes_per_s: int = setting(
         1024 * MIB, key="gateway.publish_bytes_per_s", unit="bytes/s", low=KIB, high=2**40
     )
@@ -201,6 +201,22 @@ class GatewayConfig:
         5_000, key="gateway.token_lock_ms", unit="milliseconds", low=1, high=600_000
     )
     """Timeout of a command that waits for the lock on the token file."""
+    jwt_issuer: str = setting("", key="gateway.jwt_issuer", check=text(0, 1024))
+    """The `iss` of the JWTs that are accepted as end users' tokens; empty accepts none. Needs
+    jwt_audience and jwt_key_file."""
+    jwt_audience: str = setting("", key="gateway.jwt_audience", check=text(0, 1024))
+    """The `aud` that a JWT must have; the same at every relay that is to accept it."""
+    jwt_algorithm: str = setting(
+        "EdDSA", key="gateway.jwt_algorithm", check=one_of("EdDSA", "ES256", "RS256", "HS256")
+    )
+    """The only algorithm that a JWT may have: `EdDSA` (Ed25519), `ES256`, `RS256` or `HS256`."""
+    jwt_key_file: str = setting("", key="gateway.jwt_key_file", unit="path", check=path_text())
+    """The issuer's public keys, as PEM or as a JWK Set; for HS256, one secret on each line. At most
+    8 keys. A change applies within a second."""
+    jwt_lifetime_max_ms: int = setting(
+        86_400_000, key="gateway.jwt_lifetime_max_ms", unit="milliseconds", low=1_000
+    )
+    """A JWT that expires later than this from now is refused, because it cannot be revoked."""
     subscribers_max: int = setting(
         0, key="gateway.subscribers_max", unit="connections", high=65_536
     )
@@ -211,6 +227,11 @@ class GatewayConfig:
     )
     """Maximum WebSockets and event streams without a token; 0 for subscribers_max if that is set,
     otherwise 256."""
+    user_subscribers_max: int = setting(
+        32, key="gateway.user_subscribers_max", unit="connections", low=1, high=65_536
+    )
+    """Maximum WebSockets and event streams of one end user: a JWT's subject, or a token that is
+    limited to topics."""
     event_id_lanes_max: int = setting(
         128, key="gateway.event_id_lanes_max", unit="lanes", low=1, high=4096
     )
@@ -251,6 +272,7 @@ class GatewayConfig:
                 where="tls_certificate",
                 hint="give both or neither",
             )
+        self._check_jwt()
         for each in self.trusted_proxies:
             try:
                 ip_network(each, strict=False)
@@ -279,6 +301,15 @@ class GatewayConfig:
                     where=where,
                     hint="give [gateway] listen as well",
                 )
+
+    def _check_jwt(self) -> None:
+        jwt = {name: getattr(self, name) for name in ("jwt_issuer", "jwt_audience", "jwt_key_file")}
+        if any(jwt.values()) and not all(jwt.values()):
+            raise ConfigError(
+                "jwt_issuer, jwt_audience and jwt_key_file belong together",
+                where=next(name for name, value in jwt.items() if value),
+                hint="give all three or none",
+            )
 
     def _open_air(self, name: str) -> bool:
         """Return whether others than this machine reach a listener that speaks in the clear."""

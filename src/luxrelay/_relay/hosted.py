@@ -21,7 +21,7 @@ from __future__ import annotations
 import json
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -125,6 +125,7 @@ class HostedNamespaces:
         """Namespaces that applications asked for and the node did not follow."""
         self._load()
         self._parents = frozenset((*self._configured, *self._followed))
+        self._topics = _topics_of(self.entries())
 
     def __contains__(self, namespace: object) -> bool:
         return namespace in self._parents
@@ -140,6 +141,10 @@ class HostedNamespaces:
     def entries(self) -> tuple[HostedNamespace, ...]:
         """Return what is followed, that of the configuration first."""
         return (*self._configured.values(), *self._followed.values())
+
+    def topics(self) -> Mapping[NamespaceId, str]:
+        """Return the content topics of what is followed, as far as they are known."""
+        return self._topics
 
     def numbers(self) -> dict[str, int]:
         """Return how many are followed, were evicted, and were asked for in vain."""
@@ -384,6 +389,7 @@ class HostedNamespaces:
         if self._path is not None:
             write_whole(self._path, _written(followed.values()))
         self._followed = followed
+        self._topics = _topics_of(self.entries())
         with self._lock:
             self._parents = frozenset((*self._configured, *followed))
             self._found.clear()
@@ -417,6 +423,10 @@ class HostedNamespaces:
         for entry in found[: self.followed_max]:
             if entry.namespace_id not in self._configured:
                 self._followed[entry.namespace_id] = entry
+
+
+def _topics_of(entries: Iterable[HostedNamespace]) -> dict[NamespaceId, str]:
+    return {each.namespace_id: each.content_topic for each in entries if each.content_topic}
 
 
 def add_documents(registry: PolicyRegistry, entry: HostedNamespace) -> None:

@@ -135,6 +135,7 @@ class Ingest:
         self._hosted = hosted if hosted is not None and hosted.everything else None
         self._deliver = deliver
         self._slots = SlotGuard(store)
+        self.wanted = wanted
         self._blobs = BlobArrivals(wanted, store.has_payload, completed)
         self._receipts = Receipts(store, clock_ms)
         self._announcer = Announcer(identity, network, inline_blob_max, spread, globals_)
@@ -252,7 +253,10 @@ class Ingest:
             for row, header in enumerate(batch.headers)
             if header.tfhe_sidecar is not None
             and batch.sidecars[row] is None
-            and not self._store.has_sidecar(header.tfhe_sidecar.commitment, self._clock_ms())
+            and not (
+                batch.borrows_sidecars
+                and self._store.has_sidecar(header.tfhe_sidecar.commitment, self._clock_ms())
+            )
         }
         return batch.without(lacking) if lacking else batch
 

@@ -183,6 +183,11 @@ class WantedBlobs:
             found = map(self._wanted.__getitem__, self.named.get(commitment, ()))
             return next(found, None)
 
+    def parents_of(self, commitment: bytes) -> set[NamespaceId]:
+        """Return the namespaces that have brought a header which lacks this blob."""
+        with self._lock:
+            return {self._wanted[each].parent for each in self.named.get(commitment, ())}
+
     def tell(self) -> None:
         """Have another round begun."""
         self._news()

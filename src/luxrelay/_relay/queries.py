@@ -13,13 +13,17 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import trio
 
+from luxrelay._relay.auth import Caller, Scope, authorize
 from luxrelay._relay.hosted import HostedNamespace
 from luxrelay._relay.parts import RelayParts
-from luxrelay._relay.reports import limits_report, peers_report
+from luxrelay._relay.receipt_cache import unknown_receipt
+from luxrelay._relay.reports import limits_report, peers_report, user_limits
 from luxrelay._relay.store_and_archive import Found, StoreAndArchive
+from luxrelay._relay.visibility import EncryptedCursors, Visibility
 from luxrelay._relay.work import Work
-from luxrelay.bus import MessageId, NamespaceId
+from luxrelay.bus import Digest, MessageId, NamespaceId
 from luxrelay.bus.answers import Head
+from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.seq_ranges import begins_too_early
 from luxrelay.errors import GatewayError, SyncArgumentError
@@ -64,18 +68,62 @@ class Policies(NamedTuple):
 
 
 class Queries:
-    """Reads for callers that `Relay.admit` has authorized.
+    """Reads for one caller that `Relay.admit` has admitted.
+
+    With a token that is limited to topics, a call that names another namespace raises
+    `GatewayError` (``gateway.scope``), a list leaves the others out, and a look-up by id answers as
+    if nothing were stored.
 
     A method with an ``encode`` argument calls it in the worker thread and returns its result:
     encoding a page on the loop would stall every other client. Methods that read the store raise
     `GatewayError` (``gateway.busy``) when too many calls wait.
     """
 
-    def __init__(self, parts: RelayParts, history: StoreAndArchive, work: Work) -> None:
+    def __init__(
+        self, parts: RelayParts, history: StoreAndArchive, work: Work, caller: Caller
+    ) -> None:
+        self._caller = caller
+        self._visible = Visibility(parts, caller)
         self._parts = parts
         self._store = parts.store
         self._history = history
         self._work = work
+
+    async def require(self, namespaces: Sequence[bytes]) -> None:
+        """Raise `GatewayError` unless the caller may read each of these topics or lanes."""
+        limit = self._caller.topics
+        ids = [NamespaceId(each) for each in namespaces]
+        if not ids or any(len(each) != NAMESPACE_BYTES for each in ids):
+            authorize(self._caller, Scope.READ)  # a request without an id asks for all of them
+        elif limit is None or all(map(limit.covers, ids)):
+            authorize(self._caller, Scope.READ, topics=ids)
+        else:
+            await self._work.run(partial(self._visible.require, ids))
+
+    async def sees(self, namespace_id: bytes) -> bool:
+        """Return whether a namespace is a topic of the caller, or a stored lane of one."""
+        if self._caller.topics is None:
+            return True
+        return await self._work.run(partial(self._visible.sees, NamespaceId(namespace_id)))
+
+    async def sees_blob(self, commitment: bytes) -> bool:
+        """Return whether the caller may read a blob, if there is one."""
+        if self._caller.topics is None:
+            return True
+        sees = partial(self._visible.sees_blob, commitment)
+        return len(commitment) == HASH_BYTES and await self._work.run(sees)
+
+    async def _counts_as_empty(self, namespace_id: NamespaceId) -> bool:
+        """Return True for what may be an empty lane of the topic that the request names.
+
+        A lane without messages cannot be told from another topic. A client that has moved here from
+        another relay asks for such lanes; any other request is refused as `require` does.
+        """
+        limit = self._caller.topics
+        if limit is not None and limit.named:
+            return not await self.sees(namespace_id)
+        await self.require([namespace_id])
+        return False
 
     async def page(
         self,
@@ -86,6 +134,11 @@ class Queries:
     ) -> Encoded:
         """Return one page of a namespace, with the client's ``limit`` and sealed ``cursor``."""
         parts, store = self._parts, self._store
+        if await self._counts_as_empty(query.namespace_id):
+            empty = QueryPage(
+                messages=[], has_more=False, next_cursor=b"", earliest_seq=0, last_seq=0, gaps=[]
+            )
+            return encode(MessagePage(page=empty, parent=query.namespace_id, complete=False))
         seqs, times = (query.from_seq, query.to_seq), (query.from_time, query.to_time)
         seal = CursorSeal.of_page(store.cursor_key, query.namespace_id, seqs, times)
         seal = seal.ordered(descending=query.descending)
@@ -127,21 +180,27 @@ class Queries:
         bytes_max: int,
     ) -> Encoded:
         """Return a page of one sender's messages, or of all namespaces by time."""
-        config = self._parts.config
-        seal = CursorSeal.of_search(self._store.cursor_key, sender or b"", (from_ms, to_ms))
-        seal = seal.ordered(descending=descending)
+        config, limited = self._parts.config, self._caller.topics is not None
+        plain = CursorSeal.of_search(self._store.cursor_key, sender or b"", (from_ms, to_ms))
+        plain = plain.ordered(descending=descending)
+        seal = EncryptedCursors(plain) if limited else plain
+        limit = _limit(limit, config.page_messages_max)
         bounds: dict[str, Any] = {
             "descending": descending,
             "cursor": _position(seal, cursor),
             "from_time": from_ms,
             "to_time": to_ms,
-            "limit": _limit(limit, config.page_messages_max),
+            # With its own limit a caller could count the messages of other topics one by one.
+            "limit": config.page_messages_max if limited else limit,
             "max_bytes": min(bytes_max, config.page_bytes_max),
         }
         query = TimeQuery(**bounds) if sender is None else SenderQuery(sender=sender, **bounds)
-        return await self._history.search(
-            query, lambda page: encode(replace(page, next_cursor=seal.seal(page.next_cursor)))
-        )
+
+        def finish(page: Found) -> Encoded:
+            page = self._visible.narrowed(page, query, limit) if limited else page
+            return encode(replace(page, next_cursor=seal.seal(page.next_cursor)))
+
+        return await self._history.search(query, finish)
 
     def with_parents(self, messages: list[StoredMessage]) -> list[WithParent]:
         """Mark regressed messages and look up their parents; blocks, so call it in ``encode``."""
@@ -153,7 +212,7 @@ class Queries:
     ) -> Encoded:
         """Return every candidate of a slot."""
         found = await self._history.slot(message_id)
-        if not found:
+        if not (found and await self.sees(found[0].namespace_id)):
             raise _absent("no message is stored under this id", message_id)
         return await self._work.run(lambda: encode(self.with_parents(found)))
 
@@ -165,7 +224,8 @@ class Queries:
 
         def read() -> Encoded:
             kept = self._store.displacements(self._parts.clock_ms())
-            page = heapq.nsmallest(limit + 1, (each for each in kept if each.digest > after))
+            seen = (x for x in kept if x.digest > after and self._visible.sees(x.parent))
+            page = heapq.nsmallest(limit + 1, seen)
             return encode(page[:limit], len(page) > limit)
 
         return await self._work.run(read)
@@ -177,7 +237,7 @@ class Queries:
 
         def read() -> Encoded:
             kept = self._store.displaced(digest, self._parts.clock_ms())
-            if kept is None:
+            if kept is None or not self._visible.sees(kept[0].parent):
                 hint = "GET /v1/displaced lists them; another relay may have it"
                 raise _absent("no displaced message is kept under this digest", digest, hint)
             return encode(kept[1], kept[0].parent)
@@ -195,9 +255,14 @@ class Queries:
         limit = _limit(limit, self._parts.config.heads_max)
         seal = CursorSeal.of_heads(self._store.cursor_key, parent or b"")
         position = _position(seal, cursor)
+        if parent is not None:
+            await self.require([parent])
 
         def read() -> Encoded:
-            heads, following = self._store.heads(parent, position, limit)
+            if parent is None:
+                heads, following = self._visible.heads(position, limit)
+            else:
+                heads, following = self._store.heads(parent, position, limit)
             return encode([self._head(each) for each in heads], seal.seal(following))
 
         return await self._work.run(read)
@@ -214,18 +279,25 @@ class Queries:
 
         def read() -> Head:
             barrier.before_head(namespace_id)
-            return self._head(self._store.head(namespace_id))
+            # No refusal: a sender asks for its lane before that has a message, and so a topic.
+            if (head := self._visible.head(namespace_id)) is None:
+                return _empty_head(namespace_id).answer(None, self._window_start_ms())
+            return self._head(head)
 
         return await self._work.run(read)
 
     def _head(self, head: NamespaceHead) -> Head:
-        window_start_ms = max(0, self._parts.clock_ms() - self._parts.window_ms)
-        return head.answer(self._store.watermark(head.namespace_id), window_start_ms)
+        return head.answer(self._store.watermark(head.namespace_id), self._window_start_ms())
+
+    def _window_start_ms(self) -> int:
+        return max(0, self._parts.clock_ms() - self._parts.window_ms)
 
     async def gaps(
         self, namespace_id: NamespaceId, limit: int
     ) -> tuple[Sequence[tuple[int, int]], NamespaceHead]:
         """Return the ranges that are missing below the latest sequence, and the head."""
+        if await self._counts_as_empty(namespace_id):
+            return [], _empty_head(namespace_id)
         store = self._store
         return await self._work.run(
             lambda: (store.gaps(namespace_id, limit), store.head(namespace_id))
@@ -233,14 +305,14 @@ class Queries:
 
     async def blob(self, commitment: bytes) -> bytes:
         """Return a blob from the store, a peer or the archive."""
-        blob = await self._history.blob(commitment)
+        blob = await self._history.blob(commitment) if await self.sees_blob(commitment) else None
         if blob is None:
             raise _absent("no blob is stored under this commitment", commitment)
         return blob
 
     async def receipt(self, digest: bytes) -> PublishReceipt:
         """Return the current receipt of a message that was published here."""
-        (receipt,) = await self._work.run(partial(self._parts.ingest.receipts, [digest]))
+        (receipt,) = await self._work.run(partial(self.receipts, [digest]))
         if not receipt.fate:
             raise _absent(
                 "this relay does not remember the message",
@@ -250,6 +322,13 @@ class Queries:
             )
         return receipt
 
+    def receipts(self, digests: Sequence[bytes]) -> list[PublishReceipt]:
+        """Return the current receipts of messages, remembered or not; blocks."""
+        return [
+            receipt if self._visible.sees_receipt(digest) else unknown_receipt(Digest(digest))
+            for digest, receipt in zip(digests, self._parts.ingest.receipts(digests), strict=True)
+        ]
+
     def quota(self, account: bytes) -> QuotaUse:
         """Return the use of a prepaid quota."""
         (use,) = self._parts.ingest.quotas([account])
@@ -257,10 +336,12 @@ class Queries:
 
     def policies(self) -> list[Policies]:
         """Return the policies of all hosted namespaces."""
-        return [self._policies(each) for each in self._parts.hosted.entries()]
+        limit, hosted = self._caller.topics, self._parts.hosted.entries()
+        return [self._policies(x) for x in hosted if limit is None or limit.covers(x.namespace_id)]
 
     def policy(self, namespace_id: NamespaceId) -> Policies:
         """Return the policies of one namespace."""
+        authorize(self._caller, Scope.READ, topics=[namespace_id])
         for each in self._parts.hosted.entries():
             if each.namespace_id == namespace_id:
                 return self._policies(each)
@@ -282,16 +363,23 @@ class Queries:
 
     def peers(self) -> dict[str, Any]:
         """Return the connected peers with their counters and scores."""
+        authorize(self._caller, Scope.READ)
         return peers_report(self._parts.net(), self._parts.explain)
 
     def limits(self) -> dict[str, Any]:
         """Return the relay's name and the limits that apply to clients."""
         parts = self._parts
-        return {**parts.info, **limits_report(parts.config), **parts.message_rates()}
+        limits = {**parts.info, **limits_report(parts.config), **parts.message_rates()}
+        return limits if self._caller.topics is None else user_limits(limits, self._caller)
 
     async def status(self) -> dict[str, Any]:
         """Return the status document."""
+        authorize(self._caller, Scope.READ)
         return await self._work.run(self._parts.status)
+
+
+def _empty_head(namespace_id: NamespaceId) -> NamespaceHead:
+    return NamespaceHead(namespace_id=namespace_id, parent=namespace_id)
 
 
 def _limit(requested: int, most: int) -> int:
@@ -299,7 +387,7 @@ def _limit(requested: int, most: int) -> int:
     return min(requested or LIMIT_DEFAULT, most)
 
 
-def _position(seal: CursorSeal, cursor: bytes) -> bytes:
+def _position(seal: CursorSeal | EncryptedCursors, cursor: bytes) -> bytes:
     try:
         return seal.open(cursor)
     except SyncArgumentError as error:

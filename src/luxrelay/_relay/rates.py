@@ -5,8 +5,8 @@ verified, and charged after that, so that nobody spends another sender's tokens 
 For the same reason only verified messages change a reputation. History that a relay serves is not
 limited here, but by the bandwidth of the sync port.
 
-A token and a peer that the configuration names are *trusted*: the operator chose them, so the
-default rates, which are meant for anybody else, do not apply to them.
+A token that is not limited to topics and a peer that the configuration names are *trusted*: the
+operator chose them, so the default rates, which are meant for anybody else, do not apply to them.
 
 Source: LP-6422; decisions G20, S1, S8, S9.
 """

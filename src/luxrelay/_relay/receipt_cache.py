@@ -84,7 +84,7 @@ class ReceiptCache:
         with self._lock:
             found = [(digest, self._receipts.get(digest)) for digest in digests]
             return [
-                self._standing(receipt) if receipt is not None else _unknown(Digest(digest))
+                self._standing(receipt) if receipt is not None else unknown_receipt(Digest(digest))
                 for digest, receipt in found
             ]
 
@@ -93,7 +93,8 @@ class ReceiptCache:
         return replace(receipt, seen_back=len(shown)) if shown else receipt
 
 
-def _unknown(digest: Digest) -> PublishReceipt:
+def unknown_receipt(digest: Digest) -> PublishReceipt:
+    """Return the receipt of a message that is not remembered."""
     return PublishReceipt(
         verdict=VerdictKind.IGNORE,
         code=Code.OK,

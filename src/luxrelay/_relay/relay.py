@@ -6,10 +6,10 @@ loop; whatever blocks runs in `Relay.work`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -26,9 +26,13 @@ from luxrelay._relay.store_and_archive import StoreAndArchive
 from luxrelay._relay.subscriptions.sink import Sink
 from luxrelay._relay.subscriptions.subscriber import SubscriptionLimits, Subscriptions
 from luxrelay._relay.work import Work
+from luxrelay.bus import NamespaceId, lane
 from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.sync import PublishItem, PublishReceipt
+
+if TYPE_CHECKING:
+    from luxrelay._relay.jwts import JwtVerifier
 
 _SHORT_BYTES_MAX: Final = 4096
 """Largest request whose announcement is signed on the loop."""
@@ -51,7 +55,7 @@ class Relay:
             clock_ms=parts.clock_ms,
             window_ms=parts.window_ms,
         )
-        self.queries = Queries(parts, self.history, self.work)
+        self._jwts = _jwt_verifier(parts)
         self.admin = Admin(parts, self.work)
         self._subscriptions = Subscriptions(
             store=parts.store,
@@ -76,6 +80,7 @@ class Relay:
         *,
         anonymous: frozenset[Scope],
         where: str = "",
+        by_topic: bool = False,
     ) -> Caller:
         """Authenticate a request, count it against its caller's rate, and authorize it.
 
@@ -87,6 +92,8 @@ class Relay:
             scope: What the call needs.
             anonymous: What this listener allows without a token.
             where: Names the call in the error for a missing token.
+            by_topic: The call goes on to `publish`, `subscribe` or `queries`, which check its
+                topics. Any other call is refused to a token that is limited to topics.
 
         Raises:
             GatewayError: the token is invalid or lacks the scope, or the caller is too fast.
@@ -101,8 +108,18 @@ class Relay:
                 self.rates.request_of(address)  # or guessing tokens would be free
                 raise
         self.rates.request(caller, trio.current_time())
-        authorize(caller, scope, where)
+        authorize(caller, scope, where, topics=() if by_topic else None)
         return caller
+
+    def with_topics(self, caller: Caller, names: Iterable[str]) -> Caller:
+        """Return the caller of a request that names these topics; any thread may call it."""
+        if caller.topics is None:
+            return caller
+        return replace(caller, topics=caller.topics.for_request(names, self.parts.hosted.topics))
+
+    def queries(self, caller: Caller) -> Queries:
+        """Return the read-only calls, which answer within a caller's topics."""
+        return Queries(self.parts, self.history, self.work, caller)
 
     def knows_token(self, token: str) -> bool:
         """Return whether a token is valid, without counting a request."""
@@ -113,6 +130,8 @@ class Relay:
         return True
 
     def _authenticate(self, token: str) -> Caller:
+        if self._jwts is not None and "." in token:
+            return self._jwts.caller(token)
         caller = self.parts.tokens.caller(token, self.parts.clock_ms(), trio.current_time())
         return replace(caller, is_valid=partial(self._is_valid, caller.key))
 
@@ -143,35 +162,44 @@ class Relay:
             GatewayError: the caller may not publish or is too fast, or the relay is busy.
 
         """
-        authorize(caller, Scope.PUBLISH)
+        authorize(caller, Scope.PUBLISH, topics=())  # `_ingest` has the topics
         self.rates.publish(caller, size_bytes, trio.current_time())
         advance_us = 0.0 if prepaid else self.rates.signatures(caller, size_bytes)
         receipts: Sequence[PublishReceipt] = ()
         try:
-            if caller.name and size_bytes <= _SHORT_BYTES_MAX:
-                receipts = await self._publish_short(decode, trusted=caller.trusted)
+            if caller.trusted and size_bytes <= _SHORT_BYTES_MAX:
+                receipts = await self._publish_short(caller, decode)
             else:
                 receipts = await self.work.run(
-                    lambda: self.parts.ingest.publish(decode(), trusted=caller.trusted)
+                    lambda: self.parts.ingest.finish_publish(self._ingest(caller, decode()))
                 )
         finally:
             if not prepaid:  # only rejected and repeated messages stay charged
                 self.rates.account(caller).settle(price_of_refused(receipts) - advance_us)
         return receipts
 
+    def _ingest(self, caller: Caller, items: Sequence[PublishItem]) -> Commit:
+        """Store a request, or none of it if a message is of a topic that is not allowed; blocks."""
+        batch = Batch.from_items(items, trusted=caller.trusted)
+        authorize(caller, Scope.PUBLISH, topics=_topics_of(batch))
+        # A header that borrows a stored sidecar would make that of another topic readable.
+        batch.borrows_sidecars = caller.topics is None
+        return self.parts.ingest.ingest(batch, Origin.CLIENT)
+
     async def _publish_short(
-        self, decode: Callable[[], Sequence[PublishItem]], *, trusted: bool
+        self, caller: Caller, decode: Callable[[], Sequence[PublishItem]]
     ) -> Sequence[PublishReceipt]:
         """Publish a small request; a single message costs one thread hop instead of two.
 
         Its worker does not call the loop to announce it and wait for the result: the loop does
-        that once the worker has returned. Time on the loop is not metered, so it needs a token.
+        that once the worker has returned. Time on the loop is not metered, so it is for trusted
+        callers.
         """
         ingest = self.parts.ingest
 
         def store() -> Commit | list[PublishReceipt]:
             items = decode()
-            commit = ingest.ingest(Batch.from_items(items, trusted=trusted), Origin.CLIENT)
+            commit = self._ingest(caller, items)
             single = len(items) == len(commit.stored) == 1
             return commit if single else ingest.finish_publish(commit)
 
@@ -185,11 +213,12 @@ class Relay:
                 return await self.work.wait_and_run(partial(ingest.finish_publish, result))
         raise AssertionError  # nobody cancels that scope
 
-    async def host_requested(self, request: SubscribeRequest) -> None:
+    async def host_requested(self, caller: Caller, request: SubscribeRequest) -> None:
         """Have an open relay host the namespaces of a subscription now; raises as `subscribe` does.
 
         For a transport that must choose its status before the subscription starts.
         """
+        await self.queries(caller).require(request.namespaces)
         await self.work.run(lambda: [self.parts.hosted.asked(x) for x in request.namespaces])
 
     async def subscribe(
@@ -207,5 +236,22 @@ class Relay:
                 taken on too many new topics lately.
 
         """
-        authorize(caller, Scope.READ)
-        await self._subscriptions.serve(request, sink, task_status=task_status)
+        await self.queries(caller).require(request.namespaces)
+        confined = caller.topics is not None
+        await self._subscriptions.serve(request, sink, confined=confined, task_status=task_status)
+
+
+def _topics_of(batch: Batch) -> Iterator[NamespaceId]:
+    """Yield each message's parent, and its own namespace unless that is its sender's lane there."""
+    for header, parent in zip(batch.headers, batch.parents, strict=True):
+        yield parent
+        if header.namespace_id != lane(parent, header.sender_pub_key):
+            yield header.namespace_id
+
+
+def _jwt_verifier(parts: RelayParts) -> JwtVerifier | None:
+    if not parts.config.jwt_issuer:
+        return None
+    from luxrelay._relay.jwts import JwtVerifier  # noqa: PLC0415  other relays start without PyJWT
+
+    return JwtVerifier(parts.config, parts.clock_ms, trio.current_time)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, fields
 from typing import Any
 
+from luxrelay._relay.auth import Caller
 from luxrelay._relay.capacity import Capacity
 from luxrelay._relay.config import GatewayConfig
 from luxrelay.bus import constants as c
@@ -20,6 +21,7 @@ def limits_report(config: GatewayConfig) -> dict[str, Any]:
     """Return the limits that apply to clients."""
     hidden = {"tls_certificate", "tls_key", "hosts", "trusted_proxies", "cors_origins"}
     hidden |= {each.name for each in fields(config) if each.name.endswith("listen")}
+    hidden |= {each.name for each in fields(config) if each.name.startswith("jwt_")}
     capacity = Capacity.of(config)
     return {
         _camel(each.name): getattr(config, each.name)
@@ -30,6 +32,24 @@ def limits_report(config: GatewayConfig) -> dict[str, Any]:
         "connectionsMax": capacity.connections,
         "subscribersMax": capacity.subscribers,
         "anonymousSubscribersMax": capacity.anonymous_subscribers,
+    }
+
+
+def user_limits(limits: Mapping[str, Any], caller: Caller) -> dict[str, Any]:
+    """Return the limits as they apply to an end user, under the names that clients pace by."""
+    assert caller.topics is not None
+    own = {
+        rest[0].lower() + rest[1:]: value
+        for name, value in limits.items()
+        if (rest := name.removeprefix("untrusted")) != name
+    }
+    requests_per_s = min(limits["requestsPerS"], limits["anonymousRequestsPerS"])
+    return {
+        **limits,
+        **own,
+        "requestsPerS": caller.requests_per_s or requests_per_s,
+        "topics": list(caller.topics.names),
+        "topicPrefixes": list(caller.topics.prefixes),
     }
 
 

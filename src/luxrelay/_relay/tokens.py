@@ -5,6 +5,9 @@ SHA3-256 over it: 256 random bits need no slow hash. Whoever may write the file 
 so it has mode 0600. The node reads it again when it has changed, so a revoked token ends within
 ``RELOAD_S``.
 
+A file that has a token limited to topics is of version 2, which earlier relays refuse whole: they
+must not take that token for an unlimited one. Any other file is written as version 1.
+
 Source: docs/reference/http.md; decisions J10.
 """
 
@@ -19,11 +22,13 @@ from base64 import urlsafe_b64encode
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
 from luxrelay._formats import check_version
 from luxrelay._relay.auth import Caller, Scope
+from luxrelay._relay.topic_limit import TopicLimit
 from luxrelay.errors import GatewayError, TokenFileError
 from luxrelay.files import LOCK_WAIT_S, locked, make_folder, read_bounded, write_whole
 from luxrelay.text import clean, parse_json
@@ -34,7 +39,8 @@ RELOAD_S: Final = 1.0
 _TOKEN: Final = re.compile(r"lrt_([0-9a-f]{8})_[A-Za-z0-9_-]{43}", re.ASCII)
 _NAME: Final = re.compile(r"[A-Za-z0-9._@ -]{1,64}", re.ASCII)
 _FILE_BYTES_MAX: Final = 64 * 1024 * 1024
-_VERSION: Final = 1
+_VERSION: Final = 2
+_LIMIT_FIELDS: Final = ("topics", "topic_prefixes")
 _DAY_MS: Final = 86_400_000
 _RATE_MAX: Final = 2**40
 
@@ -59,6 +65,15 @@ class Token:
     """Its own rate; 0 for the gateway's."""
     publish_bytes_per_s: int = 0
     """Its own rate; 0 for the gateway's."""
+    topics: tuple[str, ...] = ()
+    """The topics that it is limited to, with those of ``topic_prefixes``; neither for all."""
+    topic_prefixes: tuple[str, ...] = ()
+
+    @property
+    def limit(self) -> TopicLimit | None:
+        """What it is limited to; None for every topic."""
+        limited = self.topics or self.topic_prefixes
+        return _limit_of(self.topics, self.topic_prefixes) if limited else None
 
     def __post_init__(self) -> None:
         """Refuse what is no token.
@@ -79,6 +94,8 @@ class Token:
         for value in (self.expires_ms, self.requests_per_s, self.publish_bytes_per_s):
             if type(value) is not int or not 0 <= value < _RATE_MAX**2:
                 raise ValueError("times and rates are whole numbers from 0")
+        if self.limit is not None and Scope.ADMIN.value in self.scopes:
+            raise ValueError("a token that is limited to topics cannot have the scope admin")
 
     def view(self) -> dict[str, Any]:
         """Return what may be shown: everything but the hash."""
@@ -90,7 +107,23 @@ class Token:
             "expiresMs": self.expires_ms,
             "requestsPerS": self.requests_per_s,
             "publishBytesPerS": self.publish_bytes_per_s,
+            "topics": list(self.topics),
+            "topicPrefixes": list(self.topic_prefixes),
         }
+
+
+_limit_of: Final = lru_cache(maxsize=1024)(TopicLimit.of)
+
+
+def _entry_of(token: Token) -> dict[str, Any]:
+    return {k: v for k, v in asdict(token).items() if token.limit or k not in _LIMIT_FIELDS}
+
+
+def _token_of(entry: dict[str, Any]) -> Token:
+    if not entry.keys().isdisjoint(_LIMIT_FIELDS):  # emptied lists must not mean every topic
+        limit = TopicLimit.of(entry.get("topics", ()), entry.get("topic_prefixes", ()))
+        entry = {**entry, "topics": limit.names, "topic_prefixes": limit.prefixes}
+    return Token(**{**entry, "scopes": tuple(entry["scopes"])})
 
 
 def _digest(text: str) -> str:
@@ -114,7 +147,7 @@ def _tokens_of(data: bytes, path: Path) -> dict[str, Token]:
     entries = loaded["tokens"]
     if not isinstance(entries, list) or not all(isinstance(each, dict) for each in entries):
         raise ValueError("tokens is no list of objects")
-    tokens = [Token(**{**entry, "scopes": tuple(entry["scopes"])}) for entry in entries]
+    tokens = [_token_of(entry) for entry in entries]
     known = {token.id: token for token in tokens}
     if len(known) != len(tokens):
         raise ValueError("an id occurs twice")
@@ -163,6 +196,8 @@ class TokenFile:
         days: int = 0,
         requests_per_s: int = 0,
         publish_bytes_per_s: int = 0,
+        topics: Sequence[str] = (),
+        topic_prefixes: Sequence[str] = (),
     ) -> tuple[str, Token]:
         """Return a new token's text, which is kept nowhere, and its entry.
 
@@ -192,6 +227,8 @@ class TokenFile:
                     expires_ms=now_ms + days * _DAY_MS if days else 0,
                     requests_per_s=requests_per_s,
                     publish_bytes_per_s=publish_bytes_per_s,
+                    topics=tuple(dict.fromkeys(topics)),
+                    topic_prefixes=tuple(dict.fromkeys(topic_prefixes)),
                 )
             except ValueError as error:
                 raise GatewayError(str(error), where="token") from error
@@ -250,6 +287,7 @@ class TokenFile:
             name=token.name,
             requests_per_s=token.requests_per_s,
             publish_bytes_per_s=token.publish_bytes_per_s,
+            topics=token.limit,
         )
 
     def holds(self, key: bytes, now_ms: int, now: float) -> bool:
@@ -336,7 +374,8 @@ class TokenFile:
             ) from error
 
     def _write(self, tokens: dict[str, Token]) -> None:
-        content = {"version": _VERSION, "tokens": [asdict(t) for t in tokens.values()]}
+        version = _VERSION if any(token.limit for token in tokens.values()) else 1
+        content = {"version": version, "tokens": [_entry_of(t) for t in tokens.values()]}
         try:
             write_whole(self._path, json.dumps(content, indent=1).encode() + b"\n")
         except OSError as error:

@@ -14,6 +14,7 @@ from luxrelay.cli.loading import lasting_imports
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import ConfigError, NodeError, UsageError
 from luxrelay.node._config.template import commented_file
+from luxrelay.node._open_paths import open_paths
 from luxrelay.node.config import NodeConfig, load_config, problems_of, unknown_variables
 from luxrelay.node.folder import IDENTITY_FILE, DataFolder
 from luxrelay.node.policies import load_registry
@@ -79,6 +80,7 @@ def _check(arguments: argparse.Namespace) -> int:
     problems = problems_of(arguments.config, os.environ)
     config = None if problems else load_config(arguments.config, os.environ)
     doubts = [*unknown_variables(os.environ), *(config.warnings if config else ())]
+    doubts += open_paths(config) if config else ()
     if arguments.json:
         if config is not None:
             load_registry(config)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from luxrelay._relay.tokens import Token, TokenFile
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.output import print_json, table
+from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import UsageError
 from luxrelay.files import write_whole
 from luxrelay.node.config import load_config
@@ -45,6 +45,20 @@ def register(actions: SubParsers) -> None:
         required=True,
         choices=("read", "publish", "admin"),
         help="a scope that it allows; repeatable",
+    )
+    new.add_argument(
+        "--topic",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="limit it to this topic, and to an end user's rates; repeatable (default: all topics)",
+    )
+    new.add_argument(
+        "--topic-prefix",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="limit it to the topics that begin with this text, such as /chat/1/; repeatable",
     )
     new.add_argument(
         "--days",
@@ -114,6 +128,8 @@ def _new(arguments: argparse.Namespace) -> int:
         days=arguments.days,
         requests_per_s=arguments.requests_per_s,
         publish_bytes_per_s=arguments.publish_bytes_per_s,
+        topics=arguments.topic,
+        topic_prefixes=arguments.topic_prefix,
     )
     if arguments.out is not None:
         _keep(tokens, text, token, arguments.out)
@@ -150,7 +166,8 @@ def _list(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json([token.view() for token in tokens])
         return 0
-    print(table(("id", "name", "scopes", "made", "expires"), [_row(token) for token in tokens]))
+    headings = ("id", "name", "scopes", "made", "expires", "topics")
+    print(table(headings, [_row(token) for token in tokens]))
     return 0
 
 
@@ -165,7 +182,9 @@ def _revoke(arguments: argparse.Namespace) -> int:
 
 def _row(token: Token) -> tuple[str, ...]:
     expires = _day(token.expires_ms) if token.expires_ms else "never"
-    return (token.id, token.name, " ".join(token.scopes), _day(token.created_ms), expires)
+    topics = " ".join([*token.topics, *(f"{each}..." for each in token.topic_prefixes)])
+    scopes, made = " ".join(token.scopes), _day(token.created_ms)
+    return (token.id, token.name, scopes, made, expires, printable(topics) or "all")
 
 
 def _day(ms: int) -> str:

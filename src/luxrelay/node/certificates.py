@@ -1,4 +1,4 @@
-"""TLS files of a node's listeners and of its calls to peers, read at its start.
+"""Key files of a node's listeners and of its calls to peers, read at its start.
 
 Source: LP-6490; docs/how-to/secure.md.
 """
@@ -6,6 +6,7 @@ Source: LP-6490; docs/how-to/secure.md.
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 
 from luxrelay._api.tls import gateway_tls_of, naming_files, server_context
 from luxrelay.errors import ConfigError, LuxRelayError
@@ -46,7 +47,7 @@ def client_tls_of(limits: SyncLimits) -> ClientTls | None:
 
 
 def certificate_problems(config: NodeConfig) -> list[ConfigError]:
-    """Return what keeps a listener or a call from beginning with its TLS files; names the keys."""
+    """Return what keeps a listener or a call from beginning with its key files; names the keys."""
     limits, gateway = config.sync_limits, config.gateway
     begins: list[tuple[str, Callable[[], object]]] = [
         ("[sync] tls_certificate, tls_key, tls_client_ca", lambda: server_tls_of(limits)),
@@ -57,6 +58,11 @@ def certificate_problems(config: NodeConfig) -> list[ConfigError]:
         begins.append((keys, lambda: server_context(gateway.tls_certificate, gateway.tls_key)))
         if gateway.grpc_listen or gateway.grpc_admin_listen:
             begins.append((keys, lambda: gateway_tls_of(gateway)))
+    if gateway.listen and gateway.jwt_issuer:
+        from luxrelay._relay.jwt_keys import read_keys  # noqa: PLC0415  others start without PyJWT
+
+        path = Path(gateway.jwt_key_file)
+        begins.append(("[gateway] jwt_key_file", lambda: read_keys(path, gateway.jwt_algorithm)))
     found: list[ConfigError] = []
     for keys, begin in begins:
         try:

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from luxrelay.bus import MsgHeader
+from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.errors import HeaderError, StoreError
 from luxrelay.store import layout
 from luxrelay.store.layout import BlobLocation, MessageRow
@@ -107,6 +108,18 @@ def holds_blob(slices: Slices, commitment: bytes, now_ms: int) -> bool:
 def holds_sidecar(slices: Slices, commitment: bytes, now_ms: int) -> bool:
     """Return True when a message holds the sidecar at ``now_ms``; equal bytes of a blob do not."""
     return any(sidecar for _, _, sidecar in _referring(slices, commitment, now_ms))
+
+
+def referring_namespaces(slices: Slices, commitment: bytes) -> list[NamespaceId]:
+    """Return the namespaces with a message that holds a blob or sidecar; one seek for each."""
+    found: list[NamespaceId] = []
+    start, stop = commitment, layout.after(commitment)
+    while (key := next(slices.keys(layout.REFERENCES, start, stop), None)) is not None:
+        prefix = key[: len(commitment) + NAMESPACE_BYTES]
+        found.append(NamespaceId(prefix[len(commitment) :]))
+        if not (start := layout.after(prefix)):
+            break
+    return found
 
 
 def _referring(

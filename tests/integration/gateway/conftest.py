@@ -91,16 +91,24 @@ class Stand:
     """A running gateway and what tests ask of it."""
 
     def __init__(
-        self, folder: Path, config: GatewayConfig, meter: SharedMeter | None = None
+        self,
+        folder: Path,
+        config: GatewayConfig,
+        meter: SharedMeter | None = None,
+        *,
+        named: Sequence[str] = (),
+        unnamed: Sequence[str] = (),
     ) -> None:
-        """Start it."""
+        """Start it with `TOPIC` and further topics, of some of which it knows only the id."""
+        self._topics = {topic_namespace(each): each for each in (TOPIC, *named)}
+        self._topics |= dict.fromkeys(map(topic_namespace, unnamed), "")
         self.meter = meter
         self.config = config
         self.folder = folder
         self.store = RelayStore.open(
             folder / "store", RelayStoreConfig(cold_store_ttl_ms=TTL_MS), now_ms=now_ms()
         )
-        policies = {PARENT: frozenset({default_policy(PARENT).policy_hash})}
+        policies = {each: frozenset({default_policy(each).policy_hash}) for each in self._topics}
         self.validator = Validator(
             StoreKnowledge(self.store), policies, ValidatorConfig(ttl_ms=TTL_MS), now_ms
         )
@@ -157,10 +165,11 @@ class Stand:
             hosted=HostedNamespaces(
                 [
                     HostedNamespace(
-                        namespace_id=PARENT,
-                        content_topic=TOPIC,
-                        policy_hash=default_policy(PARENT).policy_hash,
-                    ),
+                        namespace_id=each,
+                        content_topic=name,
+                        policy_hash=default_policy(each).policy_hash,
+                    )
+                    for each, name in self._topics.items()
                 ]
             ),
             registry=PolicyRegistry(RegistryConfig(network="test")),

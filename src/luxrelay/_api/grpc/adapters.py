@@ -12,6 +12,7 @@ from luxrelay._api.grpc.loop_bridge import LoopBridge
 from luxrelay._limits.metering import PAYER
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.auth import Caller, Scope, authorize, client_key
+from luxrelay._relay.client_rates import payer_of
 from luxrelay._relay.refusals import revoked
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.store_and_archive import StoreAndArchive
@@ -25,6 +26,11 @@ from luxrelay.sync.rpc.backing import StorePage
 
 _CREDENTIALS: ContextVar[TokenCredentials] = ContextVar("luxrelay_credentials")
 """Of the running call; gRPC gives each call a context of its own."""
+
+
+def call_credentials() -> TokenCredentials:
+    """Return the credentials of the running call."""
+    return _CREDENTIALS.get()
 
 
 class TokenGuard:
@@ -43,7 +49,10 @@ class TokenGuard:
         def admit() -> Caller:
             key = client_key(address)
             try:
-                return self._relay.admit(token, key, Scope(scope), anonymous=self._anonymous)
+                # `TopicInterceptor` knows the method, and refuses those that ignore topics.
+                return self._relay.admit(
+                    token, key, Scope(scope), anonymous=self._anonymous, by_topic=True
+                )
             except GatewayError as error:
                 self._relay.rates.refusals.note(error, address)
                 raise
@@ -67,6 +76,8 @@ class TokenCredentials:
     @property
     def key(self) -> str:
         """What its streams are counted under: its token or its address."""
+        if self.caller.user:
+            return payer_of(self.caller).name
         return f"{'token' if self.caller.name else 'address'}:{self.caller.key.hex()}"
 
     def allows(self, scope: str) -> bool:
@@ -117,7 +128,7 @@ class RelayPublisher:
 
     def receipts(self, digests: Sequence[bytes]) -> Sequence[PublishReceipt]:
         """Return the current receipts of published messages."""
-        return self._relay.parts.ingest.receipts(digests)
+        return self._relay.queries(_CREDENTIALS.get().caller).receipts(digests)
 
     def quotas(self, accounts: Sequence[bytes]) -> Sequence[QuotaUse]:
         """Return the use of prepaid quotas."""

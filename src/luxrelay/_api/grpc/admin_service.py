@@ -97,6 +97,7 @@ class AdminServicer(RelayAdminServicer):
 
     def NewToken(self, request: pb.NewTokenRequest, context: grpc.ServicerContext) -> pb.Token:
         """Create a token; its text is in this response only."""
+        limit = {"topics": request.topics, "topicPrefixes": request.topic_prefixes}
         with self._call("NewToken", context):
             text, token = self._loop.run(
                 lambda: self._admin.new_token(
@@ -105,6 +106,7 @@ class AdminServicer(RelayAdminServicer):
                     days=request.days,
                     requests_per_s=request.requests_per_s,
                     publish_bytes_per_s=request.publish_bytes_per_s,
+                    limit={name: list(given) for name, given in limit.items() if given},
                 )
             )
             return _token_frame(token, text)
@@ -139,5 +141,7 @@ def _token_frame(token: Token, text: str = "") -> pb.Token:
         expires_ms=token.expires_ms,
         requests_per_s=token.requests_per_s,
         publish_bytes_per_s=token.publish_bytes_per_s,
+        topics=token.topics,
+        topic_prefixes=token.topic_prefixes,
         token=text,
     )

@@ -10,12 +10,14 @@ from typing import Final
 import grpc
 from google.protobuf.json_format import ParseDict
 
+from luxrelay._api.grpc.adapters import call_credentials
 from luxrelay._api.grpc.loop_bridge import LoopBridge
 from luxrelay._api.grpc.search_service import search_response
 from luxrelay._proto import relay_gateway_pb2 as pb
 from luxrelay._proto import relay_sync_pb2 as sync_pb
 from luxrelay._proto.relay_gateway_pb2_grpc import RelayGatewayServicer
 from luxrelay._relay.queries import Policies, Queries
+from luxrelay._relay.relay import Relay
 from luxrelay._relay.store_and_archive import Found
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
@@ -34,11 +36,15 @@ PAGE_BYTES: Final = 1024 * 1024
 class GatewayServicer(RelayGatewayServicer):
     """RelayGateway."""
 
-    def __init__(self, queries: Queries, loop: LoopBridge, calls: CallTracker) -> None:
-        self._queries = queries
+    def __init__(self, relay: Relay, loop: LoopBridge, calls: CallTracker) -> None:
+        self._relay = relay
         self._loop = loop
         self._calls = calls
         self._call = partial(calls.call, weigh=None)  # `Relay` has its own queue for the store
+
+    @property
+    def _queries(self) -> Queries:
+        return self._relay.queries(call_credentials().caller)
 
     def ListPeers(
         self, _: pb.ListPeersRequest, context: grpc.ServicerContext

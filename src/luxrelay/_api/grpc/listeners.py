@@ -23,6 +23,7 @@ from luxrelay._api.grpc.gateway_service import GatewayServicer
 from luxrelay._api.grpc.loop_bridge import LoopBridge
 from luxrelay._api.grpc.server import RelaySyncServer
 from luxrelay._api.grpc.subscriptions import GrpcSubscriptions
+from luxrelay._api.grpc.topic_interceptor import TopicInterceptor
 from luxrelay._api.ports import named
 from luxrelay._api.tls import gateway_tls_of
 from luxrelay._proto import relay_gateway_pb2
@@ -71,7 +72,8 @@ class _PublicServer(RelaySyncServer):
             tls=gateway_tls_of(config),
             counters=counters,
         )
-        self._gateway = GatewayServicer(relay.queries, LoopBridge(), self._reading)
+        self._gateway = GatewayServicer(relay, LoopBridge(), self._reading)
+        self._inner_interceptors = [TopicInterceptor(relay)]
 
     def _serve(self, server: grpc.Server) -> None:
         super()._serve(server)

@@ -184,7 +184,8 @@ class NodeServicer(RelayNodeServicer):
         # Good messages are what a relay is for, and have quotas of their own.
         left = price_of_refused(receipts)
         if any(each.verdict == 0 for each in receipts):
-            left -= 0.0 if call.caller.payer.known else price_of_sent(request.ByteSize())
+            payer = call.caller.payer  # only an address has paid for the bytes
+            left -= 0.0 if payer.known or payer.user else price_of_sent(request.ByteSize())
         else:
             left += Price.REQUEST
         call.settle(left - taken)

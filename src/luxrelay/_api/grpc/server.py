@@ -191,6 +191,7 @@ class RelaySyncServer:
         self._tls = tls
         self._waiting, self._looks = _bounds_of(self.config)
         self._guard = guard
+        self._inner_interceptors: Sequence[grpc.ServerInterceptor] = ()
         self._health = HealthServicer()
         self._server: grpc.Server | None = None
         self._pool: ThreadPoolExecutor | None = None
@@ -216,7 +217,8 @@ class RelaySyncServer:
                     self._looks,
                     self._counters.mishaps,
                     meter=self.meter,
-                )
+                ),
+                *self._inner_interceptors,
             ],
             options=self._options(),
             maximum_concurrent_rpcs=self.config.calls_max,

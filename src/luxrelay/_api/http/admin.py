@@ -41,13 +41,15 @@ class AdminHandlers:
 
     async def new_token(self, request: Request) -> Response:
         """Create a token; its text is in this response only."""
-        body = _members(request, ("name", "scopes"), ("days", "requestsPerS", "publishBytesPerS"))
+        optional = ("days", "requestsPerS", "publishBytesPerS", "topics", "topicPrefixes")
+        body = _members(request, ("name", "scopes"), optional)
         text, token = await self._admin.new_token(
             body["name"],
             body["scopes"],
             days=body.get("days", 0),
             requests_per_s=body.get("requestsPerS", 0),
             publish_bytes_per_s=body.get("publishBytesPerS", 0),
+            limit={name: body[name] for name in ("topics", "topicPrefixes") if name in body},
         )
         return as_json({**token.view(), "token": text}, 201)
 

@@ -4,11 +4,15 @@ Anonymous streams have a limit of their own. Those that have not subscribed yet 
 for each /16 (IPv6: /32); a further one evicts the oldest. A token holder that finds all slots in
 use evicts an anonymous stream, preferably the oldest without a subscription.
 
+One end user has at most ``user_max`` streams. The operator's tokens evict those of end users when
+no anonymous one is left.
+
 Source: docs/explanation/threat-model.md.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -26,6 +30,8 @@ class StreamSlot:
 
     group: bytes | None
     """The network of an anonymous caller; None for a token holder."""
+    user: bytes = b""
+    """The end user that it belongs to; empty for any other caller."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     """The stream runs inside; an eviction cancels it."""
     subscribed: bool = False
@@ -35,7 +41,9 @@ class StreamSlot:
 class StreamSlots:
     """At most ``slots_max`` streams, the oldest first."""
 
-    def __init__(self, slots_max: int, anonymous_max: int, *, hint: str = "") -> None:
+    def __init__(
+        self, slots_max: int, anonymous_max: int, *, user_max: int = 1, hint: str = ""
+    ) -> None:
         """Give ``anonymous_max`` of them to callers without a token; a refusal has ``hint``."""
         self._max = slots_max
         self._anonymous_max = anonymous_max
@@ -43,6 +51,9 @@ class StreamSlots:
         self._quarter = max(1, anonymous_max // 4)
         self._slots: set[StreamSlot] = set()
         self._anonymous: dict[StreamSlot, None] = {}
+        self._user_max = user_max
+        self._of_users: dict[StreamSlot, None] = {}
+        self._per_user: Counter[bytes] = Counter()
         self.evicted = 0
         """Streams that lost their slot to a new one."""
 
@@ -53,12 +64,17 @@ class StreamSlots:
             GatewayError: none is, and none can be evicted (``gateway.busy``).
 
         """
+        if self._per_user[caller.user] >= self._user_max:
+            what = f"this user has {self._user_max} WebSockets and event streams"
+            raise over_limit("user_subscribers_max", what)
         group = _group(caller)
         anonymous = list(self._anonymous)
         idle = [each for each in anonymous if not each.subscribed]
         same = [each for each in idle if each.group == group]
         if len(same) >= self._quarter:
             self._evict(same[0])
+        elif len(self._slots) >= self._max and caller.trusted and self._of_users and not anonymous:
+            self._evict(next(iter(self._of_users)))
         elif len(self._slots) >= self._max:
             # An anonymous caller evicts no subscriber, and nobody of another network.
             if group is not None or not anonymous:
@@ -71,8 +87,11 @@ class StreamSlots:
 
     def enter(self, caller: Caller) -> StreamSlot:
         """Occupy a slot."""
-        slot = StreamSlot(_group(caller))
+        slot = StreamSlot(_group(caller), caller.user)
         self._slots.add(slot)
+        if slot.user:
+            self._of_users[slot] = None
+            self._per_user[slot.user] += 1
         if slot.group is not None:
             self._anonymous[slot] = None
         return slot
@@ -81,6 +100,11 @@ class StreamSlots:
         """Free a slot, unless it was evicted."""
         self._slots.discard(slot)
         self._anonymous.pop(slot, None)
+        if slot in self._of_users:
+            del self._of_users[slot]
+            self._per_user[slot.user] -= 1
+            if not self._per_user[slot.user]:
+                del self._per_user[slot.user]
 
     def _evict(self, slot: StreamSlot) -> None:
         self.leave(slot)

@@ -10,8 +10,9 @@ Source: docs/reference/http.md; RFC 6455 §10.2; RFC 6750.
 from __future__ import annotations
 
 import re
-from base64 import b64decode, b64encode
-from collections.abc import Callable, Sequence
+from base64 import b64decode, b64encode, urlsafe_b64decode
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha1
@@ -26,12 +27,15 @@ from luxrelay._limits.metering import PAYER
 from luxrelay._relay.auth import Caller, Scope
 from luxrelay._relay.client_rates import Rates, payer_of
 from luxrelay._relay.relay import Relay
+from luxrelay._relay.topic_limit import TOPIC_HEADER, TOPICS_MAX, topics_in
 from luxrelay.errors import GatewayError
 from luxrelay.gate import BrowserGate
 
 SUBPROTOCOL: Final = "luxrelay.v1"
 TOKEN_PROTOCOL: Final = "luxrelay.token."  # noqa: S105  a prefix; the token comes behind it
 """Browsers cannot set headers of a WebSocket: the token may come as a subprotocol."""
+TOPIC_PROTOCOL: Final = "luxrelay.topic."
+"""And so may the name of a topic, in base64url."""
 _HINTS: Final = {
     "Host": "add it to gateway.hosts",
     "Origin": "add it to gateway.cors_origins if its pages may call",
@@ -41,7 +45,9 @@ _REQUEST_HEADERS: Final = (
     "Luxrelay-Topic"
 )
 """What a page of an allowed origin may send."""
-_TOKEN_TEXT: Final = re.compile(rb"lrt_[A-Za-z0-9_-]+")
+_TOKEN_TEXT: Final = re.compile(
+    rb"lrt_[A-Za-z0-9_-]+|(?:(?<=earer )|(?<=\.token\.))[A-Za-z0-9_.-]+"
+)
 _HANDSHAKE: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
 
@@ -55,6 +61,7 @@ class _Admitted(Admission):
     body_bytes_max: int
     upgrade: Response | None
     known: bool
+    user: bytes
 
     async def answer(self, body: bytes) -> Response:
         request = self.request
@@ -126,9 +133,9 @@ class RoutedApp:
         found = _TOKEN_TEXT.search(head)
         return found is not None and self._relay.knows_token(found[0].decode())
 
-    def proved(self, host: str) -> None:
+    def proved(self, host: str, user: bytes) -> None:
         """Note that a connection of an address has shown a token, for the first time."""
-        self._rates.proved(host)
+        self._rates.proved(host, user)
 
     def read(self, host: str, count: int) -> float:
         """Charge reads of an address; return the seconds until it is within budget."""
@@ -148,8 +155,14 @@ class RoutedApp:
             self.charge(head.address)
             raise
         caller = self._relay.admit(
-            token, head.address, route.scope, anonymous=self._anonymous, where=head.path[:80]
+            token,
+            head.address,
+            route.scope,
+            anonymous=self._anonymous,
+            where=head.path[:80],
+            by_topic=route.by_topic,
         )
+        caller = self._relay.with_topics(caller, _topics(head))
         if route.takeover is not None:
             route.takeover.check_capacity(caller)
         if route.bodies:
@@ -171,6 +184,7 @@ class RoutedApp:
             body_bytes_max=self._body_bytes_max(route),
             upgrade=_handshake(head) if route.takeover else None,
             known=bool(caller.name),
+            user=caller.user,
         )
 
     def _body_bytes_max(self, route: Route) -> int:
@@ -266,6 +280,7 @@ class _Preflight(Admission):
     body_bytes_max = 0
     upgrade = None
     known = False
+    user = b""
 
     def __init__(self, response: Response, paid: Callable[[int], float]) -> None:
         self._response = response
@@ -314,6 +329,16 @@ def _bearer(head: RequestHead) -> str | None:
         if name.startswith(TOKEN_PROTOCOL):
             return name.removeprefix(TOKEN_PROTOCOL)
     return None
+
+
+def _topics(head: RequestHead) -> Iterator[str]:
+    """Yield the topics that a request names; a garbled name merely matches nothing."""
+    yield from topics_in(head.headers.get(TOPIC_HEADER, ""))
+    yield from (value for name, value in head.query.items() if name == "topic")
+    for name in _protocols(head)[:TOPICS_MAX]:
+        if name.startswith(TOPIC_PROTOCOL):
+            with suppress(ValueError):
+                yield urlsafe_b64decode(name.removeprefix(TOPIC_PROTOCOL) + "==").decode()
 
 
 def _protocols(head: RequestHead) -> list[str]:

@@ -75,6 +75,8 @@ class Admission(Protocol):
     """The 101 to send before `take_over`; None for a plain request."""
     known: bool
     """Whether a valid token came with it."""
+    user: bytes
+    """Names the end user whose token that is; empty for any other caller."""
 
     def read(self, count: int) -> float:
         """Charge reads of its body or WebSocket; return the seconds until it is within budget."""
@@ -95,7 +97,7 @@ class App(Protocol):
     def shows_token(self, head: bytes) -> bool:
         """Return whether the first bytes of a request hold a valid token."""
 
-    def proved(self, host: str) -> None:
+    def proved(self, host: str, user: bytes) -> None:
         """Note that a connection of an address has shown a token, for the first time."""
 
     def read(self, host: str, count: int) -> float:
@@ -206,7 +208,9 @@ class HttpConnection:
         self._key = client_key(peer)
         self._proxied = server.proxies.trusts(peer)
         self._owner = self._key, False
-        """Who asked last, and whether with a token."""
+        """Who asked last, and whether with a token of the operator."""
+        self._user: Admission | None = None
+        """The last request, if an end user sent it."""
         self._config = server.config
         self._http = h11.Connection(
             h11.SERVER, max_incomplete_event_size=server.config.head_bytes_max
@@ -255,6 +259,8 @@ class HttpConnection:
 
     def _reader(self) -> Callable[[int], float]:
         """Return who pays for reading the next head: the address, unless a token came from it."""
+        if self._user is not None and not self._proxied:
+            return self._user.read
         return no_charge if self._proved else self._server.payer_of_heads(self._peer)
 
     def _address(self, request: h11.Request) -> bytes:
@@ -330,21 +336,23 @@ class HttpConnection:
         try:
             head = self._head(request)
             admission = self._server.app.admit(head)
-            self._owner = head.address, admission.known
+            trusted = admission.known and not admission.user
+            self._owner = admission.user or head.address, trusted
+            self._user = admission if admission.user else None
             if admission.known and not self._proved:
                 self._proved = True
                 self._reads.refund()
                 if not self._proxied:
-                    self._server.app.proved(self._peer)
+                    self._server.app.proved(self._peer, admission.user)
             self._reads.paid = admission.read
             self._slot.claim(known=admission.known)
-            if admission.known:
+            if trusted:  # an end user's request can be evicted, or slow ones could take every slot
                 self._slot.proved()
             if admission.upgrade is None:
                 response = await self._with_body(admission, head)
             else:
                 await self._upgrade(admission.upgrade, head)
-                self._slot.stays()
+                self._stay()
                 # Here the request is over, and so is HTTP: a failure is the session's own.
                 with self._server.faults.contained("websocket"):
                     await admission.take_over(self._stream, self._http.trailing_data[0])
@@ -367,6 +375,12 @@ class HttpConnection:
             self._server.faults.note("http call", error)
             response = failure(GatewayError("see the node's log", code="gateway.fault"))
         return await self._respond(request, head, response, begun)
+
+    def _stay(self) -> None:
+        """Become a stream; an end user's does not count for its address, which many may share."""
+        if self._user is not None:
+            self._slot.proved()
+        self._slot.stays()
 
     async def _respond(
         self, request: h11.Request, head: RequestHead | None, response: Response, begun: float
@@ -410,12 +424,14 @@ class HttpConnection:
                         where="body",
                         code="gateway.size",
                     )
-                self._server.bodies.hold(len(event.data), known=admission.known)
+                self._server.bodies.hold(
+                    len(event.data), known=admission.known, user=admission.user
+                )
                 held += len(event.data)
                 body += event.data
             return await admission.answer(bytes(body))
         finally:
-            self._server.bodies.let_go(held, known=admission.known)
+            self._server.bodies.let_go(held, known=admission.known, user=admission.user)
 
     async def _upgrade(self, response: Response, head: RequestHead) -> None:
         """Send the 101 of a request that has no body."""
@@ -483,7 +499,7 @@ class HttpConnection:
         if not with_body:
             await self._write(head)
             return
-        self._slot.stays()
+        self._stay()
         # Its reader answers no ping: only TCP can tell that it has vanished.
         self._reads.expect_acknowledgements(self._config.stall_ms + 2 * self._config.ping_ms)
         await response.streamed(_OpenBody(self._http, self._stream, head))

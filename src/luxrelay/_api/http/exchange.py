@@ -110,6 +110,9 @@ class Route:
     path: str
     """With names in braces, such as ``/v1/blobs/{commitment}``."""
     scope: Scope
+    by_topic: bool = False
+    """Its handler passes the caller to `Relay`, which applies a token's topic limit. Any other
+    route that needs a scope is refused to a limited token."""
     summary: str
     sentence: str = ""
     params: tuple[Param, ...] = ()

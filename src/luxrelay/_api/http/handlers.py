@@ -26,7 +26,7 @@ from luxrelay._api.http.messages import (
     records,
 )
 from luxrelay._api.http.problem import failure
-from luxrelay._relay.queries import MessagePage, Policies, WithParent
+from luxrelay._relay.queries import MessagePage, Policies, Queries, WithParent
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.store_and_archive import Found
 from luxrelay.bus import Code, topic_namespace
@@ -59,7 +59,9 @@ class Handlers:
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
-        self._queries = relay.queries
+
+    def _queries(self, request: Request) -> Queries:
+        return self._relay.queries(request.caller)
 
     async def publish(self, request: Request) -> Response:
         """Publish signed messages; the response is sent when they are durable."""
@@ -85,11 +87,11 @@ class Handlers:
 
     async def receipt(self, request: Request) -> Response:
         """Return the current receipt of a message."""
-        return as_json((await self._queries.receipt(request.values["digest"])).to_json())
+        return as_json((await self._queries(request).receipt(request.values["digest"])).to_json())
 
     async def quota(self, request: Request) -> Response:
         """Return the use of a prepaid quota."""
-        return as_json(quota_json(self._queries.quota(request.values["account"])))
+        return as_json(quota_json(self._queries(request).quota(request.values["account"])))
 
     async def query(self, request: Request) -> Response:
         """Return one page of a namespace."""
@@ -123,7 +125,7 @@ class Handlers:
                 about["unanswered"] = True
             return _page(request, [(each, found.parent) for each in page.messages], about)
 
-        return await self._queries.page(query, values["limit"], values["cursor"], encode)
+        return await self._queries(request).page(query, values["limit"], values["cursor"], encode)
 
     async def search(self, request: Request) -> Response:
         """Return messages of all namespaces by time, or of one sender."""
@@ -135,9 +137,9 @@ class Handlers:
                 "hasMore": page.has_more,
                 "nextCursor": page.next_cursor.hex(),
             }
-            return _page(request, self._queries.with_parents(page.messages), about)
+            return _page(request, self._queries(request).with_parents(page.messages), about)
 
-        return await self._queries.search(
+        return await self._queries(request).search(
             encode,
             sender=values["sender"],
             from_ms=values["from_ms"],
@@ -154,7 +156,7 @@ class Handlers:
         def encode(found: list[WithParent]) -> Response:
             return as_json({"messages": [message_json(*each) for each in found], "missing": []})
 
-        return await self._queries.slot(request.values["message"], encode)
+        return await self._queries(request).slot(request.values["message"], encode)
 
     async def displacements(self, request: Request) -> Response:
         """Return a page of the messages that lost their slot."""
@@ -174,11 +176,13 @@ class Handlers:
             return as_json({"displaced": displaced, "hasMore": has_more})
 
         values = request.values
-        return await self._queries.displacements(values["after"] or b"", values["limit"], encode)
+        return await self._queries(request).displacements(
+            values["after"] or b"", values["limit"], encode
+        )
 
     async def displaced(self, request: Request) -> Response:
         """Return a message that lost its slot."""
-        return await self._queries.displaced(
+        return await self._queries(request).displaced(
             request.values["digest"], lambda message, parent: as_json(message_json(message, parent))
         )
 
@@ -189,17 +193,19 @@ class Handlers:
             return as_json({"heads": [x.to_json() for x in heads], "nextCursor": cursor.hex()})
 
         values = request.values
-        return await self._queries.heads(
+        return await self._queries(request).heads(
             values["parent"], values["limit"], values["cursor"], encode
         )
 
     async def head(self, request: Request) -> Response:
         """Return the head of a namespace."""
-        return as_json((await self._queries.head(request.values["namespace"])).to_json())
+        return as_json((await self._queries(request).head(request.values["namespace"])).to_json())
 
     async def gaps(self, request: Request) -> Response:
         """Return what is missing below the latest sequence."""
-        gaps, head = await self._queries.gaps(request.values["namespace"], request.values["limit"])
+        gaps, head = await self._queries(request).gaps(
+            request.values["namespace"], request.values["limit"]
+        )
         return as_json(
             {
                 "gaps": [{"first": first, "last": last} for first, last in gaps],
@@ -211,36 +217,38 @@ class Handlers:
     async def blob(self, request: Request) -> Response:
         """Return a blob, or the requested range of it."""
         commitment: bytes = request.values["commitment"]
-        blob = await self._queries.blob(commitment)
+        blob = await self._queries(request).blob(commitment)
         # A shared cache gives a public answer to anybody, even if a token fetched it (RFC 9111
         # §3.5). Loopback's exemption is not enough: a proxy on this machine may ask for a login.
         audience = "public" if self._relay.config.anonymous == "anybody" else "private"
         return _ranged(request.headers, blob, f'"{commitment.hex()}"', f"{audience}, {_IMMUTABLE}")
 
-    async def peers(self, _: Request) -> Response:
+    async def peers(self, request: Request) -> Response:
         """Return the connected peers."""
-        return as_json(self._queries.peers())
+        return as_json(self._queries(request).peers())
 
-    async def policies(self, _: Request) -> Response:
+    async def policies(self, request: Request) -> Response:
         """Return the policies of all hosted namespaces."""
-        return as_json({"policies": [_policies_json(each) for each in self._queries.policies()]})
+        return as_json(
+            {"policies": [_policies_json(each) for each in self._queries(request).policies()]}
+        )
 
     async def policy(self, request: Request) -> Response:
         """Return the policies of one namespace."""
-        return as_json(_policies_json(self._queries.policy(request.values["namespace"])))
+        return as_json(_policies_json(self._queries(request).policy(request.values["namespace"])))
 
     async def topic(self, request: Request) -> Response:
         """Return the namespace of a content topic."""
         topic: str = request.values["content_topic"]
         return as_json({"namespaceId": to_hex(topic_namespace(topic)), "contentTopic": topic})
 
-    async def status(self, _: Request) -> Response:
+    async def status(self, request: Request) -> Response:
         """Return the status document."""
-        return as_json(await self._queries.status())
+        return as_json(await self._queries(request).status())
 
-    async def limits(self, _: Request) -> Response:
+    async def limits(self, request: Request) -> Response:
         """Return the limits that apply to clients."""
-        return as_json(self._queries.limits())
+        return as_json(self._queries(request).limits())
 
 
 def _policies_json(found: Policies) -> dict[str, Any]:

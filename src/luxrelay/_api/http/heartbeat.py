@@ -48,10 +48,10 @@ class Heartbeat:
     @contextmanager
     def watching(self, socket: Pingable, caller: Caller, nursery: trio.Nursery) -> Iterator[None]:
         """Ping a stream; `SocketOverError` is raised in its nursery when it has to end."""
-        stream = _Stream(socket, nursery)
+        stream, token = _Stream(socket, nursery), caller.token_digest or caller.key
         self._ping_at[stream] = trio.current_time() + self._ping_s
         if caller.name:
-            self._by_token.setdefault(caller.key, OrderedDict())[stream] = caller
+            self._by_token.setdefault(token, OrderedDict())[stream] = caller
         if not self._running:
             self._running = True
             trio.lowlevel.spawn_system_task(self._run, name="heartbeat")
@@ -59,10 +59,10 @@ class Heartbeat:
             yield
         finally:
             del self._ping_at[stream]
-            if (holders := self._by_token.get(caller.key)) is not None:
+            if (holders := self._by_token.get(token)) is not None:
                 holders.pop(stream, None)
                 if not holders:
-                    del self._by_token[caller.key]
+                    del self._by_token[token]
 
     async def _run(self) -> None:
         while self._ping_at:

@@ -39,7 +39,9 @@ def document(routes: Sequence[Route], title: str, version: str) -> dict[str, Any
                 "token": {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "Made with `luxrelay node token new`.",
+                    "description": "Made with `luxrelay node token new`, or a JWT. A token for "
+                    "a topic prefix needs the topic's name, percent-encoded, "
+                    "in the header Luxrelay-Topic.",
                 }
             },
         },
@@ -75,6 +77,7 @@ def _operation(route: Route) -> dict[str, Any]:
     if route.scope is not Scope.NOTHING:
         operation["security"] = [{"token": []}]
         operation["x-luxrelay-scope"] = route.scope.value
+        operation["x-luxrelay-by-topic"] = route.by_topic
         if route.scope is Scope.READ:
             operation["security"].append({})
     return operation

@@ -44,7 +44,7 @@ _LIMIT: Final = Param(
 )
 _CURSOR: Final = Param(
     name="cursor",
-    kind=cursor_of(80),
+    kind=cursor_of(84),
     default=b"",
     sentence="nextCursor of the previous page of the same query at the same node.",
 )
@@ -72,8 +72,8 @@ def problem_answers(*statuses: int) -> dict[int, HttpAnswer]:
     """Return the failures that a call may give, each a problem."""
     words = {
         400: "The request is invalid.",
-        401: "A token is missing or unknown.",
-        403: "The token or the web origin does not allow it.",
+        401: "A token is missing, unknown or expired.",
+        403: "The token's scopes or topics, or the web origin, do not allow it.",
         404: "Nothing is stored under this id.",
         409: "Another message holds the slot; the receipt names the next sequence.",
         413: "The body is too large.",
@@ -105,6 +105,7 @@ def read(
     schema: str,
     *params: Param,
     scope: Scope = Scope.READ,
+    by_topic: bool = False,
     statuses: tuple[int, ...] = (),
     sentence: str = "",
 ) -> Route:
@@ -113,6 +114,7 @@ def read(
         method="GET",
         path=path,
         scope=scope,
+        by_topic=by_topic,
         summary=summary,
         sentence=sentence,
         params=params,
@@ -144,6 +146,7 @@ def public_routes(handlers: Handlers, streams: Streams) -> list[Route]:
             statuses=(404,),
             sentence="fate says whether it is still stored; a superseded one must be signed again "
             "at expectedSeq. seenBack grows while peers announce the message to the node.",
+            by_topic=True,
         ),
         read(
             "/v1/quotas/{account}",
@@ -158,9 +161,16 @@ def public_routes(handlers: Handlers, streams: Streams) -> list[Route]:
             ),
             sentence="charged is false, and all else zero, for a quota that paid nothing here; "
             "/v1/limits names the issuers whose quotas count.",
+            by_topic=True,
         ),
         read("/v1/peers", handlers.peers, "Connected peers with their scores", "Peers"),
-        read("/v1/policies", handlers.policies, "Policies of the carried namespaces", "Policies"),
+        read(
+            "/v1/policies",
+            handlers.policies,
+            "Policies of the carried namespaces",
+            "Policies",
+            by_topic=True,
+        ),
         read("/v1/status", handlers.status, "The node at a glance", "Status"),
         read(
             "/v1/topics",
@@ -197,6 +207,7 @@ def _publish(handlers: Handlers) -> Route:
         "status is that of the first such message and the problem carries all receipts.",
         bodies={JSON_TYPE: ref("Publish"), MESSAGES_TYPE: _BINARY},
         answers=ok("Every message is stored.", "Receipts") | problem_answers(409, 415, 422, 507),
+        by_topic=True,
         handler=handlers.publish,
     )
 
@@ -211,6 +222,7 @@ def _messages(handlers: Handlers) -> list[Route]:
             summary="Messages of all namespaces, by time or sender",
             params=(sender, _FROM_MS, _TO_MS, _DESCENDING, _LIMIT, _CURSOR),
             answers=_page_answers("One page."),
+            by_topic=True,
             handler=handlers.search,
         ),
         read(
@@ -225,6 +237,7 @@ def _messages(handlers: Handlers) -> list[Route]:
                 sentence="SHA3-256(namespaceId ‖ seq), 64 hex digits.",
             ),
             statuses=(404,),
+            by_topic=True,
         ),
     ]
 
@@ -239,6 +252,7 @@ def _displaced(handlers: Handlers) -> list[Route]:
             Param(name="after", kind=hex_of(32), sentence="The last digest of the page before."),
             _LIMIT,
             sentence="They are kept until they expire, the newest 32 MiB at most.",
+            by_topic=True,
         ),
         read(
             "/v1/displaced/{digest}",
@@ -252,6 +266,7 @@ def _displaced(handlers: Handlers) -> list[Route]:
                 sentence="SHA3-256 of the header as published, 64 hex digits.",
             ),
             statuses=(404,),
+            by_topic=True,
         ),
     ]
 
@@ -279,6 +294,7 @@ def _namespaces(handlers: Handlers) -> list[Route]:
             parent,
             _LIMIT,
             _CURSOR,
+            by_topic=True,
         ),
         read(
             "/v1/namespaces/{namespace}",
@@ -286,6 +302,7 @@ def _namespaces(handlers: Handlers) -> list[Route]:
             "How far a namespace reaches",
             "Head",
             NAMESPACE,
+            by_topic=True,
         ),
         read(
             "/v1/namespaces/{namespace}/gaps",
@@ -294,6 +311,7 @@ def _namespaces(handlers: Handlers) -> list[Route]:
             "Gaps",
             NAMESPACE,
             gap_limit,
+            by_topic=True,
         ),
         Route(
             method="GET",
@@ -304,6 +322,7 @@ def _namespaces(handlers: Handlers) -> list[Route]:
             "and the rest of the answer in the header Luxrelay-Page.",
             params=query,
             answers=_page_answers("One page; complete says whether anything is missing in it."),
+            by_topic=True,
             handler=handlers.query,
         ),
         read(
@@ -313,6 +332,7 @@ def _namespaces(handlers: Handlers) -> list[Route]:
             "Policy",
             NAMESPACE,
             statuses=(404,),
+            by_topic=True,
         ),
     ]
 
@@ -338,6 +358,7 @@ def _blob(handlers: Handlers) -> Route:
             304: HttpAnswer("The client has it."),
         }
         | problem_answers(404, 416),
+        by_topic=True,
         handler=handlers.blob,
     )
 
@@ -423,6 +444,7 @@ def _subscriptions(streams: Streams) -> list[Route]:
         sentence="The events are those of the WebSocket, each with an id to resume by.",
         params=(topic, *_SUBSCRIPTION, *both),
         answers=events | problem_answers(),
+        by_topic=True,
         handler=streams.events,
     )
     post = replace(

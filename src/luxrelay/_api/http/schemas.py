@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from luxrelay._relay.topic_limit import TOPICS_MAX
 from luxrelay.store.messages import Fate
 
 Schema = Mapping[str, Any]
@@ -68,6 +69,8 @@ _HEADER: Final = {
         ]
     },
 }
+
+_TOPICS: Final[Schema] = {**list_of({"type": "string", "minLength": 1}), "maxItems": TOPICS_MAX}
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
     "Header": _object(_HEADER),
@@ -290,6 +293,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "expiresMs": _U64,
             "requestsPerS": _U64,
             "publishBytesPerS": _U64,
+            "topics": list_of(_TEXT),
+            "topicPrefixes": list_of(_TEXT),
             "token": _TEXT,
         },
         "token",
@@ -337,7 +342,11 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "days": {"type": "integer", "minimum": 0, "maximum": 3650},
             "requestsPerS": {"type": "integer", "minimum": 0, "maximum": 1_000_000},
             "publishBytesPerS": {"type": "integer", "minimum": 0, "maximum": 2**40},
+            "topics": _TOPICS,
+            "topicPrefixes": _TOPICS,
         },
+        "topics",
+        "topicPrefixes",
         "days",
         "requestsPerS",
         "publishBytesPerS",

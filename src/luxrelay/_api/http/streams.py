@@ -42,6 +42,7 @@ class Streams:
         self._slots = StreamSlots(
             capacity.subscribers,
             capacity.anonymous_subscribers,
+            user_max=relay.config.user_subscribers_max,
             hint="" if relay.config.subscribers_max else capacity.warning,
         )
         self._heartbeat = Heartbeat(relay.config.ping_ms)
@@ -103,7 +104,7 @@ class Streams:
                 await self._serve(caller, stream, session.run)
 
         if request.method != "HEAD":
-            await relay.host_requested(subscription)
+            await relay.host_requested(request.caller, subscription)
             self.check_capacity(request.caller)
         return Response(
             content_type=SSE_TYPE if sse else NDJSON_TYPE,
@@ -132,7 +133,8 @@ class Streams:
                     with self._heartbeat.watching(socket, caller, nursery):
                         await run(nursery, on_subscribed)
             if slot.evicted:
-                await socket.close(CROWDED, "gateway.busy: others need the slot; use a token")
+                advice = "try again later" if caller.name else "use a token"
+                await socket.close(CROWDED, f"gateway.busy: others need the slot; {advice}")
             elif slot.scope.cancelled_caught:
                 await socket.close(SLOW, "gateway.slow: nothing was subscribed in time")
         except* SocketOverError as group:

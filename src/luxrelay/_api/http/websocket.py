@@ -129,7 +129,7 @@ class WebSocket:
 
     def release(self) -> None:
         """Count the last message no longer."""
-        self._bodies.let_go(self._held, known=bool(self._caller.name))
+        self._bodies.let_go(self._held, known=bool(self._caller.name), user=self._caller.user)
         self._held = 0
 
     async def receive(self) -> str | bytes:
@@ -172,7 +172,7 @@ class WebSocket:
 
     async def _hold(self, size: int) -> None:
         try:
-            self._bodies.hold(size, known=bool(self._caller.name))
+            self._bodies.hold(size, known=bool(self._caller.name), user=self._caller.user)
         except GatewayError as error:
             await self.close(CROWDED, f"{error.code}: {error.what}; send it later")
             raise SocketOverError(CROWDED) from error

@@ -32,9 +32,21 @@ def unchanged_up_to(
 
 
 def unknown_lanes(
-    store: RelayStore, positions: Mapping[NamespaceId, int], followed: Container[NamespaceId]
+    store: RelayStore,
+    positions: Mapping[NamespaceId, int],
+    followed: Container[NamespaceId],
+    *,
+    confined: bool = False,
 ) -> list[NamespaceId]:
-    """Return the lanes in which a subscriber has read and of which the store knows nothing."""
+    """Return the lanes in which a subscriber has read and of which the store knows nothing.
+
+    To a ``confined`` subscriber the lanes of other namespaces are unknown too, or it could find out
+    which of them exist.
+    """
     named = (lane for lane, seq in positions.items() if seq and lane not in followed)
     heads = map(store.head, named)
-    return [head.namespace_id for head in heads if not (head.latest_seq or head.floor)]
+    return [
+        head.namespace_id
+        for head in heads
+        if not (head.latest_seq or head.floor) or (confined and head.parent not in followed)
+    ]

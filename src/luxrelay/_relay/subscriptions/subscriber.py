@@ -114,14 +114,18 @@ class Subscriptions:
         request: SubscribeRequest,
         sink: Sink,
         *,
+        confined: bool = False,
         task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve one subscription until cancelled; the work is charged to `PAYER`."""
+        """Serve one subscription until cancelled; the work is charged to `PAYER`.
+
+        A ``confined`` subscriber may learn nothing of other namespaces than those it requests.
+        """
         account = CpuAccount(self.work.meter, PAYER.get())
         # Listen before the first read, or a commit between the two would be missed.
         feeds = {each: self._live_feed(each, lanes=request.lanes) for each in request.namespaces}
         try:
-            subscriber = Subscriber(self, request, sink, feeds)
+            subscriber = Subscriber(self, request, sink, feeds, confined=confined)
             for feed in feeds.values():
                 feed.join(subscriber, account)
             try:
@@ -161,8 +165,11 @@ class Subscriber:
         request: SubscribeRequest,
         sink: Sink,
         feeds: Mapping[NamespaceId, LiveFeed],
+        *,
+        confined: bool = False,
     ) -> None:
         self._shared = shared
+        self._confined = confined
         self._request = request
         self._sink = sink
         self._feeds = feeds
@@ -451,7 +458,10 @@ class Subscriber:
         not_hosted = self._not_hosted()
         lanes = lane_starts(shared.store, request, shared.limits.lanes_max)
         self._displacements.resume(shared.clock_ms())
-        return not_hosted, lanes, unknown_lanes(shared.store, request.positions, request.namespaces)
+        unknown = unknown_lanes(
+            shared.store, request.positions, request.namespaces, confined=self._confined
+        )
+        return not_hosted, lanes, unknown
 
     def _read_lanes(self) -> list[LaneStart]:
         """Return the lanes that exist now; blocks."""

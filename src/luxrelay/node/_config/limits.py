@@ -43,13 +43,13 @@ class RateLimits:
     )
     """Rate of live messages in one namespace with its lanes, unless its policy_file sets one; 0 for
     no limit. Keep it at or below half of peer_messages_per_s. Unless it is set, it does not apply
-    to tokens and to peers that the configuration names."""
+    to the operator's tokens and to peers that the configuration names."""
     sender_messages_per_s: int = setting(
         500, key="limits.sender_messages_per_s", unit="messages/s", high=10_000_000, reloadable=True
     )
     """Rate of live messages from one sender; a good reputation doubles it and a bad one halves it.
-    0 for no limit. Unless it is set, it does not apply to tokens and to peers that the
-    configuration names."""
+    0 for no limit. Unless it is set, it does not apply to the operator's tokens and to peers that
+    the configuration names."""
     burst_s: int = setting(
         int(_LIBRARY.burst_factor),
         key="limits.burst_s",

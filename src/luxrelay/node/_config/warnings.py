@@ -56,6 +56,7 @@ NEEDS: Final = (
     ("sync.*publisher*", "sync.allow_publish"),
     ("sync.validators", "sync.tls_client_ca"),
     ("finality.refresh_ms", "finality.file"),
+    ("gateway.jwt_*", "gateway.jwt_issuer"),
     ("gateway.archive_*", "gateway.archive"),
     ("channel.epoch_size_ms", "channel.rate_limit_enabled"),
     ("channel.messages_per_epoch", "channel.rate_limit_enabled"),

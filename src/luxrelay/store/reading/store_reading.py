@@ -19,7 +19,7 @@ from luxrelay.store import layout
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._quotas import ROOMY_PERCENT
-from luxrelay.store.blobs import holds_blob, holds_sidecar, read_blob
+from luxrelay.store.blobs import holds_blob, holds_sidecar, read_blob, referring_namespaces
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.ledger import Ledger, read_heads
 from luxrelay.store.merkle import root_of
@@ -181,6 +181,13 @@ class StoreReading:
             raise StoreArgumentError("a commitment has 32 bytes", where="has_blob")
         with self._gate.passage():
             return holds_blob(self._ledger.slices, commitment, now_ms)
+
+    def blob_namespaces(self, commitment: bytes) -> list[NamespaceId]:
+        """Return the namespaces with a message that holds a blob or sidecar, expired or not."""
+        if len(commitment) != c.HASH_BYTES:
+            raise StoreArgumentError("a commitment has 32 bytes", where="blob_namespaces")
+        with self._gate.passage():
+            return referring_namespaces(self._ledger.slices, commitment)
 
     def has_sidecar(self, commitment: bytes, now_ms: int = 0) -> bool:
         """Return True when `get_blob` would find a message's sidecar; it is not read.

@@ -194,3 +194,38 @@ def test_a_locked_token_file_is_an_error_after_the_wait(tmp_path: Path) -> None:
         pytest.raises(TokenFileError, match=f"process {os.getpid()} has locked it"),
     ):
         tokens.new("phone", ["read"], NOW_MS)
+
+
+def test_only_a_file_with_a_limited_token_is_closed_to_earlier_relays(
+    tokens: TokenFile, tmp_path: Path
+) -> None:
+    """They refuse its version; once that token is revoked, the file is as they wrote it."""
+    path = tmp_path / "tokens.json"
+    tokens.new("backend", ["read"], NOW_MS)
+    before = path.read_text()
+    assert json.loads(before)["version"] == 1
+    assert "topic" not in before
+
+    text, token = tokens.new("phone", ["read"], NOW_MS, topics=["/a"], topic_prefixes=["/b/"])
+    caller = TokenFile(tmp_path, 3).caller(text, NOW_MS, 0.0)
+    assert json.loads(path.read_text())["version"] == 2
+    assert caller.topics is not None
+    assert (caller.topics.names, caller.topics.prefixes) == (("/a",), ("/b/",))
+    assert not caller.trusted
+
+    tokens.revoke(token.id)
+    assert path.read_text() == before
+
+
+@pytest.mark.parametrize("topics", [[], None, "/a"])
+def test_a_limit_that_was_emptied_does_not_open_every_topic(
+    tokens: TokenFile, tmp_path: Path, topics: object
+) -> None:
+    text, _ = tokens.new("phone", ["read"], NOW_MS, topics=["/a"])
+    path = tmp_path / "tokens.json"
+    loaded = json.loads(path.read_text())
+    loaded["tokens"][0]["topics"] = topics
+    path.write_text(json.dumps(loaded))
+
+    with pytest.raises(TokenFileError, match="broken"):
+        TokenFile(tmp_path, 3).caller(text, NOW_MS, 0.0)

@@ -1,0 +1,182 @@
+"""`JwtVerifier`: JSON Web Tokens that an application's backend signs for its users.
+
+The configuration pins algorithm, issuer, audience and keys; nothing in a token selects them, and
+nothing is fetched. PyJWT checks signature, issuer and audience. Times are checked here, against the
+relay's injected clock.
+
+Source: RFC 7519; RFC 8725; the claim ``scope`` is that of RFC 8693 §4.2.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from hashlib import sha3_256
+from pathlib import Path
+from typing import Any, Final
+
+import jwt
+
+from luxrelay._relay.auth import Caller, Scope
+from luxrelay._relay.config import GatewayConfig
+from luxrelay._relay.jwt_keys import Key, read_keys
+from luxrelay._relay.log import field_log
+from luxrelay._relay.tokens import RELOAD_S
+from luxrelay._relay.topic_limit import TopicLimit
+from luxrelay.errors import ConfigError, GatewayError
+from luxrelay.text import is_text
+
+log = field_log(logging.getLogger("luxrelay.node.gateway"))
+
+JWT_CHARS_MAX: Final = 8192
+VERIFIED_MAX: Final = 4096
+"""Tokens whose signature is not verified again with each request."""
+SKEW_MS: Final = 60_000
+"""How far the issuer's clock may be ahead of the relay's."""
+_SUBJECT_CHARS_MAX: Final = 255
+_SCOPES: Final = {"read": Scope.READ, "publish": Scope.PUBLISH}
+"""A JWT cannot be revoked, so it never has the scope ``admin``."""
+
+
+class JwtVerifier:
+    """Used from the loop only; ``clock`` is monotonic seconds.
+
+    Raises:
+        ConfigError: the key file cannot be used.
+
+    """
+
+    def __init__(
+        self, config: GatewayConfig, clock_ms: Callable[[], int], clock: Callable[[], float]
+    ) -> None:
+        self._config = config
+        self._clock_ms = clock_ms
+        self._clock = clock
+        self._path = Path(config.jwt_key_file)
+        self._stamp = self._look()
+        self._keys = read_keys(self._path, config.jwt_algorithm)
+        self._looked = float("-inf")
+        self._verified: OrderedDict[bytes, Caller] = OrderedDict()
+
+    def caller(self, text: str) -> Caller:
+        """Return who sent a JWT.
+
+        Raises:
+            GatewayError: it is not valid (``gateway.token``); says why.
+
+        """
+        if len(text) > JWT_CHARS_MAX or not text.isascii():
+            raise _refused("format", f"is not ASCII of at most {JWT_CHARS_MAX:,} characters")
+        self._reload()
+        digest = sha3_256(text.encode()).digest()
+        caller = self._verified.pop(digest, None)
+        if caller is None or not caller.is_valid():
+            caller = self._verify(text, digest)
+        self._verified[digest] = caller
+        if len(self._verified) > VERIFIED_MAX:
+            self._verified.popitem(last=False)
+        return caller
+
+    def _verify(self, text: str, digest: bytes) -> Caller:
+        claims, key = self._claims(text)
+        expires_ms, subject, scope = self._expiry_ms(claims), claims["sub"], claims["scope"]
+        if not (is_text(subject) and 0 < len(subject) <= _SUBJECT_CHARS_MAX):
+            raise _refused("sub", f"needs a subject of 1 to {_SUBJECT_CHARS_MAX} characters")
+        if not isinstance(scope, str):
+            raise _refused("scope", 'needs a scope such as "read publish"')
+        try:
+            topics = TopicLimit.of(claims.get("topics", ()), claims.get("topic_prefixes", ()))
+        except ValueError as error:
+            raise _refused("topics", f"needs topics or topic_prefixes: {error}") from None
+        return Caller(
+            # By subject, or a user would get new limits with each new token.
+            key=b"jwt-" + sha3_256(subject.encode()).hexdigest()[:32].encode(),
+            scopes=frozenset(_SCOPES[each] for each in scope.split() if each in _SCOPES),
+            name=subject,
+            topics=topics,
+            token_digest=digest,
+            is_valid=partial(self._is_valid, expires_ms, key),
+        )
+
+    def _claims(self, text: str) -> tuple[dict[str, Any], Key]:
+        """Return the claims of a token, and the key that has signed it."""
+        config = self._config
+        for key in self._keys:
+            try:
+                claims = jwt.decode(
+                    text,
+                    key,
+                    algorithms=[config.jwt_algorithm],
+                    issuer=config.jwt_issuer,
+                    audience=config.jwt_audience,
+                    options={
+                        "require": ["exp", "sub", "scope"],
+                        "verify_exp": False,
+                        "verify_nbf": False,
+                        "verify_iat": False,
+                    },
+                )
+            except jwt.InvalidSignatureError:
+                continue
+            except jwt.PyJWTError as error:
+                raise _explained(error) from None
+            return claims, key
+        raise _refused("signature", "is not signed by a key in gateway.jwt_key_file")
+
+    def _expiry_ms(self, claims: dict[str, Any]) -> int:
+        expires, begins, now_ms = claims["exp"], claims.get("nbf", 0), self._clock_ms()
+        if not {type(expires), type(begins)} <= {int, float}:
+            raise _refused("exp", "needs exp and nbf as Unix seconds")
+        # Each comparison is false for NaN.
+        if not now_ms < 1000 * expires:
+            raise _refused("exp", "has expired")
+        if not 1000 * expires <= now_ms + SKEW_MS + self._config.jwt_lifetime_max_ms:
+            raise _refused("lifetime", "is valid for longer than gateway.jwt_lifetime_max_ms")
+        if not 1000 * begins <= now_ms + SKEW_MS:
+            raise _refused("nbf", "is not valid yet")
+        return int(1000 * expires)
+
+    def _is_valid(self, expires_ms: int, key: Key) -> bool:
+        self._reload()
+        return self._clock_ms() < expires_ms and key in self._keys
+
+    def _reload(self) -> None:
+        """Read the key file if it has changed; a broken one leaves the keys as they are."""
+        if (now := self._clock()) - self._looked < RELOAD_S:
+            return
+        self._looked = now
+        if (stamp := self._look()) == self._stamp:
+            return
+        self._stamp = stamp
+        try:
+            self._keys = read_keys(self._path, self._config.jwt_algorithm)
+        except ConfigError as error:
+            log(logging.ERROR, "the changed JWT key file is ignored", error=str(error))
+
+    def _look(self) -> tuple[int, ...]:
+        try:
+            found = self._path.stat()
+        except OSError:
+            return ()
+        return found.st_ino, found.st_ctime_ns, found.st_mtime_ns, found.st_size
+
+
+def _explained(error: jwt.PyJWTError) -> GatewayError:
+    """Return a refusal in our own words: the library's may quote the token."""
+    match error:
+        case jwt.InvalidAlgorithmError():
+            return _refused("alg", "has another algorithm than gateway.jwt_algorithm")
+        case jwt.InvalidIssuerError():
+            return _refused("iss", "has another issuer than gateway.jwt_issuer")
+        case jwt.InvalidAudienceError():
+            return _refused("aud", "has another audience than gateway.jwt_audience")
+        case jwt.MissingRequiredClaimError(claim=claim):
+            return _refused(claim, f"lacks the claim {claim}")
+    return _refused("format", "is malformed, or its sub or jti is not text")
+
+
+def _refused(part: str, what: str) -> GatewayError:
+    hint = "get a new token from its issuer"
+    return GatewayError(f"the JWT {what}", where=f"JWT {part}", hint=hint, code="gateway.token")
