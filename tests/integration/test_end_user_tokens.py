@@ -11,6 +11,8 @@ import pytest
 from luxrelay import LaneSigner, RelayClient, SigningKey
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
+from luxrelay.client import Subscriber
+from luxrelay.errors import ClientRefusedError
 
 pytestmark = pytest.mark.slow
 PAGE = (Path(__file__).resolve().parents[2] / "docs/how-to/end-user-tokens.md").read_text()
@@ -45,8 +47,9 @@ def test_check_names_the_open_paths_once_a_token_is_limited(tmp_path, monkeypatc
     assert check(plain) == ["gateway.listen", "gateway.grpc_listen", *between_relays]
 
 
-def test_a_user_s_jwt_has_the_default_message_rates(new_node, tmp_path, monkeypatch):
+def test_the_backend_s_jwt_opens_its_topics_at_the_default_rates(new_node, tmp_path, monkeypatch):
     """`/v1/limits` shows them under the names that publishers pace themselves by."""
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     node = new_node("relay")
     monkeypatch.chdir(tmp_path)
     make_keys()
@@ -58,6 +61,18 @@ def test_a_user_s_jwt_has_the_default_message_rates(new_node, tmp_path, monkeypa
     address = node.start().gateway
     program = {}
     exec(BACKEND, program)  # noqa: S102  our own page
+
+    exec(APPLICATION.replace("127.0.0.1:9643", address), program)  # noqa: S102
+    relay = program["relay"]
+    with Subscriber("/inbox/1/alice/notes", relay=relay) as subscriber:
+        assert next(iter(subscriber)).payload == b"hello"
+    with pytest.raises(ClientRefusedError, match="does not allow this topic"):
+        Subscriber("/inbox/1/bob/notes", relay=relay).__enter__()
+    Path("token").touch(0o600)
+    Path("token").write_text(program["token_for"]("alice"))
+    shown = ["--gateway", address, "--token-file", "token"]
+    assert main(["pub", "/inbox/1/alice/mail", "hi", *shown]) == 0
+    assert main(["subscribe", "--topic", "/inbox/1/alice/mail", "--count", "1", *shown]) == 0
 
     signer = LaneSigner(SigningKey.generate(), topic_namespace("/chat/1/room"))
     with RelayClient(address, token=program["token_for"]("alice"), timeout_s=120) as client:

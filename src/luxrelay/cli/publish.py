@@ -315,7 +315,10 @@ def _open(arguments: argparse.Namespace) -> _Relay:
     gateway_named = use_context(arguments) or arguments.token_file is not None
     if not gateway_named and not chosen_token(arguments):
         return _SyncPort(open_relay(arguments))
-    gateway = _Gateway(chosen_relays(arguments).client(), arguments.wait_max_s)
+    client = chosen_relays(arguments).client()
+    if arguments.topic:
+        client.name_topic(arguments.topic)
+    gateway = _Gateway(client, arguments.wait_max_s)
     return gateway if gateway_named else _GatewayOrSyncPort(gateway, arguments)
 
 

@@ -144,6 +144,8 @@ def _run(arguments: argparse.Namespace) -> int:
     retry = Retry(first_contact_s=arguments.connect_s)
     with chosen_relays(arguments).client() as client:
         client.checks = checks
+        if arguments.topic:
+            client.name_topic(arguments.topic)
         events = subscribe(client, wanted, place=place, retry=retry, lost=partial(_lost, told))
         for event in while_read(events):
             told.clear()

@@ -8,6 +8,7 @@ from typing import Any, Generic, TypeVar
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Receipt
+from luxrelay.client._credentials import Credentials
 from luxrelay.client._listing import HeadListing, MessageListing
 from luxrelay.client._relay_choice import FAULTS, Client, Fault, RelayChoice, Round
 from luxrelay.client.calls import Call, Query, Search
@@ -40,6 +41,15 @@ class _Several(Generic[Client]):
     def checks(self, checks: Checks) -> None:
         for each in (*self.relays.clients, *self.relays.probes):
             each.checks = checks
+
+    @property
+    def _credentials(self) -> Credentials:
+        return self.relays.current._credentials  # noqa: SLF001
+
+    def name_topic(self, content_topic: str) -> None:
+        """Send a topic's name with later requests to every relay."""
+        for each in (*self.relays.clients, *self.relays.probes):
+            each.name_topic(content_topic)
 
 
 class _Attempts(Generic[Client]):

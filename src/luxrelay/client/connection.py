@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay._textfile import read_text
+from luxrelay.client._credentials import RenewedToken, TokenCallback, checked_endpoint
 from luxrelay.client._failover import AsyncFailoverClient, FailoverClient
 from luxrelay.client._relay_choice import Client, RelayChoice
-from luxrelay.client.exchange import Endpoint
 from luxrelay.client.http import TIMEOUT_S, AsyncRelayClient, RelayClient
 from luxrelay.client.waiting import StallLimit
 from luxrelay.errors import ClientArgumentError, ClientFileError, ClientRefusedError, LuxRelayError
@@ -51,7 +51,7 @@ class Connection:
     """The first relay."""
     fallbacks: tuple[str, ...] = ()
     """The relays to use when it fails, in order."""
-    token: str = field(default="", repr=False)
+    token: str | TokenCallback = field(default="", repr=False)
     tls: ssl.SSLContext | None = None
     token_in_clear: bool = False
     timeout_s: float = TIMEOUT_S
@@ -100,7 +100,7 @@ class Connection:
 
 def connect(
     url: str | Sequence[str] | None = None,
-    token: str | None = None,
+    token: str | TokenCallback | None = None,
     *,
     context: str | None = None,
     tls: ssl.SSLContext | None = None,
@@ -118,7 +118,8 @@ def connect(
             are a list, or are separated by commas: the first is used until it fails, then the next.
             By default the current context, or ``127.0.0.1:9643`` if there is none.
         token: Bearer token, sent to each of the relays. By default the context's token if a context
-            is used, otherwise ``LUXRELAY_TOKEN``.
+            is used, otherwise ``LUXRELAY_TOKEN``. A function that returns one, which may be
+            ``async``, is called before the first request and again when a relay refuses the token.
         context: Name of a context to use instead of the current one.
         tls: SSL context for https; by default the system's certificates are trusted.
         token_in_clear: Allow sending the token to another machine without TLS.
@@ -149,7 +150,7 @@ def connect(
     return Connection(
         url=chosen.url,
         fallbacks=chosen.fallbacks,
-        token=token,
+        token=RenewedToken.of(token) if callable(token) else token,
         tls=tls,
         token_in_clear=in_clear,
         timeout_s=timeout_s,
@@ -159,8 +160,10 @@ def connect(
     )
 
 
-def _check_addresses(urls: Sequence[str], token: str, *, token_in_clear: bool) -> None:
-    endpoints = [Endpoint.of(url, token, token_in_clear=token_in_clear) for url in urls]
+def _check_addresses(
+    urls: Sequence[str], token: str | TokenCallback, *, token_in_clear: bool
+) -> None:
+    endpoints = [checked_endpoint(url, token, token_in_clear=token_in_clear) for url in urls]
     for index, endpoint in enumerate(endpoints):
         if endpoint in endpoints[:index]:
             raise ClientArgumentError(

@@ -9,8 +9,8 @@ Source: RFC 9112; RFC 6455 §4; architecture, rule 2.
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Generator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass, field
 from hashlib import sha1
 from typing import Final, TypeVar
 from urllib.parse import quote, urlsplit
@@ -49,6 +49,10 @@ class Endpoint:
     """The path below which a reverse proxy serves the gateway, without a final slash."""
     proxy: Proxy | None = None
     """The forward proxy through which it is reached."""
+    changing_headers: Callable[[], list[tuple[str, str]]] = field(
+        default=list, compare=False, repr=False
+    )
+    """Returns further headers of each request: a renewed token, and the names of topics."""
 
     @classmethod
     def of(cls, address: str, token: str = "", *, token_in_clear: bool = False) -> Endpoint:
@@ -119,7 +123,7 @@ class Endpoint:
         found = [("Host", self.authority), ("User-Agent", "luxrelay"), *more.items()]
         if self.token:
             found.append(("Authorization", f"Bearer {self.token}"))
-        return found
+        return found + self.changing_headers()
 
 
 @dataclass(frozen=True, slots=True)

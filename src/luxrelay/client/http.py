@@ -14,6 +14,7 @@ import ssl
 import threading
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
@@ -21,6 +22,7 @@ from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import calls
+from luxrelay.client._credentials import Credentials, TokenCallback
 from luxrelay.client.calls import Call, Query, Search
 from luxrelay.client.exchange import Endpoint, Exchanges
 from luxrelay.client.transport import AsyncLine, Line
@@ -49,7 +51,8 @@ class RelayClient:
 
     Args:
         address: ``host:port`` of the gateway, or its http or https URL, which may have a path.
-        token: Bearer token; empty for calls that need none.
+        token: Bearer token; empty for calls that need none. A function that returns one is called
+            before the first request, and again when the relay refuses the token.
         checks: What to verify in each message; by default its signature.
         timeout_s: Timeout for connecting and for each response, extended by one second for every 16
             KiB received. A stream counts as lost after this long without a frame, but not before 30
@@ -67,14 +70,15 @@ class RelayClient:
         self,
         address: str,
         *,
-        token: str = "",
+        token: str | TokenCallback = "",
         checks: Checks | None = None,
         timeout_s: float = TIMEOUT_S,
         tls: ssl.SSLContext | None = None,
         token_in_clear: bool = False,
     ) -> None:
         """Connect at the first call."""
-        self.endpoint = Endpoint.of(address, token, token_in_clear=token_in_clear)
+        self._credentials = Credentials(address, token, timeout_s, token_in_clear=token_in_clear)
+        self.endpoint: Endpoint = self._credentials.endpoint
         """Where the relay is."""
         self.checks = checks or Checks()
         """What is checked of each message."""
@@ -105,6 +109,10 @@ class RelayClient:
             while self._idle:
                 self._idle.pop()[0].close()
 
+    def name_topic(self, content_topic: str) -> None:
+        """Send a topic's name with later requests, as a token for a topic prefix requires."""
+        self._credentials.name_topic(content_topic)
+
     def connect(self) -> Line:
         """Open a separate connection for a stream.
 
@@ -121,6 +129,9 @@ class RelayClient:
             ClientRefusedError: it refused.
             ClientRemoteError: its answer cannot be used.
         """
+        return self._credentials.run(partial(self._call, call))
+
+    def _call(self, call: Call[Result]) -> Result:
         with self._lock():
             while True:
                 fresh = not self._idle
@@ -271,14 +282,15 @@ class AsyncRelayClient:
         self,
         address: str,
         *,
-        token: str = "",
+        token: str | TokenCallback = "",
         checks: Checks | None = None,
         timeout_s: float = TIMEOUT_S,
         tls: ssl.SSLContext | None = None,
         token_in_clear: bool = False,
     ) -> None:
         """Connect at the first call."""
-        self.endpoint = Endpoint.of(address, token, token_in_clear=token_in_clear)
+        self._credentials = Credentials(address, token, timeout_s, token_in_clear=token_in_clear)
+        self.endpoint: Endpoint = self._credentials.endpoint
         """Where the relay is."""
         self.checks = checks or Checks()
         """What is checked of each message."""
@@ -308,12 +320,19 @@ class AsyncRelayClient:
         for line, _ in idle:
             await line.aclose()
 
+    def name_topic(self, content_topic: str) -> None:
+        """Send a topic's name with later requests; see `RelayClient.name_topic`."""
+        self._credentials.name_topic(content_topic)
+
     async def connect(self) -> AsyncLine:
         """Open a separate connection for a stream."""
         return await AsyncLine.open(self.endpoint, self._timeout_s, self._tls, stall=self._stall)
 
     async def call(self, call: Call[Result]) -> Result:
         """Return the result of a call; errors are those of `RelayClient.call`."""
+        return await self._credentials.run_async(partial(self._call, call))
+
+    async def _call(self, call: Call[Result]) -> Result:
         while True:
             fresh = not self._idle
             line, exchanges = await self._dial(call) if fresh else self._idle.pop()

@@ -93,6 +93,7 @@ class TopicUser(ABC):
             raise ClientArgumentError("the topic is not UTF-8", where="topic") from error
         self._relay = relay or connect()
         self._client = self._relay.async_client()
+        self._client.name_topic(topic)
         self._stack = AsyncExitStack()
         self._failure: Exception | None = None
         self._entered = self._closed = False

@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from types import TracebackType
 from typing import Final, Generic, Self, TypeGuard
 
@@ -284,6 +285,9 @@ class _Open:
     """A blocking stream."""
 
     def __init__(self, client: RelayClient) -> None:
+        client._credentials.run(partial(self._connect, client))  # noqa: SLF001
+
+    def _connect(self, client: RelayClient) -> None:
         self.line: Line = client.connect()
         try:
             steps = Exchanges(client.endpoint).upgrade(STREAM_PATH, os.urandom(KEY_BYTES))
@@ -351,6 +355,10 @@ class _OpenAsync:
 
 
 async def _open_async(client: AsyncRelayClient) -> _OpenAsync:
+    return await client._credentials.run_async(partial(_connect_async, client))  # noqa: SLF001
+
+
+async def _connect_async(client: AsyncRelayClient) -> _OpenAsync:
     line = await client.connect()
     try:
         steps = Exchanges(client.endpoint).upgrade(STREAM_PATH, os.urandom(KEY_BYTES))

@@ -118,6 +118,7 @@ class RemoteMessaging:
             MessagingError: the node cannot be reached or does not let us read.
 
         """
+        self._client.name_topic(content_topic)
         # A header may come long before its payload, when that is too large to travel with it.
         wanted = Subscribe(namespaces=[topic_namespace(content_topic)], after=LATEST, blobs="later")
         events = subscribe_async(self._client, wanted, retry=self._retry)
@@ -218,6 +219,7 @@ class RemoteMessaging:
                 where=f"1 to {self._payload_bytes_max} bytes",
                 code="channel.refused",
             )
+        self._client.name_topic(content_topic)
         return await self._lane(content_topic).send(payload)
 
     def _lane(self, content_topic: str) -> SendingLane:
@@ -249,7 +251,8 @@ class RemoteMessaging:
             MessagingError: the node cannot be asked.
 
         """
-        del content_topic
+        if content_topic:
+            self._client.name_topic(content_topic)
         try:
             payload = await self._client.blob(hint)
         except ClientRefusedError as error:

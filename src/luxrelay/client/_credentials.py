@@ -1,0 +1,164 @@
+"""What a client shows to a relay: its token, which a callback may renew, and its topics."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Final, TypeAlias, TypeVar
+from urllib.parse import quote
+
+import anyio
+
+from luxrelay.client.exchange import Endpoint
+from luxrelay.client.transport import in_background
+from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
+
+TokenCallback: TypeAlias = Callable[[], str | Awaitable[str]]
+Result = TypeVar("Result")
+_TOPICS_CHARS_MAX: Final = 4096
+"""Size of the header that names topics; beyond it the one that was named longest ago is dropped."""
+
+
+def checked_endpoint(address: str, token: str | TokenCallback, *, token_in_clear: bool) -> Endpoint:
+    """Return what `Endpoint.of` does; a callback's tokens need TLS like any other."""
+    if not callable(token):
+        return Endpoint.of(address, token, token_in_clear=token_in_clear)
+    return replace(Endpoint.of(address, "-", token_in_clear=token_in_clear), token="")
+
+
+class Credentials:
+    """Of one client of one relay; requests to `endpoint` carry them."""
+
+    def __init__(
+        self, address: str, token: str | TokenCallback, timeout_s: float, *, token_in_clear: bool
+    ) -> None:
+        endpoint = checked_endpoint(address, token, token_in_clear=token_in_clear)
+        self.endpoint = replace(endpoint, changing_headers=self._headers)
+        self._renewed = RenewedToken.of(token) if callable(token) else None
+        self._has_token = bool(token)
+        self._timeout_s = timeout_s
+        self._topics: tuple[str, ...] = ()
+
+    def name_topic(self, topic: str) -> None:
+        """Name a topic in later requests; without a token the relay has no use for it."""
+        if self._has_token and (name := quote(topic, errors="replace")) not in self._topics[-1:]:
+            names = [*(each for each in self._topics if each != name), name]
+            while len(",".join(names)) > _TOPICS_CHARS_MAX:
+                del names[0]
+            self._topics = tuple(names)
+
+    def _headers(self) -> list[tuple[str, str]]:
+        found = [("Luxrelay-Topic", ",".join(self._topics))] if self._topics else []
+        if self._renewed is not None and self._renewed.current:
+            found.append(("Authorization", f"Bearer {self._renewed.current}"))
+        return found
+
+    def run(self, request: Callable[[], Result]) -> Result:
+        """Make a request, and once more with a new token if the relay refuses the present one."""
+        if (token := self._renewed) is None:
+            return request()
+        if sent := token.current:
+            try:
+                return request()
+            except ClientRefusedError as error:
+                if error.status != 401:
+                    raise
+        token.renew(sent, self._timeout_s)
+        return request()
+
+    async def run_async(self, request: Callable[[], Awaitable[Result]]) -> Result:
+        """Do the same on asyncio or trio."""
+        if (token := self._renewed) is None:
+            return await request()
+        if sent := token.current:
+            try:
+                return await request()
+            except ClientRefusedError as error:
+                if error.status != 401:
+                    raise
+        await token.renew_async(sent, self._timeout_s)
+        return await request()
+
+
+class RenewedToken:
+    """A callback's token; the clients of one `Connection` share it, and so one call of it."""
+
+    def __init__(self, callback: TokenCallback) -> None:
+        self._callback = callback
+        self._lock = threading.Lock()
+        self.current = ""
+        """Empty until the callback has returned one."""
+
+    @classmethod
+    def of(cls, callback: TokenCallback) -> RenewedToken:
+        """Return the holder of a callback's token, which it may be already."""
+        return callback if isinstance(callback, cls) else cls(callback)
+
+    def __call__(self) -> str | Awaitable[str]:
+        """Call the callback; this lets it stand wherever a callback does."""
+        return self._callback()
+
+    def renew(self, stale: str, timeout_s: float) -> None:
+        """Replace the token ``stale``, unless another call has done that meanwhile.
+
+        Raises:
+            ClientUnreachableError: the callback has raised; callers retry as after an outage.
+            ClientArgumentError: it has returned something that is no token.
+
+        """
+        if (found := self._ask(stale, timeout_s)) is not None:
+            if inspect.iscoroutine(found):
+                found.close()
+            raise ClientArgumentError(
+                "a blocking client cannot await the token callback",
+                where="token",
+                hint="give a plain function, or use AsyncRelayClient",
+            )
+
+    async def renew_async(self, stale: str, timeout_s: float) -> None:
+        """Do the same within ``timeout_s``; a plain function runs in a thread, as it may block."""
+        with anyio.move_on_after(timeout_s):
+            if (found := await in_background(self._ask, stale, timeout_s)) is not None:
+                try:
+                    token = await found
+                except Exception as error:
+                    raise _failed(repr(error)) from error
+                self.current = _checked(token)
+            return
+        raise _failed(f"no token within {timeout_s:g} s")
+
+    def _ask(self, stale: str, timeout_s: float) -> Awaitable[str] | None:
+        """Take the token of a plain callback; return what an asynchronous one has returned."""
+        if not self._lock.acquire(timeout=timeout_s):
+            raise _failed(f"no token within {timeout_s:g} s")
+        try:
+            if self.current != stale:
+                return None
+            try:
+                found = self._callback()
+            except Exception as error:
+                raise _failed(repr(error)) from error
+            if inspect.isawaitable(found):
+                return found
+            self.current = _checked(found)
+            return None
+        finally:
+            self._lock.release()
+
+
+def _checked(token: object) -> str:
+    if not (isinstance(token, str) and token and all("!" <= each <= "~" for each in token)):
+        raise ClientArgumentError(
+            "the token callback returned no token",
+            where="token",
+            hint="return the token as a str of ASCII without spaces or line breaks",
+        )
+    return token
+
+
+def _failed(why: str) -> ClientUnreachableError:
+    return ClientUnreachableError(
+        f"the token callback failed: {why}"[:200], where="token", hint="check the token's issuer"
+    )

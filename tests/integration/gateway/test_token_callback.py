@@ -1,0 +1,131 @@
+"""The Python clients get their token from a callback, and a new one when it is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Any
+
+import anyio
+import anyio.lowlevel
+import pytest
+
+from luxrelay.bus import SigningKey
+from luxrelay.client import AsyncRelayClient, Publisher, RelayClient, Subscriber, connect
+from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
+
+from . import conftest
+from .conftest import GENEROUS, PARENT, Stand
+from .end_users import Issuer
+
+UNNAMED = "/chat/1/café, late"
+
+
+class Backend:
+    """Issues tokens for a prefix, and lets the gateway's clock pass their expiry."""
+
+    def __init__(self, folder: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.calls = self._ahead_s = 0
+        self._issuer, clock = Issuer(folder), conftest.now_ms
+        monkeypatch.setattr(conftest, "now_ms", lambda: clock() + 1000 * self._ahead_s)
+        config = replace(GENEROUS, anonymous="nobody", **self._issuer.settings)
+        self.stand = Stand(folder, config, unnamed=[UNNAMED])
+        # Messages keep the real clock, which their senders have.
+        self.stand.validator._clock_ms = clock
+
+    def token(self) -> str:
+        self.calls += 1
+        return self._issuer.token(seconds=self._ahead_s + 600, topics=[], topic_prefixes=["/chat/"])
+
+    async def token_async(self) -> str:
+        await anyio.lowlevel.checkpoint()
+        return self.token()
+
+    def expire(self) -> None:
+        self._ahead_s += 601
+
+
+@pytest.fixture
+def backend(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Backend]:
+    made = Backend(tmp_path, monkeypatch)
+    yield made
+    made.stand.stop()
+
+
+@pytest.mark.slow
+def test_publisher_and_subscriber_go_on_after_expiry(backend: Backend, eventually: Any) -> None:
+    """Nothing is lost or repeated, and the two share each call of the callback."""
+    relay = connect(backend.stand.address, backend.token)
+    with (
+        Subscriber(UNNAMED, relay=relay) as subscriber,
+        Publisher(UNNAMED, key=SigningKey.generate(), relay=relay) as publisher,
+    ):
+        messages = iter(subscriber)
+        publisher.publish(b"before")
+        assert (next(messages).payload, backend.calls) == (b"before", 1)
+
+        streams = backend.stand.service.stats().streams
+        backend.expire()
+        eventually(lambda: streams.subscriptions == 2)
+        publisher.publish(b"after")
+        publisher.publish(b"last")
+        assert [each.payload for each in islice(messages, 2)] == [b"after", b"last"]
+    assert backend.calls == 2
+
+
+def test_a_call_is_repeated_once_with_a_new_token(backend: Backend) -> None:
+    """Not for another refusal, and not again if the new token is refused too."""
+    with RelayClient(backend.stand.address, token=backend.token) as client:
+        assert backend.calls == 0
+        client.gaps(PARENT)
+        backend.expire()
+        client.gaps(PARENT)
+        with pytest.raises(ClientRefusedError, match=r"gateway\.scope"):
+            client.described("/v1/status")
+    assert backend.calls == 2
+
+    wrong = iter(["a.b.c", "d.e.f", "never asked for"])
+    with RelayClient(backend.stand.address, token=wrong.__next__) as client:
+        for _ in range(2):
+            with pytest.raises(ClientRefusedError, match="malformed"):
+                client.gaps(PARENT)
+    assert list(wrong) == ["never asked for"]
+
+
+@pytest.mark.parametrize("library", ["asyncio", "trio"])
+def test_an_async_callback(backend: Backend, library: str) -> None:
+    """It has the client's timeout."""
+
+    async def calls() -> None:
+        async with AsyncRelayClient(backend.stand.address, token=backend.token_async) as client:
+            await client.gaps(PARENT)
+            backend.expire()
+            await client.gaps(PARENT)
+        hanging: Any = anyio.sleep_forever
+        with pytest.raises(ClientUnreachableError, match="no token within"):
+            await AsyncRelayClient(backend.stand.address, token=hanging, timeout_s=0.05).gaps(
+                PARENT
+            )
+
+    anyio.run(calls, backend=library)
+    assert backend.calls == 2
+
+
+def test_a_callback_that_fails_or_is_misused(backend: Backend) -> None:
+    """An exception counts as an outage; anything else is the program's mistake."""
+
+    def down() -> str:
+        raise ConnectionError
+
+    cases: list[tuple[Any, type[Exception], str]] = [
+        (down, ClientUnreachableError, "callback failed: ConnectionError"),
+        (lambda: None, ClientArgumentError, "returned no token"),
+        (lambda: "a\r\nHost: b", ClientArgumentError, "returned no token"),
+        (backend.token_async, ClientArgumentError, "cannot await"),
+    ]
+    for callback, kind, why in cases:
+        with pytest.raises(kind, match=why):
+            RelayClient(backend.stand.address, token=callback).gaps(PARENT)
+    with pytest.raises(ClientArgumentError, match="unencrypted"):
+        connect("relay.example.org:9643", backend.token)
