@@ -3,8 +3,9 @@
 Payloads have 100 bytes, and both systems sync to disk before they acknowledge. `publish` waits for
 each receipt and `send` does not. `read` takes stored messages and saves its position, where
 JetStream's consumer acknowledges each. `across` sends at one relay while another process reads at a
-second; JetStream has three replicas and is read at another server. Only LuxRelay signs and
-verifies. A figure is the median of `ROUNDS` rounds, each with new servers.
+second; JetStream has three replicas and is read at another server. `replicated` is `send` with
+``replicas=2`` at one of three relays, beside a stream with three replicas, two of which confirm.
+Only LuxRelay signs and verifies. A figure is the median of `ROUNDS` rounds, each with new servers.
 
 ``LUXRELAY_SPEEDUPS=0`` measures without luxrelay-speedups where that is installed.
 
@@ -39,7 +40,13 @@ PAYLOAD = bytes(100)
 SINGLE, BULK = "/bench/1/single", "/bench/1/bulk"
 WAIT_S = 120
 FETCH_MAX = 500
-AIMS = {"publish": (0.3, 0.3), "send": (0.7, 1.0), "read": (0.4, 0.8), "across": (0.5, 0.8)}
+AIMS = {
+    "publish": (0.3, 0.3),
+    "send": (0.7, 1.0),
+    "read": (0.4, 0.8),
+    "across": (0.5, 0.8),
+    "replicated": (0.4, 0.4),
+}
 """The ratios aimed at, without and with luxrelay-speedups."""
 
 Rates = dict[str, float]
@@ -47,9 +54,9 @@ Address = tuple[str, str]
 """A gateway and its token."""
 
 
-def send(address: Address, key: Path) -> None:
+def send(address: Address, key: Path, **replicas: Any) -> None:
     """Publish `MESSAGES` and wait until all are stored."""
-    with Publisher(BULK, key, relay=connect(*address)) as publisher:
+    with Publisher(BULK, key, relay=connect(*address), **replicas) as publisher:
         for _ in range(MESSAGES):
             publisher.send(PAYLOAD)
 
@@ -106,11 +113,28 @@ def two_relays(folder: Path) -> Rates:
         return {"across": MESSAGES / (time.perf_counter() - began)}
 
 
+def three_relays(folder: Path) -> Rates:
+    """Return messages a second that two of three relays have signed for."""
+    topics, key = (SINGLE, BULK), folder / "sender.pem"
+    with (
+        default_relay(folder / "1", topics) as (first, token),
+        default_relay(folder / "2", topics, first) as (second, second_token),
+        default_relay(folder / "3", topics, first, second) as (third, third_token),
+    ):
+        source = first.gateway, token
+        await_mesh(source, (second.gateway, second_token), key)
+        await_mesh(source, (third.gateway, third_token), folder / "other.pem")
+        trusted = [each.peer_id for each in (first, second, third)]
+        began = time.perf_counter()
+        send(source, key, replicas=2, trusted_relays=trusted)
+        return {"replicated": MESSAGES / (time.perf_counter() - began)}
+
+
 def await_mesh(source: Address, target: Address, key: Path) -> None:
     """Return when five messages in a row have crossed faster than catch-up would bring them."""
     with (
         Publisher(SINGLE, key, relay=connect(*source)) as publisher,
-        Subscriber(SINGLE, relay=connect(*target)) as subscriber,
+        Subscriber(SINGLE, relay=connect(*target), start="latest") as subscriber,
     ):
         prompt = 0
         for _ in range(WAIT_S):
@@ -125,7 +149,7 @@ def await_mesh(source: Address, target: Address, key: Path) -> None:
 
 
 async def jetstream(urls: Sequence[str]) -> Rates:
-    """Return the same figures for one server, or `across` for a cluster."""
+    """Return the same figures for one server, or `across` and `replicated` for a cluster."""
     writer, reader = await nats.connect(urls[0]), await nats.connect(urls[-1])
     stream = writer.jetstream(timeout=WAIT_S)
     await add_stream(writer.jetstream(timeout=2), len(urls))
@@ -154,7 +178,10 @@ async def jetstream(urls: Sequence[str]) -> Rates:
 
     try:
         if len(urls) > 1:
-            return {"across": await rate(MESSAGES, pipelined, consume)}
+            return {
+                "across": await rate(MESSAGES, pipelined, consume),
+                "replicated": await rate(MESSAGES, pipelined),
+            }
         return {
             "publish": await rate(SINGLES, one_by_one),
             "send": await rate(MESSAGES, pipelined),
@@ -182,7 +209,7 @@ def measure_round(folder: Path) -> tuple[Rates, Rates]:
     ours = one_relay(folder / "one")
     with nats_server(folder / "server", sync_always=True) as url:
         theirs = asyncio.run(jetstream([url]))
-    ours |= two_relays(folder / "two")
+    ours |= two_relays(folder / "two") | three_relays(folder / "three")
     with nats_cluster(folder / "cluster", sync_always=True) as urls:
         theirs |= asyncio.run(jetstream(urls))
     return ours, theirs

@@ -90,14 +90,14 @@ def configure(relay: Relay, host: str, own: Runtime | None, peers: Sequence[Runt
 
 @contextmanager
 def default_relay(
-    folder: Path, topics: Sequence[str], peer: Runtime | None = None, more: str = ""
+    folder: Path, topics: Sequence[str], *peers: Runtime, more: str = ""
 ) -> Iterator[tuple[Runtime, str]]:
     """Run a relay whose settings are the defaults; yield where it listens, and a token.
 
     Args:
         folder: Its folder.
         topics: What it carries.
-        peer: A relay that it names for gossip and catch-up.
+        peers: The relays that it names for gossip and catch-up.
         more: Further keys, written as ``section.name = value``.
 
     """
@@ -107,8 +107,8 @@ def default_relay(
         'gossip.listen = ["/ip4/127.0.0.1/tcp/0"]',
         *(f'{section}.listen = "127.0.0.1:0"' for section in ("sync", "http", "gateway")),
         'gateway.admin_listen = ""',
-        f"gossip.peers = {json.dumps(peer.gossip[:1] if peer else [])}",
-        f"sync.peers = {json.dumps([peer.sync] if peer else [])}",
+        f"gossip.peers = {json.dumps([peer.gossip[0] for peer in peers])}",
+        f"sync.peers = {json.dumps([peer.sync for peer in peers])}",
         more,
         *(f'[[namespace]]\ncontent_topic = "{topic}"' for topic in topics),
     ]

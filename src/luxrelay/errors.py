@@ -14,10 +14,10 @@ Source: decisions J10.
 from __future__ import annotations
 
 import errno
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,6 +349,11 @@ _ENTRIES: Final = (
         "Try again after a second.",
     ),
     ErrorEntry(
+        "gateway.replicas",
+        "A message is stored, but too few relays signed for it in time.",
+        "Publish the same message again; check that the relays named are up and connected.",
+    ),
+    ErrorEntry(
         "gateway.slow",
         "The subscriber reads too slowly.",
         "Read faster; subscribe again after the last position.",
@@ -387,6 +392,11 @@ _ENTRIES: Final = (
         "client.publish",
         "Messages of a publisher or channel were refused, or are not stored yet.",
         "Fix the cause named in the message, then publish the refused messages again.",
+    ),
+    ErrorEntry(
+        "client.replicas",
+        "A message is stored, but by fewer trusted relays than were asked for.",
+        "Publish the same signed message again; check that the relays are up and connected.",
     ),
     ErrorEntry(
         "client.file",
@@ -812,6 +822,16 @@ class PublishError(RemoteError):
     default_code = "client.publish"
     verdict_code: int = 0
     """`luxrelay.bus.Code` of the refusal; 0 after a timeout or a refused token."""
+
+
+class ReplicationError(PublishError):
+    """A message has too few valid storage receipts so far."""
+
+    default_code = "client.replicas"
+    copies: int = 0
+    """How many trusted relays have signed for the message that has the fewest."""
+    receipts: Sequence[Any] = ()
+    """From a single call: the `luxrelay.client.Receipt` of each message, with ``stored_by``."""
 
 
 class ClientFileError(ResourceError):

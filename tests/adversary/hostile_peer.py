@@ -37,12 +37,14 @@ from luxrelay.gossip import topic_for_namespace
 from luxrelay.gossip._batch import sign_batch
 from luxrelay.gossip.envelope import MessageType, RelayMessage
 from luxrelay.net._blob_wire import BLOB_RANGES, BLOBS, BlobRequest, CommitmentKind
+from luxrelay.net._storage_wire import STORAGE, Answer, Ask, Copy
 from luxrelay.net.config import MESHSUB, NetConfig
 from luxrelay.net.exchange import PEERS
 from luxrelay.net.hello import HELLO, Hello
 from luxrelay.net.host import RelayHost
 from luxrelay.net.reconcile import RECONCILE
 from luxrelay.net.streams import RelayStream, encode_frame
+from luxrelay.sync import WireMessage
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, REQUESTS, StreamKind
 from luxrelay.testing.messages import signing_key
 
@@ -225,6 +227,18 @@ class PeerAttack:
         )
         return spoiled(rng, asked.encode_range())
 
+    def _storage(self, rng: random.Random) -> bytes:
+        """Mostly a request for a storage receipt; at times an answer or a copy, unasked."""
+        held = rng.choices(self._messages, k=rng.choice((1, 2, 40)))
+        ids = [MsgHeader.decode(each.header).content_id for each in held]
+        ids += [rng.randbytes(32)] * rng.choice((0, 0, 1, 984, 1_024))
+        parent, number = NamespaceId(held[0].parent), rng.choice((0, 1, 2**32 - 1))
+        ask = Ask(number, rng.randbytes(16), [parent] * len(ids), ids)
+        answer = Answer(number, bytes(rng.choices(range(4), k=len(ids))), rng.randbytes(64))
+        copy = Copy(parent, [WireMessage(header=each.header, blob=each.blob) for each in held])
+        data = rng.choice((ask, ask, ask, ask, answer, copy)).encode()
+        return spoiled(rng, data) if rng.random() < 0.2 else data
+
     def frames(self, rng: random.Random, protocol: str) -> list[bytes]:
         """Frames for a stream of the protocol, lengths before them."""
         make: Callable[[random.Random], bytes] = {
@@ -232,6 +246,7 @@ class PeerAttack:
             RECONCILE: self.question,
             BLOBS: self._blob,
             BLOB_RANGES: self._range,
+            STORAGE: self._storage,
         }.get(protocol, self.gossip if protocol in MESHSUB else lambda rng: rng.randbytes(32))
         made = [make(rng) for _ in range(rng.choice((1, 3, 8)))]
         if rng.random() < 0.03:
@@ -252,7 +267,7 @@ class PeerAttack:
             with suppress(*LOST):
                 await self._lie(lying, stream)
 
-        for protocol in (*MESHSUB, HELLO, IDENTIFY, BLOBS, BLOB_RANGES, PEERS, RECONCILE):
+        for protocol in (*MESHSUB, HELLO, IDENTIFY, BLOBS, BLOB_RANGES, PEERS, RECONCILE, STORAGE):
             host.handle(protocol, lie)
         async with trio.open_nursery() as nursery:
             await nursery.start(host.run)
@@ -269,7 +284,7 @@ class PeerAttack:
     ) -> None:
         choice = (RECONCILE,) if door == "reconcile" else (
             *MESHSUB, *MESHSUB, *MESHSUB, HELLO, IDENTIFY, IDENTIFY_PUSH, PING, BLOBS, BLOB_RANGES,
-            PEERS,
+            PEERS, STORAGE,
         )  # fmt: skip
         sent = 0
         if door == "reconcile":

@@ -66,8 +66,8 @@ class RpcAttack:
                 getattr(request, field.name).append(rng.randbytes(32))
             elif field.name == "namespaces":
                 request.namespaces.append(held.parent)
-            elif field.name == "method":
-                request.method = rng.choice((1, 2))
+            elif field.name in {"method", "replicas"}:
+                setattr(request, field.name, rng.choice((1, 2)))
             elif field.name == "payload":
                 request.payload = rng.choice((b"\x61", b"\x61\x00\x00\x02\x00", rng.randbytes(40)))
             elif field.name == "items":

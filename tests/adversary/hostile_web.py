@@ -103,6 +103,10 @@ class WebAttack:
         target = self._target(rng)
         if rng.random() < 0.3:
             method, target = "POST", "/v1/messages"
+            if rng.random() < 0.25:
+                replicas = rng.choice((1, 1, 1, 2, *NUMBERS[:2]))
+                more = rng.choice(("", "", "&nonce=" + "ab" * 16, "&nonce=a", "&relays=12D3KooW,"))
+                target += f"?replicas={replicas}&timeout_ms={rng.choice((0, 1, 20))}{more}"
             body, kind = self._publish(rng)
             headers.append(f"Content-Type: {kind}")
             if rng.random() < 0.3:
@@ -163,6 +167,14 @@ class WebAttack:
                     "gapWaitMs": 0,
                 },
                 {"type": "publish", "id": "a", "messages": [entry(chosen)]},
+                {
+                    "type": "publishReplicated",
+                    "messages": [entry(chosen)],
+                    "replicas": 1,
+                    "nonce": "ab" * 16,
+                    "relays": [],
+                    "timeoutMs": 20,
+                },
                 any_value(rng),
             )
         )

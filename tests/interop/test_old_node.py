@@ -23,6 +23,7 @@ from typing import Any
 
 import pytest
 
+from luxrelay._relay.tokens import TokenFile
 from luxrelay.bus import (
     CiphertextType,
     Identity,
@@ -47,7 +48,7 @@ from luxrelay.client import (
     Subscribe,
     subscribe,
 )
-from luxrelay.errors import ClientRefusedError, SyncRemoteError
+from luxrelay.errors import ClientRefusedError, ReplicationError, SyncRemoteError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.keyfile import create_key_file
 from luxrelay.node.folder import Runtime
@@ -150,6 +151,47 @@ def test_messages_published_at_either_reach_the_other_by_gossip(
 
     assert first.stop() == 0
     assert second.stop() == 0
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_relay_of_a_release_refuses_replicas_and_is_not_counted(
+    release: str, new_node: Callable[[str], Any], eventually: Callable[..., Any]
+) -> None:
+    """It stores nothing of such a request, and as a peer it stays in the mesh."""
+    old, new = configured(new_node, "old", source_of(release)), configured(new_node, "new", None)
+    old.sections["gateway"] = {"listen": "127.0.0.1:0"}
+    there = old.start()
+    now_ms = time.time_ns() // 1_000_000
+    token = TokenFile(old.folder / "data", 1).new("test", ("read", "publish"), now_ms)[0]
+    message = LaneSigner(SigningKey.generate(), PARENT).sign(b"x", now_ms)
+    items = [PublishItem(header=message.header, blob=message.blob, parent_id=PARENT)]
+
+    def refusal() -> str | None:
+        with RelayClient(there.gateway, token=token) as client:
+            with pytest.raises(ClientRefusedError) as caught:
+                client.publish([message], replicas=2)
+            return None if caught.value.status == 401 else caught.value.what  # it reads tokens soon
+
+    assert "of a release without replicas" in eventually(refusal)
+    with (
+        RelaySyncClient(there.sync) as client,
+        pytest.raises(SyncRemoteError, match="later release"),
+    ):
+        client.publish(items, replicas=2)
+    assert messages(there) == 0
+
+    new.sections["gossip"] |= {"peers": [there.gossip[0]]}
+    here = new.start()
+    eventually(lambda: meshed(there) and meshed(here))
+
+    def shortfall() -> bool:
+        with RelaySyncClient(here.sync) as client, pytest.raises(ReplicationError) as caught:
+            client.publish(items, replicas=2, wait_s=0.5)
+        return caught.value.where == f"{there.peer_id} is of a release without storage receipts"
+
+    eventually(shortfall)
+    eventually(lambda: messages(there) == 1)
+    assert meshed(there)
 
 
 def meshed(runtime: Runtime) -> bool:

@@ -332,6 +332,31 @@ def sidecar(given: Answer) -> Answer:
     }
 
 
+def storage(given: dict) -> Answer:
+    """Read a frame of the storage protocol; of receipts, only the content ids need no signature."""
+    if "frame" not in given:
+        return {"contentIds": [header({"header": each})["contentId"] for each in given["headers"]]}
+    data = raw(given["frame"])
+    kind, number, rest = data[:1], int.from_bytes(data[1:5], "big"), data[21:]
+    if kind == b"\x00" and 0 < len(rest) <= 1024 * 52 and len(rest) % 52 == 0:
+        asked = [[text(a), text(b)] for a, b in struct.iter_unpack("20s32s", rest)]
+        return {"type": "ask", "number": number, "nonce": text(data[5:21]), "messages": asked}
+    if kind == b"\x01" and 69 < len(data) <= 69 + 1024 and max(data[69:]) < 3:
+        signature, states = text(data[5:69]), list(data[69:])
+        return {"type": "answer", "number": number, "signature": signature, "states": states}
+    copied = []
+    while kind == b"\x02" and len(rest) >= 10:
+        lengths = struct.unpack_from(">HII", rest)
+        if len(rest) < 10 + sum(lengths):
+            break
+        fields = struct.unpack_from("10x{}s{}s{}s".format(*lengths), rest)
+        copied.append([text(each) for each in fields])
+        rest = rest[10 + sum(lengths) :]
+    if copied and not rest:
+        return {"type": "copy", "parent": text(data[1:21]), "messages": copied}
+    return {"wellFormed": False}
+
+
 ANSWERS = {
     "envelope": envelope,
     "fee": fee,
@@ -339,6 +364,7 @@ ANSWERS = {
     "namespace": namespace,
     "policy": policy,
     "sidecar": sidecar,
+    "storage": storage,
 }
 
 

@@ -161,6 +161,112 @@ class PublishReceipt(_message.Message):
 Global___PublishReceipt: _TypeAlias = PublishReceipt  # noqa: Y015
 
 @_typing.final
+class ReplicatedRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    NONCE_FIELD_NUMBER: _builtins.int
+    RELAYS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    replicas: _builtins.int
+    """1 to 16"""
+    nonce: _builtins.bytes
+    """16 random bytes that the signatures cover; empty = zeros"""
+    timeout_ms: _builtins.int
+    """30,000 at most; 0 = 5,000"""
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishItem]: ...
+    @_builtins.property
+    def relays(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the peer ids that count, 16 at most; none = those the node names"""
+
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___PublishItem] | None = ...,
+        replicas: _builtins.int = ...,
+        nonce: _builtins.bytes = ...,
+        relays: _abc.Iterable[_builtins.str] | None = ...,
+        timeout_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "nonce", b"nonce", "relays", b"relays", "replicas", b"replicas", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicatedRequest: _TypeAlias = ReplicatedRequest  # noqa: Y015
+
+@_typing.final
+class ReplicatedReceipts(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECEIPTS_FIELD_NUMBER: _builtins.int
+    STORAGE_RECEIPTS_FIELD_NUMBER: _builtins.int
+    RELAYS_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    SHORTFALL_FIELD_NUMBER: _builtins.int
+    copies: _builtins.int
+    """relays that signed for the stored message with the fewest"""
+    shortfall: _builtins.str
+    """if that is below replicas: which relays lack it, and why"""
+    @_builtins.property
+    def receipts(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishReceipt]: ...
+    @_builtins.property
+    def storage_receipts(self) -> _containers.RepeatedCompositeFieldContainer[Global___StorageReceipt]: ...
+    @_builtins.property
+    def relays(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the node's own peer id, then those of its gossip.peers"""
+
+    def __init__(
+        self,
+        *,
+        receipts: _abc.Iterable[Global___PublishReceipt] | None = ...,
+        storage_receipts: _abc.Iterable[Global___StorageReceipt] | None = ...,
+        relays: _abc.Iterable[_builtins.str] | None = ...,
+        copies: _builtins.int = ...,
+        shortfall: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "receipts", b"receipts", "relays", b"relays", "shortfall", b"shortfall", "storage_receipts", b"storage_receipts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicatedReceipts: _TypeAlias = ReplicatedReceipts  # noqa: Y015
+
+@_typing.final
+class StorageReceipt(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RELAY_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    relay: _builtins.str
+    """peer id in base58, which contains the Ed25519 key"""
+    signature: _builtins.bytes
+    """64 bytes"""
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """positions in the request, from 0, ascending"""
+
+    def __init__(
+        self,
+        *,
+        relay: _builtins.str = ...,
+        messages: _abc.Iterable[_builtins.int] | None = ...,
+        signature: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "relay", b"relay", "signature", b"signature"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StorageReceipt: _TypeAlias = StorageReceipt  # noqa: Y015
+
+@_typing.final
 class ReceiptsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

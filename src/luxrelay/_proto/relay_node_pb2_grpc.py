@@ -39,6 +39,11 @@ class RelayNodeStub:
                 request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PublishRequest.SerializeToString,
                 response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PublishReceipts.FromString,
                 _registered_method=True)
+        self.PublishReplicated = channel.stream_stream(
+                '/lux.relay.v1.RelayNode/PublishReplicated',
+                request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.ReplicatedRequest.SerializeToString,
+                response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.ReplicatedReceipts.FromString,
+                _registered_method=True)
         self.Subscribe = channel.unary_stream(
                 '/lux.relay.v1.RelayNode/Subscribe',
                 request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.SubscribeRequest.SerializeToString,
@@ -66,6 +71,14 @@ class RelayNodeServicer:
 
     def Publish(self, request_iterator, context):
         """One answer a request, in order, with one receipt an item, in order.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PublishReplicated(self, request_iterator, context):
+        """The same, answered when enough relays have signed for each stored message or the time is over.
+        A call of its own, so that an older node refuses it instead of ignoring a field.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -106,6 +119,11 @@ def add_RelayNodeServicer_to_server(servicer, server):
                     servicer.Publish,
                     request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PublishRequest.FromString,
                     response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PublishReceipts.SerializeToString,
+            ),
+            'PublishReplicated': grpc.stream_stream_rpc_method_handler(
+                    servicer.PublishReplicated,
+                    request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.ReplicatedRequest.FromString,
+                    response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.ReplicatedReceipts.SerializeToString,
             ),
             'Subscribe': grpc.unary_stream_rpc_method_handler(
                     servicer.Subscribe,
@@ -155,6 +173,33 @@ class RelayNode:
             '/lux.relay.v1.RelayNode/Publish',
             luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PublishRequest.SerializeToString,
             luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PublishReceipts.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PublishReplicated(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/lux.relay.v1.RelayNode/PublishReplicated',
+            luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.ReplicatedRequest.SerializeToString,
+            luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.ReplicatedReceipts.FromString,
             options,
             channel_credentials,
             insecure,

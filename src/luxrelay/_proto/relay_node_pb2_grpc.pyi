@@ -36,6 +36,10 @@ class RelayNodeStub:
     def __new__(cls, channel: _aio.Channel) -> RelayNodeAsyncStub: ...
     Publish: _grpc.StreamStreamMultiCallable[_relay_node_pb2.PublishRequest, _relay_node_pb2.PublishReceipts]
     """One answer a request, in order, with one receipt an item, in order."""
+    PublishReplicated: _grpc.StreamStreamMultiCallable[_relay_node_pb2.ReplicatedRequest, _relay_node_pb2.ReplicatedReceipts]
+    """The same, answered when enough relays have signed for each stored message or the time is over.
+    A call of its own, so that an older node refuses it instead of ignoring a field.
+    """
     Subscribe: _grpc.UnaryStreamMultiCallable[_relay_node_pb2.SubscribeRequest, _relay_node_pb2.SubscribeReply]
     """What is stored behind the begin, then what comes: one stream without a seam between them."""
     GetReceipts: _grpc.UnaryUnaryMultiCallable[_relay_node_pb2.ReceiptsRequest, _relay_node_pb2.PublishReceipts]
@@ -50,6 +54,10 @@ class RelayNodeAsyncStub(RelayNodeStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Publish: _aio.StreamStreamMultiCallable[_relay_node_pb2.PublishRequest, _relay_node_pb2.PublishReceipts]  # type: ignore[assignment]
     """One answer a request, in order, with one receipt an item, in order."""
+    PublishReplicated: _aio.StreamStreamMultiCallable[_relay_node_pb2.ReplicatedRequest, _relay_node_pb2.ReplicatedReceipts]  # type: ignore[assignment]
+    """The same, answered when enough relays have signed for each stored message or the time is over.
+    A call of its own, so that an older node refuses it instead of ignoring a field.
+    """
     Subscribe: _aio.UnaryStreamMultiCallable[_relay_node_pb2.SubscribeRequest, _relay_node_pb2.SubscribeReply]  # type: ignore[assignment]
     """What is stored behind the begin, then what comes: one stream without a seam between them."""
     GetReceipts: _aio.UnaryUnaryMultiCallable[_relay_node_pb2.ReceiptsRequest, _relay_node_pb2.PublishReceipts]  # type: ignore[assignment]
@@ -67,6 +75,16 @@ class RelayNodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_relay_node_pb2.PublishReceipts], _abc.AsyncIterator[_relay_node_pb2.PublishReceipts]]:
         """One answer a request, in order, with one receipt an item, in order."""
+
+    @_abc_1.abstractmethod
+    def PublishReplicated(
+        self,
+        request_iterator: _MaybeAsyncIterator[_relay_node_pb2.ReplicatedRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_relay_node_pb2.ReplicatedReceipts], _abc.AsyncIterator[_relay_node_pb2.ReplicatedReceipts]]:
+        """The same, answered when enough relays have signed for each stored message or the time is over.
+        A call of its own, so that an older node refuses it instead of ignoring a field.
+        """
 
     @_abc_1.abstractmethod
     def Subscribe(

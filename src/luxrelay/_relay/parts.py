@@ -12,6 +12,7 @@ from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.feed import Feed
 from luxrelay._relay.hosted import HostedNamespaces
 from luxrelay._relay.ingest import Ingest
+from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.tokens import TokenFile
 from luxrelay.bus.registry import PolicySource
@@ -48,6 +49,7 @@ class RelayParts:
     config: GatewayConfig
     store: RelayStore
     ingest: Ingest
+    replicas: Replicas
     feed: Feed
     hosted: HostedNamespaces
     registry: PolicySource

@@ -370,6 +370,7 @@ class Queries:
         """Return the relay's name and the limits that apply to clients."""
         parts = self._parts
         limits = {**parts.info, **limits_report(parts.config), **parts.message_rates()}
+        limits["replicaRelays"] = list(parts.replicas.relays)
         return limits if self._caller.topics is None else user_limits(limits, self._caller)
 
     async def status(self) -> dict[str, Any]:

@@ -27,6 +27,7 @@ from luxrelay._relay.subscriptions.sink import Sink
 from luxrelay._relay.subscriptions.subscriber import SubscriptionLimits, Subscriptions
 from luxrelay._relay.work import Work
 from luxrelay.bus import NamespaceId, lane
+from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.sync import PublishItem, PublishReceipt
@@ -185,6 +186,25 @@ class Relay:
         # A header that borrows a stored sidecar would make that of another topic readable.
         batch.borrows_sidecars = caller.topics is None
         return self.parts.ingest.ingest(batch, Origin.CLIENT)
+
+    async def publish_replicated(
+        self,
+        caller: Caller,
+        decode: Callable[[], Sequence[PublishItem]],
+        size_bytes: int,
+        request: ReplicaRequest,
+        *,
+        prepaid: bool = False,
+    ) -> ReplicatedAnswer:
+        """Publish as `publish` does, then wait for the storage receipts of enough relays.
+
+        Raises:
+            GatewayError: as `publish`; or this relay names too few peers, or too many wait.
+
+        """
+        authorize(caller, Scope.PUBLISH)
+        publish = partial(self.publish, caller, size_bytes=size_bytes, prepaid=prepaid)
+        return await self.parts.replicas.publish(request, decode, publish, caller.key)
 
     async def _publish_short(
         self, caller: Caller, decode: Callable[[], Sequence[PublishItem]]

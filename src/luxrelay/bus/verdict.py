@@ -175,6 +175,8 @@ class Receipt:
     """
     superseded_by: bytes = b""
     """Content id of the message that won its slot, 32 bytes; sign again at ``expected_seq``."""
+    stored_by: tuple[str, ...] = ()
+    """With ``replicas``: the peer ids of the relays whose storage receipts the client verified."""
 
     @property
     def retry_after(self) -> float | None:

@@ -15,6 +15,7 @@ from dataclasses import asdict
 
 from luxrelay._model.events import Live
 from luxrelay.bus import SigningKey
+from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_U64
 from luxrelay.cli._input import add_raw, payload_batches
 from luxrelay.cli._stopping import READER_CHECK_S, reader_gone, sigterm_interrupts
@@ -84,6 +85,20 @@ def register(commands: SubParsers) -> None:
         metavar="N",
         help="exit after N seconds in which the relay accepted nothing (default %(default)s)",
     )
+    pub.add_argument(
+        "--replicas",
+        type=whole_number(1, REPLICAS_MAX),
+        default=1,
+        metavar="N",
+        help="count a message as stored when N relays have synced it and signed for it (default 1)",
+    )
+    pub.add_argument(
+        "--trust",
+        action="append",
+        default=[],
+        metavar="PEER_ID",
+        help="a relay whose signature counts; repeat it (default: those that the relay names)",
+    )
     sub.add_argument(
         "--latest", action="store_true", help="without a saved position, print only new messages"
     )
@@ -152,7 +167,13 @@ def _pub(arguments: argparse.Namespace) -> int:
     config = PublisherConfig(wait_s=arguments.wait_max_s, remember=True)
     with sigterm_interrupts(), _relay(arguments) as relay:
         publisher = Publisher(
-            arguments.topic, key, relay=relay, state=arguments.state, config=config
+            arguments.topic,
+            key,
+            relay=relay,
+            state=arguments.state,
+            config=config,
+            replicas=arguments.replicas,
+            trusted_relays=arguments.trust,
         )
         before, read = publisher.stats, 0
         try:

@@ -125,6 +125,8 @@ class Backlog:
         self._reserve = reserve
         self.signed: list[QueuedMessage] = []
         """Those that have a sequence, ascending."""
+        self.signers_min = 0
+        """Relays that must have signed for a stored message; with fewer it is sent again."""
         self.size_bytes = 0
         """Of all payloads."""
         self._unsigned: deque[QueuedMessage] = deque()
@@ -204,6 +206,8 @@ class Backlog:
                         "requests?"
                     )
                     self._end(message, "unknown")
+            elif receipt.stored and len(receipt.stored_by) < self.signers_min:
+                message.in_doubt = True  # so the duplicate that the next attempt meets is ours
             elif receipt.stored:
                 self._largest = max(self._largest, len(message.payload))
                 self._end(message, "stored")

@@ -19,9 +19,10 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus._storage_receipt import TIMEOUT_MS
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client import calls
+from luxrelay.client import _replicas, calls
 from luxrelay.client._credentials import Credentials, TokenCallback
 from luxrelay.client.calls import Call, Query, Search
 from luxrelay.client.exchange import Endpoint, Exchanges
@@ -152,18 +153,37 @@ class RelayClient:
                     else:
                         line.close()
 
-    def publish(self, messages: Sequence[Outgoing]) -> list[Receipt]:
+    def publish(
+        self,
+        messages: Sequence[Outgoing],
+        *,
+        replicas: int = 1,
+        trusted_relays: Sequence[str] = (),
+        wait_s: float = TIMEOUT_MS / 1000,
+    ) -> list[Receipt]:
         """Publish messages and return a receipt for each, once all have a verdict.
 
         A refused message is reported in its receipt. One call takes up to 256 messages and 8 MiB,
         unless the relay's ``/v1/limits`` says otherwise.
 
+        Args:
+            messages: The signed messages.
+            replicas: Relays that must have synced each message, as `Publisher` takes it.
+            trusted_relays: The peer ids whose storage receipts count; by default those that the
+                relay names.
+            wait_s: How long the relay waits for the replicas: 30 s and half of the client's
+                ``timeout_s`` at most.
+
         Raises:
+            ReplicationError: a stored message has too few valid storage receipts; publish it again.
             ClientUnreachableError: there was no response; publishing again is safe.
             ClientRefusedError: the whole call was refused.
             ClientRemoteError: the response cannot be used.
         """
-        return self.call(calls.publish(messages))
+        wanted = _replicas.checked_request(
+            replicas, trusted_relays, min(wait_s, self._timeout_s / 2)
+        )
+        return self.call(_replicas.publish(messages, wanted))
 
     def receipt(self, digest: bytes) -> Receipt:
         """Return the current receipt of a message that was published to this relay."""
@@ -364,9 +384,19 @@ class AsyncRelayClient:
             raise
         return line, Exchanges(self.endpoint)
 
-    async def publish(self, messages: Sequence[Outgoing]) -> list[Receipt]:
+    async def publish(
+        self,
+        messages: Sequence[Outgoing],
+        *,
+        replicas: int = 1,
+        trusted_relays: Sequence[str] = (),
+        wait_s: float = TIMEOUT_MS / 1000,
+    ) -> list[Receipt]:
         """Return a receipt for each message; see `RelayClient.publish`."""
-        return await self.call(calls.publish(messages))
+        wanted = _replicas.checked_request(
+            replicas, trusted_relays, min(wait_s, self._timeout_s / 2)
+        )
+        return await self.call(_replicas.publish(messages, wanted))
 
     async def receipt(self, digest: bytes) -> Receipt:
         """Return the current receipt of a message that was published to this relay."""

@@ -34,6 +34,7 @@ from luxrelay.client._failover import relays_of
 from luxrelay.client._intake import Intake
 from luxrelay.client._lane_mark import LaneMark
 from luxrelay.client._relay_choice import FAULTS, Fault, Round, may_retry
+from luxrelay.client._replicas import checked_request
 from luxrelay.client._state_file import StateFile
 from luxrelay.client.backlog import Backlog, QueuedMessage, too_large
 from luxrelay.client.calls import Answer, Call
@@ -60,6 +61,7 @@ from luxrelay.errors import (
     KeyFileError,
     LuxRelayError,
     PublishError,
+    ReplicationError,
 )
 from luxrelay.keyfile import create_key_file, read_key_file
 from luxrelay.wire import from_hex
@@ -73,6 +75,8 @@ _INTAKE_SIZE_MIN: Final = 4096
 """Payloads up to this size, or twice that of the last one, need no call to the event loop."""
 _OTHER_HEADS_S: Final = 2.0
 """Seconds that opening waits for the heads of the other relays."""
+_REPLICAS_WAIT_S: Final = 2.0
+"""How long a relay waits for replicas before it answers; one silent for longer would be left."""
 _SIGNED_MAX: Final = 8192
 _signed: Final[OrderedDict[bytes, object]] = OrderedDict()
 """The newest messages that publishers of this process have signed."""
@@ -204,6 +208,11 @@ class AsyncPublisher(TopicUser):
         state: File in which messages are recorded before they are sent. A later run sends any that
             remain, and never reuses a sequence, even if the relay has lost its store.
         config: Queue limits and timeouts.
+        replicas: A message counts as stored when so many relays, 16 at most, have synced it with
+            its blob and signed for that. One that has too few is sent again; after ``wait_s``,
+            `luxrelay.errors.ReplicationError` says how many have it.
+        trusted_relays: The peer ids whose signatures count. By default the relay and those that it
+            names, which protects against lost disks but not against a dishonest relay.
 
     Raises:
         ClientUnreachableError: the relay cannot be reached on opening.
@@ -220,11 +229,17 @@ class AsyncPublisher(TopicUser):
         relay: Connection | None = None,
         state: Path | str | None = None,
         config: PublisherConfig | None = None,
+        replicas: int = 1,
+        trusted_relays: Sequence[str] = (),
     ) -> None:
         super().__init__(topic, relay)
         self._config = config or PublisherConfig()
         if self._config.remember is None:
             self._config = replace(self._config, remember=isinstance(key, Path | str))
+        wanted = checked_request(replicas, trusted_relays, _REPLICAS_WAIT_S)
+        self._replicas, self._trusted_relays = replicas, wanted.relays if wanted else ()
+        self._shortfall: ReplicationError | None = None
+        """Of the last answer."""
         self._mark: LaneMark | None = None
         self._key = sender_key(key)
         self._key_is_new = key is None
@@ -234,6 +249,7 @@ class AsyncPublisher(TopicUser):
         """The relay whose limits, policy and head are known."""
         signer = LaneSigner(self._key, self._parent)
         self._backlog = Backlog(signer, _reserve, len(self._relays.clients))
+        self._backlog.signers_min = replicas if wanted else 0
         self.lane: NamespaceId = self._backlog.signer.namespace_id
         """Where the messages are, 20 bytes."""
         self._file = StateFile(state, "publisher state", self.lane)
@@ -376,6 +392,8 @@ class AsyncPublisher(TopicUser):
             left_s = max(began, self._progress_at) + wait_s - anyio.current_time()
             if left_s <= 0:
                 self._gave_up = True
+                if self._shortfall is not None:
+                    raise self._too_few_copies(self._shortfall, hint)
                 why = self._trouble or "no answer"
                 raise self._error(f"no message was stored for {wait_s:g} s: {why}", hint)
             with anyio.move_on_after(left_s):
@@ -383,6 +401,14 @@ class AsyncPublisher(TopicUser):
 
     def _error(self, what: str, hint: str | None = None) -> PublishError:
         return PublishError(what, where=f"{self.topic}: {self.stats}", hint=hint)
+
+    def _too_few_copies(self, shortfall: ReplicationError, hint: str) -> ReplicationError:
+        what = f"no message got its replicas for {self._config.wait_s:g} s: {shortfall.what}"
+        if shortfall.where:
+            what += f" ({shortfall.where})"
+        error = ReplicationError(what, where=f"{self.topic}: {self.stats}", hint=hint)
+        error.copies = shortfall.copies
+        return error
 
     async def _refusal(self, message: QueuedMessage) -> PublishError:
         assert message.receipt is not None
@@ -542,6 +568,8 @@ class AsyncPublisher(TopicUser):
         # No more than were taken: a batch that is refused costs the relay its checks.
         self._window = max(1, taken) if refused else min(2 * self._window, self._window_max)
         self._trouble = refused[0].reason if refused else ""
+        if self._shortfall is not None and not refused:
+            self._trouble = self._shortfall.what
         self._settle()
         if unclear:
             await self._review(unclear)
@@ -549,7 +577,7 @@ class AsyncPublisher(TopicUser):
             return None
         if self._relays.several and (answer := backlog.needs_another_relay(batch)) is not None:
             return self._move_on(answer.reason if not answer.stored else self._trouble)
-        return refused[0].retry_after_ms / 1000
+        return refused[0].retry_after_ms / 1000 if refused else 0.0
 
     async def _exchange(self, batch: Sequence[QueuedMessage]) -> list[Receipt]:
         """Return the receipts of a batch; none when it has to be divided."""
@@ -563,7 +591,7 @@ class AsyncPublisher(TopicUser):
         if self._departure is not None and len(self._backlog) > len(batch):
             self._departure.set()
         try:
-            receipts = await client.publish(messages)
+            receipts = await self._publish(messages)
             answered = True
         except ClientRefusedError as error:
             answered = error.status < 500 and error.status != 408
@@ -580,6 +608,26 @@ class AsyncPublisher(TopicUser):
                 if not certain:
                     message.holders.add(self._relay_index)
         return receipts
+
+    async def _publish(self, messages: Sequence[Outgoing]) -> list[Receipt]:
+        """Return the relay's receipts, also if a stored message has too few replicas so far."""
+        if not self._backlog.signers_min:
+            return await self._client.publish(messages)
+        shortfall = None
+        try:
+            return await self._client.publish(
+                messages,
+                replicas=self._replicas,
+                trusted_relays=self._trusted_relays,
+                wait_s=min(_REPLICAS_WAIT_S, self._config.wait_s / 4),
+            )
+        except ReplicationError as error:
+            if self._shortfall is None:
+                LOG.warning("%s; %s; trying again", error.what, error.where)
+            shortfall = error
+            return list(error.receipts)
+        finally:
+            self._shortfall = shortfall
 
     async def _record(self) -> None:
         """Write ahead what is signed, if it has changed."""
@@ -671,10 +719,13 @@ class Publisher(BlockingForm[AsyncPublisher]):
         relay: Connection | None = None,
         state: Path | str | None = None,
         config: PublisherConfig | None = None,
+        replicas: int = 1,
+        trusted_relays: Sequence[str] = (),
     ) -> None:
-        super().__init__(AsyncPublisher(topic, key, relay=relay, state=state, config=config))
+        make = partial(AsyncPublisher, replicas=replicas, trusted_relays=trusted_relays)
+        super().__init__(make(topic, key, relay=relay, state=state, config=config))
         self._again = partial(
-            AsyncPublisher,
+            make,
             topic,
             # Not the file: a worker may have given up the right to read it.
             None if key is None else self._inner._key,  # noqa: SLF001

@@ -13,14 +13,17 @@ from typing import Final
 
 import trio
 
+from luxrelay._api.grpc.adapters import SyncPortPublisher
 from luxrelay._api.grpc.server import RelaySyncServer
 from luxrelay._api.grpc.subscriptions import GrpcSubscriptions
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._relay.announce import LoopSpread
+from luxrelay._relay.batch import Batch, Commit
 from luxrelay._relay.clock import wall_ms
 from luxrelay._relay.feed import Feed
 from luxrelay._relay.hosted import HostedNamespace, HostedNamespaces
 from luxrelay._relay.ingest import Ingest
+from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.subscriptions.subscriber import SubscriptionLimits, Subscriptions
 from luxrelay._relay.tracing import Traces
 from luxrelay._relay.validate import StoreKnowledge, Validator, ValidatorConfig
@@ -39,6 +42,7 @@ from luxrelay.node._gossip_blame import GossipBlame
 from luxrelay.node._health import Health
 from luxrelay.node._known_peers import KnownPeers
 from luxrelay.node._peer_heads import PeerHeads
+from luxrelay.node._replicas import replicas_of
 from luxrelay.node._throttling import Throttling
 from luxrelay.node.blob_side import BlobSide, blob_side_of
 from luxrelay.node.catch_up import CatchUpLoop
@@ -73,6 +77,7 @@ class Parts:
     guards: MessageLimits
     validator: Validator
     ingest: Ingest
+    replicas: Replicas
     host: RelayHost
     driver: GossipDriver
     server: RelaySyncServer
@@ -121,6 +126,15 @@ def assemble(
     clocks = PeerClocks(peers_min=config.peering.clock_peers_min)
     feed = Feed(trio.lowlevel.current_trio_token().run_sync_soon, clock_ms)
     feed.on_stored = meters.stored
+
+    def stored(commit: Commit) -> None:
+        feed.stored(commit)
+        replicas.signer.arrived(commit.stored)
+
+    def completed(batch: Batch) -> None:
+        feed.completed(batch)
+        replicas.signer.arrived(batch)
+
     ingest = Ingest(
         store=store,
         validator=validator,
@@ -134,10 +148,21 @@ def assemble(
         fees=guards.fees if guards.fees.charges else None,
         traces=traces,
         peers_max=2 * config.connections_max,  # those that left lately are still of interest
-        deliver=feed.stored,
-        completed=feed.completed,
+        deliver=stored,
+        completed=completed,
         hosted=hosted,
         announced=lambda peer, stamp_ms: clocks.announced(peer, stamp_ms, steady_ms()),
+    )
+    replicas = replicas_of(
+        config,
+        identity,
+        store,
+        host,
+        hosted=hosted,
+        wanted=blobs.wanted,
+        ingest=ingest.history,
+        meter=meters.peers,
+        clock_ms=clock_ms,
     )
     driver = spread.driver = _driver(
         config, net_config, host, ingest, rng=rng, clocks=clocks, signer=Signer(identity, clock_ms)
@@ -159,6 +184,7 @@ def assemble(
         store,
         ingest,
         followed,
+        replicas=replicas,
         hosted=hosted,
         meters=meters,
         blobs=blobs,
@@ -191,6 +217,7 @@ def assemble(
         guards=guards,
         validator=validator,
         ingest=ingest,
+        replicas=replicas,
         host=host,
         driver=driver,
         server=server,
@@ -364,6 +391,7 @@ def _server(
     ingest: Ingest,
     followed: GrpcSubscriptions,
     *,
+    replicas: Replicas,
     hosted: HostedNamespaces,
     meters: Meters,
     blobs: BlobSide,
@@ -373,7 +401,7 @@ def _server(
         store,
         serving_of(config),
         clock_ms=clock_ms,
-        publisher=ingest if config.allow_publish else None,
+        publisher=SyncPortPublisher(ingest, replicas) if config.allow_publish else None,
         hold=ingest.barrier.hold,
         before_head=ingest.barrier.before_head,
         followed=followed,

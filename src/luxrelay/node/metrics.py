@@ -18,6 +18,8 @@ from prometheus_client.registry import Collector
 
 from luxrelay._api.service import GatewayStats
 from luxrelay._relay.ingest import Ingest
+from luxrelay._relay.replicas import ReplicaCounters
+from luxrelay._relay.storage_signer import SignerCounters
 from luxrelay.bus import Code, NamespaceId, VerdictKind
 from luxrelay.net import NetStats
 from luxrelay.net.reconcile import ReconcileStreamCounters
@@ -62,6 +64,9 @@ class Sources:
     gateway: Callable[[], GatewayStats]
     topics: TopicSources = field(default_factory=TopicSources)
     pages: Callable[[], ObserverStats] = ObserverStats
+    replicas: tuple[ReplicaCounters, SignerCounters] = field(
+        default_factory=lambda: (ReplicaCounters(), SignerCounters())
+    )
     refused: Callable[[], Iterable[MostRefused]] = tuple
     """The reasons for which most input from peers was recently refused."""
     tasks: Callable[[], int] = lambda: 0
@@ -99,7 +104,7 @@ class NodeCollector(Collector):
         yield from _catch_up(sources)
         yield from gateway_metrics(sources.gateway())
         pages = sources.pages()
-        yield from declared(pages, pages.pages)
+        yield from declared(pages, pages.pages, *sources.replicas)
         yield from topic_metrics(sources.topics)
 
     def describe(self) -> Families:

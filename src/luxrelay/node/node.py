@@ -321,6 +321,7 @@ class Node:
                 with named("gossip", "listen"):
                     self._gossip = tuple(await nursery.start(parts.host.run))
                 await nursery.start(parts.driver.run)
+                await nursery.start(parts.replicas.links.run)
                 if parts.blobs.exchange is not None:
                     await nursery.start(parts.blobs.exchange.run)
                 names = [entry.namespace_id for entry in parts.hosted.entries()]
@@ -401,6 +402,7 @@ class Node:
             store=parts.store,
             hosted=parts.hosted,
             ingest=parts.ingest,
+            replicas=parts.replicas,
             driver=parts.driver,
             host=parts.host,
             registry=parts.policies,

@@ -86,6 +86,7 @@ def views_of(
             faults=rounds.faults.counts,
             gateway=gateway,
             pages=pages,
+            replicas=(parts.replicas.counters, parts.replicas.signer.counters),
             refused=lambda: parts.network.refused,
             tasks=_from_loop(lambda: trio.lowlevel.current_statistics().tasks_living),
             topics=TopicSources(

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.finality import FinalityRow
 from luxrelay.errors import StoreArgumentError
@@ -247,6 +247,23 @@ class RelayStore(StoreReading):
             outcomes = self._writer.put(messages, now_ms)
             self._make_durable()
         return outcomes
+
+    def sync_messages(self, content_ids: Sequence[ContentId], now_ms: int) -> list[int]:
+        """Return the positions of those messages that are whole, once they are on the disk.
+
+        A row can be read before it is synced, and with durability ``os`` nothing else syncs it.
+
+        Raises:
+            StoreError: ``store.io``, ``store.corrupt`` or ``store.closed``.
+
+        """
+        with self._gate.passage():
+            whole = [at for at, each in enumerate(content_ids) if self._is_whole(each, now_ms)]
+            if whole:
+                with self._writer.lock:  # a batch is counted only after it has become readable
+                    ticket = self._durable.ticket()
+                self._durable.sync_up_to(ticket)
+        return whole
 
     def why_full(self, message: IncomingMessage) -> str:
         """Explain which limit made a message FULL, with the numbers."""

@@ -26,6 +26,7 @@ from luxrelay._api.http.dashboard.live import Dashboard
 from luxrelay._api.http.dashboard.state import DashboardSources
 from luxrelay._api.service import GatewayService
 from luxrelay._limits.metering import SharedMeter
+from luxrelay._limits.peer_meter import PeerMeter
 from luxrelay._relay.archive_fallback import OlderMessages
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.feed import Feed
@@ -34,6 +35,8 @@ from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.missing_blobs import WantedBlobs
 from luxrelay._relay.parts import BannedPeer, PeerControl, RelayParts
 from luxrelay._relay.relay import Relay
+from luxrelay._relay.replicas import Replicas
+from luxrelay._relay.storage_signer import CopyIntake, StorageSigner
 from luxrelay._relay.subscriptions.subscriber import SubscriptionLimits, Subscriptions
 from luxrelay._relay.tokens import TokenFile
 from luxrelay._relay.validate import StoreKnowledge, Validator, ValidatorConfig
@@ -44,10 +47,11 @@ from luxrelay.bus.registry import RegistryConfig
 from luxrelay.client import LaneSigner, Outgoing, RelayClient
 from luxrelay.errors import AddressError
 from luxrelay.gossip import GossipStats
-from luxrelay.net import NetStats
+from luxrelay.net import NetConfig, NetStats, RelayHost
 from luxrelay.net._libp2p.swarm import SwarmCounters
 from luxrelay.net._libp2p.yamux import MuxCounters
 from luxrelay.net._stats import DriverCounters
+from luxrelay.net._storage_links import StorageLinks
 from luxrelay.net.addresses import peer_id_from_text, peer_text
 from luxrelay.net.bans import BanList
 from luxrelay.net.host import HostStats
@@ -130,6 +134,16 @@ class Stand:
         finally:
             self._ready.set()
 
+    def _replicas(self) -> Replicas:
+        """Return those of a relay without peers."""
+        identity = SigningKey.generate()
+        host = RelayHost(identity.seed, NetConfig())
+        intake = CopyIntake(follows=bool, accepts=bool, fetching=bool, ingest=self.ingest.history)
+        signer = StorageSigner(
+            identity, self.store, host, intake=intake, meter=PeerMeter(), clock_ms=now_ms
+        )
+        return Replicas(signer, StorageLinks(host), [host.peer_text])
+
     async def _serve(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         self.feed = Feed(self._token.run_sync_soon, now_ms)
@@ -152,6 +166,7 @@ class Stand:
         self.older = older = OlderMessages(named, config=patient) if named else None
 
         parts = RelayParts(
+            replicas=self._replicas(),
             store=self.store,
             ingest=self.ingest,
             feed=self.feed,

@@ -13,12 +13,15 @@ from luxrelay._limits.metering import PAYER
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.auth import Caller, Scope, authorize, client_key
 from luxrelay._relay.client_rates import payer_of
+from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.refusals import revoked
 from luxrelay._relay.relay import Relay
+from luxrelay._relay.replicas import Decode, Replicas
 from luxrelay._relay.store_and_archive import StoreAndArchive
 from luxrelay._relay.subscriptions.sink import Sink
 from luxrelay._relay.tokens import RELOAD_S
 from luxrelay.bus import MessageId
+from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.errors import GatewayError
 from luxrelay.store import NamespaceQuery, QueryPage, StoredMessage
 from luxrelay.sync import PublishItem, PublishReceipt, QuotaUse
@@ -126,6 +129,20 @@ class RelayPublisher:
             call.caller, lambda: items, call.request_bytes, prepaid=True
         )
 
+    def publish_replicated(
+        self, items: Sequence[PublishItem], request: ReplicaRequest
+    ) -> ReplicatedAnswer:
+        """Publish with replicas as the caller of the running call."""
+
+        async def publish() -> ReplicatedAnswer:
+            PAYER.set(None)
+            call = _CREDENTIALS.get()
+            return await self._relay.publish_replicated(
+                call.caller, lambda: items, call.request_bytes, request, prepaid=True
+            )
+
+        return self._loop.run(publish)
+
     def receipts(self, digests: Sequence[bytes]) -> Sequence[PublishReceipt]:
         """Return the current receipts of published messages."""
         return self._relay.queries(_CREDENTIALS.get().caller).receipts(digests)
@@ -133,6 +150,25 @@ class RelayPublisher:
     def quotas(self, accounts: Sequence[bytes]) -> Sequence[QuotaUse]:
         """Return the use of prepaid quotas."""
         return self._relay.parts.ingest.quotas(accounts)
+
+
+class SyncPortPublisher:
+    """The `PublishDoor` of the sync port, which has no tokens and so calls `Ingest` directly."""
+
+    def __init__(self, ingest: Ingest, replicas: Replicas) -> None:
+        self.publish, self.receipts, self.quotas = ingest.publish, ingest.receipts, ingest.quotas
+        self._replicas = replicas
+        self._loop = LoopBridge()
+
+    def publish_replicated(
+        self, items: Sequence[PublishItem], request: ReplicaRequest
+    ) -> ReplicatedAnswer:
+        """Publish with replicas; all callers of the port count as one."""
+
+        async def publish(decode: Decode) -> Sequence[PublishReceipt]:
+            return await trio.to_thread.run_sync(lambda: self.publish(decode()))
+
+        return self._loop.run(self._replicas.publish, request, lambda: items, publish, self)
 
 
 async def subscribe_as_caller(relay: Relay, request: SubscribeRequest, sink: Sink) -> None:

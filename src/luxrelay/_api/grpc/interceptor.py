@@ -42,6 +42,7 @@ _SCOPES: Final = {
     "RelayGateway": "read",
     "RelayNode/Subscribe": "read",
     "RelayNode/Publish": "publish",
+    "RelayNode/PublishReplicated": "publish",
     "RelayNode/GetReceipts": "publish",
     "RelayNode/GetQuotas": "read",
 }

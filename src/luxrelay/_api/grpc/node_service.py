@@ -6,8 +6,9 @@ Source: verdict codes of LP-6400; decisions P37, J8.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from typing import Protocol, TypeVar, runtime_checkable
 
 import grpc
 
@@ -15,9 +16,11 @@ from luxrelay._limits.cost import Price, price_of_bytes, price_of_refused, price
 from luxrelay._proto import relay_node_pb2 as pb
 from luxrelay._proto.relay_node_pb2_grpc import RelayNodeServicer
 from luxrelay.bus import constants as c
+from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.errors import GatewayError, SyncArgumentError
 from luxrelay.sync.following import Followed, FollowEvent
-from luxrelay.sync.messages import Watermark
+from luxrelay.sync.messages import PublishItem, PublishReceipt, Watermark
+from luxrelay.sync.rpc._replica_frames import from_replicated, to_replica_request
 from luxrelay.sync.rpc.backing import FollowedNode, Handoff, PublishDoor
 from luxrelay.sync.rpc.calls import CallTracker, ServedCall
 from luxrelay.sync.rpc.config import QUOTAS_MAX, RECEIPTS_MAX, SyncServerConfig
@@ -30,6 +33,20 @@ from luxrelay.sync.rpc.frames import (
 )
 from luxrelay.sync.rpc.set_answers import check_length
 from luxrelay.sync.rpc.subscription_frames import KNOWS, from_events, to_wanted
+
+_Request = TypeVar("_Request", pb.PublishRequest, pb.ReplicatedRequest)
+_Answer = TypeVar("_Answer")
+
+
+@runtime_checkable
+class ReplicatingPublisher(Protocol):
+    """A `PublishDoor` that can also collect storage receipts."""
+
+    def publish_replicated(
+        self, items: Sequence[PublishItem], request: ReplicaRequest
+    ) -> ReplicatedAnswer:
+        """Publish, and wait for the replicas; called in a thread of the server."""
+        ...
 
 
 class NodeServicer(RelayNodeServicer):
@@ -56,6 +73,41 @@ class NodeServicer(RelayNodeServicer):
         self, request_iterator: Iterator[pb.PublishRequest], context: grpc.ServicerContext
     ) -> Iterator[pb.PublishReceipts]:
         """Answer each request with its receipts before the next one is taken."""
+
+        def answer(
+            publisher: PublishDoor, request: pb.PublishRequest, call: ServedCall
+        ) -> pb.PublishReceipts:
+            return from_receipts(self._publish(publisher.publish, request, call))
+
+        return self._answer_each(request_iterator, context, answer)
+
+    def PublishReplicated(  # noqa: N802 - the name in relay_node.proto
+        self, request_iterator: Iterator[pb.ReplicatedRequest], context: grpc.ServicerContext
+    ) -> Iterator[pb.ReplicatedReceipts]:
+        """Answer each request with its receipts and the storage receipts of enough relays."""
+
+        def answer(
+            publisher: PublishDoor, request: pb.ReplicatedRequest, call: ServedCall
+        ) -> pb.ReplicatedReceipts:
+            if not isinstance(publisher, ReplicatingPublisher):
+                call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this server has no peers to ask")
+            wanted, answers = to_replica_request(request), []
+
+            def publish(items: Sequence[PublishItem]) -> Sequence[PublishReceipt]:
+                answers.append(publisher.publish_replicated(items, wanted))
+                return answers[0].receipts
+
+            self._publish(publish, request, call)
+            return from_replicated(answers[0])
+
+        return self._answer_each(request_iterator, context, answer)
+
+    def _answer_each(
+        self,
+        requests: Iterator[_Request],
+        context: grpc.ServicerContext,
+        answer: Callable[[PublishDoor, _Request, ServedCall], _Answer],
+    ) -> Iterator[_Answer]:
         with self._calls.call("Publish", context, stream=True, weigh=None) as call:
             if self._publisher is None:
                 call.refuse(
@@ -63,9 +115,9 @@ class NodeServicer(RelayNodeServicer):
                     "this relay takes no messages here; publish to another node, or set "
                     "allow_publish in its [sync]",
                 )
-            for request in request_iterator:
+            for request in requests:
                 call.renew()
-                yield self._publish(self._publisher, request, call)
+                yield answer(self._publisher, request, call)
                 self._calls.pace(call, request.ByteSize())
                 call.renew()  # its silence begins when it has its receipts
 
@@ -157,8 +209,11 @@ class NodeServicer(RelayNodeServicer):
         raise AssertionError  # the call above returns or aborts
 
     def _publish(
-        self, publisher: PublishDoor, request: pb.PublishRequest, call: ServedCall
-    ) -> pb.PublishReceipts:
+        self,
+        publish: Callable[[Sequence[PublishItem]], Sequence[PublishReceipt]],
+        request: pb.PublishRequest | pb.ReplicatedRequest,
+        call: ServedCall,
+    ) -> Sequence[PublishReceipt]:
         if len(request.items) > self._config.publish_items_max:
             raise SyncArgumentError(
                 f"{len(request.items)} items in one request",
@@ -177,7 +232,7 @@ class NodeServicer(RelayNodeServicer):
         taken = Price.REQUEST + len(items) * Price.SIGNATURE + price_of_bytes(request.ByteSize())
         call.pay(taken)
         try:
-            receipts = publisher.publish(items)
+            receipts = publish(items)
         except GatewayError:  # a rate limit or a full queue: no signature was checked
             call.settle(-len(items) * Price.SIGNATURE)
             raise
@@ -190,7 +245,7 @@ class NodeServicer(RelayNodeServicer):
             left += Price.REQUEST
         call.settle(left - taken)
         assert len(receipts) == len(items), "a publisher gives one receipt an item"
-        return from_receipts(receipts)
+        return receipts
 
 
 def _charged(

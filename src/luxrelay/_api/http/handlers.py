@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from luxrelay._api.http.exchange import (
@@ -26,8 +26,10 @@ from luxrelay._api.http.messages import (
     records,
 )
 from luxrelay._api.http.problem import failure
+from luxrelay._api.http.replicas import answer_json, request_of_query
 from luxrelay._relay.queries import MessagePage, Policies, Queries, WithParent
 from luxrelay._relay.relay import Relay
+from luxrelay._relay.replicas import shortfall_error
 from luxrelay._relay.store_and_archive import Found
 from luxrelay.bus import Code, topic_namespace
 from luxrelay.bus.answers import Head
@@ -35,7 +37,7 @@ from luxrelay.bus.policy_json import policy_to_json
 from luxrelay.errors import GatewayError
 from luxrelay.store import NamespaceQuery
 from luxrelay.store.writing._displaced import Displacement
-from luxrelay.sync import PublishItem
+from luxrelay.sync import PublishItem, PublishReceipt
 from luxrelay.wire import to_hex
 
 _HEADER_GAPS: Final = 100
@@ -72,18 +74,17 @@ class Handlers:
                 return items_of_bytes(request.body, items_max)
             return items_of_json(parsed_json(request.body), items_max)
 
-        receipts = await self._relay.publish(request.caller, decode, len(request.body))
-        encoded = [receipt.to_json() for receipt in receipts]
-        refused = next((each for each in receipts if not each.stored), None)
-        if refused is None:
-            return as_json({"receipts": encoded})
-        error = GatewayError(
-            refused.reason or "the message was not accepted",
-            where=f"messages[{receipts.index(refused)}]",
-            code=_REFUSED.get(Code(refused.code), "gateway.refused"),
-        )
-        error.retry_after_ms = max(each.retry_after_ms for each in receipts if not each.stored)
-        return failure(error, receipts=encoded)
+        caller, size_bytes = request.caller, len(request.body)
+        wanted = request_of_query(request.values)
+        if wanted is None:
+            receipts = await self._relay.publish(caller, decode, size_bytes)
+            members: dict[str, Any] = {"receipts": [each.to_json() for each in receipts]}
+            error = _refusal(receipts)
+        else:
+            answer = await self._relay.publish_replicated(caller, decode, size_bytes, wanted)
+            members = answer_json(answer)
+            error = _refusal(answer.receipts) or shortfall_error(answer, wanted)
+        return as_json(members) if error is None else failure(error, **members)
 
     async def receipt(self, request: Request) -> Response:
         """Return the current receipt of a message."""
@@ -249,6 +250,20 @@ class Handlers:
     async def limits(self, request: Request) -> Response:
         """Return the limits that apply to clients."""
         return as_json(self._queries(request).limits())
+
+
+def _refusal(receipts: Sequence[PublishReceipt]) -> GatewayError | None:
+    """Return the error for the first message that is not stored, if there is one."""
+    refused = next((each for each in receipts if not each.stored), None)
+    if refused is None:
+        return None
+    error = GatewayError(
+        refused.reason or "the message was not accepted",
+        where=f"messages[{receipts.index(refused)}]",
+        code=_REFUSED.get(Code(refused.code), "gateway.refused"),
+    )
+    error.retry_after_ms = max(each.retry_after_ms for each in receipts if not each.stored)
+    return error
 
 
 def _policies_json(found: Policies) -> dict[str, Any]:

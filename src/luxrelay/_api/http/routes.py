@@ -23,6 +23,7 @@ from luxrelay._api.http.exchange import (
 from luxrelay._api.http.handlers import Handlers
 from luxrelay._api.http.parameters import FLAG, Param, cursor_of, hex_of, one_of, text_of, whole
 from luxrelay._api.http.problem import CONTENT_TYPE
+from luxrelay._api.http.replicas import REPLICA_PARAMS
 from luxrelay._api.http.schemas import Schema, ref
 from luxrelay._api.http.streams import Streams
 from luxrelay._relay.auth import Scope
@@ -204,7 +205,9 @@ def _publish(handlers: Handlers) -> Route:
         summary="Publish signed messages",
         sentence="Answered when every message has its verdict and is durable. Publishing a message "
         "again is safe: what is stored already is answered as stored. When one is not stored, the "
-        "status is that of the first such message and the problem carries all receipts.",
+        "status is that of the first such message and the problem carries all receipts. With "
+        "replicas, a message that too few relays have signed for in time gives 503.",
+        params=REPLICA_PARAMS,
         bodies={JSON_TYPE: ref("Publish"), MESSAGES_TYPE: _BINARY},
         answers=ok("Every message is stored.", "Receipts") | problem_answers(409, 415, 422, 507),
         by_topic=True,

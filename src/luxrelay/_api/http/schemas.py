@@ -44,6 +44,8 @@ def ref(name: str) -> Schema:
     return {"$ref": f"#/components/schemas/{name}"}
 
 
+_REPLICATED: Final = {"storageReceipts": list_of(ref("StorageReceipt")), "relays": list_of(_TEXT)}
+"""The further members of the answer to a request for replicas."""
 _BASE64: Final = {
     "type": "string",
     "contentEncoding": "base64",
@@ -222,7 +224,10 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "expiresMs": _U64,
         }
     ),
-    "Receipts": _object({"receipts": list_of(ref("Receipt"))}),
+    "StorageReceipt": _object(
+        {"relay": _TEXT, "messages": list_of(_COUNT), "signature": bytes_in_hex(64)}
+    ),
+    "Receipts": _object({"receipts": list_of(ref("Receipt")), **_REPLICATED}, *_REPLICATED),
     "Problem": {
         "type": "object",
         "properties": {
@@ -235,6 +240,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "hint": _TEXT,
             "retryAfterMs": _COUNT,
             "receipts": list_of(ref("Receipt")),
+            **_REPLICATED,
         },
         "required": ["type", "title", "status", "detail", "code", "where", "hint"],
     },

@@ -16,6 +16,7 @@ from luxrelay._api.http.event_stream import EventStream
 from luxrelay._api.http.exchange import Request, parsed_json
 from luxrelay._api.http.messages import items_of_bytes, items_of_json
 from luxrelay._api.http.problem import problem
+from luxrelay._api.http.replicas import answer_json, request_of_json
 from luxrelay._api.http.sinks import EventStreamSink, WebSocketSink
 from luxrelay._api.http.stream_counters import StreamCounters
 from luxrelay._api.http.subscribe_request import decode_subscribe, message_of_query
@@ -24,6 +25,7 @@ from luxrelay._limits.cost import Price
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.auth import Caller
 from luxrelay._relay.relay import Relay
+from luxrelay._relay.replicas import shortfall_error
 from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.sync import PublishItem
 
@@ -85,23 +87,42 @@ class WebSocketSession:
         kind = value.get("type") if isinstance(value, dict) else None
         if kind == "subscribe":
             await subscribe(value)
-        elif kind == "publish":
-            decode = partial(items_of_json, {"messages": value.get("messages")}, items_max)
+        elif kind in ("publish", "publishReplicated"):
             given = value.get("id")
             # The error has the id too: several publish messages may be under way.
             await self._reporting(
-                self._publish(decode, len(message), given), id=given if _is_id(given) else None
+                self._publish_json(value, len(message)), id=given if _is_id(given) else None
             )
         elif kind == "ping":
             await self._send({"type": "pong"})
         else:
-            raise GatewayError("expected type subscribe, publish or ping", where="type")
+            raise GatewayError(
+                "expected type subscribe, publish, publishReplicated or ping", where="type"
+            )
+
+    async def _publish_json(self, value: dict[str, Any], size_bytes: int) -> None:
+        relay, given_id = self._relay, value.get("id")
+        if given_id is not None and not _is_id(given_id):
+            raise GatewayError(f"an id is text of {_ID_MAX} characters at most", where="id")
+        messages = {"messages": value.get("messages")}
+        decode = partial(items_of_json, messages, relay.config.publish_items_max)
+        if value["type"] == "publish":
+            if value.get("replicas", 1) != 1:  # earlier releases would ignore it, and succeed
+                raise GatewayError("replicas need the type publishReplicated", where="type")
+            await self._publish(decode, size_bytes, given_id)
+            return
+        wanted = request_of_json(value)
+        answer = await relay.publish_replicated(self._caller, decode, size_bytes, wanted)
+        self._counters.published += len(answer.receipts)
+        if (error := shortfall_error(answer, wanted)) is None:
+            await self._send({"type": "receipts", "id": given_id, **answer_json(answer)})
+        else:
+            details = problem(error, **answer_json(answer))
+            await self._send({"type": "error", "id": given_id, "problem": details})
 
     async def _publish(
         self, decode: Callable[[], list[PublishItem]], size_bytes: int, given_id: object
     ) -> None:
-        if given_id is not None and not _is_id(given_id):
-            raise GatewayError(f"an id is text of {_ID_MAX} characters at most", where="id")
         receipts = await self._relay.publish(self._caller, decode, size_bytes)
         self._counters.published += len(receipts)
         encoded = [receipt.to_json() for receipt in receipts]

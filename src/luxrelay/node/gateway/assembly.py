@@ -20,6 +20,7 @@ from luxrelay._relay.hosted import HostedNamespaces
 from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.parts import BannedPeer, PeerControl, RelayParts
 from luxrelay._relay.relay import Relay
+from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.tokens import TokenFile
 from luxrelay.bus.registry import PolicySource
@@ -44,6 +45,7 @@ class NodeParts:
     store: RelayStore
     hosted: HostedNamespaces
     ingest: Ingest
+    replicas: Replicas
     driver: GossipDriver
     host: RelayHost
     registry: PolicySource
@@ -73,6 +75,7 @@ def gateway_of(node: NodeParts) -> GatewayService:
     parts = RelayParts(
         store=node.store,
         ingest=node.ingest,
+        replicas=node.replicas,
         feed=node.feed,
         tokens=node.tokens,
         peers=_control(node),

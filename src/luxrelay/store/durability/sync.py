@@ -83,6 +83,16 @@ class Durable:
             self.check()
         return False
 
+    def sync_up_to(self, ticket: int) -> None:
+        """Everything up to the ticket is on the disk, whatever was promised.
+
+        Raises:
+            StoreError: ``store.io``.
+
+        """
+        if self._synced < ticket:  # else a running sync of later writes would be waited for
+            self._sync_up_to(ticket)
+
     def check(self) -> None:
         """Check that no sync has failed.
 

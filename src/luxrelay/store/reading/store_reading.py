@@ -217,6 +217,18 @@ class StoreReading:
             return False
         return bool(row.sidecar_len) if sidecar else row.place is not layout.BlobLocation.ABSENT
 
+    def is_whole(self, content_id: ContentId, now_ms: int) -> bool:
+        """Return True when a message is held with its blob and sidecar, and has not expired."""
+        with self._gate.passage():
+            return self._is_whole(content_id, now_ms)
+
+    def _is_whole(self, content_id: ContentId, now_ms: int) -> bool:
+        row = self._read_row(content_id)
+        if row is None or row.expires_at <= now_ms:
+            return False
+        has_sidecar = row.sidecar_len > 0 or not row.header[c.OFFSET_FLAGS] & c.FLAG_TFHE_SIDECAR
+        return has_sidecar and row.blob_len == layout.blob_len_of(row.header)
+
     def lacking(self, cursor: bytes, rows: int, newest: int, now_ms: int) -> LackingPage:
         """Scan ``rows`` rows for messages that lack their blob or sidecar, oldest slice first.
 
@@ -237,11 +249,14 @@ class StoreReading:
 
     def _row_of(self, content_id: ContentId) -> layout.MessageRow | None:
         with self._gate.passage():
-            slices = self._ledger.slices
-            entry = slices.get(layout.CONTENTS, content_id)
-            slot = b"" if entry is None else layout.decode_content(entry)[0]
-            value = None if entry is None else slices.get(layout.HEADERS, slot + content_id)
-            return None if value is None else layout.decode_row(value)
+            return self._read_row(content_id)
+
+    def _read_row(self, content_id: ContentId) -> layout.MessageRow | None:
+        slices = self._ledger.slices
+        entry = slices.get(layout.CONTENTS, content_id)
+        slot = b"" if entry is None else layout.decode_content(entry)[0]
+        value = None if entry is None else slices.get(layout.HEADERS, slot + content_id)
+        return None if value is None else layout.decode_row(value)
 
     def has(self, content_id: ContentId) -> bool:
         """Return True if a message with this content id is stored."""

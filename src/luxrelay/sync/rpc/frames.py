@@ -413,7 +413,7 @@ def publish_frames(
         yield frame
 
 
-def to_items(frame: node_pb.PublishRequest) -> list[PublishItem]:
+def to_items(frame: node_pb.PublishRequest | node_pb.ReplicatedRequest) -> list[PublishItem]:
     """Return the items of a request."""
     return [
         PublishItem(

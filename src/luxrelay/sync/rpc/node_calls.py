@@ -5,14 +5,20 @@ Source: user-05, user-07; decisions P37, J8, H17.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Generator, Iterable, Iterator, Sequence
+
+import grpc
 
 from luxrelay._proto import relay_node_pb2 as node_pb
 from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import constants as c
+from luxrelay.bus._storage_receipt import TIMEOUT_MS, ReplicaRequest, replica_request
+from luxrelay.errors import ReplicationError, SyncArgumentError, SyncRemoteError
 from luxrelay.sync.following import FollowEvent, SubscribeWanted
 from luxrelay.sync.messages import PublishItem, PublishReceipt, QuotaUse, Watermark
 from luxrelay.sync.rpc._deadlines import beating
+from luxrelay.sync.rpc._replica_frames import from_replica_request, to_replicated
 from luxrelay.sync.rpc.config import (
     FRAME_BYTES_MAX,
     QUOTAS_MAX,
@@ -21,7 +27,7 @@ from luxrelay.sync.rpc.config import (
     require,
     require_id,
 )
-from luxrelay.sync.rpc.connection import RelayConnection
+from luxrelay.sync.rpc.connection import RelayConnection, Streaming
 from luxrelay.sync.rpc.frames import publish_frames, to_quota, to_receipt, to_watermark
 from luxrelay.sync.rpc.subscription_frames import from_wanted, needs, to_events
 
@@ -29,12 +35,27 @@ from luxrelay.sync.rpc.subscription_frames import from_wanted, needs, to_events
 class NodeCalls(RelayConnection):
     """The calls of RelayNode."""
 
-    def publish(self, items: Iterable[PublishItem]) -> list[PublishReceipt]:
+    def publish(
+        self,
+        items: Iterable[PublishItem],
+        *,
+        replicas: int = 1,
+        trusted_relays: Sequence[str] = (),
+        wait_s: float = TIMEOUT_MS / 1000,
+    ) -> list[PublishReceipt]:
         """Return one receipt an item, in order, after the node has dealt with all of them.
 
         The deadline grows with what is sent: ``publish_s`` for each request it takes.
 
+        Args:
+            items: The signed messages.
+            replicas: Relays that must have synced each message, as `luxrelay.Publisher` takes it.
+            trusted_relays: The peer ids whose storage receipts count; by default those that the
+                node names.
+            wait_s: How long the node waits for the replicas of each request, 30 s at most.
+
         Raises:
+            ReplicationError: a stored message has too few valid storage receipts; publish it again.
             SyncArgumentError: an item is above the limits of LP-6411 §5, or its parent has not
                 20 bytes; nothing was sent.
             SyncUnreachableError: no answer in time; items may or may not have been taken, and
@@ -48,6 +69,12 @@ class NodeCalls(RelayConnection):
         checked = [_checked(item) for item in items]
         size = sum(len(item.header) + len(item.blob) + len(item.sidecar) for item in checked)
         rounds = 1 + len(checked) // config.publish_items + size // config.publish_bytes
+        try:
+            wanted = replica_request(replicas, trusted_relays, wait_s, secrets.token_bytes)
+        except ValueError as error:
+            raise SyncArgumentError(f"expected {error}", where="replicas") from None
+        if wanted is not None:
+            return self._publish_replicated(checked, wanted)
         with_sidecar = any(item.sidecar for item in checked)
         sent: list[int] = []
 
@@ -76,6 +103,39 @@ class NodeCalls(RelayConnection):
             answered += 1
         if answered != len(sent):
             raise self._bad("the stream ended before every item had its receipt")
+        return receipts
+
+    def _publish_replicated(
+        self, items: Sequence[PublishItem], wanted: ReplicaRequest
+    ) -> list[PublishReceipt]:
+        config = self.config
+        frames = list(publish_frames(items, config.publish_items, config.publish_bytes))
+        timeout_s = (config.publish_s + wanted.timeout_ms / 1000) * max(1, len(frames))
+
+        def start(channel: grpc.Channel) -> Streaming[node_pb.ReplicatedReceipts]:
+            requests = (from_replica_request(each, wanted) for each in frames)
+            return RelayNodeStub(channel).PublishReplicated(requests, timeout=timeout_s)
+
+        receipts: list[PublishReceipt] = []
+        short: list[ReplicationError] = []
+        try:
+            for frame, reply in zip(frames, self._stream(start, None), strict=True):
+                try:
+                    headers = [each.header for each in frame.items]
+                    receipts += to_replicated(reply).verified(wanted, headers)
+                except ReplicationError as error:
+                    receipts += error.receipts
+                    short.append(error)
+        except ValueError:
+            raise self._bad("receipts that do not match the items") from None
+        except SyncRemoteError as error:
+            if error.unimplemented:
+                error.hint = "replicas need a relay of a later release that takes messages here"
+            raise
+        if short:
+            worst = min(short, key=lambda each: each.copies)
+            worst.receipts = receipts
+            raise worst
         return receipts
 
     def _follow(self, wanted: SubscribeWanted) -> Generator[FollowEvent, None, None]:

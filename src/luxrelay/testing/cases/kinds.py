@@ -2,7 +2,15 @@
 
 from typing import Final
 
-from luxrelay.testing.cases import envelopes, fees, headers, namespaces, policies, sidecars
+from luxrelay.testing.cases import (
+    _storage,
+    envelopes,
+    fees,
+    headers,
+    namespaces,
+    policies,
+    sidecars,
+)
 from luxrelay.testing.cases.case import VectorKind
 
 KINDS: Final[dict[str, VectorKind]] = {
@@ -12,5 +20,6 @@ KINDS: Final[dict[str, VectorKind]] = {
     "namespace": namespaces,
     "policy": policies,
     "sidecar": sidecars,
+    "storage": _storage,
 }
 """Folder name to module."""

@@ -1,0 +1,163 @@
+"""The asking side of the storage protocol: one stream to each peer, opened on first use.
+
+Every request of this relay shares that stream, because a peer admits few streams a second. A peer
+of an earlier release declines the protocol, and so gets no frame. One task writes, so a caller may
+be cancelled at any time; what it has queued is dropped with it, which bounds the queue by the
+number of callers.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Final
+
+import trio
+
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.errors import FrameError, NetError
+from luxrelay.gossip import PeerId
+from luxrelay.net._storage_wire import ANSWER_BYTES_MAX, STORAGE, Answer, Ask, Copy, FrameSource
+from luxrelay.net.host import RelayHost, declined
+from luxrelay.net.scopes import ReadyReport
+from luxrelay.net.streams import RelayStream, encode_frame
+
+IDLE_S: Final = 30.0
+"""A stream without a request for this long is closed."""
+_DECLINED_S: Final = 5.0
+"""How long a peer that lacks the protocol is not asked again."""
+_BROKEN_S: Final = 0.1
+"""The same after a stream has failed, so that many callers do not open many streams."""
+_NOT_CONNECTED: Final = "is not connected"
+
+
+@dataclass(slots=True)
+class _Call:
+    ask: Ask
+    copies: Iterable[Copy]
+    done: trio.Event = field(default_factory=trio.Event)
+    answer: Answer | None = None
+
+
+@dataclass(slots=True)
+class _Link:
+    calls: dict[int, _Call] = field(default_factory=dict)
+    unsent: OrderedDict[int, _Call] = field(default_factory=OrderedDict)
+    queued: trio.Event = field(default_factory=trio.Event)
+    owed: int = 0
+    """Requests without an answer; a peer that sends more answers loses the stream."""
+    failure: str = ""
+    """Why the peer cannot be asked; the link is forgotten soon after."""
+
+
+class StorageLinks:
+    """Asks connected peers for storage receipts; on the loop."""
+
+    def __init__(self, host: RelayHost) -> None:
+        self._host = host
+        self._links: dict[PeerId, _Link] = {}
+        self._numbers = count()
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keep the streams until cancelled."""
+        try:
+            async with trio.open_nursery() as self._nursery:
+                task_status.started(None)
+                await trio.sleep_forever()
+        finally:
+            self._nursery = None
+
+    async def ask(
+        self,
+        peer: PeerId,
+        nonce: bytes,
+        parents: Sequence[NamespaceId],
+        ids: Sequence[ContentId],
+        copies: Iterable[Copy] = (),
+    ) -> Answer:
+        """Send ``copies``, then return the peer's unverified answer; the caller sets the deadline.
+
+        Raises:
+            NetError: there is none; ``what`` says why, to follow the peer's id in a sentence.
+
+        """
+        link = self._links.get(peer)
+        if link is None:
+            if self._nursery is None or not self._host.is_connected(peer):
+                raise NetError(_NOT_CONNECTED)
+            link = self._links[peer] = _Link()
+            self._host.faults.start(self._nursery, "storage link", self._keep, peer, link)
+        if link.failure:
+            raise NetError(link.failure)
+        number = next(self._numbers) % 2**32
+        call = _Call(Ask(number, nonce, parents, ids), copies)
+        link.calls[number] = link.unsent[number] = call
+        link.queued.set()
+        try:
+            await call.done.wait()
+        finally:
+            del link.calls[number]
+            link.unsent.pop(number, None)
+        if call.answer is None:
+            raise NetError(link.failure)
+        return call.answer
+
+    async def _keep(self, peer: PeerId, link: _Link) -> None:
+        failure, pause_s = "has ended the stream", _BROKEN_S
+        try:
+            try:
+                await self._talk(await self._host.open_stream(peer, STORAGE), link)
+            except NetError as error:
+                if declined(error):
+                    failure, pause_s = "is of a release without storage receipts", _DECLINED_S
+            finally:
+                link.failure = failure
+                for call in link.calls.values():
+                    call.done.set()
+            await trio.sleep(pause_s)
+        finally:
+            del self._links[peer]
+
+    async def _talk(self, stream: RelayStream, link: _Link) -> None:
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_write, stream, link, nursery.cancel_scope)
+                await _read(stream, link)
+                nursery.cancel_scope.cancel()
+        finally:
+            await stream.reset()
+
+
+async def _write(stream: RelayStream, link: _Link, scope: trio.CancelScope) -> None:
+    """Send the calls in order; a write fails when the peer takes nothing for long."""
+    with suppress(trio.BrokenResourceError, trio.TooSlowError):
+        while True:
+            while not link.unsent:
+                link.queued = trio.Event()
+                with trio.fail_after(IDLE_S):
+                    await link.queued.wait()
+            _, call = link.unsent.popitem(last=False)
+            for copy in call.copies:
+                await stream.send_all(encode_frame(copy.encode()))
+            link.owed += 1
+            await stream.send_all(encode_frame(call.ask.encode()))
+    scope.cancel()
+
+
+async def _read(stream: RelayStream, link: _Link) -> None:
+    """Hand out answers until the stream ends or the peer breaks the protocol."""
+    with suppress(FrameError):
+        async for frame in FrameSource(stream, ANSWER_BYTES_MAX):
+            if not isinstance(frame, Answer) or not link.owed:
+                return
+            link.owed -= 1
+            call = link.calls.get(frame.number)
+            if call is not None:  # else other peers were faster
+                if len(frame.holdings) != len(call.ask.ids):
+                    return
+                call.answer = frame
+                call.done.set()
