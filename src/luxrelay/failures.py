@@ -35,7 +35,7 @@ class FailureLog:
         self._every_s = every_s
         self._lock = threading.Lock()
         self._counts: dict[str, int] = {}
-        self._told: dict[str, tuple[float, int]] = {}
+        self._logged: dict[str, tuple[float, int]] = {}
         """For each kind, when it was last logged and its count at that time."""
 
     def counts(self) -> dict[str, int]:
@@ -58,8 +58,8 @@ class FailureLog:
             if kind not in self._counts and len(self._counts) >= KINDS_MAX:
                 kind = "other"
             count = self._counts[kind] = self._counts.get(kind, 0) + 1
-            at, told = self._told.get(kind, (float("-inf"), 0))
+            at, logged = self._logged.get(kind, (float("-inf"), 0))
             if now - at < self._every_s:
                 return kind, 0
-            self._told[kind] = now, count
-            return kind, count - told
+            self._logged[kind] = now, count
+            return kind, count - logged

@@ -230,7 +230,7 @@ class _Phase(Enum):
 
 
 @dataclass(slots=True)
-class _Place:
+class _Slot:
     """One client's connection."""
 
     client: socket
@@ -242,7 +242,7 @@ class _Place:
 
 
 @dataclass(slots=True)
-class _Told:
+class _Refusals:
     """Refusals of one address in one second."""
 
     until: float
@@ -250,13 +250,13 @@ class _Told:
 
 
 @dataclass(slots=True)
-class _Held:
+class _Delayed:
     """A connection that is delayed because its address is over budget."""
 
     client: socket
     came_from: Any
     key: bytes
-    look_at: float
+    retry_at: float
     until: float
 
 
@@ -278,7 +278,7 @@ class _Server(ThreadingHTTPServer):
     def __init__(
         self, address: tuple[str, int], answer: Callable[[str], Answer], rules: PageRules
     ) -> None:
-        self.held: list[_Held] = []
+        self.held: list[_Delayed] = []
         """Used only by the accepting thread; set before binding, which may fail."""
         super().__init__(address, _Handler, bind_and_activate=False)
         self.socket.close()
@@ -292,10 +292,10 @@ class _Server(ThreadingHTTPServer):
         self.answer = answer
         self.rules = rules
         self._lock = threading.Lock()
-        self._places: dict[int, _Place] = {}
+        self._slots: dict[int, _Slot] = {}
         """Open connections by the id of their socket, the oldest first."""
         self.cut = self.asked_in_all = self.waited = self.refused = 0
-        self._told: dict[bytes, _Told] = {}
+        self._refusals: dict[bytes, _Refusals] = {}
 
     def serve_forever(self, poll_interval: float = _POLL_S) -> None:
         """Accept connections from every queue until `shutdown`."""
@@ -311,17 +311,17 @@ class _Server(ThreadingHTTPServer):
         self._stopping.set()
         self._stopped.wait()
 
-    def _turn(self, selector: selectors.BaseSelector, patience_s: float) -> None:
+    def _turn(self, selector: selectors.BaseSelector, timeout: float) -> None:
         """Accept the waiting connections and run the due timers."""
         now = time.monotonic()
         for listener in list(self._paused):
             wait_s = listener.pace.wait_s(now)
             if wait_s:
-                patience_s = min(patience_s, wait_s)
+                timeout = min(timeout, wait_s)
             else:
                 self._paused.discard(listener)
                 selector.register(listener.socket, selectors.EVENT_READ, listener)
-        for key, _ in selector.select(patience_s):
+        for key, _ in selector.select(timeout):
             self._take(key.data)
             if key.data.pace.wait_s(time.monotonic()):
                 self._paused.add(key.data)
@@ -342,7 +342,7 @@ class _Server(ThreadingHTTPServer):
         except OSError as error:  # out of descriptors: evict a connection and pause
             self.rules.fault("accept", error)
             with self._lock:
-                self._make_room()
+                self._evict()
             listener.pace.pause(now, ACCEPT_PAUSE_S)
             return
         listener.pace.took(now)
@@ -356,8 +356,12 @@ class _Server(ThreadingHTTPServer):
     def process_request(self, request: Any, client_address: Any) -> None:
         """Admit, delay or refuse a connection, according to its address's budget."""
         key = _key(client_address[0])
-        told = self._told.get(key)
-        if told is not None and told.count >= TOLD_MAX and time.monotonic() < told.until:
+        refusals = self._refusals.get(key)
+        if (
+            refusals is not None
+            and refusals.count >= TOLD_MAX
+            and time.monotonic() < refusals.until
+        ):
             self.refused += 1  # it has had enough 429s for now, and each one costs CPU time
             request.close()
             return
@@ -367,23 +371,23 @@ class _Server(ThreadingHTTPServer):
             return
         same = sum(each.key == key for each in self.held)
         if same >= HELD_OF_ONE_MAX or len(self.held) >= HELD_MAX:
-            self._note_told(key, time.monotonic())
+            self._count_refusal(key, time.monotonic())
             self._refuse(request, client_address[0], wait_s)
             return
         now = time.monotonic()
         self.waited += 1
         self.held.append(
-            _Held(request, client_address, key, now + min(wait_s, HOLD_S), now + HOLD_S)
+            _Delayed(request, client_address, key, now + min(wait_s, HOLD_S), now + HOLD_S)
         )
 
-    def _note_told(self, key: bytes, now: float) -> None:
+    def _count_refusal(self, key: bytes, now: float) -> None:
         """Count a refusal of an address that keeps connecting while it is being delayed."""
-        told = self._told.get(key)
-        if told is None or told.until <= now:
-            if len(self._told) >= TOLD_ADDRESSES_MAX:
-                self._told.clear()
-            told = self._told[key] = _Told(now + 1.0)
-        told.count += 1
+        refusals = self._refusals.get(key)
+        if refusals is None or refusals.until <= now:
+            if len(self._refusals) >= TOLD_ADDRESSES_MAX:
+                self._refusals.clear()
+            refusals = self._refusals[key] = _Refusals(now + 1.0)
+        refusals.count += 1
 
     def _wait_s(self, host: str, key: bytes) -> float:
         """Charge a connection and return 0, or return the seconds until the next try."""
@@ -392,7 +396,7 @@ class _Server(ThreadingHTTPServer):
         with self._lock:
             busy = sum(
                 place.address == key and place.phase is _Phase.ANSWERED
-                for place in self._places.values()
+                for place in self._slots.values()
             )
         if busy >= max(1, self.rules.clients_max // 2):
             return CROWDED_S
@@ -401,11 +405,11 @@ class _Server(ThreadingHTTPServer):
     def _admit(self, request: Any, client_address: Any, key: bytes) -> None:
         """Give a connection a slot and a thread, or close it."""
         with self._lock:
-            room = len(self._places) < self.rules.clients_max or self._make_room()
-            if room:
+            admitted = len(self._slots) < self.rules.clients_max or self._evict()
+            if admitted:
                 until = time.monotonic() + self.rules.timeout_s
-                self._places[id(request)] = _Place(request, key, until)
-        if not room:
+                self._slots[id(request)] = _Slot(request, key, until)
+        if not admitted:
             self.shutdown_request(request)
             return
         self.asked_in_all += 1
@@ -432,12 +436,12 @@ class _Server(ThreadingHTTPServer):
             request.send(head.encode() + body)
         self.shutdown_request(request)
 
-    def _look_at_held(self, now: float) -> None:
+    def _retry_delayed(self, now: float) -> None:
         """Admit the delayed connections that are within budget; refuse those that timed out."""
-        for each in [held for held in self.held if held.look_at <= now]:
+        for each in [held for held in self.held if held.retry_at <= now]:
             wait_s = self._wait_s(each.came_from[0], each.key)
             if wait_s and now < each.until:
-                each.look_at = min(now + wait_s, each.until)
+                each.retry_at = min(now + wait_s, each.until)
                 continue
             self.held.remove(each)
             try:
@@ -469,10 +473,10 @@ class _Server(ThreadingHTTPServer):
         """Close the connections that have timed out; called several times a second."""
         now = time.monotonic()
         with self._lock:
-            for number, place in list(self._places.items()):
+            for number, place in list(self._slots.items()):
                 if place.until <= now:
                     self._cut(number)
-        self._look_at_held(now)
+        self._retry_delayed(now)
 
     def asked(self, request: socket) -> None:
         """Record that a request is complete, which protects its slot while the page is made."""
@@ -484,17 +488,17 @@ class _Server(ThreadingHTTPServer):
 
     def _enter(self, request: socket, phase: _Phase, until: float) -> None:
         with self._lock:
-            place = self._places.get(id(request))
+            place = self._slots.get(id(request))
             if place is not None:
                 place.phase, place.until = phase, until
 
     def _leave(self, request: Any) -> None:
         with self._lock:
-            self._places.pop(id(request), None)
+            self._slots.pop(id(request), None)
 
-    def _make_room(self) -> bool:
+    def _evict(self) -> bool:
         for phase in (_Phase.READS, _Phase.TAKES):
-            there = [(n, place) for n, place in self._places.items() if place.phase is phase]
+            there = [(n, place) for n, place in self._slots.items() if place.phase is phase]
             if there:
                 most = Counter(place.address for _, place in there).most_common(1)[0][0]
                 self._cut(next(n for n, place in there if place.address == most))
@@ -505,7 +509,7 @@ class _Server(ThreadingHTTPServer):
         """Shut a connection down; its thread then sees the end of the stream and exits."""
         self.cut += 1
         with suppress(OSError):  # the client has already closed it
-            self._places.pop(number).client.shutdown(SHUT_RDWR)
+            self._slots.pop(number).client.shutdown(SHUT_RDWR)
 
     def handle_error(self, request: socket | Any, client_address: Any) -> None:
         """Report an unexpected exception; ignore a client that merely disconnected."""

@@ -447,7 +447,7 @@ class Routers(RuleBasedStateMachine):
             assert len(scores._kept) <= SCORES.retained_max
             assert len(scores._window) <= SCORES.window_messages_max
             assert len(router._stats.topics) <= 2 * PARAMS.topics_max
-            assert len(router._doorkeeper._diversity) == len(router._peers)
+            assert len(router._admission._diversity) == len(router._peers)
 
     @invariant()
     def meshes_hold_connected_subscribers(self) -> None:

@@ -197,7 +197,7 @@ def test_want_of_descriptors_frees_a_place_and_ends_nothing(
     server = serve(short)
     listener = server._server
     with connect(server) as idle:
-        eventually(lambda: listener._places)
+        eventually(lambda: listener._slots)
         accept = socket.socket.accept
         doors = {door.socket for door in listener._listeners}
         left = [2]

@@ -66,7 +66,7 @@ STRANGER_BYTES: Final = 16 * 1024
 """Bytes read at once from a client without a token."""
 FREE_BYTES: Final = 1024
 """The first bytes of a connection, which are read even if its address is over budget."""
-_HELD_S: Final = 1.0
+_READ_PAUSE_MAX_S: Final = 1.0
 """The longest pause of a connection before its budget is checked again."""
 _CHUNKS: Final = 4
 """Consecutive reads of one socket before the others get a turn."""
@@ -76,7 +76,7 @@ _PAUSE_S: Final = 0.05
 """Pause after ``accept`` has failed."""
 _TICK_S: Final = 1.0
 """Interval between checks for silent connections."""
-_SAID_EVERY_S: Final = 60.0
+_LOG_EVERY_S: Final = 60.0
 _PORT_DIGITS: Final = 4
 
 
@@ -178,7 +178,7 @@ class GrpcAcceptor:
         self._paused: set[socket.socket] = set()
         """Listeners that wait for their accept rate and are not polled; at first all of them."""
         self._selector = selectors.DefaultSelector()
-        self._lines: set[_Connection] = set()
+        self._connections: set[_Connection] = set()
         self._silent: OrderedDict[_Connection, float] = OrderedDict()
         self._due: list[tuple[float, int, _Connection]] = []
         """A heap of delayed connections, by the time at which each is proxied or read again."""
@@ -186,7 +186,7 @@ class GrpcAcceptor:
         self._lock = threading.Lock()
         self._ranks: dict[str, ConnectionSlot] = {}
         self._refused = self._crowded = self._late = self._faults = 0
-        self._say_at = self._fault_at = float("-inf")
+        self._log_at = self._fault_at = float("-inf")
         self._ending = False
         self._wake, self._woken = socket.socketpair()
         self._buffer = bytearray(CHUNK_BYTES)
@@ -291,23 +291,23 @@ class GrpcAcceptor:
     def _run(self) -> None:
         while True:
             try:
-                if not self._turn(time.monotonic()):
+                if not self._poll(time.monotonic()):
                     break
             except Exception:  # noqa: BLE001  the loop must survive any exception
                 # A failure of one connection must not close the port.
-                if self._fault_is_new():
+                if self._count_fault():
                     _LOG.exception("the entrance of a sync port failed")
                 time.sleep(_PAUSE_S)
-        for line in list(self._lines):
-            self._end(line)
+        for conn in list(self._connections):
+            self._end(conn)
 
-    def _turn(self, now: float) -> bool:
+    def _poll(self, now: float) -> bool:
         """Run the due timers and ready sockets once; return False when the thread must end."""
         self._folder.refresh(now)
-        self._hand_on_due(now)
+        self._resume_due(now)
         self._end_silent(now)
         self._watch_listeners(now)
-        for key, events in self._selector.select(self._patience(now)):
+        for key, events in self._selector.select(self._select_timeout(now)):
             assert isinstance(key.fileobj, socket.socket)
             if key.fileobj is self._woken:
                 if not self._woken.recv(64):
@@ -315,33 +315,33 @@ class GrpcAcceptor:
             elif key.data is None:
                 self._accept(key.fileobj)
             elif not key.data.closed:
-                self._heed(key.data, key.fileobj, events)
+                self._handle_events(key.data, key.fileobj, events)
         return True
 
-    def _heed(self, line: _Connection, at: socket.socket, events: int) -> None:
+    def _handle_events(self, conn: _Connection, at: socket.socket, events: int) -> None:
         """Handle the events of one connection; a failure closes only that connection."""
         try:
-            if line.inner is None:
-                self._first_byte(line)
+            if conn.inner is None:
+                self._first_byte(conn)
             else:
-                self._move(line, at, events)
+                self._move(conn, at, events)
         except OSError:
-            self._end(line)
+            self._end(conn)
         except Exception:  # noqa: BLE001  it closes only this connection
-            if self._fault_is_new():
+            if self._count_fault():
                 _LOG.exception("a connection to a sync port failed")
-            self._end(line)
+            self._end(conn)
 
-    def _fault_is_new(self) -> bool:
+    def _count_fault(self) -> bool:
         """Count an unexpected exception; return whether to log it."""
         self._faults += 1
         now = time.monotonic()
-        told = now < self._fault_at
-        if not told:
-            self._fault_at = now + _SAID_EVERY_S
-        return not told
+        throttled = now < self._fault_at
+        if not throttled:
+            self._fault_at = now + _LOG_EVERY_S
+        return not throttled
 
-    def _patience(self, now: float) -> float:
+    def _select_timeout(self, now: float) -> float:
         due = [now + _TICK_S]
         if self._due:
             due.append(self._due[0][0])
@@ -379,7 +379,9 @@ class GrpcAcceptor:
             except BlockingIOError:
                 return
             except OSError as error:
-                self._say(now, "a connection that the system cannot accept:", error.strerror)
+                self._log_refusal(
+                    now, "a connection that the system cannot accept:", error.strerror
+                )
                 pace.pause(now, _PAUSE_S)
                 break
             # Accept a flood only at this rate; the rest waits in the kernel's queue.
@@ -389,69 +391,69 @@ class GrpcAcceptor:
         self._selector.unregister(listener)
 
     def _enter(self, client: socket.socket, host: str, port: int, now: float) -> None:
-        line = _Connection(client, name_of(host, port))
-        line.arrival, crowded = self._arrivals.enter(host, lambda: self._end(line))
+        conn = _Connection(client, name_of(host, port))
+        conn.arrival, crowded = self._arrivals.enter(host, lambda: self._end(conn))
         self._crowded += crowded
-        if line.arrival is None:
+        if conn.arrival is None:
             self._refused += 1
-            self._say(now, f"a connection of {host}:", "no place is free (connections_max)")
+            self._log_refusal(now, f"a connection of {host}:", "no place is free (connections_max)")
             client.close()
             return
         client.setblocking(False)
         with suppress(OSError):
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._lines.add(line)
-        self._silent[line] = now + self._silence_s
-        self._selector.register(client, selectors.EVENT_READ, line)
+        self._connections.add(conn)
+        self._silent[conn] = now + self._silence_s
+        self._selector.register(client, selectors.EVENT_READ, conn)
 
-    def _first_byte(self, line: _Connection) -> None:
+    def _first_byte(self, conn: _Connection) -> None:
         """Handle a connection's first byte: proxy it now, delay it, or refuse it."""
         try:
-            here = line.client.recv(1, socket.MSG_PEEK)
+            here = conn.client.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
             return
         except OSError:
             here = b""
         if not here:
-            self._end(line)
+            self._end(conn)
             return
-        self._silent.pop(line, None)
-        assert line.arrival is not None
+        self._silent.pop(conn, None)
+        assert conn.arrival is not None
         now = time.monotonic()
-        wait = self._arrivals.pause(line.arrival, now)
+        wait = self._arrivals.pause(conn.arrival, now)
         if wait is None:
             self._refused += 1
-            self._say(
-                now, f"connections of {line.arrival.host}:", "above sync.address_connections_per_s"
+            self._log_refusal(
+                now, f"connections of {conn.arrival.host}:", "above sync.address_connections_per_s"
             )
-            self._end(line)
+            self._end(conn)
         elif wait:
-            self._selector.unregister(line.client)
+            self._selector.unregister(conn.client)
             self._count += 1
-            heapq.heappush(self._due, (now + wait, self._count, line))
+            heapq.heappush(self._due, (now + wait, self._count, conn))
         else:
-            self._hand_on(line)
+            self._proxy(conn)
 
-    def _hand_on_due(self, now: float) -> None:
+    def _resume_due(self, now: float) -> None:
         while self._due and self._due[0][0] <= now:
-            _, _, line = heapq.heappop(self._due)
-            if line.closed:
+            _, _, conn = heapq.heappop(self._due)
+            if conn.closed:
                 continue
-            if line.inner is None:
-                self._selector.register(line.client, selectors.EVENT_READ, line)
-                self._hand_on(line)
+            if conn.inner is None:
+                self._selector.register(conn.client, selectors.EVENT_READ, conn)
+                self._proxy(conn)
             else:
-                self._read_again(line, now)
+                self._read_again(conn, now)
 
     def _end_silent(self, now: float) -> None:
         while self._silent and next(iter(self._silent.values())) <= now:
-            line, _ = self._silent.popitem(last=False)
+            conn, _ = self._silent.popitem(last=False)
             self._late += 1
-            self._end(line)
+            self._end(conn)
 
-    def _hand_on(self, line: _Connection) -> None:
+    def _proxy(self, conn: _Connection) -> None:
         inner = socket.socket(socket.AF_UNIX)
-        path = Path(self._path(line.name))
+        path = Path(self._path(conn.name))
         try:
             path.unlink(missing_ok=True)
             inner.bind(str(path))
@@ -460,61 +462,61 @@ class GrpcAcceptor:
         except OSError:
             inner.close()
             self._refused += 1
-            self._end(line)
+            self._end(conn)
             return
         finally:
             path.unlink(missing_ok=True)
-        line.inner = inner
-        line.halves = [_Direction(line.client, inner), _Direction(inner, line.client)]
-        assert line.arrival is not None
+        conn.inner = inner
+        conn.halves = [_Direction(conn.client, inner), _Direction(inner, conn.client)]
+        assert conn.arrival is not None
         with self._lock:
-            self._ranks[line.name] = line.arrival
-        self._came(line.arrival.host)
-        self._selector.register(inner, selectors.EVENT_READ, line)
+            self._ranks[conn.name] = conn.arrival
+        self._came(conn.arrival.host)
+        self._selector.register(inner, selectors.EVENT_READ, conn)
 
-    def _move(self, line: _Connection, at: socket.socket, events: int) -> None:
+    def _move(self, conn: _Connection, at: socket.socket, events: int) -> None:
         """Copy new and buffered bytes in the directions that involve socket ``at``."""
-        forth, back = line.halves
+        forth, back = conn.halves
         half = forth if forth.source is at else back
         if events == selectors.EVENT_READ and half.left is None:
-            self._pump(line, half)
+            self._pump(conn, half)
             if half.flows():
                 return  # the usual case: all was sent, so the selector needs no change
-        for half in line.halves:
+        for half in conn.halves:
             if half.sink is at and events & selectors.EVENT_WRITE and half.left is not None:
                 self._flush(half)
             if half.source is at and events & selectors.EVENT_READ and half.left is None:
-                self._pump(line, half)
-        if all(half.over and half.left is None for half in line.halves):
-            self._end(line)
+                self._pump(conn, half)
+        if all(half.over and half.left is None for half in conn.halves):
+            self._end(conn)
         else:
-            self._watch(line)
+            self._watch(conn)
 
-    def _read_again(self, line: _Connection, now: float) -> None:
+    def _read_again(self, conn: _Connection, now: float) -> None:
         """Resume reading from a paused client, if its budget has recovered."""
-        half = line.halves[0]
+        half = conn.halves[0]
         half.held = False
-        self._charge(line, half, 0, now)
-        self._watch(line)
+        self._charge(conn, half, 0, now)
+        self._watch(conn)
 
-    def _charge(self, line: _Connection, half: _Direction, size: int, now: float) -> None:
+    def _charge(self, conn: _Connection, half: _Direction, size: int, now: float) -> None:
         """Charge an unauthenticated client's bytes; pause it while it is over budget."""
-        assert line.arrival is not None
-        if line.arrival.shown is Rank.KNOWN:
+        assert conn.arrival is not None
+        if conn.arrival.shown is Rank.KNOWN:
             return
-        line.read_bytes += size
-        paid = line.arrival.paid
-        wait_s = paid(size) if paid else self._paid(line.arrival.host, size)
-        if wait_s > 0 and line.read_bytes > FREE_BYTES:
+        conn.read_bytes += size
+        paid = conn.arrival.paid
+        wait_s = paid(size) if paid else self._paid(conn.arrival.host, size)
+        if wait_s > 0 and conn.read_bytes > FREE_BYTES:
             half.held = True
             self._count += 1
-            heapq.heappush(self._due, (now + min(wait_s, _HELD_S), self._count, line))
+            heapq.heappush(self._due, (now + min(wait_s, _READ_PAUSE_MAX_S), self._count, conn))
 
-    def _pump(self, line: _Connection, half: _Direction) -> None:
-        assert line.arrival is not None
-        stranger = half is line.halves[0] and line.arrival.shown is not Rank.KNOWN
-        most = STRANGER_BYTES if stranger else CHUNK_BYTES
-        if stranger and line.read_bytes < FREE_BYTES:
+    def _pump(self, conn: _Connection, half: _Direction) -> None:
+        assert conn.arrival is not None
+        anonymous = half is conn.halves[0] and conn.arrival.shown is not Rank.KNOWN
+        most = STRANGER_BYTES if anonymous else CHUNK_BYTES
+        if anonymous and conn.read_bytes < FREE_BYTES:
             most = FREE_BYTES
         buffer = memoryview(self._buffer)[:most]
         for _ in range(_CHUNKS):
@@ -528,8 +530,8 @@ class GrpcAcceptor:
                 half.over = True
                 half.sink.shutdown(socket.SHUT_WR)
                 return
-            if stranger:
-                self._charge(line, half, size, time.monotonic())
+            if anonymous:
+                self._charge(conn, half, size, time.monotonic())
             try:
                 sent = half.sink.send(buffer[:size])
             except BlockingIOError:
@@ -549,9 +551,9 @@ class GrpcAcceptor:
             return
         half.left = half.left[sent:] if sent < len(half.left) else None
 
-    def _watch(self, line: _Connection) -> None:
+    def _watch(self, conn: _Connection) -> None:
         """Update the selector to the events that the connection now waits for."""
-        forth, back = line.halves
+        forth, back = conn.halves
         for reading, writing in ((forth, back), (back, forth)):
             events = 0
             if reading.flows():
@@ -561,24 +563,24 @@ class GrpcAcceptor:
             known = self._selector.get_map().get(reading.source)
             if known is None:
                 if events:
-                    self._selector.register(reading.source, events, line)
+                    self._selector.register(reading.source, events, conn)
             elif not events:
                 self._selector.unregister(reading.source)
             elif known.events != events:
-                self._selector.modify(reading.source, events, line)
+                self._selector.modify(reading.source, events, conn)
 
-    def _end(self, line: _Connection) -> None:
-        if line.closed:
+    def _end(self, conn: _Connection) -> None:
+        if conn.closed:
             return
-        line.closed = True
-        self._lines.discard(line)
-        self._silent.pop(line, None)
-        if line.arrival is not None:
-            self._arrivals.leave(line.arrival)
+        conn.closed = True
+        self._connections.discard(conn)
+        self._silent.pop(conn, None)
+        if conn.arrival is not None:
+            self._arrivals.leave(conn.arrival)
             with self._lock:
-                if self._ranks.get(line.name) is line.arrival:
-                    del self._ranks[line.name]
-        for each in (line.client, line.inner):
+                if self._ranks.get(conn.name) is conn.arrival:
+                    del self._ranks[conn.name]
+        for each in (conn.client, conn.inner):
             if each is not None:
                 with suppress(KeyError, ValueError):
                     self._selector.unregister(each)
@@ -587,7 +589,7 @@ class GrpcAcceptor:
     def _path(self, name: str) -> str:
         return str(self._folder.path / name)
 
-    def _say(self, now: float, what: str, why: object) -> None:
-        if now >= self._say_at:
-            self._say_at = now + _SAID_EVERY_S
+    def _log_refusal(self, now: float, what: str, why: object) -> None:
+        if now >= self._log_at:
+            self._log_at = now + _LOG_EVERY_S
             _LOG.warning("refused: %s %s", what, why)

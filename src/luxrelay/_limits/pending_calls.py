@@ -23,7 +23,7 @@ from typing import Final
 
 from luxrelay._limits.stream_limit import StreamLimiter
 
-_LOOKS_A_WAIT: Final = 4
+_CHECKS_PER_WAIT: Final = 4
 """How many times the reaper checks for overdue calls within ``wait_s``."""
 
 
@@ -54,7 +54,7 @@ class PendingRequests:
     def entered(self, address: str, cancel: Callable[[], object]) -> Iterator[None]:
         """Register a call while its request is read; ``cancel`` ends the call."""
         with self._changed:
-            oldest = self._room(address)
+            oldest = self._evict_for(address)
             self._next += 1
             ticket = self._next
             calls = self._calls.setdefault(address, OrderedDict())
@@ -68,16 +68,16 @@ class PendingRequests:
             with self._changed:
                 self._drop(address, ticket)
 
-    def _room(self, address: str) -> Callable[[], object] | None:
+    def _evict_for(self, address: str) -> Callable[[], object] | None:
         """Evict a call if a new one of ``address`` needs its slot; return the victim's cancel."""
-        crowd = address
+        victim = address
         if len(self._calls.get(address, ())) < self._address_max:
             if sum(map(len, self._calls.values())) < self._waiting_max:
                 return None
-            crowd = max(self._calls, key=lambda each: (len(self._calls[each]), -self._first(each)))
-        ticket = self._first(crowd)
-        _, cancel = self._calls[crowd][ticket]
-        self._drop(crowd, ticket)
+            victim = max(self._calls, key=lambda each: (len(self._calls[each]), -self._first(each)))
+        ticket = self._first(victim)
+        _, cancel = self._calls[victim][ticket]
+        self._drop(victim, ticket)
         return cancel
 
     def _first(self, address: str) -> int:
@@ -118,7 +118,7 @@ class PendingRequests:
                 if self._closed:
                     return
                 self._idle = not self._calls
-                self._changed.wait(None if self._idle else self._wait_s / _LOOKS_A_WAIT)
+                self._changed.wait(None if self._idle else self._wait_s / _CHECKS_PER_WAIT)
                 self._idle = False
                 overdue = self._take_overdue(time.monotonic())
             for cancel in overdue:
@@ -150,14 +150,14 @@ class ReflectionLimit:
         self._life_s = life_s
         self._address_max = address_max
         self._lock = threading.Lock()
-        self._held: Counter[str] = Counter()
+        self._open_by_address: Counter[str] = Counter()
 
     @contextmanager
     def entered(self, address: str, cancel: Callable[[], object]) -> Iterator[str]:
         """Take a slot; yield why it is refused, or an empty string. ``cancel`` ends the stream."""
         with self._lock:
             ticket, why = None, ""
-            if self._held[address] >= self._address_max:
+            if self._open_by_address[address] >= self._address_max:
                 why = (
                     f"this address looks around {self._address_max} times, the most at once; "
                     f"ask again in {self._life_s:.1f} s"
@@ -165,16 +165,16 @@ class ReflectionLimit:
             else:
                 ticket, why = self._gate.enter(cancel)
             if ticket is not None:
-                self._held[address] += 1
+                self._open_by_address[address] += 1
         try:
             yield why
         finally:
             with self._lock:
                 if ticket is not None:
                     self._gate.leave(ticket)
-                    self._held[address] -= 1
-                if not self._held[address]:
-                    del self._held[address]
+                    self._open_by_address[address] -= 1
+                if not self._open_by_address[address]:
+                    del self._open_by_address[address]
 
     def close(self) -> None:
         """Stop admitting streams."""

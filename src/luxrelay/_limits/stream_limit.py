@@ -107,12 +107,12 @@ class StreamLimiter:
             why = self._refusal(holder)
             if why:
                 return None, why
-            given: _Stream | None = None
+            evicted: _Stream | None = None
             if len(self._active) >= self._max:
-                ticket = self._gives_way(holder, now)
+                ticket = self._choose_victim(holder, now)
                 if ticket is None:
                     return None, self._full(holder, now)
-                given = self._active.pop(ticket)
+                evicted = self._active.pop(ticket)
                 self._leaving.add(ticket)
                 self._crowded += 1
             self._next += 1
@@ -126,8 +126,8 @@ class StreamLimiter:
             if self._idle:
                 self._changed.notify()
             ticket = self._next
-        if given is not None:
-            given.cancel()
+        if evicted is not None:
+            evicted.cancel()
         return ticket, ""
 
     def renew(self, ticket: int) -> None:
@@ -178,27 +178,31 @@ class StreamLimiter:
                 )
         return ""
 
-    def _gives_way(self, newcomer: StreamOwner, now: float) -> int | None:
+    def _choose_victim(self, newcomer: StreamOwner, now: float) -> int | None:
         """Return the ticket of the stream to evict for a new one, or None."""
         if len(self._leaving) >= max(1, self._max // 4):
             return None  # each keeps its thread until the cancellation reaches it
-        lesser = {
+        evictable = {
             ticket: each
             for ticket, each in self._active.items()
             if each.end != _FOR_EVER and (newcomer.known or not each.holder.known)
         }
         if self._silent_s:
-            silent = {t: each for t, each in lesser.items() if now - each.heard >= self._silent_s}
+            silent = {
+                t: each for t, each in evictable.items() if now - each.heard >= self._silent_s
+            }
             if silent:
-                crowd, _ = _largest(silent.values())
-                mine = {t: each for t, each in silent.items() if each.holder.network == crowd}
+                network_name, _ = _largest(silent.values())
+                mine = {
+                    t: each for t, each in silent.items() if each.holder.network == network_name
+                }
                 return min(mine, key=lambda each: mine[each].heard)
-        weighed = {t: each for t, each in lesser.items() if not each.holder.known}
+        weighed = {t: each for t, each in evictable.items() if not each.holder.known}
         if not weighed:
             return None
-        crowd, size = _largest(weighed.values())
+        network_name, size = _largest(weighed.values())
         if newcomer.known or size >= self._of(newcomer) + 2:
-            return min(t for t, each in weighed.items() if each.holder.network == crowd)
+            return min(t for t, each in weighed.items() if each.holder.network == network_name)
         return None
 
     def _of(self, holder: StreamOwner) -> int:

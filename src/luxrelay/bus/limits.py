@@ -42,7 +42,7 @@ from luxrelay.errors import BusArgumentError
 
 UNLIMITED: Final = float("inf")
 """A rate that limits nothing."""
-_LOOK: Final = 8
+_EVICTION_CANDIDATES: Final = 8
 """How many of the oldest entries are considered for eviction."""
 
 
@@ -261,13 +261,13 @@ class _Table:
     def holds_all(self, claims: dict[bytes, _Claim], now: float) -> bool:
         """Whether each claim fits its key's own bucket, existing or new."""
         rows, factor = self._rows, self._config.burst_factor
-        room = self._config.keys_max - len(rows)
+        free = self._config.keys_max - len(rows)
         for key, claim in claims.items():
             sizes = claim.rate.sizes(factor, claim.scale)
             row = rows.get(key)
             if row is None:
-                room -= 1
-                if room < 0 or sizes[0] < claim.count or sizes[1] < claim.size:
+                free -= 1
+                if free < 0 or sizes[0] < claim.count or sizes[1] < claim.size:
                     return False
             else:
                 row[0].refill(claim.rate, sizes, claim.scale, now)
@@ -312,13 +312,13 @@ class _Table:
             return
         shared = self._shared(key)
         sizes = rate.sizes(self._config.burst_factor, scale)
-        room = len(self._rows) < self._config.keys_max or self._make_room(now)
-        if shared is not None and not room:
+        free = len(self._rows) < self._config.keys_max or self._evict_full_bucket(now)
+        if shared is not None and not free:
             shared[0].take(size)
             return
         fresh = TokenBucket(sizes, now) if shared is None else shared[0].copy(sizes)
         fresh.take(size)
-        if room:
+        if free:
             self._rows[key] = (fresh, rate, scale)
         else:
             self._overflow[self._slot(key)] = (fresh, rate, scale)
@@ -336,8 +336,8 @@ class _Table:
     def _slot(self, key: bytes) -> int:
         return zlib.crc32(key) % self._config.overflow_buckets
 
-    def _make_room(self, now: float) -> bool:
-        for key in list(islice(self._rows, _LOOK)):
+    def _evict_full_bucket(self, now: float) -> bool:
+        for key in list(islice(self._rows, _EVICTION_CANDIDATES)):
             bucket, rate, scale = self._rows[key]
             sizes = rate.sizes(self._config.burst_factor, scale)
             bucket.refill(rate, sizes, scale, now)
@@ -560,7 +560,7 @@ class Reputation:
             value = NEUTRAL + (value - NEUTRAL) * decay + impact
         value = min(1.0, max(0.0, value))
         if sender not in self._rows and len(self._rows) >= self._config.keys_max:
-            oldest = islice(self._rows, _LOOK)
+            oldest = islice(self._rows, _EVICTION_CANDIDATES)
             del self._rows[min(oldest, key=lambda key: abs(self.value(key, now) - NEUTRAL))]
         self._rows[sender] = (value, now)
         self._rows.move_to_end(sender)

@@ -276,7 +276,7 @@ class Sds:
         """Do what is due."""
         again, exhausted = self._outgoing.due(now)
         for name, attempt in again:
-            self._again(name, attempt)
+            self._retransmit(name, attempt)
         for one in exhausted:
             self._give_up(one.message_id, one.error, now, now_ms)
         for entry, free in self._incoming.lose(now):
@@ -285,7 +285,7 @@ class Sds:
             self._actions.append(Lost(entry.message_id, entry.sender_id or ""))
             self._release(free, now, now_ms)
         self._actions.extend(Fetch(entry) for entry in self._incoming.due_fetches(now))
-        self._ask_anew(now, now_ms)
+        self._request_skipped(now, now_ms)
         for name in self._repair.due_answers(now):
             body = self._log.body(name)
             if body is not None:
@@ -408,7 +408,7 @@ class Sds:
                 self._actions.append(Broadcast(name, body, purpose, attempt))
         for name, row in by_name.items():
             if name not in self._outgoing:
-                self._again(name, self._outgoing.restore(row, 0, []))
+                self._retransmit(name, self._outgoing.restore(row, 0, []))
 
     # Receiving
 
@@ -524,7 +524,7 @@ class Sds:
         if self._incoming.miss(entry, now, now + after):
             self._repair.missed(entry, now, now_ms)
 
-    def _ask_anew(self, now: float, now_ms: int) -> None:
+    def _request_skipped(self, now: float, now_ms: int) -> None:
         """Request the messages that were evicted or skipped, once the buffers have space."""
         incoming, repair = self._incoming, self._repair
         missing = len(incoming.missing)
@@ -599,7 +599,7 @@ class Sds:
             "all newer; send it again"
         )
 
-    def _again(self, name: str, attempt: int) -> None:
+    def _retransmit(self, name: str, attempt: int) -> None:
         body = self._log.body(name)
         if body is None:
             self._outgoing.forget(name)

@@ -68,7 +68,7 @@ ID_BYTES: Final = 32
 _FOLLOWUPS_MAX: Final = 10
 """The longest extension of a promise, in `iwant_followup_s`, while the peer delivers other
 messages."""
-_PATIENCE: Final = 2
+_RETRY_FACTOR: Final = 2
 """A second holder is asked after this multiple of the quickest peer's response time, which counts
 as at most `iwant_followup_s`."""
 _QUICK_S: Final = 30.0
@@ -121,7 +121,7 @@ class Lazy:
         self._stats = stats
         self._wants: dict[Slot, Want] = {}
         self._beats = 0
-        self._patience_s = 0.0
+        self._retry_delay_s = 0.0
         """No other holder is asked for an id within this many seconds of the last request."""
 
     def __len__(self) -> int:
@@ -154,7 +154,7 @@ class Lazy:
     def on_ihave(self, topic: str, state: PeerState, ids: Sequence[bytes], now: float) -> None:
         """Request the ids that are not known, in validation or already requested (20-35)."""
         ask: list[MessageId] = []
-        room = min(self._asking_room(state), self._table_room(state))
+        room = min(self._request_capacity(state), self._table_capacity(state))
         heard = ids[: max(0, self._params.ihave_ids_max - state.ihave_heard)]
         state.ihave_heard += len(heard)
         self._stats.ihave_refused += len(ids) - len(heard)
@@ -329,7 +329,7 @@ class Lazy:
         if self._wants:
             took = [each.took_s for each in self._peers if each.took_at > now - _QUICK_S]
             quickest = min(took, default=0.0)
-            self._patience_s = _PATIENCE * min(quickest, self._params.iwant_followup_s)
+            self._retry_delay_s = _RETRY_FACTOR * min(quickest, self._params.iwant_followup_s)
             self._retry(now)
         self._announce()
         self._announce_to_slow()
@@ -358,7 +358,7 @@ class Lazy:
 
     def _asked_lately(self, want: Want, now: float) -> bool:
         """Return True while a request is recent enough that its answer may still come."""
-        return any(now - want.since[peer] < self._patience_s for peer in want.asked)
+        return any(now - want.since[peer] < self._retry_delay_s for peer in want.asked)
 
     def _expire(self, want: Want, unreliable: dict[PeerId, PeerState], now: float) -> None:
         """Count an id's broken promises, and collect the peers at fault in ``unreliable``."""
@@ -399,7 +399,7 @@ class Lazy:
         if state is None or state.score < self._scores.params.gossip_threshold:
             return
         ids = asks.setdefault(peer, [])
-        if self._asking_room(state) > 0 and len(ids) < state.outbox.ids_room():
+        if self._request_capacity(state) > 0 and len(ids) < state.outbox.ids_room():
             ids.append(slot[1])
             self._promise(want, state, now)
         else:
@@ -458,7 +458,7 @@ class Lazy:
                 bodies = encode_ihave(state.spell(topic), list(ids), self._params.rpc_max)
                 state.outbox.ihave(len(ids), bodies)
 
-    def _asking_room(self, state: PeerState) -> int:
+    def _request_capacity(self, state: PeerState) -> int:
         """Return how many more ids this peer can be asked for now."""
         params = self._params
         return min(
@@ -467,7 +467,7 @@ class Lazy:
             state.outbox.ids_room(),
         )
 
-    def _table_room(self, state: PeerState) -> int:
+    def _table_capacity(self, state: PeerState) -> int:
         """Return how many more ids of this peer fit among all that are wanted.
 
         Half of the table is reserved in equal shares, so that a few peers that announce and never

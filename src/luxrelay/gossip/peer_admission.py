@@ -140,7 +140,7 @@ class PeerAdmission:
         if state.score < params.reject_threshold and self._peers.get(state.peer) is state:
             self._stats.disconnected += 1
             self._scores.refuse(state.ledger, now)
-            self._show_out(state, f"score {state.score:.0f}", params.refuse_s, now)
+            self._disconnect(state, f"score {state.score:.0f}", params.refuse_s, now)
 
     def rotate(self, now: float) -> None:
         """Drop a few peers when it is time, and ask for others (LP-6420 §6.2; 20-32)."""
@@ -148,7 +148,7 @@ class PeerAdmission:
             return
         for state in self._rotation.choose():
             self._stats.rotated += 1
-            self._show_out(state, f"rotation, score {state.score:.0f}", 0.0, now)
+            self._disconnect(state, f"rotation, score {state.score:.0f}", 0.0, now)
         wanted = self._rotation.wanted()
         if wanted > 0:
             self._actions.append(Discover(count=wanted))
@@ -164,7 +164,7 @@ class PeerAdmission:
             if self._diversity is not None:
                 self._diversity.left(peer)
 
-    def _show_out(self, state: PeerState, reason: str, refuse_s: float, now: float) -> None:
+    def _disconnect(self, state: PeerState, reason: str, refuse_s: float, now: float) -> None:
         self._actions.append(Disconnect(peer=state.peer, reason=reason, refuse_s=refuse_s))
         self.see_off(state.peer, now)
 

@@ -242,7 +242,7 @@ class GossipRouter:
             stats=stats,
             actions=actions,
         )
-        self._doorkeeper = PeerAdmission(
+        self._admission = PeerAdmission(
             params,
             rng,
             own_id=own_id,
@@ -283,7 +283,7 @@ class GossipRouter:
         """
         self._start(now)
         arrival = NewPeer(protocol, address, outbound=outbound, protected=protected)
-        state = self._doorkeeper.let_in(peer, arrival, now)
+        state = self._admission.let_in(peer, arrival, now)
         if state is not None:
             for topic, mesh in self._mesh.topics.items():
                 state.outbox.subscription(topic, subscribe=True)
@@ -293,7 +293,7 @@ class GossipRouter:
     def peer_disconnected(self, peer: PeerId, now: float) -> None:
         """Forget a peer; its back-offs, its penalties and the messages it brought stay."""
         self._start(now)
-        self._doorkeeper.see_off(peer, now)
+        self._admission.see_off(peer, now)
 
     def peer_record(self, peer: PeerId, record: bytes) -> bool:
         """Remember the signed peer record of a connected peer, to suggest it to others (20-03).
@@ -332,7 +332,7 @@ class GossipRouter:
         if role is NodeRole.LIGHT:
             self.peer_is_light(peer, now)
         elif proof:  # whatever its role: a validator's relay need not follow blocks itself
-            self._doorkeeper.hear_proof(state, proof, now)
+            self._admission.hear_proof(state, proof, now)
         return state.ledger.validator
 
     def peer_passes_on(self, peer: PeerId) -> None:
@@ -414,7 +414,7 @@ class GossipRouter:
         state = self._peers.get(peer)
         if state is not None:
             state.ledger.app = score
-            self._doorkeeper.judge(state, now)
+            self._admission.judge(state, now)
 
     def peer_is_light(self, peer: PeerId, now: float) -> None:
         """Take a peer that said it is a light node out of every mesh (G26)."""
@@ -444,13 +444,13 @@ class GossipRouter:
                 rpc = decode_rpc(rpc_bytes, self._params)
             else:
                 check_rpc(rpc_bytes, self._params)
-                self._unheard(state)
+                self._count_ignored_frame(state)
         except RpcError:
             self._flow.malformed(state)
         if rpc is not None:
-            self._hear(state, rpc, now)
+            self._handle_frame(state, rpc, now)
         if state.suspect:
-            self._doorkeeper.judge(state, now)
+            self._admission.judge(state, now)
 
     def subscribe(self, topic: str, now: float) -> None:
         """Subscribe to a topic; does nothing if already subscribed (20-41).
@@ -512,13 +512,13 @@ class GossipRouter:
         """Apply the verdict on a `Validate`; an unknown token is only counted."""
         self._start(now)
         for state in self._flow.on_verdict(token, kind, now):
-            self._doorkeeper.judge(state, now)
+            self._admission.judge(state, now)
 
     def validated_each(self, token: int, kinds: Sequence[VerdictKind], now: float) -> None:
         """As `validated`, given a verdict for each of the `Validate.count` messages, in order."""
         self._start(now)
         for state in self._flow.on_verdicts(token, kinds, now):
-            self._doorkeeper.judge(state, now)
+            self._admission.judge(state, now)
 
     def wake(self, now: float) -> None:
         """Run the heartbeat and the mesh's early grafting when they are due."""
@@ -541,8 +541,8 @@ class GossipRouter:
         self._scores.decay(now)
         for state in list(self._peers):
             state.new_heartbeat(now)
-            self._doorkeeper.judge(state, now)
-        self._doorkeeper.rotate(now)
+            self._admission.judge(state, now)
+        self._admission.rotate(now)
         self._mesh.heartbeat(now)
         self._lazy.heartbeat(now)
         self._memory.cache.shift()
@@ -620,7 +620,7 @@ class GossipRouter:
 
         The driver asks before it dials or accepts; a protected peer is always admitted.
         """
-        return self._doorkeeper.refuses(address, outbound=outbound)
+        return self._admission.refuses(address, outbound=outbound)
 
     # Helpers.
 
@@ -628,7 +628,7 @@ class GossipRouter:
         if self._heartbeat_at is None:
             self._heartbeat_at = now + self._params.heartbeat_initial_s
 
-    def _hear(self, state: PeerState, rpc: Rpc, now: float) -> None:
+    def _handle_frame(self, state: PeerState, rpc: Rpc, now: float) -> None:
         """Handle a decoded frame; ignore its control messages if the peer is graylisted."""
         if rpc.malformed:
             self._flow.malformed(state, rpc.malformed)
@@ -637,8 +637,8 @@ class GossipRouter:
         if state.score >= self._score_params.graylist_threshold:
             self._control.hear(state, rpc, now)
         elif rpc.has_control():
-            self._unheard(state)
+            self._count_ignored_frame(state)
 
-    def _unheard(self, state: PeerState) -> None:
+    def _count_ignored_frame(self, state: PeerState) -> None:
         self._stats.unheard += 1
         state.stats.unheard += 1

@@ -33,10 +33,10 @@ from luxrelay._limits.cost import Payer
 from luxrelay.net.account import Account
 
 _LOG: Final = logging.getLogger("luxrelay.net")
-_SAID_EVERY_S: Final = 60.0
-_LOOK_S: Final = 0.25
+_LOG_EVERY_S: Final = 60.0
+_POLL_MAX_S: Final = 0.25
 """The longest pause before a paused connection checks again; it may have earned a refund."""
-_LOOK_MIN_S: Final = 0.05
+_POLL_MIN_S: Final = 0.05
 """The shortest such pause, in seconds."""
 _ACCOUNT: ContextVar[Account | None] = ContextVar("luxrelay_account", default=None)
 
@@ -92,7 +92,7 @@ class Charges(trio.abc.Instrument):
         self._of_peer: dict[bytes, Account] = {}
         self._running: Account | None = None
         self._began = 0.0
-        self._say_at = float("-inf")
+        self._log_at = float("-inf")
 
     @contextmanager
     def of(self, host: str) -> Iterator[Account | None]:
@@ -141,14 +141,14 @@ class Charges(trio.abc.Instrument):
         if not wait_s:
             return
         self.held += 1
-        self._say(opened.payer)
+        self._log_pause(opened.payer)
         opened.held = True
         # Waiting is free. If each check were charged, several connections of one address would cost
         # as much as it repays, and stay in debt for ever.
         token = _ACCOUNT.set(None)
         try:
             while wait_s and not closed():
-                await trio.sleep(min(max(wait_s, _LOOK_MIN_S), _LOOK_S))
+                await trio.sleep(min(max(wait_s, _POLL_MIN_S), _POLL_MAX_S))
                 wait_s = self._wait_s(opened)
         finally:
             _ACCOUNT.reset(token)
@@ -159,10 +159,10 @@ class Charges(trio.abc.Instrument):
         self.meter.settle(opened.payer, opened.due())
         return self.meter.take(opened.payer, 0.0)
 
-    def _say(self, payer: Payer) -> None:
+    def _log_pause(self, payer: Payer) -> None:
         now = trio.current_time()
-        if now >= self._say_at:
-            self._say_at = now + _SAID_EVERY_S
+        if now >= self._log_at:
+            self._log_at = now + _LOG_EVERY_S
             _LOG.warning("not read from for a while: gossip of %s costs too much", payer.name)
 
     # The loop's instrument.

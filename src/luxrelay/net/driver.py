@@ -86,7 +86,7 @@ _RETRY_S: Final = 0.05
 """The first delay before the gossip stream is reopened, in seconds; it doubles each time."""
 SPARED_CLOCK_TURNS: Final = 6
 """Over a slow link, a peer's clock is queried only once in this many intervals."""
-_ROOM_POLL_S: Final = 0.05
+_QUEUE_POLL_S: Final = 0.05
 """While waiting for queue space, check this often (seconds) whether a peer has stalled."""
 _SHARE_MIN: Final = 16
 """Messages of one peer that may always wait for a verdict."""
@@ -173,7 +173,7 @@ class GossipDriver:
             if peer != host.peer_id:
                 self._kept.setdefault(peer, []).append(text)
         self._links: dict[PeerId, Link] = {}
-        self._told = PeerLog()
+        self._log = PeerLog()
         self._greeter = Greeter(
             host,
             config,
@@ -317,10 +317,10 @@ class GossipDriver:
         """
         sent: list[int] = []
         if self._pressed():  # `publish_now` has not waited
-            await self._wait_for_room()
+            await self._wait_for_queues()
         for batch in self._batches(items):
             sent += self._publish(batch)
-            await self._wait_for_room()
+            await self._wait_for_queues()
         return sent
 
     def publish_now(self, items: Sequence[tuple[str, bytes]]) -> list[int] | None:
@@ -496,14 +496,14 @@ class GossipDriver:
                 await self._rearm.wait()
             now = self._clock()
             if wake_at is not None and now >= wake_at:
-                self._look_at_links(now)
+                self._update_slow_peers(now)
                 self._router.wake(now)
                 self._act()
 
-    def _look_at_links(self, now: float) -> None:
+    def _update_slow_peers(self, now: float) -> None:
         """Report to the router which peers are slow, and how much their links can take."""
-        looked_at = trio.current_time()
-        self._look_at_own_link(looked_at, now)
+        sampled_at = trio.current_time()
+        self._update_own_link(sampled_at, now)
         for link in self._links.values():
             if link.writer is None:
                 continue
@@ -511,16 +511,16 @@ class GossipDriver:
                 link.pulls = not link.pulls
                 if link.pulls:
                     link.writer.trim()
-            was_slow, room = link.writer.slow, link.writer.look(looked_at)
+            was_slow, room = link.writer.slow, link.writer.look(sampled_at)
             if was_slow or room is not None:
                 self._router.peer_room(link.peer, room, now)
             if was_slow != link.writer.slow:
-                self._told.slow(link, slow=link.writer.slow)
+                self._log.slow(link, slow=link.writer.slow)
                 self._host.narrow(link.peer, slow=link.writer.slow)
         pulling = (link.peer for link in self._links.values() if link.pulls)
         self.pulling_hosts = frozenset(map(self._host.remote_host, pulling))
 
-    def _look_at_own_link(self, looked_at: float, now: float) -> None:
+    def _update_own_link(self, sampled_at: float, now: float) -> None:
         """Report to the router whether our own link is slow; see `level`."""
         if self.level is None:
             return
@@ -529,10 +529,10 @@ class GossipDriver:
             host.waits_s(),
             (self._gossip, host.bytes_moved),
             level=self.level(),
-            now=looked_at,
+            now=sampled_at,
         )
         if pulls != was:
-            self._told.own_link(pulls=pulls, waits_s=self._own_link.waits_s)
+            self._log.own_link(pulls=pulls, waits_s=self._own_link.waits_s)
             self._router.pull(pulls=pulls, now=now)
             if pulls:
                 self.on_pull()
@@ -546,7 +546,7 @@ class GossipDriver:
                     self._router.validated_each(item.token, kinds, now)
                 self._act()
                 if len(part) < len(judged) or self._pressed():  # otherwise `take` yields next
-                    await self._wait_for_room()
+                    await self._wait_for_queues()
             by_peer: dict[PeerId, list[VerdictKind]] = {}
             for item, kinds in judged:
                 by_peer.setdefault(item.peer, []).extend(kinds)
@@ -555,12 +555,12 @@ class GossipDriver:
                 if link is not None:
                     link.judged(len(kinds), kinds.count(VerdictKind.ACCEPT))
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_queues(self) -> None:
         while True:
             await trio.lowlevel.checkpoint()
             if not self._pressed():
                 return
-            with trio.move_on_after(_ROOM_POLL_S):
+            with trio.move_on_after(_QUEUE_POLL_S):
                 await self._progress.wait()
 
     def _pressed(self) -> bool:
@@ -669,7 +669,7 @@ class GossipDriver:
         finally:
             link.close()
             self.clocks.gone(link.peer)
-            self._told.lost(link, self._host.lost_why(link.peer))
+            self._log.lost(link, self._host.lost_why(link.peer))
             self._exchange.gone(link.peer)
             self._router.peer_disconnected(link.peer, self._clock())
             self._act()
@@ -717,7 +717,7 @@ class GossipDriver:
         """Register the peer with the router, with the capabilities from its hello."""
         peer, now = link.peer, self._clock()
         self._greet(peer, protocol)
-        self._told.met(link)
+        self._log.met(link)
         if self.unmetered(peer):
             self._router.peer_is_unmetered(peer)
         if link.hello is None:

@@ -42,7 +42,7 @@ class OwnLink:
         self.waits_s = 0.0
         """The queueing delay at the last `look`, in seconds."""
         self._holds = 1
-        self._well_since: float | None = None
+        self._recovered_since: float | None = None
         self._least_s = inf
         self._in_vain = False
         self._left_at = -inf
@@ -65,11 +65,11 @@ class OwnLink:
         self._least_s = min(self._least_s, waits_s)
         self._in_vain = self._in_vain and 2 * waits_s > after_s
         if self.pulls:
-            self._look_whether_well(well=level or 2 * waits_s <= after_s, now=now)
+            self._check_recovery(well=level or 2 * waits_s <= after_s, now=now)
         elif waits_s > after_s and not self._in_vain and gossip and 2 * gossip >= everything:
             again = now - self._left_at < AGAIN_S
             self._holds = min(2 * self._holds, HOLDS_MAX) if again else 1
-            self.pulls, self._well_since = True, None
+            self.pulls, self._recovered_since = True, None
         return self.pulls
 
     def _note(self, moved: tuple[int, int]) -> tuple[float, float]:
@@ -79,12 +79,12 @@ class OwnLink:
         self._lately, self._seen = (gossip, everything), moved
         return self._lately
 
-    def _look_whether_well(self, *, well: bool, now: float) -> None:
+    def _check_recovery(self, *, well: bool, now: float) -> None:
         if not well:
-            self._well_since = None
+            self._recovered_since = None
             return
-        if self._well_since is None:
-            self._well_since, self._least_s = now, self.waits_s
-        if now - self._well_since >= self._holds * self._config.pull_hold_s:
+        if self._recovered_since is None:
+            self._recovered_since, self._least_s = now, self.waits_s
+        if now - self._recovered_since >= self._holds * self._config.pull_hold_s:
             self.pulls, self._left_at = False, now
             self._in_vain = self._least_s > self._config.pull_after_s

@@ -90,7 +90,7 @@ class SendWindow:
         "_draining",
         "_due",
         "_fresh_until",
-        "_looked",
+        "_sampled_at",
         "_shortest_s",
         "crowded",
         "queued",
@@ -104,7 +104,7 @@ class SendWindow:
         """Whether the last round's data queued, which means that the path is saturated."""
         self.queued = False
         """The same by the last sample alone; `crowded` needs a round that filled the window."""
-        self._looked = self._fresh_until = -inf
+        self._sampled_at = self._fresh_until = -inf
         self._draining = False
         self._doubling = True
         self._shortest_s = inf
@@ -123,13 +123,13 @@ class SendWindow:
             self.crowded = self.queued = False
             return NEAR_BYTES
         acknowledged = sent - look.in_flight
-        if now - self._looked > PAUSE_S:
-            self._anew(now)
+        if now - self._sampled_at > PAUSE_S:
+            self._restart(now)
             self._begin(sent, acknowledged, now)
         elif acknowledged >= self._due:
             self._end(acknowledged, look, now)
             self._begin(sent, acknowledged, now)
-        self._looked = now
+        self._sampled_at = now
         # Less than a few segments get a delayed acknowledgement, which looks like a queue.
         self.queued = self.crowded or (
             look.in_flight >= CROWDED_FLOOR
@@ -142,7 +142,7 @@ class SendWindow:
         """Return the seconds to wait before the next sample."""
         return min(max(look.rtt_s / 8, LOOK_MIN_S), LOOK_MAX_S)
 
-    def _anew(self, now: float) -> None:
+    def _restart(self, now: float) -> None:
         self.size, self._shortest_s, self._fresh_until = FLOOR, inf, now + FRESH_S
         self.crowded = False
         self._doubling = True
@@ -161,7 +161,7 @@ class SendWindow:
                 self.size = min(2 * self.size, CEILING)
             return
         if now >= self._fresh_until:
-            self._anew(now)
+            self._restart(now)
             self._draining = True
             return
         if self._draining:  # this round began with the previous window in flight

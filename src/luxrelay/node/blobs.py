@@ -96,7 +96,7 @@ class MissingBlobs:
         self._came = 0
         self._fetcher = BlobFetcher(
             clients,
-            self._held,
+            self._stored_blob,
             on_blame=blamed,
             order=order,
             matches=self._matches,
@@ -118,7 +118,7 @@ class MissingBlobs:
             StoreError: the store cannot be read.
 
         """
-        left = min(ROUND_MAX, len(self._wanted), self._room())
+        left = min(ROUND_MAX, len(self._wanted), self._free_fetches())
         for wanted in self._wanted.take(left, self._clock_ms()) if left > 0 else ():
             if stopping.is_set():
                 break
@@ -173,7 +173,7 @@ class MissingBlobs:
             if fetch is None:
                 return None
             fetch.over.wait()
-            return self._held(commitment) if fetch.blob is None else fetch.blob
+            return self._stored_blob(commitment) if fetch.blob is None else fetch.blob
         finally:
             self._callers.release()
 
@@ -191,7 +191,7 @@ class MissingBlobs:
             self._wanted.came.remove(self._fetcher.have)
         self._fetcher.close()
 
-    def _room(self) -> int:
+    def _free_fetches(self) -> int:
         """Return how many more may be fetched at once."""
         with self._changed:
             return UNDER_WAY_MAX - len(self._ends)
@@ -210,18 +210,18 @@ class MissingBlobs:
         if known is not None:
             self._fetcher.joined()
             return known
-        told = WantedRange.REFUSED
+        result = WantedRange.REFUSED
         try:
-            told = self._fetcher.begin(
+            result = self._fetcher.begin(
                 commitment,
                 self._wanted.largest if wanted.sidecar else length,
                 partial(self._ended, wanted, fetch, time.monotonic()),
                 exact=not wanted.sidecar,
             )
         finally:
-            if told is not WantedRange.ASKED:
+            if result is not WantedRange.ASKED:
                 self._over(commitment)
-        return fetch if told is WantedRange.ASKED else None
+        return fetch if result is WantedRange.ASKED else None
 
     def _ended(self, wanted: WantedBlob, fetch: _Fetch, began: float, blob: bytes | None) -> None:
         """Store the fetched blob, and wake its waiting callers."""
@@ -277,7 +277,7 @@ class MissingBlobs:
 
     def _copied(self, wanted: WantedBlob) -> bool:
         """Give a message another message's equal blob; return False if the store has none."""
-        blob = self._held(wanted.commitment)
+        blob = self._stored_blob(wanted.commitment)
         if blob is None:
             return False
         if wanted.sidecar or check_blob(wanted.header, blob).accepted:
@@ -286,7 +286,7 @@ class MissingBlobs:
             self._wanted.arrived(wanted.commitment, wanted.header.content_id)
         return True
 
-    def _held(self, commitment: bytes) -> bytes | None:
+    def _stored_blob(self, commitment: bytes) -> bytes | None:
         return self._store.get_blob(commitment, self._clock_ms())
 
     def _matches(self, commitment: bytes, blob: bytes) -> bool:

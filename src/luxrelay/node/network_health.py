@@ -187,7 +187,7 @@ class NetworkSources:
     """Verdicts so far."""
     clashes: Callable[[], tuple[IdentityClash, ...]] = tuple
     """Identities and addresses that are in use twice; reported, but the node stays ready."""
-    reason: Callable[[str, Code], str] = lambda _door, _code: ""
+    reason: Callable[[str, Code], str] = lambda _origin, _code: ""
     """The last reason given for an origin and a code."""
     objection: Callable[[], str] = str
     """Why the last peer of another network was refused."""
@@ -217,11 +217,11 @@ class NetworkHealth:
         self._sources = sources
         self._warn_ms = clock_warn_ms
         self._silence_max_s = silence_max_s
-        self._told = told
+        self._on_clock = told
         self._messages = RefusedShare(arrivals_min=arrivals_min)
         self._peers = RefusedShare(arrivals_min=1)
         self._lines = LogThrottle()
-        self._by_door = RefusedShare(arrivals_min=1)
+        self._by_origin = RefusedShare(arrivals_min=1)
         self._reasons: list[dict[str, Any]] = []
         self.refused: tuple[MostRefused, ...] = ()
         """The dominant reasons for refusals in the last minute, as of the last sample."""
@@ -235,7 +235,7 @@ class NetworkHealth:
     def look(self, now: float) -> None:
         """Take a sample and log the conditions that are due; ``now`` is in monotonic seconds."""
         clock = self._sources.clock()
-        self._told(clock)
+        self._on_clock(clock)
         taken, refused = judged(self._sources.verdicts())
         self._messages.take(now, taken, refused)
         accepted, foreign, connected = self._sources.greeted()
@@ -243,15 +243,19 @@ class NetworkHealth:
         found = (self._messages.view(), self._peers.view(connected))
         self.refused = tuple(each for each in found if each is not None)
         state = clock_state(clock, self._warn_ms)
-        self._say("clock", state if state in ("off", "wrong") else "", now, self._clock_words())
-        self._say("silence", "silent" if self._silent() else "", now, self._silence_words())
+        self._log_condition(
+            "clock", state if state in ("off", "wrong") else "", now, self._clock_words()
+        )
+        self._log_condition(
+            "silence", "silent" if self._silent() else "", now, self._silence_words()
+        )
         words = "; ".join(each.text for each in self.refused)
-        self._say("refusals", ",".join(each.reason for each in self.refused), now, words)
+        self._log_condition("refusals", ",".join(each.reason for each in self.refused), now, words)
         clashes = self._sources.clashes()
         words = "; ".join(f"{each.text}: {each.remedy}" for each in clashes)
-        self._say("clash", ",".join(sorted({each.kind for each in clashes})), now, words)
+        self._log_condition("clash", ",".join(sorted({each.kind for each in clashes})), now, words)
         foreign_words = self._foreign_words()
-        self._say("foreign", "alone" if foreign_words else "", now, foreign_words)
+        self._log_condition("foreign", "alone" if foreign_words else "", now, foreign_words)
         self._list_reasons(now)
 
     def _list_reasons(self, now: float) -> None:
@@ -259,9 +263,9 @@ class NetworkHealth:
         for (origin, _, code), count in self._sources.verdicts().items():
             if (key := f"{origin} {code.name.lower()}") in _LISTED:
                 counts[key] += count
-        self._by_door.take(now, 0, counts)
+        self._by_origin.take(now, 0, counts)
         reasons = []
-        for key, count in self._by_door.lately().items():
+        for key, count in self._by_origin.lately().items():
             origin, code = _LISTED[key]
             last = clean(self._sources.reason(origin, code), _REASON_MAX)
             due = self._lines.due(key, "refused" if count else "", now)
@@ -324,7 +328,7 @@ class NetworkHealth:
         quiet_s = self._sources.quiet_s() or 0.0
         return f"no byte of any peer came for {quiet_s:,.0f} s, {self._silence_max_s:g} are allowed"
 
-    def _say(self, kind: str, state: str, now: float, words: str) -> None:
+    def _log_condition(self, kind: str, state: str, now: float, words: str) -> None:
         if self._lines.due(kind, state, now):
             begins, ends = _EVENTS[kind]
             if state:

@@ -328,7 +328,7 @@ class BlobFetch:
         self._links: OrderedDict[str, _Link] = OrderedDict()
         self._absent: OrderedDict[bytes, float] = OrderedDict()
         self._kept: OrderedDict[bytes, BlobParts] = OrderedDict()
-        self._looked_at = float("-inf")
+        self._scheduled_at = float("-inf")
         self._waited: set[str] = set()
         """Links whose window an older blob is waiting for."""
         self._next = 1
@@ -390,7 +390,7 @@ class BlobFetch:
                 asked[peer].heard = True
             if peer in asked or blob.tries.get(peer, 0) >= self._config.tries_max:
                 continue
-            blob.later.pop(self._line(peer), None)
+            blob.later.pop(self._link_name(peer), None)
             if peer in blob.peers:
                 blob.peers.remove(peer)
             elif len({*blob.tries, *blob.peers, peer}) > 2 * self._config.peers_max:
@@ -422,7 +422,7 @@ class BlobFetch:
             self._links[asked.line].window.ended(ahead, now)
             asked.skip, asked.offset, asked.count = ahead, asked.offset + ahead, asked.count - ahead
         elif ahead:  # it reports another length than earlier peers
-            self._over(request, now)
+            self._end_request(request, now)
             self._actions.append(DropRequest(request))
             blob.peers.append(asked.peer)
             self._ask(now)
@@ -430,9 +430,9 @@ class BlobFetch:
         blob.moved = blob.moved or blob.running
         self.totals.moved += blob.running
         for each in [each for each in blob.requests if each != request]:
-            other = self._over(each, now)
+            other = self._end_request(each, now)
             self._actions.append(DropRequest(each))
-            self._again(blob, other.peer, first=True)
+            self._requeue_peer(blob, other.peer, first=True)
         link = self._links[asked.line]
         took_s = now - asked.asked_at
         link.latency_s = took_s if not link.latency_s else (link.latency_s + took_s) / 2
@@ -467,26 +467,26 @@ class BlobFetch:
         link.window.came(len(data), now)
         link.came_at, link.refusals = now, 0  # it was busy with our requests, and is free soon
         if asked.left:
-            if now - self._looked_at >= LOOK_S:
+            if now - self._scheduled_at >= LOOK_S:
                 self._ask(now)
             return
-        self._over(request, now)
+        self._end_request(request, now)
         if blob.parts.gap(asked.peer)[1]:
             blob.peers.append(asked.peer)  # it must also send another part
         else:
-            self._judge(asked, blob, now)
+            self._verify(asked, blob, now)
         self._ask(now)
 
     def missing(self, request: int, now: float) -> None:
         """Handle a peer's answer that it lacks the blob, or a failure before the first byte."""
         if request in self._requests:
-            asked = self._over(request, now)
+            asked = self._end_request(request, now)
             if asked.transfer.position or asked.arriving:
                 blob = self._blobs[asked.commitment]
                 # One peer must send all of a doubted blob before the next one begins.
-                self._again(blob, asked.peer, first=blob.parts.doubted)
+                self._requeue_peer(blob, asked.peer, first=blob.parts.doubted)
             elif asked.heard:
-                self._again(self._blobs[asked.commitment], asked.peer, first=True)
+                self._requeue_peer(self._blobs[asked.commitment], asked.peer, first=True)
             self._ask(now)
 
     failed = missing
@@ -495,17 +495,17 @@ class BlobFetch:
     def busy(self, request: int, now: float) -> None:
         """Handle a peer's answer that it is busy; it is retried after a pause."""
         if request in self._requests:
-            asked = self._over(request, now)
+            asked = self._end_request(request, now)
             link = self._links[asked.line]
             pause_s = min(BUSY_S * 2**link.refusals, BUSY_MAX_S)
             link.blocked_until, link.refusals = now + pause_s, min(link.refusals + 1, 16)
-            self._again(self._blobs[asked.commitment], asked.peer)
+            self._requeue_peer(self._blobs[asked.commitment], asked.peer)
             self._ask(now)
 
     def later(self, request: int, wait_s: float, now: float) -> None:
         """Handle a peer's answer that it is sending the blob to another; ask others meanwhile."""
         if request in self._requests:
-            asked = self._over(request, now)
+            asked = self._end_request(request, now)
             blob = self._blobs[asked.commitment]
             blob.later[asked.line] = now + wait_s
             self.totals.put_off += 1
@@ -513,13 +513,13 @@ class BlobFetch:
             # Prefer it again after a brief delay; only once, or two liars could alternate for ever.
             brief = wait_s < self._config.hedge_s and not blob.waited
             blob.waited = blob.waited or brief
-            self._again(blob, asked.peer, first=brief)
+            self._requeue_peer(blob, asked.peer, first=brief)
             self._ask(now)
 
     def wrong(self, request: int, why: str, now: float) -> None:
         """Blame a peer for an invalid answer."""
         if request in self._requests:
-            asked = self._over(request, now)
+            asked = self._end_request(request, now)
             self._blame(asked.peer, asked.commitment, why)
             self._ask(now)
 
@@ -536,7 +536,7 @@ class BlobFetch:
                     self._drop(number, now)
                 each.mark, each.mark_at = each.transfer.position, now + self._config.silence_s
             elif each.transfer.begun and each.hedge_at <= now:
-                self._look_at_pace(each, blob, now)
+                self._hedge_if_slow(each, blob, now)
         self._ask(now)
 
     # Outputs
@@ -599,7 +599,7 @@ class BlobFetch:
 
     def _ask(self, now: float) -> None:
         """Send the requests that fit, oldest blob first; give up blobs that have no peer left."""
-        self._looked_at = now
+        self._scheduled_at = now
         self._waited.clear()
         waiting = 0
         # Postponed blobs go last: a copy of them is already on its way, unlike the others.
@@ -621,8 +621,8 @@ class BlobFetch:
             return
         peers = self._candidates(blob, now)
         peer = next((peer for peer in reversed(peers) if self._takes(peer, blob, now)), "")
-        if not peer or not (blob.begun or self._room_for(blob.parts.bound)):
-            waits_at = [x for x in map(self._line, peers) if blob.later.get(x, now) <= now]
+        if not peer or not (blob.begun or self._fit_in_budget(blob.parts.bound)):
+            waits_at = [x for x in map(self._link_name, peers) if blob.later.get(x, now) <= now]
             if waits_at and not blob.requests:
                 self._waited.add(waits_at[-1])  # newer blobs must not overtake it on that link
             return
@@ -638,7 +638,7 @@ class BlobFetch:
         blob.begun = True
         blob.tries[peer] = blob.tries.get(peer, 0) + 1
         self.totals.hedged += bool(blob.requests) and not blob.running
-        line = self._line(peer)
+        line = self._link_name(peer)
         link = self._links[line]
         offset, count = blob.parts.gap(peer)
         self.totals.resumed += bool(offset)
@@ -676,7 +676,7 @@ class BlobFetch:
         )
         self._next += 1
 
-    def _look_at_pace(self, asked: _Request, blob: _Blob, now: float) -> None:
+    def _hedge_if_slow(self, asked: _Request, blob: _Blob, now: float) -> None:
         """Hedge a running request if it is slow and another peer should be faster."""
         config = self._config
         brought, asked.paced = asked.transfer.position - asked.paced, asked.transfer.position
@@ -697,7 +697,7 @@ class BlobFetch:
     def _takes(self, peer: str, blob: _Blob, now: float) -> bool:
         """Whether a peer's link can take a request for the missing part of a blob."""
         link = self._link(peer)
-        line = self._line(peer)
+        line = self._link_name(peer)
         if any(line == self._requests[each].line for each in blob.requests):
             return False
         if line in self._waited or max(link.blocked_until, blob.later.get(line, now)) > now:
@@ -709,7 +709,7 @@ class BlobFetch:
         return filling < LINK_REQUESTS_MIN or link.window.room >= blob.parts.gap(peer)[1]
 
     def _link(self, peer: str) -> _Link:
-        line = self._line(peer)
+        line = self._link_name(peer)
         link = self._links.get(line)
         if link is None:
             link = self._links[line] = _Link(LinkWindow(LINKS))
@@ -719,7 +719,7 @@ class BlobFetch:
         self._links.move_to_end(line)
         return link
 
-    def _line(self, peer: str) -> str:
+    def _link_name(self, peer: str) -> str:
         return self._same.get(peer, peer)
 
     def _hedge_at(self, blob: _Blob) -> float:
@@ -734,20 +734,20 @@ class BlobFetch:
         """Return when to try a blob again without any input; None for never."""
         if blob.running or not blob.peers or len(blob.requests) >= self._config.parallel_max:
             return None
-        soon = self._looked_at + LOOK_S
+        soon = self._scheduled_at + LOOK_S
         if blob.requests:
             return max(soon, self._hedge_at(blob))
-        lines = list(map(self._line, self._candidates(blob, self._looked_at)))
+        lines = list(map(self._link_name, self._candidates(blob, self._scheduled_at)))
         later = [blob.later[each] for each in lines if each in blob.later]
         if len(later) == len(lines):
             return max(soon, min(later))
         links = filter(None, map(self._links.get, lines))
-        blocked = [x.blocked_until for x in links if x.blocked_until > self._looked_at]
+        blocked = [x.blocked_until for x in links if x.blocked_until > self._scheduled_at]
         if not self._requests:
             blocked.append(max(soon, min(blocked, default=soon)))
         return min(blocked, default=None)
 
-    def _room_for(self, size: int) -> bool:
+    def _fit_in_budget(self, size: int) -> bool:
         """Whether another blob fits the budget, after evicting parts of abandoned blobs."""
         over = self.partial_bytes + size - self._config.partial_bytes_max
         while over > 0 and self._kept:
@@ -756,7 +756,7 @@ class BlobFetch:
 
     # Completion
 
-    def _judge(self, asked: _Request, blob: _Blob, now: float) -> None:
+    def _verify(self, asked: _Request, blob: _Blob, now: float) -> None:
         """Verify a complete blob: deliver it, or look for the peer that sent wrong bytes."""
         whole = blob.parts.whole(asked.peer)
         if self._matches(asked.commitment, whole):
@@ -772,7 +772,7 @@ class BlobFetch:
             for peer in list(blob.parts.unchecked):
                 self._link(peer).plain_until = now + PLAIN_S
                 blob.parts.forget(peer)
-            self._again(blob, asked.peer, first=True)
+            self._requeue_peer(blob, asked.peer, first=True)
             return
         if len(senders) == 1:
             self._blame(senders[0], asked.commitment, "other bytes than the commitment says")
@@ -792,16 +792,16 @@ class BlobFetch:
 
     def _drop(self, number: int, now: float, *, late: bool = False) -> None:
         """Cancel a slow or silent request; a peer that sent a part is retried later."""
-        asked = self._over(number, now, late=late)
+        asked = self._end_request(number, now, late=late)
         self._actions.append(DropRequest(number))
         if asked.transfer.position or asked.arriving:
-            self._again(self._blobs[asked.commitment], asked.peer)
+            self._requeue_peer(self._blobs[asked.commitment], asked.peer)
 
-    def _again(self, blob: _Blob, peer: str, *, first: bool = False) -> None:
+    def _requeue_peer(self, blob: _Blob, peer: str, *, first: bool = False) -> None:
         if blob.tries.get(peer, 0) < self._config.tries_max and peer not in blob.peers:
             blob.peers.insert(len(blob.peers) if first else 0, peer)
 
-    def _over(self, number: int, now: float, *, late: bool = False) -> _Request:
+    def _end_request(self, number: int, now: float, *, late: bool = False) -> _Request:
         """Forget a request."""
         asked = self._requests.pop(number)
         blob, link = self._blobs[asked.commitment], self._links[asked.line]
@@ -816,7 +816,7 @@ class BlobFetch:
     def _give_up(self, commitment: bytes, now: float) -> None:
         parts = self._blobs[commitment].parts
         self._end(commitment, now)
-        if parts.held and not parts.doubted and self._room_for(parts.bound):
+        if parts.held and not parts.doubted and self._fit_in_budget(parts.bound):
             self._kept[commitment] = parts
         self._absent[commitment] = now + self._config.absent_s
         if len(self._absent) > self._config.absent_max:
@@ -825,6 +825,6 @@ class BlobFetch:
 
     def _end(self, commitment: bytes, now: float) -> None:
         for number in list(self._blobs[commitment].requests):
-            self._over(number, now)
+            self._end_request(number, now)
             self._actions.append(DropRequest(number))
         del self._blobs[commitment]

@@ -108,7 +108,7 @@ class PageCalls:
         call.size += size
         call.left += size
         peer.window.asked(size, now)
-        if not self._room(call):
+        if not self._has_space(call):
             del self._open[peer.name]
         return call
 
@@ -175,7 +175,7 @@ class PageCalls:
             and call.size + size <= self.page_bytes(peer)
         )
 
-    def _room(self, call: PageCall) -> bool:
+    def _has_space(self, call: PageCall) -> bool:
         config = self.config
         return (
             call.lanes < config.call_lanes

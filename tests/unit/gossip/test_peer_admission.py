@@ -60,7 +60,7 @@ def test_a_ledger_does_not_outlive_a_good_peer(kit: Kit) -> None:
         )
         desk.router.peer_disconnected(peer, desk.now)
 
-    doorkeeper = desk.router._doorkeeper
+    doorkeeper = desk.router._admission
     assert len(desk.router._scores) == len(doorkeeper._diversity) == 0
     assert not desk.router._scores._at_address
     assert not doorkeeper._diversity._groups

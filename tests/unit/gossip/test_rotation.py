@@ -129,4 +129,4 @@ def test_a_mesh_at_its_low_mark_loses_nobody(kit: Kit) -> None:
     for peer in peers:
         desk.router.app_score(peer, 1.0 if peer in mesh else 50.0, desk.now)
 
-    assert desk.router._doorkeeper._rotation.choose() == []
+    assert desk.router._admission._rotation.choose() == []

@@ -179,7 +179,7 @@ class Writer:
                 break
             outcome = group.place(part[at], now_ms)
             if outcome is PutOutcome.FULL:
-                group, outcome = self._place_with_room(group, part[at], now_ms)
+                group, outcome = self._evict_and_place(group, part[at], now_ms)
             counts[outcome] += 1
             decided.append(outcome)
         self._commit(group)
@@ -403,7 +403,7 @@ class Writer:
         self.counters.equivocations += group.equivocations
         self.evidence.extend(group.evidence)
 
-    def _place_with_room(
+    def _evict_and_place(
         self, group: Group, message: IncomingMessage, now_ms: int
     ) -> tuple[Group, PutOutcome]:
         """Evict for a message that did not fit, and place it again.
@@ -416,7 +416,7 @@ class Writer:
             if self._config.when_full is WhenFull.REFUSE:
                 break
             self._commit(group)
-            relieved = self._make_room(shortage, message, now_ms)
+            relieved = self._evict_for(shortage, message, now_ms)
             group = self._begin()
             if not relieved:
                 break
@@ -426,7 +426,7 @@ class Writer:
             self.counters.refused[shortage.lack] += 1
         return group, outcome
 
-    def _make_room(self, shortage: Shortage, message: IncomingMessage, now_ms: int) -> bool:
+    def _evict_for(self, shortage: Shortage, message: IncomingMessage, now_ms: int) -> bool:
         """Evict one run of messages; return False if nothing can be evicted for this message."""
         if shortage.lack is Lack.NAMESPACES:
             before = len(self._ledger.states)

@@ -243,7 +243,7 @@ class BlobFetcher:
                 )
                 self._keeper.start()
             self._act()
-        self._tell()
+        self._run_callbacks()
         return wanted
 
     def joined(self) -> None:
@@ -259,14 +259,14 @@ class BlobFetcher:
         with self._changed:
             self._fetch.heard(commitment, self._order(named), time.monotonic())
             self._act()
-        self._tell()
+        self._run_callbacks()
 
     def have(self, commitment: bytes) -> None:
         """Stop fetching a blob that has arrived another way; its waiting callers get None."""
         with self._changed:
             self._fetch.have(commitment, time.monotonic())
             self._act()
-        self._tell()
+        self._run_callbacks()
 
     def stats(self) -> FetchStats:
         """Return a snapshot of the counters."""
@@ -287,7 +287,7 @@ class BlobFetcher:
             scopes = list(self._scopes.values())
             self._ends += [(end, None) for end in waiting]
             self._changed.notify_all()
-        self._tell()
+        self._run_callbacks()
         for scope in scopes:
             scope.cancel()
         self._pool.close()
@@ -317,7 +317,7 @@ class BlobFetcher:
                     continue
                 self._fetch.wake(now)
                 self._act()
-            self._tell()
+            self._run_callbacks()
 
     def _act(self) -> None:
         for action in [] if self._closed else self._fetch.drain():
@@ -345,7 +345,7 @@ class BlobFetcher:
     def _end(self, commitment: bytes, blob: bytes | None) -> None:
         self._ends += [(end, blob) for end in self._wanted.pop(commitment, ())]
 
-    def _tell(self) -> None:
+    def _run_callbacks(self) -> None:
         """Run the callbacks of finished fetches, without the lock, because they may call back.
 
         One that raises must not stop the others, whose callers would wait for ever.
@@ -379,7 +379,7 @@ class BlobFetcher:
             self._scopes.pop(request, None)
             failed(time.monotonic())  # does nothing if the request was completed
             self._act()
-        self._tell()
+        self._run_callbacks()
 
     def _take(self, request: int, answer: BlobAnswer) -> None:
         """Pass an answer's bytes to the state machine as they arrive."""
@@ -387,12 +387,12 @@ class BlobFetcher:
             with self._changed:
                 self._fetch.began(request, answer.total, time.monotonic(), arriving=answer.arriving)
                 self._act()
-            self._tell()
+            self._run_callbacks()
             for part in answer.parts:
                 with self._changed:
                     self._fetch.came(request, part, time.monotonic())
                     self._act()
-                self._tell()
+                self._run_callbacks()
         finally:
             answer.parts.close()
 
