@@ -1,21 +1,21 @@
-"""Addresses that change: our own, told to the peers we have; those of others, followed and told on.
+"""Announces changes of our own addresses, and follows and forwards those of other peers.
 
-Theory of operation
-  Decides: when our own record is another one, whose newer record is followed, and who hears it.
-  Does not know: how peers are dialled; the redialler and the connector do.
-  Our own: once an interval the addresses that a record of ours would name are looked at. When they
-    changed, each greeted peer is sent the new record on a stream of its own; who speaks no such
-    protocol hears of it by the next hello. Connections from an address that this machine no longer
-    has are closed at once: nothing comes over them any more, and the next ones come from the new
-    address.
-  Others': a record with a higher number than the last one of that peer, whoever brought it, is
-    taken for peers that the configuration names or the address book knows. Signature and peer id
-    are its own, so the bringer can lie about nothing but its age. When its addresses are news here,
-    the other greeted peers are told once, and a configured peer is dialled there at once; if it
-    seems to be connected still from elsewhere, over what may be a dead link, that is asked for a
-    sign of life first. The old addresses stay as a fallback.
-  Bounds: one record a stream; `exchange_records_max` records of one bringer in
-    `exchange_interval_s`; one telling of a peer's news in that time; numbers of `book_max` peers.
+*Decides* when our own record has changed, which peer's newer record is followed, and to which peers
+it is sent. The redialler and the connector do the dialling.
+
+*Our own addresses* are checked once an interval. If they have changed, each greeted peer gets the
+new record on a separate stream; a peer without this protocol gets it with the next hello.
+Connections from an address that this machine has lost are closed at once, because they receive
+nothing any more and new ones use the new address.
+
+*Other peers' addresses*: a record with a higher number than that peer's last is accepted from any
+sender, if the peer is configured or in the address book. The peer signs it, so a sender can lie
+only about its age. If its addresses are new to us, it is forwarded once to the other greeted peers,
+and a configured peer is dialled there at once. If that peer still seems connected from elsewhere,
+that connection may be dead and is pinged first. The old addresses stay as a fallback.
+
+*Bounds*: one record a stream; `exchange_records_max` records from one sender in
+`exchange_interval_s`; one forwarding of a peer's record in that time; numbers of `book_max` peers.
 
 Source: LP-6420 §1.2; decisions G21, G40.
 """
@@ -43,22 +43,22 @@ from luxrelay.net.scopes import ReadyReport
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 
 MOVED: Final = "/lux/relay/moved/1.0.0"
-"""Who has news opens the stream, sends one signed record and ends it; nothing is answered."""
+"""The sender opens the stream, writes one signed record and closes it; there is no answer."""
 PROBE_S: Final = 1.0
-"""Seconds for a sign of life over the connection with a peer that says it is elsewhere now."""
+"""Seconds to wait for a ping's answer on the old connection of a peer that has moved."""
 _LOGGER: Final = logging.getLogger("luxrelay.net")
 
 
 class AddressUpdates:
-    """One node's part in telling new addresses.
+    """Sends and receives one node's address updates.
 
     Args:
-        host: Whose addresses are watched.
+        host: The host whose addresses are watched.
         config: `exchange_interval_s`, `exchange_records_max`, `book_max`, `upkeep_interval_s`.
-        connector: Where records are learnt.
+        connector: Stores the received records.
         kept: The configured peers.
         greeted: The connected peers of our network.
-        follow: Told the new addresses of a configured peer.
+        follow: Called with the new addresses of a configured peer.
 
     """
 
@@ -86,7 +86,7 @@ class AddressUpdates:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Watches our own addresses until cancelled."""
+        """Watch our own addresses until cancelled."""
         own = self._host.own_record()
         try:
             async with trio.open_nursery() as self._nursery:
@@ -104,7 +104,7 @@ class AddressUpdates:
             self._nursery = None
 
     async def serve(self, stream: RelayStream) -> None:
-        """A peer's news is taken, or not."""
+        """Read and check a record from a peer."""
         try:
             with trio.fail_after(self._config.hello_timeout_s):
                 record = await read_frame(stream, RECORD_MAX)
@@ -126,13 +126,13 @@ class AddressUpdates:
             self.counters.refused += 1
 
     def take(self, checked: CheckedRecord, record: bytes, source: Source, *, by: PeerId) -> bool:
-        """Whether a record is newer than the last one of a peer that is known here.
+        """Learn a record; return whether it is newer than the last one of a known peer.
 
         Args:
-            checked: What it says.
-            record: Its bytes, for others.
-            source: Whether the peer itself brought it.
-            by: Who did.
+            checked: The verified record.
+            record: Its bytes, for forwarding.
+            source: Whether the peer itself sent it.
+            by: The peer that sent it.
 
         """
         peer, now = checked.peer, trio.current_time()
@@ -155,11 +155,11 @@ class AddressUpdates:
         return newer
 
     def learnt(self, peer: PeerId, texts: Sequence[str]) -> None:
-        """A configured peer is dialled at other addresses than before, if it is not here."""
+        """Redial a configured peer at new addresses, and probe its connection from elsewhere."""
         self._follow(peer, texts)
         here = self._host.remote_host(peer)
         if any(parse_address(text).host == here for text in texts):
-            return  # it is where it says
+            return  # it is connected from one of them
         if self._nursery is not None and self._host.is_connected(peer):
             probe = partial(self._host.close_if_silent, peer, PROBE_S)
             self._host.faults.start(self._nursery, "probe", probe)
@@ -185,14 +185,14 @@ class AddressUpdates:
         try:
             stream = await self._host.open_stream(peer, MOVED)
         except NetError:
-            self.counters.untold += 1  # it is of an earlier version, or gone
+            self.counters.untold += 1  # it runs an earlier version, or is gone
             return
         told = False
         try:
             with trio.move_on_after(self._config.hello_timeout_s):
                 await stream.send_all(encode_frame(record))
                 await stream.send_eof()
-                await stream.receive_some(1)  # the end: it was taken
+                await stream.receive_some(1)  # end of stream: the peer has read it
                 told = True
         except trio.BrokenResourceError:
             pass

@@ -17,11 +17,11 @@ from luxrelay.gossip import PeerId
 from luxrelay.net._blob_wire import BlobRequest, CommitmentKind
 
 CHECK_S: Final = 2.0
-"""Seconds in which a blob whose last byte has come is checked and stored, or is not the blob."""
+"""Seconds to wait for a complete blob to be verified and stored; then it counts as wrong."""
 
 
 class ArrivingBlob:
-    """What one answer has brought of a blob so far, unchecked; it lives on the loop."""
+    """The unverified part of a blob that one response has delivered; used only on the loop."""
 
     def __init__(self, source: PeerId, request: BlobRequest) -> None:
         self.source = source
@@ -35,30 +35,30 @@ class ArrivingBlob:
         self._changed = trio.Event()
 
     def serves(self, asker: PeerId, request: BlobRequest) -> bool:
-        """Whether it brings what somebody asks for."""
+        """Whether it can serve a peer's request."""
         sized = request.kind is not CommitmentKind.SIDECAR and request.length == self.length
         return sized and request.offset >= self.start and asker != self.source
 
     def add(self, data: bytes) -> None:
-        """Keep the next bytes; none end it."""
+        """Append bytes; empty ``data`` marks the end."""
         self.data += data
         self.over = self.over or not data
         self._changed.set()
         self._changed = trio.Event()
 
     async def read(self, begin: int, end: int) -> bytes:
-        """What has come of a range of the blob; empty when no more of it will."""
+        """Wait for bytes of a range and return them; empty if no more will arrive."""
         while not (found := self.part(begin, end)) and not self.over:
             await self._changed.wait()
         return found
 
     def part(self, begin: int, end: int) -> bytes:
-        """What has come of a range of the blob by now."""
+        """Return the bytes of a range that have arrived so far."""
         return bytes(self.data[begin - self.start : end - self.start])
 
 
 class CutThrough:
-    """The pieces of an answer from an arrival; the last byte is from the store (P95)."""
+    """Yields a response's pieces from an arriving blob, and the last byte from the store."""
 
     def __init__(
         self,

@@ -1,13 +1,14 @@
 """Limits of connections whose handshake is not complete. Pure.
 
-Nobody has proven anything yet, so these have places of their own, apart from those of peers. One
-network (an IPv4 /16, an IPv6 /32) has a quarter of them, a private one half. When there is no room,
-the one that came first goes: of the network that has its share, otherwise of the largest; there of
-the address that has most, and of its connections one that has said nothing yet. An honest dialler
-speaks at once, is done within a few round trips, and has few connections: it is the last to go.
+These connections are unauthenticated, so they have their own slots, separate from those of peers.
+One network (an IPv4 /16, an IPv6 /32) may use a quarter of them, a private one half. A new
+connection evicts one from its own network if that is at its limit, or from the largest network if
+all slots are taken. The victim is the oldest of the address with most connections, preferably one
+that has sent nothing. An honest dialler sends at once, finishes within a few round trips and has
+few connections, so it is evicted last.
 
-How often one address may let us do the arithmetic of a handshake is counted too, and only when it
-comes to that, so that silent connections take nothing from those who speak.
+The rate of handshake cryptography is limited per address too. It is charged only when the
+cryptography starts, so that silent connections do not use up the rate.
 
 Source: LP-6420 §1.3, LP-6422 §6; decisions G21, G23.
 """
@@ -23,38 +24,38 @@ from luxrelay.gossip import Location, locate
 from luxrelay.net.config import NetConfig
 
 SHARE: Final = 4
-"""One network has this part of the places of strangers."""
+"""One network may use 1 / SHARE of the handshake slots."""
 PRIVATE_SHARE: Final = 2
-"""One private network has this part of them."""
+"""The same for a private network."""
 _PACED_MAX: Final = 1024
-"""Addresses whose handshakes are remembered before those long past are forgotten."""
+"""The number of remembered addresses at which those with expired rates are forgotten."""
 
 
 def share_of(places: int, location: Location | None) -> int:
-    """How many of the places one network may have; at least one."""
+    """Return how many of the slots one network may use; at least one."""
     part = PRIVATE_SHARE if location is not None and location.private else SHARE
     return max(1, places // part)
 
 
 @dataclass(slots=True, eq=False)
 class Handshake:
-    """A connection in the doorway."""
+    """A connection that has not completed its handshake."""
 
     address: str
-    """Who counts as one host."""
+    """Its address (IPv6: /64)."""
     group: str
     """Its network."""
     turn_out: Callable[[], None]
     """Ends the connection."""
     spoke: bool = False
-    """Whether a byte has come."""
+    """Whether it has sent a byte."""
 
 
 class SlotTable:
-    """Places that connections without merit share, the oldest first.
+    """The slots that unproven connections share, oldest first.
 
     Args:
-        places: How many there are.
+        places: The number of slots.
         loopback_exempt: Whether this machine's own addresses may have them all.
 
     """
@@ -70,12 +71,12 @@ class SlotTable:
     def enter(
         self, host: str, turn_out: Callable[[], None], *, exempt: bool = False
     ) -> tuple[Handshake, bool]:
-        """The connection has a place; whether another one was turned out for it.
+        """Give a connection a slot; also return whether another was evicted for it.
 
         Args:
             host: Its address.
-            turn_out: Ends it, when its place is needed.
-            exempt: Whether its network may have all places.
+            turn_out: Closes it when it is evicted.
+            exempt: Whether its network may use all slots.
 
         """
         location = locate(host)
@@ -93,14 +94,14 @@ class SlotTable:
         return stranger, victim is not None
 
     def leave(self, stranger: Handshake) -> None:
-        """The place is free; nothing happens when it was taken away."""
+        """Free a slot; does nothing if it was evicted."""
         self._strangers.pop(stranger, None)
 
     def turn_out_one(self, address: str | None = None) -> bool:
-        """One place is freed, whoever has it; False when there is none to free.
+        """Evict one connection; return False if there is none.
 
         Args:
-            address: Whose it has to be, as `Handshake.address`; None for anybody's.
+            address: Evict only from this `Handshake.address`; None for any.
 
         """
         if address is None:
@@ -129,7 +130,7 @@ class SlotTable:
 
 
 class HandshakeLimiter(SlotTable):
-    """The places of connections in the handshake.
+    """The slots of connections in the handshake, and their rate per address.
 
     Args:
         config: `handshakes_max`, `handshakes_per_s`, `loopback_exempt`.
@@ -142,7 +143,7 @@ class HandshakeLimiter(SlotTable):
         self._due: dict[str, float] = {}
 
     def pause(self, host: str, now: float) -> float:
-        """Seconds until the arithmetic of one more handshake with the host may be done."""
+        """Return the seconds to wait before the cryptography of a handshake with the host."""
         location = locate(host)
         if location is None or (location.loopback and self._config.loopback_exempt):
             return 0.0

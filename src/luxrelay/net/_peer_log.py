@@ -22,10 +22,10 @@ REMEMBERED_MAX: Final = 1024
 
 
 class PeerLog:
-    """Log lines of peers that are lost, come back, become slow and get well.
+    """Logs peers that disconnect, reconnect, become slow or recover.
 
-    A peer has one line of a kind a minute at most, with how many went unsaid since the last, and
-    all peers together `LINES_MAX` a minute: peers cause these lines.
+    Peers can cause these lines at will. So a peer gets at most one line of a kind a minute, with
+    the number suppressed since the last, and all peers together get `LINES_MAX` a minute.
 
     Args:
         clock: Monotonic seconds.
@@ -45,7 +45,7 @@ class PeerLog:
         self._minute, self._lines = float("-inf"), 0
 
     def met(self, link: Link) -> None:
-        """Gossip with the peer has begun; said when the peer was lost before."""
+        """Record that gossip with a peer has begun; log it if the peer was lost before."""
         if link.met_at is not None:
             return
         now = link.met_at = self._clock()
@@ -54,7 +54,7 @@ class PeerLog:
             self._say("peer is back", link.peer, away_s=round(now - lost_at, 1))
 
     def lost(self, link: Link, reason: str) -> None:
-        """The peer is gone; nothing is said of one with which there was no gossip."""
+        """Log a lost peer, unless gossip with it never began."""
         if link.met_at is None:
             return
         now = self._clock()
@@ -65,7 +65,7 @@ class PeerLog:
         self._say("peer lost", link.peer, reason=reason, connected_s=round(now - link.met_at, 1))
 
     def slow(self, link: Link, *, slow: bool) -> None:
-        """The peer's link takes less than is offered, or takes it again."""
+        """Log that a peer's link has become too slow for gossip, or has recovered."""
         snapshot = link.snapshot()
         self._say(
             "peer is slow" if slow else "peer is no longer slow",
@@ -75,7 +75,7 @@ class PeerLog:
         )
 
     def own_link(self, *, pulls: bool, waits_s: float) -> None:
-        """Our own link carries less than peers send us unasked, or carries it again."""
+        """Log that our own link has become too slow for gossip, or has recovered."""
         what = "own link is slow: catching up" if pulls else "own link is no longer slow"
         self._log(what, {"packets_wait_s": round(waits_s, 2)})
 

@@ -55,38 +55,38 @@ from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.sync.rpc.uplink import FEW_PEERS, BlobUplink
 
 PIECE_BYTES: Final = 16 * 1024
-"""Bytes of an answer that are written at a time: a second of 128 kbit/s."""
+"""Bytes of a response that are written at a time: one second at 128 kbit/s."""
 NARROW_PIECE_BYTES: Final = 4 * 1024
-"""The same of a slow answer, where every other frame of the connection waits for a piece, and so
-does whoever sends it on."""
+"""The same for a slow response, where each piece delays the connection's other frames and any peer
+that forwards the blob."""
 PIECES_BYTES_PER_S: Final = 16 * PIECE_BYTES
-"""Rate of an answer from which whole pieces hold nothing up, and save the processor."""
+"""Above this rate, full pieces cause no delay and save CPU time."""
 END_STALLS: Final = 4
-"""Times ``stall_s`` that the end may take: a window of bytes is still on its way then."""
+"""The wait for the end of a response, in ``stall_s``; a window of bytes is still in flight then."""
 
 
 Held = Callable[[bytes, int], bytes | None]
-"""Looks into the own store for a commitment, in a worker thread; whole blobs only."""
+"""Looks a commitment up in the local store, in a worker thread; returns only whole blobs."""
 
 
 @dataclass(slots=True)
 class _Served:
-    """A place of the serving side."""
+    """The slot of a request that is being served."""
 
     peer: PeerId
     since: float
     scope: trio.CancelScope
     sent: int = 0
     commitment: bytes = b""
-    """What is being sent; empty before the answer begins."""
+    """The blob being sent; empty before the response begins."""
     gives_way: Callable[[], bool] = bool
-    """Whether the answer ends early, for a first copy."""
+    """Returns whether the response must end early in favour of a first copy."""
     arrival: ArrivingBlob | None = None
-    """What the bytes are taken from, when the blob is not here yet."""
+    """The source of the bytes, if the blob is not stored yet."""
 
 
 _Pieces = Callable[[int, int], Awaitable[bytes | memoryview]]
-"""Returns up to so many bytes of a blob from an offset on; none when the answer has to end."""
+"""Returns up to the given number of bytes from an offset; empty if the response must end."""
 
 
 class BlobExchange:
@@ -94,11 +94,11 @@ class BlobExchange:
 
     Args:
         host: A host that is running, or will be.
-        held: Returns the blob of a commitment and length from the own store, or None; called in
+        held: Returns the blob of a commitment and length from the local store, or None; called in
             worker threads, may raise `LuxRelayError`.
-        coming: Whether we are fetching what somebody asks for; cheap.
-        heard: Told of a peer that has come to hold what we asked it for.
-        uplink: What is sent of blobs, by all ports of a node or alone.
+        coming: Returns whether we are fetching a blob; must be cheap.
+        heard: Called when a peer notifies us that it now has a blob that we asked it for.
+        uplink: Accounts for the blobs that all ports send; None creates a private one.
         config: Bounds.
         clock: Monotonic seconds.
 
@@ -117,7 +117,7 @@ class BlobExchange:
     ) -> None:
         self.counters = BlobCounters()
         self.unmetered: Callable[[PeerId], bool] = lambda _: False
-        """Tells whether a peer is exempt from the rates of requests and bytes."""
+        """Returns whether a peer is exempt from the rates of requests and bytes."""
         self._uplink = uplink or BlobUplink(clock)
         self._host = host
         self._held = held
@@ -144,11 +144,11 @@ class BlobExchange:
 
     @property
     def serving(self) -> int:
-        """Answers that are being sent."""
+        """The number of requests being served."""
         return len(self._serving)
 
     async def run(self, *, task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serves until cancelled; asking works without it."""
+        """Serve requests until cancelled; sending requests works without it."""
         protocols = (BLOBS, BLOB_RANGES, BLOB_CUT_THROUGH)
         for protocol in protocols:
             self._host.handle(protocol, self._serve)
@@ -172,15 +172,15 @@ class BlobExchange:
         silence_s: float = 15.0,
         cut_through: bool = False,
     ) -> BlobAnswerStream | None:
-        """The beginning of what a connected peer answers; None when it cannot be asked.
+        """Send a request to a connected peer and return its response stream; None on failure.
 
-        Whether it is the blob of its commitment is for the caller to check.
+        The caller must verify the blob against its commitment.
 
         Args:
-            peer: Whom.
-            request: For what.
-            silence_s: Seconds until the answer begins.
-            cut_through: Whether the answer may be of a blob that is still arriving there (P95).
+            peer: The peer to ask.
+            request: The blob and range.
+            silence_s: Seconds to wait for the response to begin.
+            cut_through: Whether the peer may forward a blob that it is still receiving.
 
         """
         counters = self.counters
@@ -207,13 +207,13 @@ class BlobExchange:
     def _came(
         self, commitment: bytes, arrival: ArrivingBlob, status: BlobStatus, data: bytes
     ) -> None:
-        """Keep what an answer brings for those who ask us meanwhile; no bytes are its end."""
+        """Buffer a response's bytes for peers that ask us meanwhile; empty ``data`` ends it."""
         first = data and not arrival.data
         arrival.add(data)
         if first and arrival.start + len(data) < arrival.length:
             self._arrivals[commitment] = arrival
             self._uplink.fetched(commitment)
-            # Of a blob that arrives at our source too, that source has told whom it reaches.
+            # If our source is still receiving the blob too, it has notified the peers it reaches.
             if status is BlobStatus.FOUND and not arrival.start:
                 self._announce(commitment)
         elif not data and self._arrivals.get(commitment) is arrival:
@@ -222,12 +222,12 @@ class BlobExchange:
     async def ask(
         self, peer: PeerId, request: BlobRequest, *, silence_s: float = 15.0
     ) -> tuple[BlobStatus, bytes]:
-        """All that a connected peer answers; empty when it is not what was asked for.
+        """Return a peer's whole response; the bytes are empty unless it found the blob.
 
         Args:
-            peer: Whom.
-            request: For what.
-            silence_s: Seconds without a byte after which it is over.
+            peer: The peer to ask.
+            request: The blob and range.
+            silence_s: The response times out after this many seconds without a byte.
 
         """
         answer = await self.open(peer, request, silence_s=silence_s)
@@ -277,10 +277,10 @@ class BlobExchange:
                 await stream.reset()
         return answer
 
-    # Telling.
+    # Notifying.
 
     def arrived(self, commitment: bytes) -> None:
-        """A blob is here now; who asked for it meanwhile is told. Called on the loop."""
+        """Notify the peers that asked for a blob which is now stored. Call it on the loop."""
         self._uplink.fetched(commitment)
         served = [x.arrival for x in self._serving.values() if x.commitment == commitment]
         for arrival in filter(None, (*served, self._arrivals.pop(commitment, None))):
@@ -295,7 +295,7 @@ class BlobExchange:
             self._news_in.send_nowait((commitment, None))
 
     def _to_tell(self, commitment: bytes) -> list[PeerId]:
-        """Who asked for a blob while it was not here; they are remembered no longer."""
+        """Remove and return the peers that asked for a blob while we lacked it."""
         asked = (*self._asked_us, *self._asked_early)
         peers = list(dict.fromkeys(asker for wanted, asker in asked if wanted == commitment))
         for each in peers:
@@ -304,7 +304,7 @@ class BlobExchange:
         return peers
 
     def _tell_soon(self, nursery: trio.Nursery, commitment: bytes, peer: PeerId) -> None:
-        """Have a peer told; each is told one after the other, so one that is slow delays itself."""
+        """Queue a notification; each peer has its own task, so a slow one delays only itself."""
         waiting = self._to_be_told.get(peer)
         if waiting is None:
             self._to_be_told[peer] = [commitment]
@@ -322,7 +322,7 @@ class BlobExchange:
             del self._to_be_told[peer]
 
     async def _tell(self, commitment: bytes, peer: PeerId) -> None:
-        """Tell a peer that it may ask for a blob."""
+        """Notify a peer that it may ask for a blob."""
         with trio.move_on_after(self._config.tell_s), suppress(NetError):
             news = encode_frame(BlobRequest.here(commitment).encode_range())
             stream = await self._host.open_stream(peer, BLOB_RANGES, first=news)
@@ -346,7 +346,7 @@ class BlobExchange:
                 return
             here = request.kind is CommitmentKind.HERE
             size = 0 if here else request.asked
-            full = place is None and not here  # what tells us something takes no place
+            full = place is None and not here  # a notification needs no slot
             if full or not self._within_rates(stream.peer, size):
                 self.counters.busy += 1
                 await self._send_status(stream, BlobStatus.BUSY)
@@ -360,7 +360,7 @@ class BlobExchange:
             await stream.reset()
 
     async def _look(self, request: BlobRequest) -> bytes | None:
-        """The blob of a question from the own store."""
+        """Return the requested blob from the local store, or None."""
         try:
             blob = await trio.to_thread.run_sync(
                 self._held, request.commitment, request.length, limiter=self._lookups
@@ -374,7 +374,7 @@ class BlobExchange:
         blob = await self._look(request)
         if blob is None and before is not None and before.stored.is_set():
             blob = await self._look(request)  # it was stored meanwhile
-        # After the look, for an arrival that began during it was told to nobody.
+        # Check after the lookup, or an arrival that began during it would be missed.
         arrival = self._arrivals.get(request.commitment) if blob is None else None
         takes = stream.protocol == BLOB_CUT_THROUGH
         if takes and arrival is not None and arrival.serves(stream.peer, request):
@@ -411,7 +411,7 @@ class BlobExchange:
         head: bytes,
         pieces: _Pieces,
     ) -> None:
-        """Send a range of a blob of the question's length, unless the uplink puts it off."""
+        """Send the requested range of a blob, unless the uplink defers the request."""
         commitment, size, counters = request.commitment, request.asked, self.counters
         asker, old = peer_text(stream.peer), stream.protocol == BLOBS
         takes = stream.protocol == BLOB_CUT_THROUGH
@@ -444,10 +444,10 @@ class BlobExchange:
                     self._news_in.send_nowait((wanted, peer_id_from_text(peer)))
 
     def _gives_way(self, place: _Served, *, cut_through: bool) -> bool:
-        """Whether a copy of our own blob ends early, on an uplink that turns out to be narrow.
+        """Whether a copy of our own blob must end early, because the uplink has proven narrow.
 
-        A further copy ends for the first one of another blob. Of several copies of one blob the one
-        that is ahead goes on, and its receiver sends it on as it comes (P95).
+        A further copy yields to the first copy of another blob. Among several copies of one blob,
+        the one that is ahead continues, and its receiver forwards it by cut-through.
         """
         uplink = self._uplink
         if not uplink.narrow:
@@ -458,10 +458,10 @@ class BlobExchange:
         return (behind and cut_through) or (spare and uplink.has_first_copies(place.commitment))
 
     def _remember(self, commitment: bytes, peer: PeerId) -> None:
-        """Remember who asked for what is on its way to us, or of which we may hear any moment.
+        """Remember a peer that asked for a blob that we are fetching or may soon learn of.
 
-        Anybody can ask for anything: what nobody wants has a table of its own, and crowds out
-        nothing that is coming.
+        A peer can ask for anything, so requests for unknown blobs have their own table and cannot
+        evict those for blobs that are coming.
         """
         asked = self._asked_us if self._coming(commitment) else self._asked_early
         asked[commitment, peer] = None
@@ -476,17 +476,17 @@ class BlobExchange:
     async def _send(
         self, stream: RelayStream, head: bytes, body: Callable[[], Awaitable[bool]] | None = None
     ) -> bool:
-        """Whether the peer has taken the answer and ended the stream, and never stood still."""
+        """Send a response; return whether the peer received all of it without stalling."""
         stall_s = self._config.stall_s
         stream.credit_wait_s = stall_s
         try:
             with trio.fail_after(stall_s):
                 await stream.send_all(head)
             whole = body is None or await body()
-            await stream.send_eof()  # of an answer that ends early the asker keeps what came
+            await stream.send_eof()  # if it ended early, the peer keeps the part
             if whole:
                 with trio.fail_after(END_STALLS * stall_s):
-                    await stream.receive_some(1)  # the end: the peer has taken it
+                    await stream.receive_some(1)  # end of stream: the peer has it all
         except (trio.TooSlowError, trio.BrokenResourceError):
             self.counters.unfinished += 1
             return False
@@ -495,7 +495,7 @@ class BlobExchange:
     async def _write(
         self, stream: RelayStream, request: BlobRequest, place: _Served, pieces: _Pieces
     ) -> bool:
-        """Write the range of a question piece by piece; False when it ends early."""
+        """Write the requested range piece by piece; return False if it ends early."""
         while left := request.asked - place.sent:
             wide = place.sent > 2 * PIECE_BYTES + PIECES_BYTES_PER_S * (self._clock() - place.since)
             size = PIECE_BYTES if wide else NARROW_PIECE_BYTES
@@ -509,13 +509,13 @@ class BlobExchange:
             self._uplink.sent(len(piece), narrow=self._host.crowded(stream.peer))
             if left - len(piece) > PIECE_BYTES and place.gives_way():
                 self.counters.later += 1
-                place.commitment = b""  # it is ahead of no other copy any more
+                place.commitment = b""  # it no longer counts as ahead of other copies
                 return False
         return True
 
     @contextmanager
     def _place(self, peer: PeerId, scope: trio.CancelScope) -> Iterator[_Served | None]:
-        """A place for one more question of this peer, or None."""
+        """Take a slot for a request of this peer; yield None if there is none."""
         serving, config, now = self._serving, self._config, self._clock()
         own = sum(each.peer == peer for each in serving.values())
         if own < config.peer_streams_max and len(serving) >= config.streams_max:
@@ -532,7 +532,7 @@ class BlobExchange:
                 serving.pop(number, None)
 
     def _crowd(self, now: float) -> None:
-        """The slowest of those that have had their time makes room."""
+        """Evict the slowest response that is older than ``grace_s``."""
         old = {
             number: each.sent / (now - each.since)
             for number, each in self._serving.items()

@@ -1,18 +1,23 @@
-"""Finds two nodes with one identity, and peers with our address; tells both sides.
+"""Detects two nodes with one identity, and peers with our address, and notifies both sides.
 
-Theory of operation
-  Decides: what is a clash. Does not decide who is right: nobody is disconnected or banned.
-  An *instance* is a running node. It is known by its static Noise key, which it draws at its start
-    and signs with its identity in every handshake. So several connections or addresses of one node
-    are one instance, and a restart is a new one that never runs beside the old.
-  Ours: a handshake with our identity and another key is a clash, at both of its ends.
-  A peer's: it is a clash when an instance answers a hello after another one was seen. Each is told
-    the other's address in a further hello, and probes it. Peers without hello are left alone: other
-    makes of libp2p draw a key for each connection.
-  A *probe* is a Noise handshake and no more. Probed are configured addresses that no connection
-    accounts for, those that others know of a connected peer, and those that were reported.
-  Bounds: one round in `clash_interval_s`, with `clashes_max` probes; an address without a finding
-    rests for `clash_hold_s`, and for good while the instance that answered there is the only one.
+*Decides* what is a clash, but not which side is right: no peer is disconnected or banned.
+
+An *instance* is a running node. It is identified by its static Noise key, which it generates at its
+start and signs with its identity in every handshake. So several connections or addresses of one
+node are one instance, and a restart is a new one that never runs beside the old.
+
+*Our identity*: a handshake with our identity and another key is a clash, seen at both ends.
+
+*A peer's identity*: it is a clash if an instance answers a hello after another one was seen. Each
+gets the other's address in a further hello, and probes it. Peers without hello are ignored, because
+other libp2p implementations generate a key for each connection.
+
+A *probe* is only a Noise handshake. Its targets are configured addresses that no connection
+accounts for, addresses that others know for a connected peer, and reported ones.
+
+*Bounds*: one round in `clash_interval_s`, with `clashes_max` probes. An address without a finding
+is not probed for `clash_hold_s`, and not at all while the instance that answered there is the only
+one.
 
 Source: decisions P62, P63.
 """
@@ -40,11 +45,11 @@ from luxrelay.net.host import RelayHost
 from luxrelay.net.records import CheckedRecord, check, nearness, told_by
 
 REPORTED_MAX: Final = 2
-"""Addresses that one host has probed in `clash_hold_s`: where a copy dials from and listens."""
+"""Addresses that one host can make us probe in `clash_hold_s`: a copy's source and listener."""
 
 
 class _Target(NamedTuple):
-    """An address without peer id, and who is said to be there."""
+    """An address without peer id, and the peer that is expected there."""
 
     address: TcpAddress
     peer: PeerId
@@ -54,11 +59,11 @@ class IdentityWatch:
     """One node's search for clashes.
 
     Args:
-        host: Whose handshakes are looked at.
+        host: The host whose handshakes are watched.
         config: `peers`, `bootstrap`, `announce` and the ``clash…`` fields.
-        greeter: Asks and tells peers.
-        book: Where peers are said to be.
-        hellos: What the connected peers of our network said of themselves.
+        greeter: Exchanges hellos with peers.
+        book: The known addresses of peers.
+        hellos: Returns the hellos of the connected peers of our network.
 
     """
 
@@ -79,7 +84,7 @@ class IdentityWatch:
         self._hellos = hellos
         self._configured = [_target(text) for text in (*config.peers, *config.bootstrap)]
         self._reported: dict[object, tuple[float, list[_Target]]] = {}
-        """By the reporter's host: until when its addresses stand, and those."""
+        """By the reporter's host: when its report expires, and the reported addresses."""
         self._probed: dict[_Target, tuple[float, Instance | None]] = {}
         self._newcomers: dict[PeerId, tuple[Instance, list[INetConn]]] = {}
         """An instance that was seen, and the connections with other ones at that time."""
@@ -87,7 +92,7 @@ class IdentityWatch:
         greeter.on_report = self._take_report
 
     async def run(self) -> None:
-        """Looks until cancelled."""
+        """Probe and compare until cancelled."""
         start = self._host.faults.start
         while True:
             await trio.sleep(self._config.clash_interval_s)
@@ -105,7 +110,7 @@ class IdentityWatch:
                         start(nursery, "identity", self._compare_addresses, peer, own)
 
     def _secured(self, seen: Instance) -> None:
-        """A handshake has ended, whether or not a connection comes of it."""
+        """Check a finished handshake, whether or not it leads to a connection."""
         if seen.peer == self._host.peer_id:
             if seen.key != self._host.instance_key:
                 self._note(ClashKind.OWN_IDENTITY, seen.peer, [seen.address])
@@ -115,7 +120,7 @@ class IdentityWatch:
             self._newcomers[seen.peer] = seen, others
 
     def _take_report(self, peer: PeerId, texts: Sequence[str]) -> None:
-        """A peer says where others have our identity; probed as far as it may name addresses."""
+        """Handle a peer's report of our identity elsewhere; probe the addresses it may name."""
         if peer not in self._hellos():
             return
         try:
@@ -123,19 +128,19 @@ class IdentityWatch:
         except AddressError:
             return
         if any(nearness(each.host) is None for each in addresses):
-            return  # a name would put a stranger's text into the log
+            return  # a name would put untrusted text into the log
         self._note(ClashKind.REPORTED_IDENTITY, peer, [each.text for each in addresses])
         host, until = self._host.remote_host(peer), trio.current_time() + self._config.clash_hold_s
         if host not in self._reported and len(self._reported) >= self._config.clashes_max:
             return
-        # A host's first addresses stand for their time, so that it cannot have us scan others.
+        # Keep a host's first addresses until they expire, so that it cannot make us scan others.
         _, targets = self._reported.setdefault(host, (until, []))
         allowed = told_by(CheckedRecord(peer, 0, addresses), host).addresses
         named = [*targets, *(_Target(each, self._host.peer_id) for each in allowed)]
         targets[:] = list(dict.fromkeys(named))[:REPORTED_MAX]
 
     def _due(self) -> list[_Target]:
-        """What is probed in this round, those that have waited longest."""
+        """Return the targets to probe in this round, those that have waited longest first."""
         hellos, now = self._hellos(), trio.current_time()
         targets = [*self._configured, *(t for _, some in self._reported.values() for t in some)]
         self._reported = {host: each for host, each in self._reported.items() if each[0] > now}
@@ -176,7 +181,7 @@ class IdentityWatch:
     async def _compare(
         self, peer: PeerId, newcomer: tuple[Instance, list[INetConn]] | None
     ) -> None:
-        """Instances of a peer that run at the same time are noted, and told of each other."""
+        """Record instances of a peer that run at the same time, and report each to the others."""
         running: dict[bytes, str] = {}
         answering: list[INetConn] = []
         for conn in self._host.connections(peer):
@@ -194,7 +199,7 @@ class IdentityWatch:
                 await self._greeter.ask_over(peer, conn, others)
 
     async def _compare_addresses(self, peer: PeerId, own: Sequence[TcpAddress]) -> None:
-        """Addresses that the peer still names and that are ours are noted.
+        """Record the addresses that the peer still claims and that are ours.
 
         Two machines may both listen at one private address, so that counts only when announced.
         """
@@ -223,7 +228,7 @@ def _target(text: str) -> _Target:
 
 
 def _addresses(peer: PeerId, hello: Hello) -> tuple[TcpAddress, ...]:
-    """Where a peer's signed record says that it is; nowhere without a valid one."""
+    """Return the addresses in a peer's signed record; none without a valid record."""
     with suppress(RecordError):
         return check(hello.record, peer).addresses
     return ()

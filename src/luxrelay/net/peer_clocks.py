@@ -1,22 +1,24 @@
 """`PeerClocks`: how far our wall clock is from those of the peers. Pure.
 
-Theory of operation
-  Decides: what each peer's word on the time is worth, and what all of them together say.
-  Does not know: sockets, clocks. It is given both clocks: the wall clock, which may be wrong, and a
-    steady one that nobody sets, both in milliseconds.
-  Evidence, one value a connected peer: the time that its hello told, taken at the middle between
-    question and answer; half of that time is its error, and the value is drawn towards our own
-    clock by so much. A peer whose hello tells no time (before G36) has the announcements that it
-    signed itself: the latest stamp against the steady clock, since a delay only makes it look
-    earlier. What others announced and it passes on is nobody's evidence.
-  A value is kept as the difference between the peer's wall clock and our steady one, so that a jump
-    of our own clock shows at once and not with the next hello.
-  Who counts: the peers that we dialled, when `dialled_min` of them tell their time; else all. Who
-    dials us chooses to, and could bring as many as there are places.
-  Result: the median; of an even number the middle value nearer to our own clock, so that half of
-    the peers cannot move it. Below `peers_min` values nothing is known. The spread is the median of
-    the distances from the median. A minority cannot move either beyond what honest peers say.
-  Bounds: one value for each connected peer, which the bounds on connections hold.
+Its inputs are two clocks in milliseconds: the wall clock, which may be wrong, and a steady
+(monotonic) one.
+
+*Evidence*: one value for each connected peer. It is the time in the peer's hello, assumed to be
+from the middle of the round trip. Half of the round trip is its error, and the value is moved
+towards our own clock by that much. For an older peer whose hello has no time, the announcements
+that it signed itself are used: the latest stamp relative to the steady clock, since delay only
+makes a stamp look earlier. Announcements that it forwards for others do not count. A value is
+stored as the difference between the peer's wall clock and our steady one, so a jump of our own wall
+clock shows at once.
+
+*Which peers count*: those that we dialled, if `dialled_min` of them report their time; otherwise
+all. Inbound peers choose themselves, and an attacker could fill every slot with them.
+
+*Result*: the median. For an even count it is the middle value nearer to our own clock, so that half
+of the peers cannot move it. Below `peers_min` values the offset is unknown. The spread is the
+median distance from the median. A minority cannot move either outside the honest peers' values.
+
+*Bounds*: one value for each connected peer, so the limits on connections apply.
 
 Source: LP-6411 §2.3; decisions G36, H14.
 """
@@ -30,19 +32,19 @@ from typing import Final
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
 ANNOUNCED_MS: Final = 60_000
-"""How long the latest stamp of a peer's announcements stands against later ones, milliseconds."""
+"""How long a peer's best announcement stamp is kept before a worse one replaces it, in ms."""
 DIALLED_MIN: Final = 3
-"""Peers that we dialled and that tell their time, from which on they alone count."""
+"""With this many dialled peers that report their time, only dialled peers count."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockOffset:
-    """What the peers' clocks say of ours."""
+    """Our clock's offset from the peers' clocks."""
 
     peers: int = 0
     """Peers whose clocks count."""
     known: bool = False
-    """Whether they are enough to believe."""
+    """Whether there are enough of them to trust the result."""
     offset_ms: int = 0
     """How far our wall clock is ahead of their median, milliseconds; negative: behind."""
     spread_ms: int = 0
@@ -52,7 +54,7 @@ class ClockOffset:
 
     @property
     def text(self) -> str:
-        """The same for people."""
+        """The same as text for users."""
         if not self.peers:
             return "no peer has reported its clock"
         side = "ahead of" if self.offset_ms >= 0 else "behind"
@@ -64,18 +66,18 @@ class ClockOffset:
 
 @dataclass(slots=True)
 class _Reading:
-    """The word of one peer."""
+    """One peer's reported time."""
 
     dialled: bool
     base_ms: int | None = None
-    """Its wall clock less our steady one."""
+    """Its wall clock minus our steady one."""
     error_ms: int = 0
     by_hello: bool = False
     at_ms: int = 0
     """When it was taken, by the steady clock."""
 
     def offset_ms(self, ahead_ms: int) -> int | None:
-        """Return our clock less the peer's, as near to 0 as its error allows."""
+        """Return our clock minus the peer's, as near to 0 as its error allows."""
         if self.base_ms is None:
             return None
         found = ahead_ms - self.base_ms
@@ -84,11 +86,11 @@ class _Reading:
 
 
 class PeerClocks:
-    """The clocks of the connected peers; any thread may call it.
+    """The clocks of the connected peers; thread-safe.
 
     Args:
-        peers_min: Peers below which their median says nothing.
-        dialled_min: See the theory above.
+        peers_min: The fewest peers whose median is trusted.
+        dialled_min: See the module docstring.
 
     """
 
@@ -99,23 +101,23 @@ class PeerClocks:
         self._told: dict[bytes, _Reading] = {}
 
     def connected(self, peer: bytes, *, dialled: bool) -> None:
-        """The peer is connected; what it says of the time counts from now on."""
+        """Register a connected peer, whose reported times count from now on."""
         with self._lock:
             self._told[peer] = _Reading(dialled)
 
     def gone(self, peer: bytes) -> None:
-        """The peer is not connected any more; nothing is kept of it."""
+        """Forget a disconnected peer."""
         with self._lock:
             self._told.pop(peer, None)
 
     def hello(self, peer: bytes, their_ms: int, asked_ms: int, answered_ms: int) -> None:
-        """A hello told the peer's time.
+        """Record the time in a peer's hello.
 
         Args:
-            peer: Whose.
+            peer: Its id.
             their_ms: Its wall clock, Unix milliseconds.
             asked_ms: When it was asked, by our steady clock.
-            answered_ms: When the answer was here, by the same.
+            answered_ms: When the answer arrived, by the same clock.
 
         """
         with self._lock:
@@ -126,7 +128,7 @@ class PeerClocks:
                 told.by_hello, told.at_ms = True, answered_ms
 
     def announced(self, peer: bytes, stamp_ms: int, steady_ms: int) -> None:
-        """An announcement came that the peer signed itself at that time of its clock."""
+        """Record the timestamp of an announcement that the peer signed itself."""
         with self._lock:
             told = self._told.get(peer)
             if told is None or told.by_hello:
@@ -137,18 +139,18 @@ class PeerClocks:
                 told.base_ms, told.at_ms = base, steady_ms
 
     def tellers(self) -> list[bytes]:
-        """Return the peers whose hello tells their time: they can be asked again."""
+        """Return the peers whose hello includes their time, and so can be asked again."""
         with self._lock:
             return [peer for peer, told in self._told.items() if told.by_hello]
 
     def offsets(self, wall_ms: int, steady_ms: int) -> dict[bytes, int]:
-        """Return how far our clock is ahead of each peer's that told it, milliseconds."""
+        """Return how far our clock is ahead of each peer's known clock, in milliseconds."""
         with self._lock:
             found = {p: told.offset_ms(wall_ms - steady_ms) for p, told in self._told.items()}
         return {peer: offset for peer, offset in found.items() if offset is not None}
 
     def view(self, wall_ms: int, steady_ms: int) -> ClockOffset:
-        """Return what the peers' clocks say of ours now."""
+        """Return our clock's current offset from the peers'."""
         ahead_ms = wall_ms - steady_ms
         dialled: list[int] = []
         others: list[int] = []

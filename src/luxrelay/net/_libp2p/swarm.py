@@ -51,19 +51,19 @@ from luxrelay.net.guarded import Faults
 _HEADER: Final = struct.Struct(YAMUX_HEADER_FORMAT)
 _POLL_S: Final = 0.02
 _PROBES_MAX: Final = 10
-"""Times that a peer is given to answer while bytes before the question go their way."""
+"""The most pings to a silent peer while data queued ahead of the ping is still moving."""
 _VALUE: Final = 0x4C585250
-"""What the ping carries; the answer is not told from any other frame."""
+"""The ping's payload; any frame counts as the answer."""
 
 
 async def answers(muxed: IMuxedConn, seconds: float) -> bool:
-    """Whether the peer sends any frame within so long of being pinged.
+    """Ping the peer; return whether it sends any frame within ``seconds``.
 
-    The multiplexer counts how often the peer has missed a ping, and starts at zero with each frame.
+    The multiplexer counts missed pings, and resets that count at each frame.
     """
     if not isinstance(muxed, GuardedYamux) or muxed.is_closed:
         return False
-    muxed._misses = max(1, muxed._misses)  # noqa: SLF001 - the one number that tells silence
+    muxed._misses = max(1, muxed._misses)  # noqa: SLF001  the only sign of silence
     with trio.move_on_after(seconds):
         try:
             await muxed.write_frame(_HEADER.pack(0, TYPE_PING, FLAG_SYN, 0, _VALUE))
@@ -80,15 +80,15 @@ async def answers(muxed: IMuxedConn, seconds: float) -> bool:
 async def answers_behind(
     muxed: IMuxedConn, seconds: float, taken: Callable[[], tuple[int, int] | None]
 ) -> bool:
-    """Whether the peer answers, given more time while what stands before the ping moves.
+    """Like `answers`, but keep waiting while data queued ahead of the ping is moving.
 
-    A narrow link needs longer for what is on its way than a silent peer is given.
+    A narrow link may need longer for its queued data than a silent peer is allowed.
 
     Args:
         muxed: The connection.
-        seconds: Time for an answer, again after each in which something moved.
-        taken: Bytes that the peer's machine has not acknowledged, and those that it has; None when
-            the system does not say.
+        seconds: The timeout, renewed each time that data has moved.
+        taken: Returns the unacknowledged and the acknowledged bytes; None if the system does not
+            report them.
 
     """
     before = taken()
@@ -119,27 +119,27 @@ class SwarmCounters(InboundCounters):
 
 
 class _RefusedError(SwarmException):
-    """The peer has its fill of connections, is banned, or is ourselves."""
+    """The peer has too many connections, is banned, or is ourselves."""
 
 
 class _IdleConnector(AutoConnector):
-    """Never dials: whom to know is decided by the driver."""
+    """Never dials, because the driver chooses the peers."""
 
     async def run_background_task(self, nursery: trio.Nursery) -> None:
-        """Nothing is started."""
+        """Do nothing."""
 
     async def maybe_connect(self) -> None:
-        """Nobody is dialled."""
+        """Do nothing."""
 
     def record_disconnect(self, peer_id: ID) -> None:
-        """Nothing is remembered."""
+        """Do nothing."""
 
 
 class _GuardedManager:
-    """The library's manager of tasks, in which a task that fails ends itself and no other.
+    """Wraps the library's task manager so that a failing task ends no other.
 
-    The library runs both halves of each connection in the swarm's own nursery, so that whatever one
-    of them raises ends all connections, and the node.
+    The library runs both halves of each connection in the swarm's own nursery, so an exception in
+    one would end all connections, and the node.
     """
 
     def __init__(self, manager: InternalManagerAPI, faults: Faults) -> None:
@@ -147,13 +147,13 @@ class _GuardedManager:
         self._faults = faults
 
     def __getattr__(self, name: str) -> object:
-        """Everything but `run_task` is the library's."""
+        """Delegate everything but `run_task` to the library."""
         return getattr(self._manager, name)
 
     def run_task(
         self, work: Callable[..., Awaitable[object]], *args: object, name: str | None = None
     ) -> None:
-        """The work runs; if it fails, what it belongs to is closed."""
+        """Run the work; if it fails, close the object that it belongs to."""
         self._manager.run_task(self._run, work, *args, name=name)
 
     async def _run(self, work: Callable[..., Awaitable[object]], *args: object) -> None:
@@ -179,11 +179,11 @@ class RelaySwarm(Swarm):
         self.counters = SwarmCounters()
         self.on_change: Callable[[], None] = lambda: None
         self.on_lost: Callable[[PeerId, str], None] = lambda _peer, _cause: None
-        """Told why a connection is over."""
+        """Called with the reason when a peer's last connection ends."""
         self.refuses: Callable[[PeerId], bool] = lambda _peer: False
-        """Whether a peer is not let in, whichever side dialled."""
+        """Returns whether a peer is refused, whichever side dialled."""
         self.peer_meter: PeerMeter | None = None
-        """Told of each connection, so that a peer has its budget while it is connected."""
+        """Notified of each connection, so that a peer has its budget while it is connected."""
         self._metered: dict[INetConn, tuple[bytes, str]] = {}
         self.faults = Faults()
         self._registry = transport.registry
@@ -220,7 +220,7 @@ class RelaySwarm(Swarm):
 
     @property
     def manager(self) -> InternalManagerAPI:
-        """Who runs our tasks; each on its own account."""
+        """The task manager, wrapped so that each task fails alone."""
         return cast("InternalManagerAPI", _GuardedManager(self._manager, self.faults))
 
     def count(self, *, outbound: bool) -> int:
@@ -234,7 +234,7 @@ class RelaySwarm(Swarm):
         await self.inbound.serve(read_write_closer)
 
     async def add_conn(self, muxed_conn: IMuxedConn, direction: str = "unknown") -> SwarmConn:
-        """The connection is registered and its streams are served.
+        """Register a connection and serve its streams.
 
         Raises:
             SwarmException: It is one too many for this peer, the peer is banned, or it is us.
@@ -281,9 +281,9 @@ class RelaySwarm(Swarm):
         return held + more > self.config.peer_connections_max
 
     async def _room(self, muxed_conn: IMuxedConn) -> bool:
-        """Whether a peer that has its fill gets a place for a new connection.
+        """Try to free a slot for a new connection of a peer at its limit; return whether it did.
 
-        The newest connection of a proven identity takes the place of a silent one.
+        The new connection has proven the identity, so it replaces a silent one.
         """
         peer_id, outbound = muxed_conn.peer_id, muxed_conn.is_initiator
         for conn in self._crossing(peer_id, outbound=outbound):
@@ -295,7 +295,7 @@ class RelaySwarm(Swarm):
         return not self._full(peer_id, 1)
 
     async def _prevails(self, conn: SwarmConn) -> bool:
-        """Whether a connection stays though another was registered while it started."""
+        """Whether to keep a connection although another was registered while it started."""
         peer_id, outbound = conn.muxed_conn.peer_id, went_out(conn)
         crossing = self._crossing(peer_id, outbound=outbound)
         if not crossing or not self._kept(peer_id, outbound=outbound):
@@ -305,10 +305,10 @@ class RelaySwarm(Swarm):
         return not self._full(peer_id, 0)
 
     def _crossing(self, peer_id: ID, *, outbound: bool) -> list[INetConn]:
-        """The young connections of a peer in the other direction.
+        """Return a peer's recent connections in the other direction.
 
-        Two that dial each other at once could take each other for silent, or each close what the
-        other keeps, because neither connection has begun at both ends.
+        Two peers that dial each other at once could each take the other for silent, or close the
+        connection that the other keeps, because neither connection has started at both ends.
         """
         young = trio.current_time() - self.config.handshake_timeout_s
         return [
@@ -318,14 +318,14 @@ class RelaySwarm(Swarm):
         ]
 
     def _kept(self, peer_id: ID, *, outbound: bool) -> bool:
-        """Whether both ends keep the connection of this direction: the one of the lower id."""
+        """Whether both ends keep the connection of this direction: the one the lower id dialled."""
         return outbound == (self.self_id.to_bytes() < peer_id.to_bytes())
 
     async def _probe(self, conns: Sequence[INetConn]) -> None:
         await self.probe(conns, self.config.probe_timeout_s)
 
     async def probe(self, conns: Sequence[INetConn], seconds: float) -> None:
-        """Those of a peer's connections over which nobody answers within so long are closed."""
+        """Close those of the connections that do not answer a ping within ``seconds``."""
         async with trio.open_nursery() as nursery:
             for conn in conns:
                 self.faults.start(nursery, "probe", self._close_if_silent, conn, seconds)
@@ -339,14 +339,14 @@ class RelaySwarm(Swarm):
             await conn.close()
 
     def _taken(self, conn: INetConn) -> tuple[int, int] | None:
-        """What the system says of a connection's bytes; see `answers_behind`."""
+        """Return the kernel's byte counts of a connection; see `answers_behind`."""
         remote = remote_of(conn)
         there = (each for each in self._registry.open if each.get_remote_address() == remote)
         stream = next(there, None)
         return None if stream is None else stream.taken()
 
     def remove_conn(self, swarm_conn: SwarmConn) -> None:
-        """The connection is forgotten, and all data of peers that have none left."""
+        """Forget the connection, and all data of peers that have none left."""
         super().remove_conn(swarm_conn)
         muxed = swarm_conn.muxed_conn
         if isinstance(muxed, GuardedYamux) and not self.get_connections(muxed.peer_id):
@@ -363,23 +363,23 @@ class RelaySwarm(Swarm):
         self.on_change()
 
     async def notify_connected(self, conn: INetConn) -> None:
-        """Those who watch know of the connection."""
+        """Notify the watchers of a new connection."""
         self.on_change()
         await super().notify_connected(conn)
 
     def _trim_connections(self, peer_id: ID) -> None:
-        """The library chooses none of a peer's connections; `add_conn` does."""
+        """Do nothing: `add_conn` chooses among a peer's connections."""
 
     def _schedule_prune(self) -> None:
-        """Nothing is pruned behind our back."""
+        """Do nothing: only the relay prunes connections."""
 
     def _schedule_auto_connect(self) -> None:
-        """Nobody is dialled behind our back."""
+        """Do nothing: only the relay dials peers."""
 
     def guard_handler(
         self, handler: Callable[[INetStream], Awaitable[None]]
     ) -> Callable[[INetStream], Awaitable[None]]:
-        """The handler, made harmless: an exception resets its stream and is counted."""
+        """Wrap a handler so that an exception resets its stream and is counted."""
 
         async def guarded(stream: INetStream) -> None:
             if await self.faults.run("stream", handler, stream):
@@ -393,7 +393,7 @@ class RelaySwarm(Swarm):
 
 
 def _abandon(stream: INetStream) -> None:
-    """The handler has ended: what the peer still sends on the stream is held no longer."""
+    """Discard what the peer still sends on a stream whose handler has ended."""
     muxed = getattr(stream, "muxed_stream", None)
     if isinstance(muxed, GuardedStream):
         muxed.abandon()
@@ -405,7 +405,7 @@ def went_out(conn: INetConn) -> bool:
 
 
 def remote_host(connection: object) -> str:
-    """The IP address of the other end, empty when it cannot be told."""
+    """The IP address of the other end; empty if unknown."""
     ask = getattr(connection, "get_remote_address", None)
     remote = ask() if ask is not None else None
     return str(remote[0]) if remote else ""
