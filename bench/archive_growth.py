@@ -8,7 +8,7 @@ Each archive is made by `ingest_segments` without the check of signatures, which
 and saves half an hour. Its first 1,000,000 rows are one lane on one day, the others lie in 100
 lanes on each day before, a million a day. The one message comes from a relay through `ingest`.
 All cases take turns, first as the command `luxrelay archive ingest`, which starts a JVM each time,
-then in one warm JVM, as under `--every`. Of LUXRELAY_BENCH_ROUNDS rounds (3) the least counts. The
+then as calls in one warm JVM. Of LUXRELAY_BENCH_ROUNDS rounds (3) the least counts. The
 time is that of the whole machine, which has to be quiet: driver, JVM, its Python workers, relay.
 LUXRELAY_BENCH_OLDER names the sizes, with commas. The word ``warm`` leaves the command out.
 """

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final, Self
 
-from luxrelay.archive.tables.batches import BatchCounts, BatchReport, BatchTables, BatchWriter
+from luxrelay.archive.tables.batches import BatchCounts, BatchReport, BatchTables
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import (
     Location,
@@ -40,17 +41,29 @@ class ReportingTables:
 
     def __call__(self, checked: DataFrame, batch: int) -> None:
         """Write one micro-batch, then its report."""
-        counts = self.tables.write(checked, batch)
-        path = self.tables.folder.path / _FOLDER / f"{batch:0{_DIGITS}d}.json"
-        write_whole(path, json.dumps(asdict(counts)))
+        report_to(self.tables.folder.path / _FOLDER, self.tables.write(checked, batch))
+
+
+def report_to(path: Location, counts: BatchCounts) -> None:
+    """Leave the report of a batch in the folder of a `BatchReports`."""
+    write_whole(path / f"{counts.report.batch:0{_DIGITS}d}.json", json.dumps(asdict(counts)))
 
 
 class BatchReports:
-    """The reports of one run; a context manager that leaves none behind."""
+    """The reports of one query; a context manager that leaves none behind.
 
-    def __init__(self, folder: ArchiveFolder, writer: BatchWriter) -> None:
-        self._path = folder.path / _FOLDER
-        self._writer = writer
+    Args:
+        folder: The archive.
+        take: Is called with each report.
+        stream: Names the folder of a standing query, which runs beside others.
+
+    """
+
+    def __init__(
+        self, folder: ArchiveFolder, take: Callable[[BatchCounts], None], stream: str = ""
+    ) -> None:
+        self.path = folder.path / (f"{_FOLDER}-{stream}" if stream else _FOLDER)
+        self._take = take
 
     def __enter__(self) -> Self:
         self._clear()  # of a run that was killed
@@ -60,20 +73,20 @@ class BatchReports:
         self._clear()
 
     def _clear(self) -> None:
-        if isinstance(self._path, S3Path):
-            with reaching(self._path):
-                for name in names_in(self._path):
-                    (self._path / name).unlink()
+        if isinstance(self.path, S3Path):
+            with reaching(self.path):
+                for name in names_in(self.path):
+                    (self.path / name).unlink()
         else:
-            shutil.rmtree(self._path, ignore_errors=True)
+            shutil.rmtree(self.path, ignore_errors=True)
 
     def take(self) -> None:
-        """Hand every report that is new to the writer, in order; each once."""
-        with reaching(self._path):
-            for name in sorted(names_in(self._path)):
+        """Hand on every report that is new, in order; each once."""
+        with reaching(self.path):
+            for name in sorted(names_in(self.path)):
                 if name.removesuffix(".json").isdecimal():
-                    self._writer.take(read_counts(self._path / name))
-                    (self._path / name).unlink()
+                    self._take(read_counts(self.path / name))
+                    (self.path / name).unlink()
 
 
 def read_counts(path: Location) -> BatchCounts:

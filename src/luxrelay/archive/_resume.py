@@ -14,7 +14,11 @@ from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, PASSED
 from luxrelay.archive.source.offsets import Offsets, Reach, merged_ranges, union_reach
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import list_heads
-from luxrelay.archive.tables._checkpoint import checkpoint_fault, has_committed
+from luxrelay.archive.tables._checkpoint import (
+    checkpoint_fault,
+    last_committed,
+    recorded_generation,
+)
 from luxrelay.archive.tables.delta import all_rows, retired, table_batches
 from luxrelay.archive.tables.folder import ArchiveFolder, with_new_checkpoint
 
@@ -34,7 +38,7 @@ def resume(folder: ArchiveFolder, options: SourceOptions) -> tuple[ArchiveFolder
     """
     fault = checkpoint_fault(folder, empty_start=options.starting == "latest")
     if fault is None:
-        lost = folder.marker.checkpoints > 1 and not has_committed(folder.checkpoint)
+        lost = folder.marker.checkpoints > 1 and last_committed(folder.checkpoint) < 0
         # Removing the checkpoint is also how users have everything read again.
         if not lost or options.starting == "earliest":
             return folder, None
@@ -46,7 +50,8 @@ def resume(folder: ArchiveFolder, options: SourceOptions) -> tuple[ArchiveFolder
             folder.checkpoint,
             fault,
         )
-        folder = replace(folder, marker=with_new_checkpoint(folder))
+        marker = with_new_checkpoint(folder, after=recorded_generation(folder))
+        folder = replace(folder, marker=marker)
     return folder, offsets
 
 

@@ -1,8 +1,7 @@
 """`follow`: run after run until somebody says stop.
 
-Each run reads up to the heads of its start, so that a long-lived archive is a row of short ones:
-its tables are complete after each, and a run that fails is followed by the next. Stop is obeyed
-between two micro-batches; whatever is cut off is written by the next start, once.
+A run is a call of `ingest`, or a standing query that returns when it is to stop (`_service`). One
+that fails is followed by the next. Whatever is cut off is written by the next start, once.
 
 Source: decisions J8, P42: the relay window is the longest a run may be late.
 """
@@ -31,6 +30,7 @@ def follow(
     told: Callable[[IngestReport | LuxRelayError], None],
     outage_s: float = 0,
     clock: Callable[[], float] = time.monotonic,
+    worked: Callable[[], bool] = lambda: False,
 ) -> None:
     """Call ``run`` again and again, ``every_s`` seconds after it ended, until ``stop`` is set.
 
@@ -41,6 +41,7 @@ def follow(
         told: Is told of each run: its report, or the error that it ended with.
         outage_s: Relays may be unreachable for this long, however many runs fail meanwhile.
         clock: Steady seconds.
+        worked: Whether the run that failed had worked until then, which starts the count again.
 
     Raises:
         SyncUnreachableError: no relay answered for ``FAILURES_MAX`` runs and ``outage_s``.
@@ -56,8 +57,8 @@ def follow(
         except (SyncUnreachableError, SyncRemoteError, ArchiveError) as error:
             if isinstance(error, ArchiveError) and error.code not in _PASSING:
                 raise
-            if not failures:
-                since = clock()
+            if not failures or worked():
+                failures, since = 0, clock()
             failures += 1
             told(error)
             waiting = isinstance(error, SyncUnreachableError) and clock() - since < outage_s

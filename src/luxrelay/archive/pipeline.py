@@ -7,16 +7,14 @@ last one the derived tables are updated (`derived`).
 
 Exactly once: each batch has a number, and its range of sequences is on disk before it is read; the
 tables record the numbers that they contain, and a checkpoint that disagrees with them is replaced
-(`_resume`). Changes here also concern `schema` and `completeness`.
+(`_resume`). `_service` does the same with a standing query. Changes here also concern
+`schema` and `completeness`.
 
 Source: 21-51; decisions J11, P42.
 """
 
 from __future__ import annotations
 
-import json
-import logging
-import os
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -25,32 +23,25 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from luxrelay.archive._batch_reports import BatchReports, ReportingTables
-from luxrelay.archive._handoff import HandoffReport, announce, hand_off
-from luxrelay.archive._resume import resume
+from luxrelay.archive._handoff import HandoffReport
+from luxrelay.archive._inputs import Input, RelayInput, SegmentInput
+from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.source.offsets import RelayStanding
-from luxrelay.archive.source.options import HeadMode, ReadMode, SourceOptions
-from luxrelay.archive.source.relays import relay_standings
-from luxrelay.archive.tables._checkpoint import clear_if_damaged
+from luxrelay.archive.source.options import HeadMode, ReadMode
+from luxrelay.archive.tables._ticket import take_over
 from luxrelay.archive.tables.batches import BatchReport, BatchWriter
 from luxrelay.archive.tables.commits import Run, running
-from luxrelay.archive.tables.delta import erased
 from luxrelay.archive.tables.derived import RefreshReport, refresh
-from luxrelay.archive.tables.folder import _committed, committed_offsets
-from luxrelay.archive.tables.root import (
-    Location,
-    Root,
-    require_local,
-    spark_path,
-)
+from luxrelay.archive.tables.root import Location, Root, spark_path
 from luxrelay.archive.upkeep.statements import Statements, settle_finality
 from luxrelay.errors import ArchiveError
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
-    from pyspark.sql.streaming.readwriter import DataStreamReader
+    from pyspark.sql.streaming.readwriter import DataStreamReader, DataStreamWriter
 
 
 ROWS_PER_BATCH: Final = 200_000
@@ -167,64 +158,23 @@ def ingest(
         SyncUnreachableError: nobody serves a range.
 
     """
-    options = {
-        "relays": ",".join(relays),
-        "namespaces": namespaces,
-        "readMode": read_mode,
-        "heads": heads,
-        "startingOffsets": starting,
-        "failOnDataLoss": str(fail_on_data_loss).lower(),
-        "maxRowsPerTrigger": str(rows_per_batch),
-        "numPartitions": str(session.config.tasks),
-        "holePatienceMs": str(hole_patience_ms),
-        "outageTimeoutMs": str(outage_timeout_ms),
-        "faultRows": "true",
-        "deliver": "tasks",
-    } | dict(tls or {})
-    checked = SourceOptions.parse(options)  # every mistake before anything is touched
-    began, told = time.monotonic(), None
-    with running(session.spark, out, "ingest", create=True) as run:
-        run.folder, start = resume(run.folder, checked)
-        folder = run.folder
-        if start is not None:
-            options["startingOffsets"] = json.dumps(start)
-        if mixed := folder.mixed:
-            folder.mark_mixed()  # an earlier version has not
-        barred = erased(folder)
-        writer = BatchWriter(
-            folder,
-            progress,
-            barred=barred,
-            again=mixed,
-            numbered=True,
-            several=len(checked.relays) > 1,
-            stop=stop,
-            rules=rules or ArchiveRules(),
-        )
-        if handoff:
-            announce(checked)  # before the first read, so that nothing goes meanwhile
-        stream = session.spark.readStream.format("luxrelay").options(**options)
-        before, before_ms = _committed(folder.checkpoint)
-        before = before or start or {}
-        _run(stream, folder.checkpoint, writer)
-        offsets = committed_offsets(folder.checkpoint)
-        if handoff:
-            folder.require_lease()
-            if isinstance(folder.path, Path):
-                os.sync()  # relays will delete, and Spark syncs no local file
-            told = hand_off(checked, offsets)
-        gone = {name.hex() for name in barred}  # a receipt keeps no timeline of an erased sender
-        moved = {
-            name: [before.get(name, 0), seq]
-            for name, seq in offsets.items()
-            if seq != before.get(name) and name not in gone
-        }
-        run.details |= {"relays": checked.relays, "offsets": moved}
-        made = _finish(run, writer, statements, derived=derived)
-    standings = relay_standings(
-        checked, offsets, resumed=(before, before_ms) if before_ms else None
+    source = RelayInput(
+        relays=relays,
+        namespaces=namespaces,
+        read_mode=read_mode,
+        heads=heads,
+        starting=starting,
+        fail_on_data_loss=fail_on_data_loss,
+        rows_per_batch=rows_per_batch,
+        tasks=session.config.tasks,
+        hole_patience_ms=hole_patience_ms,
+        outage_timeout_ms=outage_timeout_ms,
+        tls=tls or {},
+        handoff=handoff,
     )
-    return replace(_report(writer, time.monotonic() - began, made, told), standings=standings)
+    return _once(
+        session, source, out, progress, rules, derived=derived, stop=stop, statements=statements
+    )
 
 
 def ingest_segments(
@@ -257,49 +207,35 @@ def ingest_segments(
         ArchiveError: as in `ingest`, and ``archive.segment`` for a file that cannot be read.
 
     """
-    require_local(segments)
+    source = SegmentInput(segments)
+    return _once(
+        session, source, out, progress, rules, derived=derived, stop=stop, statements=statements
+    )
+
+
+def _once(
+    session: ArchiveSession,
+    source: Input,
+    out: Root,
+    progress: Callable[[BatchReport], None] | None,
+    rules: ArchiveRules | None,
+    *,
+    derived: bool = True,
+    stop: threading.Event | None = None,
+    statements: Statements | None = None,
+) -> IngestReport:
+    """Read what is there now, holding the archive throughout."""
     began = time.monotonic()
     with running(session.spark, out, "ingest", create=True) as run:
-        folder = run.folder
-        folder.mark_mixed()
-        if damage := clear_if_damaged(folder.segments_checkpoint):
-            logging.getLogger("luxrelay.archive").warning(
-                "the checkpoint %s is emptied because %s; all segments are read again",
-                folder.segments_checkpoint,
-                damage,
-            )
-        writer = BatchWriter(
-            folder,
-            progress,
-            barred=erased(folder),
-            again=True,
-            stop=stop,
-            rules=rules or ArchiveRules(),
-        )
-        stream = session.spark.readStream.format("luxrelay-segments")
-        stream = stream.option("path", str(segments.resolve())).option("deliver", "tasks")
-        _run(stream, folder.segments_checkpoint, writer)
-        run.details["segments"] = str(segments.resolve())
-        made = _finish(run, writer, statements, derived=derived)
-    return _report(writer, time.monotonic() - began, made, None)
-
-
-def _report(
-    writer: BatchWriter, seconds: float, made: RefreshReport | None, told: HandoffReport | None
-) -> IngestReport:
-    return IngestReport(
-        batches=tuple(writer.batches),
-        rows_by_relay=dict(sorted(writer.rows_by_relay.items())),
-        rejected_by_code=dict(sorted(writer.rejected_by_code.items())),
-        unread=dict(sorted(writer.unread.items())),
-        seconds=seconds,
-        ephemeral=writer.ephemeral,
-        erased=writer.erased,
-        derived=made,
-        handoff=told,
-        rejected_by_relay=dict(sorted(writer.rejected_by_relay.items())),
-        run_id=writer.folder.run_id,
-    )
+        take_over(run.folder, source.stream)
+        options = source.begin(run)
+        writer = source.writer(run.folder, rules or ArchiveRules())
+        writer.progress, writer.stop = progress, stop
+        stream = session.spark.readStream.format(source.format).options(**options)
+        with step(f"looking for new messages in the {source.stream}"):
+            _run(stream, source.checkpoint(run.folder), writer)
+        report = _finish(run, source, writer, statements, derived=derived)
+    return replace(report, standings=source.standings(), seconds=time.monotonic() - began)
 
 
 def derive(session: ArchiveSession, *, out: Root) -> RefreshReport:
@@ -318,9 +254,15 @@ def derive(session: ArchiveSession, *, out: Root) -> RefreshReport:
 
 
 def _finish(
-    run: Run, writer: BatchWriter, statements: Statements | None, *, derived: bool
-) -> RefreshReport | None:
-    """Note what was read in the receipt, and bring the other tables up to date."""
+    run: Run,
+    source: Input,
+    writer: BatchWriter,
+    statements: Statements | None,
+    *,
+    derived: bool = True,
+) -> IngestReport:
+    """Note what was read in the receipt and bring the other tables up to date; has no times."""
+    told = source.record(run)
     run.details |= {
         "batches": [batch.batch for batch in writer.batches],
         "messages": sum(batch.messages for batch in writer.batches),
@@ -332,12 +274,22 @@ def _finish(
             "policies_of": [name.hex() for name in writer.rules.parents],
         },
     }
-    if not derived:
-        return None
-    made = refresh(run)
-    if statements is not None:
+    made = refresh(run) if derived else None
+    if derived and statements is not None:
         settle_finality(run, statements)
-    return made
+    return IngestReport(
+        batches=tuple(writer.batches),
+        rows_by_relay=dict(sorted(writer.rows_by_relay.items())),
+        rejected_by_code=dict(sorted(writer.rejected_by_code.items())),
+        unread=dict(sorted(writer.unread.items())),
+        seconds=0,
+        ephemeral=writer.ephemeral,
+        erased=writer.erased,
+        derived=made,
+        handoff=told,
+        rejected_by_relay=dict(sorted(writer.rejected_by_relay.items())),
+        run_id=run.folder.run_id,
+    )
 
 
 def _run(reader: DataStreamReader, checkpoint: Location, writer: BatchWriter) -> None:
@@ -349,7 +301,7 @@ def _run(reader: DataStreamReader, checkpoint: Location, writer: BatchWriter) ->
             lambda: bool(writer.batches),
         )
         return
-    with BatchReports(writer.folder, writer) as reports:
+    with BatchReports(writer.folder, writer.take) as reports:
 
         def stopped() -> bool:
             reports.take()
@@ -384,6 +336,18 @@ def run_when_started(run: Callable[[], None], begun: Callable[[], bool]) -> None
     return None
 
 
+def _writing_to(
+    reader: DataStreamReader, checkpoint: Location, write: Callable[[DataFrame, int], None]
+) -> DataStreamWriter:
+    """Return the query of an ingest, which lacks its trigger."""
+    return (
+        reader.load()
+        .writeStream.foreachBatch(write)
+        .option("checkpointLocation", spark_path(checkpoint))
+        .queryName(f"luxrelay-ingest-{checkpoint.name}")
+    )
+
+
 def _stream(
     reader: DataStreamReader,
     checkpoint: Location,
@@ -394,14 +358,7 @@ def _stream(
 
     query = None
     try:
-        query = (
-            reader.load()
-            .writeStream.foreachBatch(write)
-            .option("checkpointLocation", spark_path(checkpoint))
-            .queryName(f"luxrelay-ingest-{checkpoint.name}")
-            .trigger(availableNow=True)
-            .start()
-        )
+        query = _writing_to(reader, checkpoint, write).trigger(availableNow=True).start()
         while not query.awaitTermination(_LOOK_S):
             if stopped():
                 break  # what of a batch has begun since is read and written by the next run

@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FunctionType, TracebackType
@@ -24,12 +25,14 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
 from luxrelay.archive._locale import jvm_locale
+from luxrelay.archive._spark_home import unzipped_home
 from luxrelay.archive.jars import COORDINATE, EXCLUDES, find_jars, find_s3_jars, jar_folders
 from luxrelay.archive.java import find_java
 from luxrelay.archive.tables.root import s3a_settings
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 if TYPE_CHECKING:
+    from pyspark import SparkContext
     from pyspark.conf import SparkConf
     from pyspark.sql import SparkSession
 
@@ -163,12 +166,16 @@ class ArchiveSession:
         """
         if self._gateway is None or self._work is None:
             return False
-        self.spark.stop()
+        _stop(self.spark.sparkContext)
         gateway, self._gateway = self._gateway, None
         _end_gateway(gateway)
         self.spark = self._start(self._work)
         register_source(self.spark)
         return True
+
+    def _has_died(self) -> bool:
+        """Return whether the JVM that this session started has ended by itself."""
+        return self._gateway is not None and self._gateway.proc.poll() is not None
 
     def close(self) -> None:
         """End Spark and its JVM and remove its temporary files; may be called twice."""
@@ -186,7 +193,7 @@ class ArchiveSession:
 
         context = SparkContext._active_spark_context  # noqa: SLF001  # no public way to ask
         if context is not None and (self._gateway is not None or self._submitted):
-            context.stop()  # a JVM that spark-submit began ends with spark-submit
+            _stop(context)  # a JVM that spark-submit began ends with spark-submit
         _end_gateway(self._gateway)
         _restore("PYSPARK_PYTHON", self._python)
         shutil.rmtree(work, ignore_errors=True)
@@ -228,7 +235,9 @@ class ArchiveSession:
         conf = self._conf(work)
         log = self.config.log_file or work / "spark.log"
         interrupt = signal.getsignal(signal.SIGINT)
-        with log.open("ab") as sink, jvm_locale():
+        # Other cluster managers ship the zipped PySpark to their executors.
+        direct = self.config.master.startswith(("local", "spark://"))
+        with log.open("ab") as sink, jvm_locale(), unzipped_home(work) if direct else nullcontext():
             try:
                 self._gateway = launch_gateway(  # type: ignore[no-untyped-call]  # PySpark's
                     conf, {"stdout": sink, "stderr": sink}
@@ -401,6 +410,12 @@ def spark_settings(config: SessionConfig, work: Path) -> list[tuple[str, str]]:
         "spark.driver.extraJavaOptions": f"{jvm} {_QUICK_JVM if config.quick else _LONG_JVM}",
         "spark.ui.enabled": "false",
         "spark.ui.showConsoleProgress": "false",
+        # Spark keeps these for its UI even without one, and a standing query makes them for ever.
+        "spark.ui.retainedJobs": "100",
+        "spark.ui.retainedStages": "100",
+        "spark.sql.ui.retainedExecutions": "10",
+        # Shuffle files, which may hold erased rows, are removed after a full collection.
+        "spark.cleaner.periodicGC.interval": "5min",
         "spark.local.dir": str(work / "local"),
         "spark.sql.warehouse.dir": str(work / "warehouse"),
         "spark.sql.extensions": _DELTA,
@@ -447,6 +462,13 @@ def _require_version() -> None:
 
     hint = f"{_INSTALL} in an environment of its own; the format luxrelay works from PySpark 4.0 on"
     require_pyspark(READ_LIMITS, "the archive's pipeline", hint)
+
+
+def _stop(context: SparkContext) -> None:
+    """Stop a context whose JVM may have died; PySpark then cleans up at the second call."""
+    with suppress(ConnectionError):
+        context.stop()
+    context.stop()
 
 
 def _end_gateway(gateway: Any) -> None:

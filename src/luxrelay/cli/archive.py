@@ -5,10 +5,11 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from luxrelay.bus.policy import RetentionClass
 from luxrelay.cli._archive_register import register_catalog
 from luxrelay.cli.archive_audit import register_audit
 from luxrelay.cli.archive_common import (
+    _add_retention,
+    _retention_of,
     add_action,
     add_finality,
     add_relays,
@@ -26,7 +27,6 @@ from luxrelay.cli.archive_restore import register_restore
 from luxrelay.cli.arguments import (
     SubParsers,
     local_path,
-    whole_number,
 )
 from luxrelay.errors import UsageError
 
@@ -52,14 +52,7 @@ def register(commands: SubParsers) -> None:
     retain = add_action(
         actions, "retain", "delete messages that have outlived their retention class", "", _retain
     )
-    for name, days in (("standard", 30), ("archive", 365)):
-        retain.add_argument(
-            f"--{name}-days",
-            type=whole_number(1, 36_500),
-            default=days,
-            metavar="N",
-            help=f"days to keep the class {name} (default %(default)s)",
-        )
+    _add_retention(retain)
     retain.add_argument("--json", action="store_true", help="print JSON")
     register_people(actions)
     finality = add_action(
@@ -108,15 +101,8 @@ def _compact(arguments: argparse.Namespace) -> int:
 
 def _retain(arguments: argparse.Namespace) -> int:
     from luxrelay.archive import retain  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.upkeep.maintenance import RetentionConfig  # noqa: PLC0415  as above
 
-    config = RetentionConfig(
-        keep_days={
-            RetentionClass.STANDARD: arguments.standard_days,
-            RetentionClass.ARCHIVE: arguments.archive_days,
-            RetentionClass.PERMANENT: None,
-        }
-    )
+    config = _retention_of(arguments)
     with open_session(arguments) as session:
         done = retain(session, out=arguments.out, config=config)
     show(arguments, removed(done))

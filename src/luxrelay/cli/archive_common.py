@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from luxrelay.bus.policy import RetentionClass
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.cli.arguments import DEFAULT_RELAY, SubParsers, local_path, whole_number
-from luxrelay.cli.output import print_json, table
+from luxrelay.cli.output import Progress, print_json, table
 from luxrelay.errors import UsageError
 from luxrelay.node.policies import read_policy_file
 from luxrelay.wire import from_hex
@@ -17,7 +21,7 @@ from luxrelay.wire import from_hex
 if TYPE_CHECKING:
     from luxrelay.archive import ArchiveSession
     from luxrelay.archive.rows.rules import ArchiveRules
-    from luxrelay.archive.upkeep.maintenance import RetainReport
+    from luxrelay.archive.upkeep.maintenance import RetainReport, RetentionConfig
     from luxrelay.archive.upkeep.statements import Statements
 
 _SESSION: Final = argparse.ArgumentParser(add_help=False)
@@ -176,9 +180,58 @@ def statements_of(arguments: argparse.Namespace) -> Statements | None:
     return Statements(path=arguments.finality, network=arguments.network, signers=tuple(signers))
 
 
-def open_session(arguments: argparse.Namespace) -> ArchiveSession:
-    """Start Spark as the options say."""
+def _add_retention(parser: argparse.ArgumentParser) -> None:
+    """Add the options that say how long messages are kept."""
+    for name, days in (("standard", 30), ("archive", 365)):
+        parser.add_argument(
+            f"--{name}-days",
+            type=whole_number(1, 36_500),
+            default=days,
+            metavar="N",
+            help=f"days that retention keeps the class {name} (default %(default)s)",
+        )
+
+
+def _retention_of(arguments: argparse.Namespace) -> RetentionConfig:
+    """Return what those options say."""
+    from luxrelay.archive.upkeep.maintenance import RetentionConfig  # noqa: PLC0415  with the extra only
+
+    return RetentionConfig(
+        keep_days={
+            RetentionClass.STANDARD: arguments.standard_days,
+            RetentionClass.ARCHIVE: arguments.archive_days,
+            RetentionClass.PERMANENT: None,
+        }
+    )
+
+
+@contextmanager
+def _showing_steps() -> Iterator[None]:
+    """Say on standard error what the archive is doing, whenever that takes long."""
+    from luxrelay.archive._steps import long_step  # noqa: PLC0415  with the extra only
+
+    ended = threading.Event()
+
+    def watch() -> None:
+        with closing(Progress()) as progress:
+            while not ended.wait(1):
+                if text := long_step(time.monotonic()):
+                    progress.update(text)
+
+    watcher = threading.Thread(target=watch, name="luxrelay-progress", daemon=True)
+    watcher.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        watcher.join()
+
+
+@contextmanager
+def open_session(arguments: argparse.Namespace) -> Iterator[ArchiveSession]:
+    """Run Spark as the options say, and show the progress of long steps."""
     from luxrelay.archive import ArchiveSession  # noqa: PLC0415  with the extra only
+    from luxrelay.archive._steps import step  # noqa: PLC0415  as above
     from luxrelay.archive.session import SessionConfig  # noqa: PLC0415  as above
     from luxrelay.archive.tables.root import locate  # noqa: PLC0415  as above
 
@@ -186,15 +239,18 @@ def open_session(arguments: argparse.Namespace) -> ArchiveSession:
     options = [tuple(each.partition("=")[::2]) for each in arguments.spark]
     if not all(key and value for key, value in options):
         raise UsageError("write KEY=VALUE", where="--spark")
-    return ArchiveSession(
-        SessionConfig(
-            master=arguments.master,
-            tasks=arguments.tasks,
-            driver_memory_mb=arguments.memory_mb,
-            log_file=arguments.spark_log,
-            options=tuple((key, value) for key, value in options),
-        )
+    config = SessionConfig(
+        master=arguments.master,
+        tasks=arguments.tasks,
+        driver_memory_mb=arguments.memory_mb,
+        log_file=arguments.spark_log,
+        options=tuple((key, value) for key, value in options),
     )
+    with _showing_steps():
+        with step("starting Spark"):
+            session = ArchiveSession(config)
+        with session:
+            yield session
 
 
 def show(arguments: argparse.Namespace, values: dict[str, Any]) -> None:

@@ -7,12 +7,12 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
 from contextlib import ExitStack
-from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from luxrelay.cli.archive_common import (
+    _add_retention,
+    _retention_of,
     add_action,
     add_finality,
     add_relays,
@@ -26,13 +26,12 @@ from luxrelay.cli.archive_common import (
 )
 from luxrelay.cli.arguments import DEFAULT_RELAY, SubParsers, local_path, whole_number
 from luxrelay.cli.output import Progress, printable
-from luxrelay.errors import LuxRelayError
+from luxrelay.errors import LuxRelayError, UsageError
 
 if TYPE_CHECKING:
-    from luxrelay.archive import ArchiveSession
+    from luxrelay.archive._inputs import Input
     from luxrelay.archive.pipeline import IngestReport
     from luxrelay.archive.progress import ArchiveProgress
-    from luxrelay.archive.rows.rules import ArchiveRules
     from luxrelay.archive.tables.batches import BatchReport
 
 
@@ -116,8 +115,21 @@ def _add_running(ingest: argparse.ArgumentParser) -> None:
         "--every",
         type=whole_number(1, 86_400),
         metavar="SECONDS",
-        help="repeat at this interval until SIGTERM or Ctrl-C",
+        help="keep running until SIGTERM or Ctrl-C, and look for new messages at this interval",
     )
+    for name, least, default, text in (
+        ("derive", 1, 60, "update the derived tables and runs, apply finality and hand off"),
+        ("compact", 0, 600, "merge small files; 0 is never"),
+        ("retain", 0, 0, "delete messages past their retention class; 0 is never"),
+    ):
+        ingest.add_argument(
+            f"--{name}-every",
+            type=whole_number(least, 604_800),
+            default=default,
+            metavar="SECONDS",
+            help=f"with --every, the interval at which to {text} (default %(default)s)",
+        )
+    _add_retention(ingest)
     ingest.add_argument(
         "--outage-timeout-ms",
         type=whole_number(0, 604_800_000),
@@ -131,7 +143,7 @@ def _add_running(ingest: argparse.ArgumentParser) -> None:
         default=10,
         metavar="RUNS",
         help=(
-            "with --every, restart Spark after this many runs, because each run leaks some "
+            "with --every, restart Spark after this many failed queries, because each leaks some "
             "sockets and threads (default %(default)s)"
         ),
     )
@@ -157,6 +169,8 @@ def _add_running(ingest: argparse.ArgumentParser) -> None:
 
 
 def _ingest(arguments: argparse.Namespace) -> int:
+    if arguments.retain_every and arguments.every is None:
+        raise UsageError("it needs --every", where="--retain-every", hint="or run archive retain")
     from luxrelay.archive.progress import (  # noqa: PLC0415  with the extra only
         ArchiveProgress,
         MetricsServer,
@@ -183,9 +197,11 @@ def _ingest(arguments: argparse.Namespace) -> int:
 def _ingest_with(
     arguments: argparse.Namespace, counted: ArchiveProgress, stop: threading.Event
 ) -> int:
-    from luxrelay.archive.continuous import follow  # noqa: PLC0415  with the extra only
+    from luxrelay.archive._service import Service, ServiceConfig  # noqa: PLC0415  with the extra only
+    from luxrelay.archive.pipeline import _once  # noqa: PLC0415  as above
 
     progress, rules = Progress(), rules_of(arguments)
+    source, statements = _input_of(arguments), statements_of(arguments)
     progress.step("starting Spark")
     warned: dict[str, str] = {}
 
@@ -210,68 +226,48 @@ def _ingest_with(
         progress.update(f"run ended: {report.messages:,} messages, {report.rejected:,} rejected")
 
     with open_session(arguments) as session:
-        run = _runner(arguments, session, rules, told, stop)
-        numbers = count()
-
-        def renewed() -> IngestReport:
-            number = next(numbers)
-            if number and not number % arguments.restart_after and session.restart():
-                progress.step("Spark was restarted")
-            return run()
-
         if arguments.every is not None:
-            outage_s = arguments.outage_timeout_ms / 1000
-            follow(renewed, every_s=arguments.every, stop=stop, told=ended, outage_s=outage_s)
+            config = ServiceConfig(
+                every_s=arguments.every,
+                derive_s=arguments.derive_every,
+                compact_s=arguments.compact_every,
+                retain_s=arguments.retain_every,
+                retention=_retention_of(arguments),
+                rules=rules,
+                statements=statements,
+                outage_s=arguments.outage_timeout_ms / 1000,
+                restart_after=arguments.restart_after,
+            )
+            Service(
+                session, source, arguments.out, config, stop=stop, progress=told, told=ended
+            ).run()
             progress.close()
             return 0
-        done = run()
+        done = _once(session, source, arguments.out, told, rules, statements=statements)
     ended(done)
     progress.close()
     show(arguments, _ingest_json(done))
     return 0
 
 
-def _runner(
-    arguments: argparse.Namespace,
-    session: ArchiveSession,
-    rules: ArchiveRules,
-    told: Callable[[BatchReport], None],
-    stop: threading.Event,
-) -> Callable[[], IngestReport]:
-    """Return one run, of relays or of segment files."""
-    from luxrelay.archive import ingest  # noqa: PLC0415  with the extra only
-    from luxrelay.archive.pipeline import ingest_segments  # noqa: PLC0415  as above
+def _input_of(arguments: argparse.Namespace) -> Input:
+    from luxrelay.archive._inputs import RelayInput, SegmentInput  # noqa: PLC0415  with the extra only
 
-    statements = statements_of(arguments)
     if arguments.segments is not None:
-        return lambda: ingest_segments(
-            session,
-            segments=arguments.segments,
-            out=arguments.out,
-            progress=told,
-            rules=rules,
-            stop=stop,
-            statements=statements,
-        )
-    return lambda: ingest(
-        session,
+        return SegmentInput(arguments.segments)
+    return RelayInput(
         relays=arguments.relay or [DEFAULT_RELAY],
-        out=arguments.out,
         namespaces=arguments.namespaces,
         read_mode=arguments.read_mode,
         heads=arguments.heads,
         starting=arguments.starting,
         fail_on_data_loss=not arguments.allow_loss,
         rows_per_batch=arguments.rows_per_batch,
-        progress=told,
-        rules=rules,
-        handoff=arguments.handoff,
-        statements=statements,
-        tls=tls_of(arguments),
+        tasks=arguments.tasks,
         hole_patience_ms=arguments.hole_patience_ms,
-        # A service waits between its runs, where it obeys a signal and leaves the archive free.
-        outage_timeout_ms=0 if arguments.every else arguments.outage_timeout_ms,
-        stop=stop,
+        outage_timeout_ms=arguments.outage_timeout_ms,
+        tls=tls_of(arguments),
+        handoff=arguments.handoff,
     )
 
 

@@ -7,7 +7,14 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay._textfile import read_text
-from luxrelay.cli.archive_common import add_action, add_out, open_session, removed, show
+from luxrelay.cli.archive_common import (
+    _showing_steps,
+    add_action,
+    add_out,
+    open_session,
+    removed,
+    show,
+)
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path
 from luxrelay.errors import InputError, UsageError
 
@@ -70,7 +77,8 @@ def _name(arguments: argparse.Namespace) -> int:
             raise UsageError("one sender has two names", where=sender[:80])
     if not (topics or people):
         raise UsageError("give --topic, --topics, --person or --people", where="archive name")
-    add_names(arguments.out, topics=topics, people=people)
+    with _showing_steps():
+        add_names(arguments.out, topics=topics, people=people)
     show(arguments, {"topics": len(topics), "senders": len(people)})
     return 0
 

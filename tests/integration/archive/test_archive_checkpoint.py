@@ -15,7 +15,7 @@ from pyspark.sql import functions as f
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.rows.schema import MESSAGES, SERVED
 from luxrelay.archive.tables.delta import all_rows
-from luxrelay.archive.tables.folder import committed_offsets, open_folder
+from luxrelay.archive.tables.folder import MARKER, committed_offsets, open_folder
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, sha3_commitment
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
@@ -65,7 +65,7 @@ def relay(spark: ArchiveSession, tmp_path: Path) -> Iterator[Relay]:
 def test_a_checkpoint_that_goes_back_loses_nothing(
     spark: ArchiveSession, relay: Relay, tmp_path: Path
 ) -> None:
-    """An older copy while batches are appended and while they are merged, and none."""
+    """An older copy while batches are appended and while they are merged, none, an old marker."""
     out, copy = tmp_path / "Räume {a,b} *", tmp_path / "copy"
 
     def run(*seqs: int) -> Path:
@@ -81,15 +81,21 @@ def test_a_checkpoint_that_goes_back_loses_nothing(
 
     relay.put(1)
     checkpoint = run()
+    marker, first_checkpoint = (out / MARKER).read_bytes(), checkpoint
     for first in (2, 5):
         shutil.copytree(checkpoint, copy)
         assert run(first) == checkpoint
+        shutil.copytree(checkpoint, tmp_path / checkpoint.name)
         shutil.rmtree(checkpoint)
         copy.rename(checkpoint)
         before, checkpoint = checkpoint, run(first + 1, first + 2)
         assert checkpoint != before
     shutil.rmtree(checkpoint)
     run(8)
+    shutil.rmtree(out / "checkpoints")
+    shutil.copytree(tmp_path / first_checkpoint.name, first_checkpoint)
+    (out / MARKER).write_bytes(marker)
+    assert run(9) != first_checkpoint
 
 
 def test_messages_are_read_between_a_time_and_an_offset(

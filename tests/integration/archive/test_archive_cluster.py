@@ -26,7 +26,11 @@ import pytest
 from object_store import ObjectStore
 
 from luxrelay.archive.jars import find_jars, jar_folders
-from luxrelay.bus import SignatureScheme, SigningKey
+from luxrelay.archive.query.names import add_names
+from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES, RUNS, Table
+from luxrelay.archive.tables.delta import all_rows
+from luxrelay.archive.tables.folder import open_folder, writing
+from luxrelay.bus import NamespaceId, SignatureScheme, SigningKey
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 
@@ -234,6 +238,31 @@ class Relays:
         assert done.returncode == 0, f"{line}\n{done.stderr[-3_000:]}"
         return json.loads(done.stdout)
 
+    def followed_by(self, master: str, out: str, eventually: Any, *options: str) -> None:
+        """Let a standing query archive two new messages, with a name noted between them."""
+        lane, key = NamespaceId(b"s" * 20), self.corpus._keys[0]
+        words = ["archive", "ingest", "--master", master, "--out", out, "--every", "1", *options]
+        words += ["--heads", "latest", *(f"--relay={address}" for address in self.addresses)]
+
+        def rows(table: Table, column: str) -> list[int]:
+            assert service.poll() is None or service.returncode == 0
+            found = all_rows(open_folder(out), table)
+            return sorted(row[column] for row in found if row["namespace_id"] == lane)
+
+        with subprocess.Popen([sys.executable, "-m", "luxrelay", *words]) as service:
+            try:
+                for seq in (1, 2):
+                    for store in self.corpus.stores:
+                        store.add(self.corpus._valid(lane, seq, key)[0])
+                        store.close()
+                    eventually(lambda seq=seq: seq in rows(MESSAGES, "seq"), WAIT_S, every_s=1)
+                    add_names(out, topics=[f"/chat/1/{seq}"])
+                service.terminate()
+                assert service.wait(WAIT_S) == 0
+            finally:
+                service.kill()
+        assert (rows(MESSAGES, "seq"), rows(NAMESPACES, "messages")) == ([1, 2], [2])
+
     def words(self) -> list[str]:
         """Return what a driver has to say in the end: all of it, and nothing new."""
         expected = self.corpus.expected
@@ -263,7 +292,7 @@ def _executors(worker: Daemon) -> list[Any]:
 
 
 def test_a_cluster_archives_what_one_process_would(
-    daemon: Callable[..., Daemon], relays: Relays, s3: ObjectStore, tmp_path: Path
+    daemon: Callable[..., Daemon], relays: Relays, s3: ObjectStore, tmp_path: Path, eventually: Any
 ) -> None:
     """Two workers share a bucket and no folder; one executor is killed in the middle (21-52)."""
     out = s3.root()
@@ -296,6 +325,7 @@ def test_a_cluster_archives_what_one_process_would(
     again = relays.typed("spark://127.0.0.1:7077", master, out)
 
     assert (again["batches"], again["messages"]) == (0, 0)
+    relays.followed_by(master, out, eventually, "--spark", "spark.executor.memory=512m")
 
 
 @pytest.fixture(scope="module")
@@ -350,6 +380,20 @@ def test_a_spark_connect_server_archives_the_same(
     assert (again["batches"], again["messages"]) == (0, 0)
     assert not (tmp_path / "archive" / ".reports").exists()
     _live_on(server, relays, tmp_path)
+
+
+def test_a_standing_query_runs_on_a_spark_connect_server(
+    server: str, relays: Relays, tmp_path: Path, eventually: Any
+) -> None:
+    """A process of the server takes the turns, and its reports come back as files."""
+    out = tmp_path / "archive"
+    with writing(out):
+        pass
+
+    relays.followed_by(server, str(out), eventually)
+
+    receipts = [json.loads(row["details"]) for row in all_rows(open_folder(out), RUNS)]
+    assert sum(each["messages"] for each in receipts) == len(relays.corpus.expected.messages) + 2
 
 
 def _live_on(server: str, relays: Relays, tmp_path: Path) -> None:

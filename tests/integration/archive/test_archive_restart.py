@@ -1,4 +1,4 @@
-"""An archive that goes on for ever replaces its JVM, which keeps something of every run."""
+"""An archive that goes on for ever keeps its JVM, and replaces one that has died."""
 
 import signal
 import subprocess
@@ -22,11 +22,11 @@ PARENT = topic_namespace("/chat/1/room")
 def test_each_message_is_archived_once_over_restarts_of_spark(
     new_node: Any, eventually: Any, tmp_path: Path
 ) -> None:
-    """Each comes by another JVM, and the command keeps no socket of the earlier ones."""
+    """The JVM is killed after the second, and the command keeps no socket of it."""
     at, signer = new_node("relay").start(), LaneSigner(SigningKey.generate(), PARENT)
     table, jvms, sockets = str(tmp_path / "archive" / "messages"), set(), []
     words = ["archive", "ingest", "--relay", at.sync, "--out", str(tmp_path / "archive")]
-    words += ["--every", "3", "--restart-after", "1"]
+    words += ["--every", "1"]
 
     def archived() -> list[int]:
         assert process.poll() is None
@@ -46,8 +46,11 @@ def test_each_message_is_archived_once_over_restarts_of_spark(
                 command = psutil.Process(process.pid)
                 jvms |= {each.pid for each in command.children()}
                 sockets.append(len(command.net_connections()))
+                if count == 2:
+                    assert len(jvms) == 1
+                    command.children()[0].kill()
             assert archived() == [1, 2, 3, 4]
         finally:
             process.send_signal(signal.SIGINT)  # PySpark has not taken it over
-    assert (process.returncode, len(jvms)) == (0, 4)
+    assert (process.returncode, len(jvms)) == (0, 2)
     assert sockets[-1] < sockets[0] + 3

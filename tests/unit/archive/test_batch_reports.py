@@ -44,7 +44,7 @@ def test_reports_reach_the_one_who_asked(
     monkeypatch.setattr(BatchTables, "write", _write)
     tables = pickle.loads(pickle.dumps(ReportingTables(writer.tables)))  # noqa: S301  our own bytes
 
-    with BatchReports(writer.folder, writer) as reports:
+    with BatchReports(writer.folder, writer.take) as reports:
         for batch in (10, 9):
             tables(cast("Any", None), batch)
         reports.take()
@@ -64,7 +64,7 @@ def test_a_run_leaves_no_reports_and_sees_none_of_others(writer: BatchWriter) ->
     path.mkdir()
     (path / f"{3:019d}.json").write_text(json.dumps(asdict(_counts(3))))
 
-    with BatchReports(writer.folder, writer) as reports:
+    with BatchReports(writer.folder, writer.take) as reports:
         reports.take()
 
     assert writer.batches == []

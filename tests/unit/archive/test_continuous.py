@@ -100,3 +100,12 @@ def test_a_failure_that_can_pass_does_not_end_it(code: str) -> None:
     follow(runs, every_s=0, stop=runs.stop, told=runs.told.append)
 
     assert runs.told == [busy, REPORT]
+
+
+def test_failures_of_runs_that_had_worked_are_not_in_a_row() -> None:
+    """A standing query may fail once a day for ever."""
+    runs = Runs(*[ArchiveError("away", code="archive.failed")] * (2 * FAILURES_MAX))
+
+    follow(runs, every_s=0, stop=runs.stop, told=runs.told.append, worked=lambda: True)
+
+    assert len(runs.told) == 2 * FAILURES_MAX

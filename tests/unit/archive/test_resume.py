@@ -17,7 +17,7 @@ from luxrelay.archive._resume import resume, resume_offsets
 from luxrelay.archive.rows.schema import MAX_I64, PASSED
 from luxrelay.archive.source.offsets import Reach
 from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.tables._checkpoint import clear_if_damaged
+from luxrelay.archive.tables._checkpoint import GENERATION, clear_if_damaged
 from luxrelay.archive.tables.folder import open_folder, writing
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync import WireMessage
@@ -112,6 +112,22 @@ def test_any_other_is_replaced(
     assert resumed.marker == open_folder(tmp_path).marker
     assert (resumed.checkpoint != checkpoint, resumed.marker.checkpoints) == (True, 2)
     assert "is replaced" in caplog.text
+
+
+def test_an_old_marker_with_its_checkpoint_is_replaced(checkpoint: Path, tmp_path: Path) -> None:
+    """The two agree with the tables' numbers, and would append what later checkpoints have read."""
+    write_deltalake(
+        tmp_path / PASSED.name,
+        PASSED.arrow().empty_table(),
+        mode="append",
+        commit_properties=CommitProperties(app_transactions=[Transaction(GENERATION, 3)]),
+    )
+    with writing(tmp_path) as folder:
+        resumed, offsets = resume(folder, OPTIONS)
+        assert resume(resumed, OPTIONS) == (resumed, None)
+
+    assert (resumed.checkpoint != checkpoint, resumed.marker.checkpoints) == (True, 4)
+    assert offsets == {NS.hex(): 6}
 
 
 def test_nothing_is_replaced_while_no_relay_answers(

@@ -10,11 +10,13 @@ import json
 import zlib
 from typing import Final
 
-from luxrelay.archive.rows.schema import WRITTEN
+from luxrelay.archive.rows.schema import PASSED, WRITTEN
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import Location, files_below, names_in
 
+GENERATION: Final = "luxrelay-checkpoints"
+"""The transaction identifier under which ``passed`` records how many checkpoints there were."""
 _CHECKSUM_START: Final = b"crc\0"
 _LINES: Final = {"offsets": 3, "commits": 2}
 """Lines in a file of each log: a version, metadata, and in ``offsets`` the source's offset."""
@@ -31,6 +33,9 @@ def checkpoint_fault(folder: ArchiveFolder, *, empty_start: bool = False) -> str
         ArchiveError: ``archive.failed``: the disk or the object store fails.
 
     """
+    if recorded_generation(folder) > max(folder.marker.checkpoints, 1):
+        # Its own numbers may fit the tables, which also have what later checkpoints have read.
+        return "the marker file is older than the tables"
     with reaching(folder.checkpoint):
         if damage := _damage(folder.checkpoint):
             return damage
@@ -48,10 +53,15 @@ def checkpoint_fault(folder: ArchiveFolder, *, empty_start: bool = False) -> str
     return None
 
 
-def has_committed(checkpoint: Location) -> bool:
-    """Return whether a checkpoint has a committed batch."""
+def recorded_generation(folder: ArchiveFolder) -> int:
+    """Return how many checkpoints the tables know of; the first needs no record."""
+    return txn_version(folder, PASSED, GENERATION) or 1
+
+
+def last_committed(checkpoint: Location) -> int:
+    """Return the number of a checkpoint's last committed batch; -1 for none."""
     with reaching(checkpoint):
-        return _newest(checkpoint / "commits") >= 0
+        return _newest(checkpoint / "commits")
 
 
 def clear_if_damaged(checkpoint: Location) -> str | None:

@@ -28,6 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.decode import checker
 from luxrelay.archive.rows.finished_rows import (
@@ -226,7 +227,11 @@ class BatchTables:
         """
         began = time.monotonic()
         try:
-            with spark_errors("a batch"), configured(raw.sparkSession, _WRITING):
+            with (
+                step(f"reading batch {batch}"),
+                spark_errors("a batch"),
+                configured(raw.sparkSession, _WRITING),
+            ):
                 groups, messages = self._write(raw, batch)
         except LuxRelayError as error:
             raise carry(error) from None  # Spark has called, and hands on a text
@@ -286,6 +291,10 @@ class BatchTables:
         return self.again or self.folder.marker.checkpoints != 1
 
     def _add(self, rows: DataFrame, table: Table, batch: int, checked: DataFrame) -> None:
+        with step(f"writing batch {batch} to {table.name}"):
+            self._commit(rows, table, batch, checked)
+
+    def _commit(self, rows: DataFrame, table: Table, batch: int, checked: DataFrame) -> None:
         marker = self.folder.marker
         if not self._merges:
             append(rows, self.folder, table, Txn(marker.checkpoint, batch))

@@ -1,9 +1,9 @@
 """Commits to the tables, and the receipt of the run that makes them.
 
 Because Spark's Delta writes, what a team sets on a table holds: constraints, ``appendOnly``,
-deletion vectors, the change feed. The one exception is a derived table on which nothing was set
-(`change_rows`). Each commit first asks whether the lease is still ours, and carries the id of its
-run, which has a row in ``runs``.
+deletion vectors, the change feed. The exceptions are ``runs`` and the derived tables while nothing
+is set on them (`change_rows`). Each commit first asks whether the lease is still ours, and carries
+the id of its run, which has a row in ``runs``.
 
 Source: Delta transaction protocol, "Transaction Identifiers"; decisions P90, P91, P99.
 """
@@ -23,9 +23,11 @@ import pyarrow as pa
 
 from luxrelay import __version__
 from luxrelay.archive._locale import require_nameable
+from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.rows.schema import DERIVED, RUNS, TABLES, Row, Table
 from luxrelay.archive.tables.delta import (
+    _append_rows,
     changing,
     is_as_made,
     merge_rows,
@@ -75,6 +77,8 @@ class Run:
     """What its receipt says, as JSON."""
     derived: Txn | None = None
     """How far it has brought the derived tables; is committed with the receipt, last."""
+    began_ms: int | None = None
+    """When its batches began, if a standing query wrote them before ``now_ms``."""
     _announced: bool = False
 
     def announce(self) -> None:
@@ -90,15 +94,20 @@ class Run:
         row = {
             "run_id": self.folder.run_id,
             "kind": self.kind,
-            "began_at": self.now_ms,
+            "began_at": self.began_ms or self.now_ms,
             "ended_at": ended_at,
             "code_version": __version__,
             "details": json.dumps(self.details),
         }
+        rows = pa.Table.from_pylist([row], schema=RUNS.arrow())
+        if not self._announced and is_as_made(there := open_table(self.folder, RUNS), RUNS):
+            self.folder.require_lease()
+            with changing(self.folder, RUNS):
+                _append_rows(there, rows, _metadata(self.folder), self.derived)
+            return
         own = f"run_id = '{self.folder.run_id}'" if self._announced else None
         with configured(self.spark, _FEW_ROWS):
-            receipt = self.spark.createDataFrame(pa.Table.from_pylist([row], schema=RUNS.arrow()))
-            append(receipt, self.folder, RUNS, self.derived, replacing=own)
+            append(self.spark.createDataFrame(rows), self.folder, RUNS, self.derived, replacing=own)
 
 
 @contextmanager
@@ -122,9 +131,23 @@ def running(
         require_nameable(spark, locate(out))
     if not create:
         open_folder(out)
+    with writing(out) as folder, _recording(spark, folder, kind, now_ms=now_ms) as run:
+        yield run
+
+
+@contextmanager
+def _recording(
+    spark: SparkSession,
+    folder: ArchiveFolder,
+    kind: str,
+    *,
+    now_ms: int | None = None,
+    since: Mapping[str, int] | None = None,
+) -> Iterator[Run]:
+    """As `running`, in an archive that is held; ``since`` has versions from before its batches."""
     began, now = time.monotonic(), time.time_ns() // 1_000_000 if now_ms is None else now_ms
-    with writing(out) as folder, spark_errors(kind):
-        before = prepare_tables(folder)
+    with spark_errors(kind), step(f"running {kind}"):
+        before = prepare_tables(folder) | dict(since or {})
         run = Run(spark, folder, kind, now)
         with _described(spark, f"luxrelay {kind} {folder.path}, run {folder.run_id}"):
             yield run

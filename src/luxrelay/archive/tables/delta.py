@@ -1,8 +1,8 @@
 """The Delta tables without a JVM: made, given new columns, and read.
 
 delta-rs (`deltalake`) reads the same log as Spark, in milliseconds. It also makes the empty tables,
-notes names (`names`), and commits the driver's rows to derived tables on which nobody has set
-anything (`merge_rows`); every other row is written by Spark (`commits`).
+notes names (`names`), and commits the driver's rows to ``runs`` and to derived tables on which
+nobody has set anything (`merge_rows`); every other row is written by Spark (`commits`).
 """
 
 from __future__ import annotations
@@ -154,6 +154,18 @@ def is_as_made(there: DeltaTable, table: Table) -> bool:
     )
 
 
+def _append_rows(
+    there: DeltaTable, rows: pa.Table, metadata: str, txn: tuple[str, int] | None = None
+) -> None:
+    """Add rows to a table that `is_as_made`, in one commit with a transaction identifier."""
+    import deltalake  # noqa: PLC0415  # with the extra only
+
+    properties = commit_once({"userMetadata": metadata})
+    if txn is not None:
+        properties.app_transactions = [deltalake.Transaction(*txn)]
+    deltalake.write_deltalake(there, rows, mode="append", commit_properties=properties)
+
+
 def merge_rows(
     there: DeltaTable, table: Table, changes: pa.Table, *, only_new: bool, metadata: str
 ) -> None:
@@ -168,11 +180,10 @@ def merge_rows(
     """
     import deltalake  # noqa: PLC0415  # with the extra only
 
-    properties = commit_once({"userMetadata": metadata})
     if only_new:
-        rows = changes.select(table.names)
-        deltalake.write_deltalake(there, rows, mode="append", commit_properties=properties)
+        _append_rows(there, changes.select(table.names), metadata)
         return
+    properties = commit_once({"userMetadata": metadata})
     same = [f"t.`{name}` = s.`{name}`" for name in table.key]
     if table.partition_by:  # so that the files of other days are not opened
         days = ", ".join(f"'{day}'" for day in changes["date"].unique().to_pylist())
@@ -189,9 +200,13 @@ def merge_rows(
     merging.when_not_matched_insert(values, "NOT s.gone").execute()
 
 
-def file_counts(folder: ArchiveFolder, table: Table) -> dict[date | None, int]:
+def file_counts(
+    folder: ArchiveFolder, table: Table, *, below_bytes: int | None = None
+) -> dict[date | None, int]:
     """Return how many files each day of a table has; the day None for a table without days."""
     actions = pa.table(open_table(folder, table).get_add_actions(flatten=True))
+    if below_bytes is not None and actions.num_rows:
+        actions = actions.filter(pc.field("size_bytes") < below_bytes)
     if "partition.date" not in actions.column_names:
         return {None: actions.num_rows} if actions.num_rows else {}
     days = actions.column("partition.date").cast(pa.date32()).to_pylist()

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from luxrelay.archive._steps import step
 from luxrelay.archive.rows.gaps import GapRow, above, beside, rejected_heads, settle
 from luxrelay.archive.rows.schema import (
     CONTENTION,
@@ -135,6 +136,7 @@ class _Changes(NamedTuple):
     feed: DataFrame | None = None
 
 
+@step("updating the derived tables")
 def refresh(run: Run) -> RefreshReport:
     """Bring the derived tables up to date with what is archived; return what was done."""
     reconcile_states(run)

@@ -6,15 +6,16 @@
 
 A folder that holds anything else is refused before anything is changed. One process writes at a
 time: on a path by a lock that goes with the process, on an object store by a lease (`lease`).
+Beside a standing ingest, writers take turns (`_turns`).
 
 Source: decision P90.
 """
 
 from __future__ import annotations
 
-import fcntl
 import json
 import re
+import time
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -26,7 +27,9 @@ from typing import Final
 from luxrelay._formats import check_version
 from luxrelay.archive.rows.schema import Table
 from luxrelay.archive.source.offsets import Offsets, parse_offsets
-from luxrelay.archive.tables.lease import leased, require_epoch
+from luxrelay.archive.tables._turns import LOCK as LOCK  # noqa: PLC0414  # public here
+from luxrelay.archive.tables._turns import Pause, claim, turn
+from luxrelay.archive.tables.lease import require_epoch
 from luxrelay.archive.tables.root import (
     Location,
     Root,
@@ -42,8 +45,6 @@ MARKER: Final = "luxrelay-archive.json"
 FORMAT: Final = "luxrelay-archive"
 VERSION: Final = 2
 """Version 1 is read, and becomes 2 when it is written to: its writer knows no change feed."""
-LOCK: Final = ".luxrelay-archive.lock"
-"""The file that is locked, or the object that is the lease."""
 _CHECKPOINTS: Final = "checkpoints"
 _SEGMENTS: Final = "-segments"
 _MIXED: Final = ".segments-read"
@@ -199,10 +200,11 @@ def _marker(data: bytes, path: Location) -> Marker:
 
 
 @contextmanager
-def writing(root: Root) -> Iterator[ArchiveFolder]:
+def writing(root: Root, *, pause: Pause = time.sleep) -> Iterator[ArchiveFolder]:
     """Hold the archive at ``root`` for writing; an absent or empty folder becomes one.
 
-    What is yielded has an absolute path, without links.
+    What is yielded has an absolute path, without links. Beside a standing ingest this waits for
+    a turn, by calls of ``pause``.
 
     Raises:
         ArchiveArgumentError: as `open_folder`, or no table can lie in a folder of this name.
@@ -211,17 +213,30 @@ def writing(root: Root) -> Iterator[ArchiveFolder]:
             be written to.
 
     """
-    path = locate(root)
-    if isinstance(path, Path):
-        path = path.resolve()  # executors and a Spark Connect server work in folders of their own
+    path = _absolute(root)
     with ExitStack() as stack:
         with reaching(path, "written to"):
             _require_own(path)
-            epoch = stack.enter_context(
-                _locked(path) if isinstance(path, Path) else leased(path / LOCK)
-            )
+            epoch = stack.enter_context(turn(path, pause))
             marker = _with_checkpoint(path)
         yield ArchiveFolder(path, marker, uuid.uuid4().hex, epoch)
+
+
+@contextmanager
+def _claiming(root: Root, stream: str) -> Iterator[None]:
+    """Hold a checkpoint for a standing ingest; raises as `writing`."""
+    path = _absolute(root)
+    with ExitStack() as stack:
+        with reaching(path, "written to"):
+            _require_own(path)
+            stack.enter_context(claim(path, stream))
+        yield
+
+
+def _absolute(root: Root) -> Location:
+    # Executors and a Spark Connect server work in folders of their own.
+    path = locate(root)
+    return path.resolve() if isinstance(path, Path) else path
 
 
 def _require_own(path: Location) -> None:
@@ -250,30 +265,17 @@ def _require_own(path: Location) -> None:
         )
 
 
-@contextmanager
-def _locked(path: Path) -> Iterator[int]:
-    path.mkdir(parents=True, exist_ok=True)
-    with (path / LOCK).open("a") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            raise ArchiveError(
-                "another process writes to this archive",
-                where=str(path),
-                hint="wait for it to end, or stop it",
-                code="archive.busy",
-            ) from None
-        yield 0
+def with_new_checkpoint(folder: ArchiveFolder, *, after: int = 0) -> Marker:
+    """Give an archive that is held for writing an empty checkpoint; return its marker.
 
-
-def with_new_checkpoint(folder: ArchiveFolder) -> Marker:
-    """Give an archive that is held for writing an empty checkpoint; return its marker."""
+    The marker then counts more than ``after`` checkpoints.
+    """
     folder.require_lease()
     with reaching(folder.path, "written to"):
-        return _with_checkpoint(folder.path, new=True)
+        return _with_checkpoint(folder.path, new=True, after=after)
 
 
-def _with_checkpoint(path: Location, *, new: bool = False) -> Marker:
+def _with_checkpoint(path: Location, *, new: bool = False, after: int = 0) -> Marker:
     """Return the marker with a checkpoint that exists; a new name when the old one is gone.
 
     The tables remember the batches of a checkpoint by its name. A new one under the old name
@@ -286,7 +288,8 @@ def _with_checkpoint(path: Location, *, new: bool = False) -> Marker:
     marker = replace(found or Marker(), version=VERSION)
     lost = new or marker.checkpoint not in names_in(path / _CHECKPOINTS)
     if lost:
-        marker = replace(marker, checkpoint=uuid.uuid4().hex, checkpoints=marker.checkpoints + 1)
+        count = max(marker.checkpoints, after) + 1
+        marker = replace(marker, checkpoint=uuid.uuid4().hex, checkpoints=count)
     if marker != found:  # first, so that a crash here leaves an archive
         text = json.dumps(asdict(marker), indent=2)
         if isinstance(file, S3Path):

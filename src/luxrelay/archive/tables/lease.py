@@ -100,6 +100,11 @@ def require_epoch(path: S3Path, epoch: int) -> None:
         )
 
 
+def _has_holder(path: S3Path) -> bool:
+    """Return whether the lease was taken and not given back."""
+    return bool(_read(path)[0].holder)
+
+
 def _term_s() -> int:
     text = os.environ.get(TERM_VARIABLE, str(TERM_S))
     if not (text.isdecimal() and 1 <= int(text) <= TERM_MAX_S):

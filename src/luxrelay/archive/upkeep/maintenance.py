@@ -29,6 +29,7 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
+from luxrelay.archive._steps import step
 from luxrelay.archive.rows.decode import KEY_BYTES_MAX, key_address
 from luxrelay.archive.rows.finished_rows import NAMED
 from luxrelay.archive.rows.schema import (
@@ -195,7 +196,10 @@ def compact(
                 days = [day for day in crowded if day is not None]
                 where = f" WHERE {on_days(days)}" if days else ""
                 order = f" ZORDER BY ({', '.join(table.cluster_by)})" if table.cluster_by else ""
-                execute(run.spark, folder, f"OPTIMIZE {table_name(folder, table)}{where}{order}")
+                with step(f"compacting {table.name}"):
+                    execute(
+                        run.spark, folder, f"OPTIMIZE {table_name(folder, table)}{where}{order}"
+                    )
             _vacuum(run, table, vacuum_hours)  # a merge leaves files behind, and never a crowd
             compacted += len(crowded)
         reconcile_states(
@@ -233,24 +237,27 @@ def retain(
     """
     if vacuum_hours < 24:
         raise ArchiveArgumentError("vacuum_hours must be 24 or more", where="retain")
-    given = config or RetentionConfig()
-    began = time.monotonic()
     with running(session.spark, out, "retain", now_ms=now_ms) as run:
-        past = past_condition(given, run.now_ms) or "false"
-        namespaces, messages = _count(run, MESSAGES, past)
-        if messages:
-            _require_deletable(run)
-            _retire(run, past)
-        _delete_messages(run, past if messages else None)
-        edge = run.now_ms - given.served_days * MS_PER_DAY
-        others = sum(_delete(run, table, f"ingested_at < {edge}") for table in (SERVED, REJECTS))
-        passed = passed_rows(run.folder)
-        change_rows(run, PASSED, map(asdict, passed), map(asdict, merged(passed)))
-        refresh(run)
-        run.details |= {"messages": messages, "others": others, "keep_days": dict(given.keep_days)}
-        for table in (*WRITTEN, FINALITY, CONTENTION):
-            _drop_marked(run, table)
-            _vacuum(run, table, vacuum_hours)
+        return _retain(run, config or RetentionConfig(), vacuum_hours)
+
+
+def _retain(run: Run, given: RetentionConfig, vacuum_hours: int) -> RetainReport:
+    began = time.monotonic()
+    past = past_condition(given, run.now_ms) or "false"
+    namespaces, messages = _count(run, MESSAGES, past)
+    if messages:
+        _require_deletable(run)
+        _retire(run, past)
+    _delete_messages(run, past if messages else None)
+    edge = run.now_ms - given.served_days * MS_PER_DAY
+    others = sum(_delete(run, table, f"ingested_at < {edge}") for table in (SERVED, REJECTS))
+    passed = passed_rows(run.folder)
+    change_rows(run, PASSED, map(asdict, passed), map(asdict, merged(passed)))
+    refresh(run)
+    run.details |= {"messages": messages, "others": others, "keep_days": dict(given.keep_days)}
+    for table in (*WRITTEN, FINALITY, CONTENTION):
+        _drop_marked(run, table)
+        _vacuum(run, table, vacuum_hours)
     return RetainReport(
         messages=messages,
         others=others,
@@ -425,7 +432,8 @@ def _delete(run: Run, table: Table, condition: str) -> int:
     count = _count(run, table, condition)[1]
     if count:
         statement = f"DELETE FROM {table_name(run.folder, table)} WHERE {condition}"  # noqa: S608
-        execute(run.spark, run.folder, statement)
+        with step(f"deleting from {table.name}"):
+            execute(run.spark, run.folder, statement)
     return count
 
 
@@ -477,7 +485,7 @@ def _vacuum(run: Run, table: Table, hours: int) -> None:
             "spark.databricks.delta.retentionDurationCheck.enabled": "false",  # ours is a day
             "spark.sql.sources.parallelPartitionDiscovery.parallelism": tasks,  # else 10,000
         }
-        with configured(run.spark, settings):
+        with step(f"removing old files of {table.name}"), configured(run.spark, settings):
             statement = f"VACUUM {table_name(run.folder, table)} RETAIN {hours} HOURS"
             execute(run.spark, run.folder, statement)
 

@@ -23,6 +23,7 @@ from typing import Final
 
 import pyarrow as pa
 
+from luxrelay.archive._steps import step
 from luxrelay.archive.rows.schema import (
     CONTENTION,
     FINALITY,
@@ -99,6 +100,7 @@ def apply_finality(
         return settle_finality(run, statements)
 
 
+@step("applying finality statements")
 def settle_finality(run: Run, statements: Statements) -> FinalityReport:
     """Bring the states and ``contention`` in line with the statements, after `refresh`."""
     digest, said, applied, refused = read_statements(statements)

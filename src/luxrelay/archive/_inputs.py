@@ -1,0 +1,206 @@
+"""What an ingest reads, relays or segment files, and what each needs before and after a run."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import ClassVar
+
+from luxrelay.archive._handoff import HandoffReport, announce, hand_off
+from luxrelay.archive._resume import resume
+from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.rows.schema import PASSED
+from luxrelay.archive.source.offsets import RelayStanding
+from luxrelay.archive.source.options import HeadMode, ReadMode, SourceOptions
+from luxrelay.archive.source.relays import list_heads, relay_standings
+from luxrelay.archive.tables._checkpoint import (
+    GENERATION,
+    checkpoint_fault,
+    clear_if_damaged,
+    recorded_generation,
+)
+from luxrelay.archive.tables.batches import BatchWriter
+from luxrelay.archive.tables.commits import Run, Txn, append
+from luxrelay.archive.tables.delta import erased
+from luxrelay.archive.tables.folder import ArchiveFolder, _committed
+from luxrelay.archive.tables.root import Location, require_local
+from luxrelay.errors import ArchiveError
+
+
+@dataclass(slots=True, kw_only=True)
+class RelayInput:
+    """Relays; the fields are the arguments of `pipeline.ingest`.
+
+    Raises:
+        ArchiveArgumentError: a value is out of range.
+
+    """
+
+    stream: ClassVar[str] = "relays"
+    format: ClassVar[str] = "luxrelay"
+
+    relays: Sequence[str]
+    namespaces: str
+    read_mode: ReadMode
+    heads: HeadMode
+    starting: str
+    fail_on_data_loss: bool
+    rows_per_batch: int
+    tasks: int
+    hole_patience_ms: int
+    outage_timeout_ms: int
+    tls: Mapping[str, str]
+    handoff: bool
+    _checked: SourceOptions = field(init=False)
+    _recorded: tuple[Mapping[str, int], int] = field(init=False, default=({}, 0))
+    """The offsets of the last receipt, and when Spark planned them."""
+    _resumed: tuple[Mapping[str, int], int] = field(init=False, default=({}, 0))
+    """Those of the receipt before it."""
+
+    def __post_init__(self) -> None:
+        self._checked = SourceOptions.parse(self._options())
+
+    def _options(self) -> dict[str, str]:
+        return {
+            "relays": ",".join(self.relays),
+            "namespaces": self.namespaces,
+            "readMode": self.read_mode,
+            "heads": self.heads,
+            "startingOffsets": self.starting,
+            "failOnDataLoss": str(self.fail_on_data_loss).lower(),
+            "maxRowsPerTrigger": str(self.rows_per_batch),
+            "numPartitions": str(self.tasks),
+            "holePatienceMs": str(self.hole_patience_ms),
+            "outageTimeoutMs": str(self.outage_timeout_ms),
+            "faultRows": "true",
+            "deliver": "tasks",
+        } | dict(self.tls)
+
+    def require_reachable(self) -> None:
+        """Raise `SyncUnreachableError` when no relay answers."""
+        list_heads(self._checked)
+
+    def checkpoint(self, folder: ArchiveFolder) -> Location:
+        """Return where Spark keeps the offsets."""
+        return folder.checkpoint
+
+    def begin(self, run: Run) -> dict[str, str]:
+        """Give the run a checkpoint that fits the tables; return the options of the source."""
+        run.folder, start = resume(run.folder, self._checked)
+        folder = run.folder
+        if folder.mixed:
+            folder.mark_mixed()  # an earlier version has not
+        if folder.marker.checkpoints > recorded_generation(folder):
+            nothing = run.spark.createDataFrame(PASSED.arrow().empty_table())
+            append(nothing, folder, PASSED, Txn(GENERATION, folder.marker.checkpoints))
+        if self.handoff:
+            announce(self._checked)  # before the first read, so that nothing goes meanwhile
+        offsets, planned_ms = _committed(folder.checkpoint)
+        self._recorded = offsets or start or {}, planned_ms
+        return self._options() | ({} if start is None else {"startingOffsets": json.dumps(start)})
+
+    def writer(self, folder: ArchiveFolder, rules: ArchiveRules) -> BatchWriter:
+        """Return the writer of batches for the archive as it is now."""
+        return BatchWriter(
+            folder,
+            None,
+            barred=erased(folder),
+            again=folder.mixed,
+            numbered=True,
+            several=len(self._checked.relays) > 1,
+            rules=rules,
+        )
+
+    def renew(self, folder: ArchiveFolder) -> None:
+        """Repeat for a standing query what `begin` checks and announces.
+
+        Raises:
+            ArchiveError: ``archive.failed``: the checkpoint no longer fits the tables.
+
+        """
+        if fault := checkpoint_fault(folder, empty_start=self._checked.starting == "latest"):
+            raise ArchiveError(
+                f"the checkpoint was changed while it was in use: {fault}",
+                where=str(folder.checkpoint),
+                code="archive.failed",
+            )
+        if self.handoff:
+            announce(self._checked)
+
+    def record(self, run: Run) -> HandoffReport | None:
+        """Note the committed offsets in the receipt, and hand them off if that is wanted."""
+        folder, told = run.folder, None
+        offsets, planned_ms = _committed(folder.checkpoint)
+        if self.handoff:
+            folder.require_lease()
+            if isinstance(folder.path, Path):
+                os.sync()  # relays will delete, and Spark syncs no local file
+            told = hand_off(self._checked, offsets)
+        before = self._recorded[0]
+        gone = {name.hex() for name in erased(folder)}  # a receipt keeps no timeline of these
+        moved = {
+            name: [before.get(name, 0), seq]
+            for name, seq in offsets.items()
+            if seq != before.get(name) and name not in gone
+        }
+        run.details |= {"relays": self._checked.relays, "offsets": moved}
+        self._resumed, self._recorded = self._recorded, (offsets, planned_ms)
+        return told
+
+    def standings(self) -> dict[str, RelayStanding]:
+        """Return where each relay that answers stands against the recorded offsets."""
+        resumed = self._resumed if self._resumed[1] else None
+        return relay_standings(self._checked, self._recorded[0], resumed=resumed)
+
+
+@dataclass(frozen=True, slots=True)
+class SegmentInput:
+    """A folder of segment files; has the methods of `RelayInput`."""
+
+    stream: ClassVar[str] = "segments"
+    format: ClassVar[str] = "luxrelay-segments"
+
+    path: Path
+
+    def __post_init__(self) -> None:
+        require_local(self.path)
+
+    def require_reachable(self) -> None:
+        """Do nothing: the source names a folder that cannot be read."""
+
+    def checkpoint(self, folder: ArchiveFolder) -> Location:
+        """Return where Spark keeps which files it has read."""
+        return folder.segments_checkpoint
+
+    def begin(self, run: Run) -> dict[str, str]:
+        """Empty a damaged checkpoint; return the options of the source."""
+        run.folder.mark_mixed()
+        if damage := clear_if_damaged(run.folder.segments_checkpoint):
+            logging.getLogger("luxrelay.archive").warning(
+                "the checkpoint %s is emptied because %s; all segments are read again",
+                run.folder.segments_checkpoint,
+                damage,
+            )
+        return {"path": str(self.path.resolve()), "deliver": "tasks"}
+
+    def writer(self, folder: ArchiveFolder, rules: ArchiveRules) -> BatchWriter:
+        """Return the writer of batches for the archive as it is now."""
+        return BatchWriter(folder, None, barred=erased(folder), again=True, rules=rules)
+
+    def renew(self, folder: ArchiveFolder) -> None:
+        """Do nothing: rows are merged, whatever becomes of the checkpoint."""
+
+    def record(self, run: Run) -> None:
+        """Note the folder in the receipt."""
+        run.details["segments"] = str(self.path.resolve())
+
+    def standings(self) -> dict[str, RelayStanding]:
+        """Return no relay."""
+        return {}
+
+
+Input = RelayInput | SegmentInput

@@ -1,0 +1,42 @@
+"""The compaction of a standing ingest, whose cost depends on what is new.
+
+`compact` sorts and rewrites whole days, which would be quadratic if it ran all day long.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from luxrelay.archive._steps import step
+from luxrelay.archive.rows.schema import TABLES
+from luxrelay.archive.tables._finality import reconcile_states
+from luxrelay.archive.tables.commits import Run, configured, execute, on_days, table_name
+from luxrelay.archive.tables.delta import file_counts
+from luxrelay.archive.upkeep.maintenance import FILE_BYTES, VACUUM_HOURS, _vacuum
+
+SMALL_BYTES: Final = 8 * 1024 * 1024
+"""A file of this size is left alone."""
+SMALL_FILES_MIN: Final = 16
+"""Small files of one day that are worth a commit."""
+
+
+def merge_small_files(run: Run) -> None:
+    """Merge the small files of each day that has many; changes no row."""
+    sizes = {
+        "spark.databricks.delta.optimize.minFileSize": str(SMALL_BYTES),
+        "spark.databricks.delta.optimize.maxFileSize": str(FILE_BYTES),
+    }
+    for table in TABLES:
+        counts = file_counts(run.folder, table, below_bytes=SMALL_BYTES)
+        if crowded := [day for day, files in counts.items() if files >= SMALL_FILES_MIN]:
+            days = [day for day in crowded if day is not None]
+            where = f" WHERE {on_days(days)}" if days else ""
+            with step(f"compacting {table.name}"), configured(run.spark, sizes):
+                execute(run.spark, run.folder, f"OPTIMIZE {table_name(run.folder, table)}{where}")
+    reconcile_states(run)  # OPTIMIZE gives finality a new version, which a later run would check
+
+
+def remove_old_files(run: Run) -> None:
+    """Remove the files that no version of the last week needs."""
+    for table in TABLES:
+        _vacuum(run, table, VACUUM_HOURS)
