@@ -195,6 +195,10 @@ model: $(STAMPS)/packages  ## 500 histories of 100 steps on real nodes, each ans
 soak-whole: setup  ## two hours of three relays, an archive and 20 clients with churn, kills and expiry: nothing grows, nothing is lost; ARGS="--minutes 20 --rate 300"
 	$(BIN)/python bench/soak_whole.py $(ARGS)
 
+.PHONY: soak-stream
+soak-stream: setup  ## 30 minutes of archive ingest --every 1 with erasure and compaction beside it: one JVM, nothing grows, every message once; ARGS="--minutes 10"
+	$(BIN)/python bench/soak_stream.py $(ARGS)
+
 .PHONY: cluster
 cluster: setup s3  ## the archive's how-to page, and its pipeline on a standalone Spark cluster and through Spark Connect
 	$(LONG) $(CLUSTER_TESTS)

@@ -33,9 +33,10 @@ PARTS = {
     "channel": ("channel", "channel_relays"),
     "archive-spark": ("archive_spark",),
     "archive-growth": ("archive_growth",),
+    "archive-stream": ("archive_stream",),
 }
 """Each part's programs."""
-ON_REQUEST = {"archive-spark", "archive-growth", "whole"}
+ON_REQUEST = {"archive-spark", "archive-growth", "archive-stream", "whole"}
 """Parts that are measured only when they are named: each takes ten minutes or more."""
 TIMEOUT_S = 5_400
 """Longest that a program may take on a machine that has other work."""

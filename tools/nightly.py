@@ -61,6 +61,7 @@ PARTS: dict[str, Part] = {
     "archive-whole": Part("archive-whole", "LUXRELAY_ARCHIVE_MESSAGES=4000"),
     "archive-upkeep": Part("archive-upkeep"),
     "archive-faults": Part("archive-faults", "LUXRELAY_KILLS=1"),
+    "soak-stream": Part("soak-stream", None),
     **{
         f"mutants-{n}": Part(
             f"mutants SHARD={n}/{MUTANT_SHARDS}", "SHARD=1/1 SAMPLE=40" if n == 1 else None
