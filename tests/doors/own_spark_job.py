@@ -17,9 +17,13 @@ source = {"relays": relays, "topics": "/in", "rows": "messages"}
 seen = {"version": [pyspark.__version__, spark.version]}
 
 
+def write(rows, topic, mode="append"):
+    rows.write.format("luxrelay").options(**sink, topic=topic).mode(mode).save()
+
+
 def publish(first, last, mode="append"):
     rows = spark.range(first, last, numPartitions=2).selectExpr("CAST(id AS STRING) AS payload")
-    rows.write.format("luxrelay").options(**sink, topic="/in").mode(mode).save()
+    write(rows, "/in", mode)
 
 
 def read(**more):
@@ -50,6 +54,15 @@ publish(6, 8)
 running.processAllAvailable()
 running.explain(extended=True)
 running.stop()
+messages = spark.readStream.format("luxrelay").options(**source).load()
+total = messages.groupBy().count().selectExpr("CAST(count AS STRING) AS payload").writeStream
+for mode in ("complete", "update"):
+    writing = total.format("luxrelay").options(**sink, topic=f"/{mode}", checkpointLocation=mode)
+    writing.outputMode(mode).trigger(availableNow=True).start().awaitTermination()
+each = messages.writeStream.foreachBatch(lambda rows, _: write(rows, "/each"))
+query = each.trigger(availableNow=True).start()
+query.awaitTermination()
+seen["query"] = query.id
 spark.sql(f"CREATE TABLE raw USING luxrelay OPTIONS (relays '{relays}', topics '/in')")
 seen["table"] = outcome(lambda: spark.sql("SELECT count(header) FROM raw").collect()[0][0])
 seen["overwrite"] = outcome(lambda: publish(0, 1, "overwrite"))

@@ -30,6 +30,7 @@ sink = json.loads(sink)
 def dying(batches):
     yield from batches
     task = TaskContext.get()
+    assert task.getLocalProperty("spark.speculation") == "false"  # deriveKeys=false reads it
     if (task.partitionId(), task.attemptNumber()) == (1, 0):
         import psutil
 
@@ -39,6 +40,7 @@ def dying(batches):
 
 
 options = (("spark.executor.memory", "512m"), ("spark.executor.cores", "1"))
+options += (("spark.speculation", "false"),)
 with ArchiveSession(SessionConfig(master=master, options=options)) as session:
     spark = session.spark
     numbers = spark.range(0, int(rows), 1, 2).selectExpr("CAST(id AS STRING) AS payload")

@@ -16,6 +16,7 @@ import psutil
 import pytest
 from sink_relay import SinkRelay
 
+from luxrelay.archive import task_key
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.client.connection import Contexts, RelayContext
@@ -85,6 +86,9 @@ def test_source_and_sink(version, new_node, tmp_path):
     assert (seen["times"], seen["table"]) == ("timestamp", 8)
     assert relay.payloads("/in") == relay.payloads("/checkpoint") == numbers
     assert len(relay.lanes("/checkpoint")) <= 2  # three micro-batches in two runs
+    assert relay.payloads("/complete") == relay.payloads("/update") == [b"8"]
+    of_query = {task_key(relay.key, seen["query"], n).public_field for n in range(2)}
+    assert (relay.lanes("/each").keys(), relay.payloads("/each")) == (of_query, numbers)
     assert "a topic cannot be overwritten" in seen["overwrite"]
     if version == "4.2":
         assert relay.payloads("/limited") == numbers
