@@ -27,6 +27,7 @@ from luxrelay.errors import (
     ClientUnreachableError,
     LuxRelayError,
     PublishError,
+    ReplicationError,
 )
 from luxrelay.keyfile import create_key_file
 
@@ -262,6 +263,7 @@ def test_what_a_task_cannot_do_reaches_the_driver_with_its_remedy(relay, topic, 
         ({"keyFile": None}, PAYLOAD, "keyFile is missing"),
         ({"keyFile": "s3://keys/a.pem"}, PAYLOAD, "local file"),
         ({"gateway": "a:1", "context": "b"}, PAYLOAD, "exclude each other"),
+        ({"replicas": "17"}, PAYLOAD, "from 1 to 16"),
         ({"deriveKeys": "no"}, PAYLOAD, "true or false"),
         ({"deriveKeys": "false", "writerId": "w"}, PAYLOAD, "no effect"),
         ({"outageTimeoutMs": "5"}, PAYLOAD, "from 1000"),
@@ -328,6 +330,21 @@ def test_a_refused_message_fails_the_task_and_an_outage_does_not(new_node, event
         done.result()
 
     assert relay.payloads("/known") == flat(rows(b"a", 3))
+
+
+def test_the_next_gateway_is_used_when_one_is_away(relay, topic):
+    gateways = f"127.0.0.1:{held_port()}, {relay.options['gateway']}"
+
+    Task().run(batch(relay, topic=topic, gateway=gateways), rows(b"a", 3))
+
+    assert relay.payloads(topic) == flat(rows(b"a", 3))
+
+
+def test_a_task_with_too_few_replicas_fails(relay, topic):
+    writer = batch(relay, topic=topic, replicas="2", outageTimeoutMs="1000")
+
+    with pytest.raises((ReplicationError, PublishError)):  # the latter if no answer came in time
+        Task().run(writer, [(b"",)])
 
 
 def test_the_wait_for_a_relay_ends(relay, topic):

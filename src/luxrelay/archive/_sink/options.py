@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from luxrelay.archive.source.options import OUTAGE_MAX_MS, PATH_CHARS_MAX
+from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.text import is_text
@@ -37,13 +38,15 @@ class SinkOptions:
     topic: str | None = None
     """For all rows; None takes it from the column ``topic``."""
     gateway: str | None = None
-    """None for a context of the machine that runs the task."""
+    """One address or several; None for a context of the machine that runs the task."""
     context: str | None = None
     token_file: str | None = None
     token_in_clear: bool = False
     tls_ca: str | None = None
     derive_keys: bool = True
     writer_id: str | None = None
+    replicas: int = 1
+    trusted_relays: tuple[str, ...] = ()
     outage_ms: int | None = None
 
     @classmethod
@@ -98,9 +101,16 @@ def _path(value: str) -> str:
 
 
 def _gateway(value: str) -> str:
-    if not re.fullmatch(r"[^\s@?#]+", value) or len(value) > PATH_CHARS_MAX:
-        raise ValueError("host:port or a URL, without credentials")
+    if not re.fullmatch(r"[^\s@?#]+(?:(?<=,) [^\s@?#]+)*", value) or len(value) > PATH_CHARS_MAX:
+        raise ValueError("host:port or a URL, or several with commas, without credentials")
     return value
+
+
+def _list(value: str) -> tuple[str, ...]:
+    parts = tuple(part.strip() for part in value.split(","))
+    if not all(parts):
+        raise ValueError("peer ids with commas between them")
+    return parts
 
 
 def _flag(value: str) -> bool:
@@ -128,6 +138,8 @@ _TABLE: Final[tuple[tuple[str, str, Callable[[str], object]], ...]] = (
     ("tlsCa", "tls_ca", _path),
     ("deriveKeys", "derive_keys", _flag),
     ("writerId", "writer_id", _text(_NAME_BYTES_MAX)),
+    ("replicas", "replicas", _number(1, REPLICAS_MAX)),
+    ("trustedRelays", "trusted_relays", _list),
     ("outageTimeoutMs", "outage_ms", _number(1_000, OUTAGE_MAX_MS)),
 )
 _OPTIONS: Final = {row[0].lower(): row for row in _TABLE}

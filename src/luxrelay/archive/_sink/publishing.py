@@ -12,7 +12,8 @@ from typing import Final
 from luxrelay.archive._sink.options import WHERE
 from luxrelay.bus import SigningKey
 from luxrelay.client import Connection, Publisher, PublisherConfig
-from luxrelay.errors import ClientUnreachableError
+from luxrelay.client._relay_choice import may_retry
+from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 OPEN_MAX: Final = 4
 """Publishers of one task; each has a thread and a connection, of which a relay allows an address
@@ -31,22 +32,33 @@ class Sender:
     key: SigningKey
     relay: Connection
     config: PublisherConfig
+    replicas: int
+    trusted_relays: tuple[str, ...]
     open_s: float
     """Seconds to wait for a relay that is away when a publisher opens, beyond the usual few."""
 
     def open(self, topic: str) -> Publisher:
         """Return an open publisher of the topic."""
         try:
-            return Publisher(topic, self.key, relay=self.relay, config=self.config)
-        except ClientUnreachableError as error:
+            return self._publisher(topic, self.relay)
+        except (ClientUnreachableError, ClientRefusedError) as error:  # a proxy answers 502
             left_s = self.open_s - self.relay.connect_s
-            if left_s <= 0:
+            if left_s <= 0 or not may_retry(error):
                 raise
             logging.getLogger("luxrelay.archive").warning(
                 "%s: %s: %s; retrying for up to %g s", WHERE, error.where, error.what, left_s
             )
-        patient = replace(self.relay, connect_s=left_s)
-        return Publisher(topic, self.key, relay=patient, config=self.config)
+        return self._publisher(topic, replace(self.relay, connect_s=left_s))
+
+    def _publisher(self, topic: str, relay: Connection) -> Publisher:
+        return Publisher(
+            topic,
+            self.key,
+            relay=relay,
+            config=self.config,
+            replicas=self.replicas,
+            trusted_relays=self.trusted_relays,
+        )
 
 
 def publish(sender: Sender, messages: Iterable[tuple[str, Payload]]) -> None:

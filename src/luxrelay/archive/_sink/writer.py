@@ -56,8 +56,14 @@ class _Writer:
             queue_bytes_max=CHUNK_BYTES,
             remember=bool(writer_id) or not options.derive_keys,  # else the lane is used once
         )
-        key, open_s = self._key(task, writer_id), (outage_ms or 0) / 1000
-        return Sender(key=key, relay=connection(options), config=config, open_s=open_s)
+        return Sender(
+            key=self._key(task, writer_id),
+            relay=connection(options),
+            config=config,
+            replicas=options.replicas,
+            trusted_relays=options.trusted_relays,
+            open_s=(outage_ms or 0) / 1000,
+        )
 
     def _key(self, task: TaskContext, writer_id: str | None) -> SigningKey:
         key = read_key(self._options)

@@ -9,7 +9,7 @@ and ends the next micro-batch there or later.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 
@@ -19,11 +19,18 @@ from luxrelay.archive.source.offsets import Offsets, advance
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from luxrelay.archive.source.data_source import RelayStreamReader
+
+class _Reader(Protocol):
+    """A stream's reader as PySpark 4.2 calls it."""
+
+    def initialOffset(self) -> Offsets: ...  # noqa: N802
+    def latestOffset(self, start: Offsets, limit: None) -> Offsets: ...  # noqa: N802
+    def partitions(self, start: Offsets, end: Offsets) -> list[InputPartition]: ...
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]: ...
 
 
 class OlderStreamReader(DataSourceStreamReader):
-    """Adapts a `RelayStreamReader`; offsets are the same, so a checkpoint works on PySpark 4.2.
+    """Adapts a reader of PySpark 4.2; the offsets in a checkpoint are the same.
 
     Args:
         reader: Plans and reads.
@@ -31,7 +38,7 @@ class OlderStreamReader(DataSourceStreamReader):
 
     """
 
-    def __init__(self, reader: RelayStreamReader, floor: Offsets) -> None:
+    def __init__(self, reader: _Reader, floor: Offsets) -> None:
         self._reader = reader
         self._reached = dict(floor)
         self._planned: Offsets = {}
