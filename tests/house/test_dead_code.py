@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.trial, pytest.mark.slow]
 SRC = Path(__file__).resolve().parents[2] / "src"
 ROOMS_OF_TESTS = ("testing", "sim")
 REASONS = {
+    "archive/pipeline.py:ingest_segments": "public: `archive ingest --segments` for Python",
     "archive/query/names.py:create_views": "public: a job of docs/how-to/ask-the-archive.md",
     "bus/fee_verifiers.py:OnChainVerifier": "a chain's receipts: for who has the chain (S7)",
     "bus/fee_verifiers.py:StakeVerifier": "a chain's stake: for who has the chain (S7)",

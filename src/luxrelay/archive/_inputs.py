@@ -148,7 +148,7 @@ class RelayInput:
             if seq != before.get(name) and name not in gone
         }
         run.details |= {"relays": self._checked.relays, "offsets": moved}
-        self._resumed, self._recorded = self._recorded, (offsets, planned_ms)
+        self._resumed, self._recorded = self._recorded, (offsets or before, planned_ms)
         return told
 
     def standings(self) -> dict[str, RelayStanding]:

@@ -15,8 +15,8 @@ import queue
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -34,9 +34,8 @@ from luxrelay.archive.rows.schema import WRITTEN
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.tables._checkpoint import last_committed
 from luxrelay.archive.tables._ticket import Ticket
-from luxrelay.archive.tables._turns import Pause
 from luxrelay.archive.tables.batches import BatchCounts, BatchReport, BatchWriter
-from luxrelay.archive.tables.commits import Run, _recording, spark_errors
+from luxrelay.archive.tables.commits import _recording, spark_errors
 from luxrelay.archive.tables.delta import version_of
 from luxrelay.archive.tables.folder import ArchiveFolder, _claiming, writing
 from luxrelay.archive.tables.root import Root, locate
@@ -172,11 +171,11 @@ class _Query:
         self._source, self._config = service.source, service.config
         self._arrived = queue.SimpleQueue[BatchCounts]()
         self._files: BatchReports | None = None
-        self._last_batch = -1
+        self._last_batch, self._stopping_s = -1, 0.0
         self.worked = False
         """A run has ended well after a trigger that succeeded."""
         with (
-            writing(service.out, pause=self._patience()) as folder,
+            writing(service.out, pause=self._pause) as folder,
             _recording(self._spark, folder, "ingest") as run,
         ):
             options = self._source.begin(run)
@@ -256,23 +255,17 @@ class _Query:
             self._last_batch = counts.report.batch
             self._tally.take(counts)
 
-    def _patience(self) -> Pause:
-        """Return a pause for one wait, which gives up ``STOP_S`` after the service is to stop."""
-        left_s: float = STOP_S
-
-        def pause(seconds: float) -> None:
-            nonlocal left_s
-            left_s -= seconds if self._service.stop.is_set() else 0
-            if left_s < 0:
-                raise ArchiveError(
-                    "stopped while the archive was being written to",
-                    where=str(self._service.out),
-                    hint="nothing is lost; the next ingest updates the derived tables",
-                    code="archive.busy",
-                )
-            time.sleep(seconds)
-
-        return pause
+    def _pause(self, seconds: float) -> None:
+        """Wait for a turn, but only ``STOP_S`` in all once the service is to stop."""
+        self._stopping_s += seconds if self._service.stop.is_set() else 0
+        if self._stopping_s > STOP_S:
+            raise ArchiveError(
+                "stopped while the archive was being written to",
+                where=str(self._service.out),
+                hint="nothing is lost; the next ingest updates the derived tables",
+                code="archive.busy",
+            )
+        time.sleep(seconds)
 
     def _begin_run(self, folder: ArchiveFolder) -> None:
         folder = replace(folder, run_id=uuid.uuid4().hex)
@@ -283,7 +276,7 @@ class _Query:
 
     def _end_run(self, *, last: bool) -> IngestReport:
         """Bring all tables up to date with the batches so far, and write their receipt."""
-        with writing(self._service.out, pause=self._patience()) as opened:
+        with writing(self._service.out, pause=self._pause) as opened:
             self._take()
             self._await_commit()
             if last:
@@ -309,18 +302,13 @@ class _Query:
             time.sleep(0.05)
 
     def _maintain(self, job: str) -> None:
-        with self._turn("retain" if job == "retain" else "compact") as run:
+        with (
+            writing(self._service.out, pause=self._pause) as folder,
+            _recording(self._spark, folder, "retain" if job == "retain" else "compact") as run,
+        ):
             if job == "retain":
                 _retain(run, self._config.retention, VACUUM_HOURS)
             elif job == "compact":
                 merge_small_files(run)
             else:
                 remove_old_files(run)
-
-    @contextmanager
-    def _turn(self, kind: str) -> Iterator[Run]:
-        with (
-            writing(self._service.out, pause=self._patience()) as folder,
-            _recording(self._spark, folder, kind) as run,
-        ):
-            yield run
