@@ -39,9 +39,11 @@ class EarlySignals:
         name = signal.Signals(number).name
         if name == "SIGHUP":
             self.reload = True
-            _say(f"luxrelay: {name} during the start: the file is reloaded once the relay is ready")
+            _write_stderr(
+                f"luxrelay: {name} during the start: the file is reloaded once the relay is ready"
+            )
             return
-        _say(f"luxrelay: {name} during the start: nothing was open yet; stopped")
+        _write_stderr(f"luxrelay: {name} during the start: nothing was open yet; stopped")
         self._end(0)
 
 
@@ -64,6 +66,6 @@ def early_signals(end: Callable[[int], object] = os._exit) -> Iterator[EarlySign
                 signal.signal(number, handler)
 
 
-def _say(line: str) -> None:
+def _write_stderr(line: str) -> None:
     with suppress(OSError):  # not through the buffer, whose write this may interrupt
         os.write(_STANDARD_ERROR, f"{line}\n".encode())

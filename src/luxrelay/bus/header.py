@@ -157,9 +157,9 @@ class MsgHeader:
         _check_bytes("blob_commitment", self.blob_commitment, c.HASH_BYTES)
         _check_int("blob_len", self.blob_len, c.MAX_U32)
         _check_bytes("policy_hash", self.policy_hash, c.HASH_BYTES)
-        _check_room("sender_pub_key", self.sender_pub_key, c.MAX_KEY_FIELD_BYTES)
-        _check_room("signature", self.signature, c.MAX_SIGNATURE_BYTES)
-        _check_room("fee_proof", self.fee_proof, c.MAX_FEE_PROOF_BYTES)
+        _check_max_length("sender_pub_key", self.sender_pub_key, c.MAX_KEY_FIELD_BYTES)
+        _check_max_length("signature", self.signature, c.MAX_SIGNATURE_BYTES)
+        _check_max_length("fee_proof", self.fee_proof, c.MAX_FEE_PROOF_BYTES)
         _check_int("flags", self.flags, 0xFF)
         _check_int("version", self.version, 0xFF)
         if (self.tfhe_sidecar is not None) != bool(self.flags & c.FLAG_TFHE_SIDECAR):
@@ -497,7 +497,7 @@ def _check_bytes(name: str, value: object, length: int) -> None:
         raise BusArgumentError(f"{name} must be {length} bytes", where=f"MsgHeader.{name}")
 
 
-def _check_room(name: str, value: object, maximum: int) -> None:
+def _check_max_length(name: str, value: object, maximum: int) -> None:
     if not isinstance(value, bytes) or len(value) > maximum:
         raise BusArgumentError(
             f"{name} must be bytes, {maximum} at most", where=f"MsgHeader.{name}"

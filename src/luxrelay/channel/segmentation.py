@@ -152,7 +152,7 @@ class Reassembly:
                 segment.parity_count,
                 now,
             )
-            outcomes += self._make_room(self._config.sets_max - 1, len(segment.payload))
+            outcomes += self._evict(self._config.sets_max - 1, len(segment.payload))
             self._sets[key] = found
             self._journal.put(StateTable.SETS, key, sender_id.encode())
         elif (found.data_count, found.parity_count) != (segment.data_count, segment.parity_count):
@@ -166,7 +166,7 @@ class Reassembly:
         if len(found.data) + len(found.parity) >= found.data_count:
             outcomes.append(self._finish(key, found))
         elif self._size > self._config.buffered_bytes_max:
-            outcomes += self._make_room(self._config.sets_max, 0)
+            outcomes += self._evict(self._config.sets_max, 0)
         return outcomes
 
     def wake(self, now: float) -> list[SetGivenUp]:
@@ -329,7 +329,7 @@ class Reassembly:
             return False
         return payload_hash(whole) == found.payload_hash
 
-    def _make_room(self, sets: int, size: int) -> list[SetGivenUp]:
+    def _evict(self, sets: int, size: int) -> list[SetGivenUp]:
         """Give up the sets that waited longest until ``sets`` are left and ``size`` bytes fit."""
         out = []
         while self._sets and (

@@ -80,7 +80,7 @@ class AddressUpdates:
         self._greeted = greeted
         self._follow = follow
         self._numbers: OrderedDict[PeerId, int] = OrderedDict()
-        self._told_at: dict[PeerId, float] = {}
+        self._forwarded_at: dict[PeerId, float] = {}
         self._brought: dict[PeerId, int] = {}
         self._until = 0.0
         self._nursery: trio.Nursery | None = None
@@ -149,8 +149,11 @@ class AddressUpdates:
         if newer and moved:
             self.counters.followed += 1
             _LOGGER.info("peer has a new address", extra={"fields": {"peer": peer_text(peer)}})
-            if now - self._told_at.get(peer, float("-inf")) >= self._config.exchange_interval_s:
-                self._told_at[peer] = now
+            if (
+                now - self._forwarded_at.get(peer, float("-inf"))
+                >= self._config.exchange_interval_s
+            ):
+                self._forwarded_at[peer] = now
                 self._spread(record, without=(peer, by))
         return newer
 
@@ -170,7 +173,7 @@ class AddressUpdates:
             self._until = now + self._config.exchange_interval_s
             self._brought.clear()
             old = now - self._config.exchange_interval_s
-            self._told_at = {peer: at for peer, at in self._told_at.items() if at > old}
+            self._forwarded_at = {peer: at for peer, at in self._forwarded_at.items() if at > old}
         self._brought[peer] = self._brought.get(peer, 0) + 1
         return self._brought[peer] <= self._config.exchange_records_max
 
@@ -179,9 +182,9 @@ class AddressUpdates:
             return
         for peer in self._greeted():
             if peer not in without:
-                self._host.faults.start(self._nursery, "news", self._tell, peer, record)
+                self._host.faults.start(self._nursery, "news", self._send_record, peer, record)
 
-    async def _tell(self, peer: PeerId, record: bytes) -> None:
+    async def _send_record(self, peer: PeerId, record: bytes) -> None:
         try:
             stream = await self._host.open_stream(peer, MOVED)
         except NetError:

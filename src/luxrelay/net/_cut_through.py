@@ -68,7 +68,7 @@ class CutThrough:
     ) -> None:
         self._arrival = arrival
         self._request = request
-        self._look = look
+        self._read_stored = look
         self._blob = b""
 
     async def __call__(self, offset: int, size: int) -> bytes:
@@ -80,7 +80,7 @@ class CutThrough:
             if arrival.start + len(arrival.data) == arrival.length:
                 with trio.move_on_after(CHECK_S):
                     await arrival.stored.wait()
-            blob = await self._look()
+            blob = await self._read_stored()
             if blob is None or blob[first:offset] != arrival.part(first, offset):
                 return b""
             self._blob = blob

@@ -63,10 +63,10 @@ class SlotTable:
     def __init__(self, places: int, *, loopback_exempt: bool = False) -> None:
         self._max = places
         self._loopback_exempt = loopback_exempt
-        self._strangers: dict[Handshake, None] = {}
+        self._handshakes: dict[Handshake, None] = {}
 
     def __len__(self) -> int:
-        return len(self._strangers)
+        return len(self._handshakes)
 
     def enter(
         self, host: str, turn_out: Callable[[], None], *, exempt: bool = False
@@ -81,7 +81,7 @@ class SlotTable:
         """
         location = locate(host)
         address, group = (location.host, location.group) if location else (host, host)
-        stranger = Handshake(address, group, turn_out)
+        handshake = Handshake(address, group, turn_out)
         places = self._max
         share = share_of(places, location)
         if exempt or (location is not None and location.loopback and self._loopback_exempt):
@@ -90,12 +90,12 @@ class SlotTable:
         if victim is not None:
             self.leave(victim)
             victim.turn_out()
-        self._strangers[stranger] = None
-        return stranger, victim is not None
+        self._handshakes[handshake] = None
+        return handshake, victim is not None
 
-    def leave(self, stranger: Handshake) -> None:
+    def leave(self, handshake: Handshake) -> None:
         """Free a slot; does nothing if it was evicted."""
-        self._strangers.pop(stranger, None)
+        self._handshakes.pop(handshake, None)
 
     def turn_out_one(self, address: str | None = None) -> bool:
         """Evict one connection; return False if there is none.
@@ -107,7 +107,7 @@ class SlotTable:
         if address is None:
             victim = self._victim("", 0, 0)
         else:
-            there = [stranger for stranger in self._strangers if stranger.address == address]
+            there = [handshake for handshake in self._handshakes if handshake.address == address]
             victim = next((s for s in there if not s.spoke), there[0] if there else None)
         if victim is None:
             return False
@@ -116,17 +116,17 @@ class SlotTable:
         return True
 
     def _victim(self, group: str, share: int, places: int) -> Handshake | None:
-        groups = Counter(stranger.group for stranger in self._strangers)
+        groups = Counter(handshake.group for handshake in self._handshakes)
         if groups[group] >= share and group in groups:
             crowded = group
-        elif len(self._strangers) >= places and groups:
+        elif len(self._handshakes) >= places and groups:
             crowded = groups.most_common(1)[0][0]
         else:
             return None
-        there = [stranger for stranger in self._strangers if stranger.group == crowded]
-        address = Counter(stranger.address for stranger in there).most_common(1)[0][0]
-        there = [stranger for stranger in there if stranger.address == address]
-        return next((stranger for stranger in there if not stranger.spoke), there[0])
+        there = [handshake for handshake in self._handshakes if handshake.group == crowded]
+        address = Counter(handshake.address for handshake in there).most_common(1)[0][0]
+        there = [handshake for handshake in there if handshake.address == address]
+        return next((handshake for handshake in there if not handshake.spoke), there[0])
 
 
 class HandshakeLimiter(SlotTable):

@@ -41,7 +41,7 @@ class PeerLog:
         self._clock = clock
         self._log = log or _write
         self._lost_at: OrderedDict[PeerId, float] = OrderedDict()
-        self._said: OrderedDict[tuple[str, PeerId], tuple[float, int]] = OrderedDict()
+        self._logged: OrderedDict[tuple[str, PeerId], tuple[float, int]] = OrderedDict()
         self._minute, self._lines = float("-inf"), 0
 
     def met(self, link: Link) -> None:
@@ -51,7 +51,7 @@ class PeerLog:
         now = link.met_at = self._clock()
         lost_at = self._lost_at.pop(link.peer, None)
         if lost_at is not None:
-            self._say("peer is back", link.peer, away_s=round(now - lost_at, 1))
+            self._log_limited("peer is back", link.peer, away_s=round(now - lost_at, 1))
 
     def lost(self, link: Link, reason: str) -> None:
         """Log a lost peer, unless gossip with it never began."""
@@ -62,12 +62,14 @@ class PeerLog:
         self._lost_at[link.peer] = now
         if len(self._lost_at) > REMEMBERED_MAX:
             del self._lost_at[next(iter(self._lost_at))]
-        self._say("peer lost", link.peer, reason=reason, connected_s=round(now - link.met_at, 1))
+        self._log_limited(
+            "peer lost", link.peer, reason=reason, connected_s=round(now - link.met_at, 1)
+        )
 
     def slow(self, link: Link, *, slow: bool) -> None:
         """Log that a peer's link has become too slow for gossip, or has recovered."""
         snapshot = link.snapshot()
-        self._say(
+        self._log_limited(
             "peer is slow" if slow else "peer is no longer slow",
             link.peer,
             queued_bytes=snapshot.queued_bytes,
@@ -79,19 +81,19 @@ class PeerLog:
         what = "own link is slow: catching up" if pulls else "own link is no longer slow"
         self._log(what, {"packets_wait_s": round(waits_s, 2)})
 
-    def _say(self, what: str, peer: PeerId, **fields: object) -> None:
+    def _log_limited(self, what: str, peer: PeerId, **fields: object) -> None:
         now, key = self._clock(), (what, peer)
-        at, unsaid = self._said.pop(key, (float("-inf"), 0))
+        at, unsaid = self._logged.pop(key, (float("-inf"), 0))
         if now - self._minute >= EVERY_S:
             self._minute, self._lines = now, 0
         if now - at < EVERY_S or self._lines >= LINES_MAX:
-            self._said[key] = at, unsaid + 1
+            self._logged[key] = at, unsaid + 1
         else:
             self._lines += 1
-            self._said[key] = now, 0
+            self._logged[key] = now, 0
             self._log(what, {"peer": peer_text(peer), **fields, "unsaid": unsaid})
-        if len(self._said) > REMEMBERED_MAX:
-            del self._said[next(iter(self._said))]
+        if len(self._logged) > REMEMBERED_MAX:
+            del self._logged[next(iter(self._logged))]
 
 
 def _write(what: str, fields: dict[str, object]) -> None:

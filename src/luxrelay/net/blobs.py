@@ -136,8 +136,8 @@ class BlobExchange:
             LimitConfig(peer=rate, burst_factor=config.burst_s, keys_max=config.peers_max)
         )
         self._lookups = trio.CapacityLimiter(config.lookups_max)
-        self._telling = trio.CapacityLimiter(config.tells_max)
-        self._to_be_told: dict[PeerId, list[bytes]] = {}
+        self._notifying = trio.CapacityLimiter(config.tells_max)
+        self._notifications: dict[PeerId, list[bytes]] = {}
         self._news_in, self._news = trio.open_memory_channel[tuple[bytes, PeerId | None]](
             config.told_max
         )
@@ -156,8 +156,8 @@ class BlobExchange:
             task_status.started(None)
             async with trio.open_nursery() as nursery:
                 async for commitment, peer in self._news:
-                    for each in self._to_tell(commitment) if peer is None else [peer]:
-                        self._tell_soon(nursery, commitment, each)
+                    for each in self._take_askers(commitment) if peer is None else [peer]:
+                        self._queue_notification(nursery, commitment, each)
         finally:
             for protocol in protocols:
                 self._host.unhandle(protocol)
@@ -294,7 +294,7 @@ class BlobExchange:
         with suppress(trio.WouldBlock):
             self._news_in.send_nowait((commitment, None))
 
-    def _to_tell(self, commitment: bytes) -> list[PeerId]:
+    def _take_askers(self, commitment: bytes) -> list[PeerId]:
         """Remove and return the peers that asked for a blob while we lacked it."""
         asked = (*self._asked_us, *self._asked_early)
         peers = list(dict.fromkeys(asker for wanted, asker in asked if wanted == commitment))
@@ -303,25 +303,25 @@ class BlobExchange:
             self._asked_early.pop((commitment, each), None)
         return peers
 
-    def _tell_soon(self, nursery: trio.Nursery, commitment: bytes, peer: PeerId) -> None:
+    def _queue_notification(self, nursery: trio.Nursery, commitment: bytes, peer: PeerId) -> None:
         """Queue a notification; each peer has its own task, so a slow one delays only itself."""
-        waiting = self._to_be_told.get(peer)
+        waiting = self._notifications.get(peer)
         if waiting is None:
-            self._to_be_told[peer] = [commitment]
-            self._host.faults.start(nursery, "blob news", self._tell_all, peer)
+            self._notifications[peer] = [commitment]
+            self._host.faults.start(nursery, "blob news", self._notify_queued, peer)
         elif len(waiting) < 2 * self._config.told_max:  # as many as are remembered
             waiting.append(commitment)
 
-    async def _tell_all(self, peer: PeerId) -> None:
-        waiting = self._to_be_told[peer]
+    async def _notify_queued(self, peer: PeerId) -> None:
+        waiting = self._notifications[peer]
         try:
             while waiting and self._host.is_connected(peer):
-                async with self._telling:
-                    await self._tell(waiting.pop(0), peer)
+                async with self._notifying:
+                    await self._notify(waiting.pop(0), peer)
         finally:
-            del self._to_be_told[peer]
+            del self._notifications[peer]
 
-    async def _tell(self, commitment: bytes, peer: PeerId) -> None:
+    async def _notify(self, commitment: bytes, peer: PeerId) -> None:
         """Notify a peer that it may ask for a blob."""
         with trio.move_on_after(self._config.tell_s), suppress(NetError):
             news = encode_frame(BlobRequest.here(commitment).encode_range())
@@ -337,7 +337,7 @@ class BlobExchange:
     # Serving.
 
     async def _serve(self, stream: RelayStream) -> None:
-        with trio.CancelScope() as scope, self._place(stream.peer, scope) as place:
+        with trio.CancelScope() as scope, self._take_slot(stream.peer, scope) as place:
             try:
                 with trio.fail_after(self._config.request_timeout_s):
                     request = BlobRequest.decode(await read_frame(stream, RANGE.size))
@@ -359,7 +359,7 @@ class BlobExchange:
             self.counters.crowded += 1
             await stream.reset()
 
-    async def _look(self, request: BlobRequest) -> bytes | None:
+    async def _read_stored(self, request: BlobRequest) -> bytes | None:
         """Return the requested blob from the local store, or None."""
         try:
             blob = await trio.to_thread.run_sync(
@@ -371,17 +371,17 @@ class BlobExchange:
 
     async def _answer(self, stream: RelayStream, request: BlobRequest, place: _Served) -> None:
         before = self._arrivals.get(request.commitment)
-        blob = await self._look(request)
+        blob = await self._read_stored(request)
         if blob is None and before is not None and before.stored.is_set():
-            blob = await self._look(request)  # it was stored meanwhile
+            blob = await self._read_stored(request)  # it was stored meanwhile
         # Check after the lookup, or an arrival that began during it would be missed.
         arrival = self._arrivals.get(request.commitment) if blob is None else None
         takes = stream.protocol == BLOB_CUT_THROUGH
         if takes and arrival is not None and arrival.serves(stream.peer, request):
             place.arrival = arrival
             head = bytes([BlobStatus.ARRIVING]) + TOTAL.pack(request.length)
-            pieces = CutThrough(arrival, request, partial(self._look, request))
-            await self._give(stream, request, place, head, pieces)
+            pieces = CutThrough(arrival, request, partial(self._read_stored, request))
+            await self._send_range(stream, request, place, head, pieces)
             if place.sent < request.asked and not arrival.stored.is_set():
                 self._remember(request.commitment, stream.peer)
             return
@@ -398,12 +398,12 @@ class BlobExchange:
             head = bytes([BlobStatus.FOUND]) + TOTAL.pack(len(blob))
             given = replace(request, length=len(blob))
         self._limits.give_back_peer(stream.peer, request.asked - given.asked)
-        await self._give(stream, given, place, head, partial(_slice, memoryview(blob)))
+        await self._send_range(stream, given, place, head, partial(_slice, memoryview(blob)))
 
     def _within_rates(self, peer: PeerId, size: int) -> bool:
         return self.unmetered(peer) or self._limits.admit_peer(peer, size, self._clock())
 
-    async def _give(
+    async def _send_range(
         self,
         stream: RelayStream,
         request: BlobRequest,
@@ -416,7 +416,7 @@ class BlobExchange:
         asker, old = peer_text(stream.peer), stream.protocol == BLOBS
         takes = stream.protocol == BLOB_CUT_THROUGH
         if not old and self._uplink.may_end_early(commitment):
-            place.gives_way = partial(self._gives_way, place, cut_through=takes)
+            place.gives_way = partial(self._must_yield, place, cut_through=takes)
         served = {each.peer for each in self._serving.values() if each.commitment}
         later_s = self._uplink.begin(
             commitment,
@@ -443,7 +443,7 @@ class BlobExchange:
                 with suppress(trio.WouldBlock, AddressError):
                     self._news_in.send_nowait((wanted, peer_id_from_text(peer)))
 
-    def _gives_way(self, place: _Served, *, cut_through: bool) -> bool:
+    def _must_yield(self, place: _Served, *, cut_through: bool) -> bool:
         """Whether a copy of our own blob must end early, because the uplink has proven narrow.
 
         A further copy yields to the first copy of another blob. Among several copies of one blob,
@@ -514,12 +514,12 @@ class BlobExchange:
         return True
 
     @contextmanager
-    def _place(self, peer: PeerId, scope: trio.CancelScope) -> Iterator[_Served | None]:
+    def _take_slot(self, peer: PeerId, scope: trio.CancelScope) -> Iterator[_Served | None]:
         """Take a slot for a request of this peer; yield None if there is none."""
         serving, config, now = self._serving, self._config, self._clock()
         own = sum(each.peer == peer for each in serving.values())
         if own < config.peer_streams_max and len(serving) >= config.streams_max:
-            self._crowd(now)
+            self._evict_slowest(now)
         place = None
         if own < config.peer_streams_max and len(serving) < config.streams_max:
             self._next += 1
@@ -531,7 +531,7 @@ class BlobExchange:
             if place is not None:
                 serving.pop(number, None)
 
-    def _crowd(self, now: float) -> None:
+    def _evict_slowest(self, now: float) -> None:
         """Evict the slowest response that is older than ``grace_s``."""
         old = {
             number: each.sent / (now - each.since)

@@ -98,17 +98,17 @@ class PeerClocks:
         self._peers_min = peers_min
         self._dialled_min = dialled_min
         self._lock = threading.Lock()
-        self._told: dict[bytes, _Reading] = {}
+        self._readings: dict[bytes, _Reading] = {}
 
     def connected(self, peer: bytes, *, dialled: bool) -> None:
         """Register a connected peer, whose reported times count from now on."""
         with self._lock:
-            self._told[peer] = _Reading(dialled)
+            self._readings[peer] = _Reading(dialled)
 
     def gone(self, peer: bytes) -> None:
         """Forget a disconnected peer."""
         with self._lock:
-            self._told.pop(peer, None)
+            self._readings.pop(peer, None)
 
     def hello(self, peer: bytes, their_ms: int, asked_ms: int, answered_ms: int) -> None:
         """Record the time in a peer's hello.
@@ -121,32 +121,34 @@ class PeerClocks:
 
         """
         with self._lock:
-            told = self._told.get(peer)
-            if told is not None:
-                told.base_ms = their_ms - (asked_ms + answered_ms) // 2
-                told.error_ms = max(0, answered_ms - asked_ms + 1) // 2
-                told.by_hello, told.at_ms = True, answered_ms
+            reading = self._readings.get(peer)
+            if reading is not None:
+                reading.base_ms = their_ms - (asked_ms + answered_ms) // 2
+                reading.error_ms = max(0, answered_ms - asked_ms + 1) // 2
+                reading.by_hello, reading.at_ms = True, answered_ms
 
     def announced(self, peer: bytes, stamp_ms: int, steady_ms: int) -> None:
         """Record the timestamp of an announcement that the peer signed itself."""
         with self._lock:
-            told = self._told.get(peer)
-            if told is None or told.by_hello:
+            reading = self._readings.get(peer)
+            if reading is None or reading.by_hello:
                 return
             base = stamp_ms - steady_ms
-            old = steady_ms - told.at_ms >= ANNOUNCED_MS
-            if told.base_ms is None or base >= told.base_ms or old:
-                told.base_ms, told.at_ms = base, steady_ms
+            old = steady_ms - reading.at_ms >= ANNOUNCED_MS
+            if reading.base_ms is None or base >= reading.base_ms or old:
+                reading.base_ms, reading.at_ms = base, steady_ms
 
     def tellers(self) -> list[bytes]:
         """Return the peers whose hello includes their time, and so can be asked again."""
         with self._lock:
-            return [peer for peer, told in self._told.items() if told.by_hello]
+            return [peer for peer, reading in self._readings.items() if reading.by_hello]
 
     def offsets(self, wall_ms: int, steady_ms: int) -> dict[bytes, int]:
         """Return how far our clock is ahead of each peer's known clock, in milliseconds."""
         with self._lock:
-            found = {p: told.offset_ms(wall_ms - steady_ms) for p, told in self._told.items()}
+            found = {
+                p: reading.offset_ms(wall_ms - steady_ms) for p, reading in self._readings.items()
+            }
         return {peer: offset for peer, offset in found.items() if offset is not None}
 
     def view(self, wall_ms: int, steady_ms: int) -> ClockOffset:
@@ -155,10 +157,10 @@ class PeerClocks:
         dialled: list[int] = []
         others: list[int] = []
         with self._lock:
-            for told in self._told.values():
-                offset = told.offset_ms(ahead_ms)
+            for reading in self._readings.values():
+                offset = reading.offset_ms(ahead_ms)
                 if offset is not None:
-                    (dialled if told.dialled else others).append(offset)
+                    (dialled if reading.dialled else others).append(offset)
         counting = dialled if len(dialled) >= self._dialled_min else dialled + others
         if not counting:
             return ClockOffset()

@@ -182,7 +182,7 @@ class ReconcileStreams:
         config, peer = self._config, stream.peer
         host, life = self._host.remote_host(peer), trio.CancelScope()
         allowed = self._among is None or peer_text(peer) in self._among
-        if self._servicer is None or not allowed or not self._room(peer, host):
+        if self._servicer is None or not allowed or not self._find_slot(peer, host):
             self.counters.refused += 1
             return
         self._number += 1
@@ -204,7 +204,7 @@ class ReconcileStreams:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(session.close)
 
-    def _room(self, peer: PeerId, host: str) -> bool:
+    def _find_slot(self, peer: PeerId, host: str) -> bool:
         """Whether a peer finds a place; the oldest stream makes room when its time has come."""
         held = sum(place.peer == peer for place in self._places.values())
         if held >= self._config.peer_streams_max:

@@ -68,7 +68,9 @@ class BlobSide:
             spread(self.topics.own_hint(commitment, length, self.clock_ms()))
 
 
-def _tell(token: trio.lowlevel.TrioToken, exchange: BlobExchange, commitment: bytes) -> None:
+def _notify_peers(
+    token: trio.lowlevel.TrioToken, exchange: BlobExchange, commitment: bytes
+) -> None:
     """Notify peers, from any thread, of a blob that has come."""
     with suppress(trio.RunFinishedError):
         token.run_sync_soon(exchange.arrived, commitment)
@@ -124,7 +126,7 @@ def blob_side_of(
             uplink=uplink,
             config=BlobConfig(**arguments_for(BlobConfig, values_in(following))),
         )
-        wanted.came.append(partial(_tell, token, exchange))
+        wanted.came.append(partial(_notify_peers, token, exchange))
         peers = BlobPeers(
             host, exchange, wanted=wanted, hints=topics.hints, clock_ms=clock_ms, rng=rng
         )

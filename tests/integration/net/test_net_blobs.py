@@ -489,7 +489,7 @@ async def test_news_of_a_blob_takes_no_place(world: Any) -> None:
         answer = await ours.open(host.peer_id, part(LARGEST, 0))
         assert answer is not None
         assert (await ours.ask(host.peer_id, request(b"a")))[0] is BlobStatus.BUSY
-        await ours._tell(bytes(32), host.peer_id)  # as after a question of the server's
+        await ours._notify(bytes(32), host.peer_id)  # as after a question of the server's
         await world.until(lambda: heard == [bytes(32)])
         nursery.cancel_scope.cancel()
 

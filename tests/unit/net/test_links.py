@@ -155,5 +155,5 @@ def test_many_peers_have_so_many_lines_a_minute() -> None:
         told.visit(b"%d" % number, stay_s=0.0)
 
     assert len(told.lines) == LINES_MAX
-    assert len(told.log._said) <= REMEMBERED_MAX
+    assert len(told.log._logged) <= REMEMBERED_MAX
     assert len(told.log._lost_at) <= REMEMBERED_MAX

@@ -157,7 +157,7 @@ async def test_packets_wait_by_the_usual_round_trip_or_by_the_one_under_way(
             said = SocketSample(in_flight, 0.3, 0.1)
             return stream.waits_s(now)
 
-        monkeypatch.setattr(transport, "_look_at", lambda _: said)
+        monkeypatch.setattr(transport, "_sample", lambda _: said)
         assert await waits_s(0.0, 0) == pytest.approx(0.2)
         assert await waits_s(5.0, 100, 4.9) == pytest.approx(0.2)
         assert await waits_s(6.0, 300, 5.2, 5.9) == pytest.approx(1.0)  # nothing came
@@ -182,7 +182,7 @@ async def test_a_look_during_a_write_does_not_take_a_pause_for_a_queue(
             return SocketSample(int.from_bytes(unread, sys.byteorder), 0.1, 0.1)
 
         with monkeypatch.context() as patch:
-            patch.setattr(transport, "_look_at", look)
+            patch.setattr(transport, "_sample", look)
             patch.setattr(trio, "current_time", lambda: now)
             for _ in range(50):  # tasks of one turn run in either order
                 now += 60
@@ -208,7 +208,7 @@ async def test_a_write_waits_while_its_window_is_full(monkeypatch: pytest.Monkey
             acknowledged += min(waiting, 4_000)
             return SocketSample(waiting, 0.02, 0.02)
 
-        monkeypatch.setattr(transport, "_look_at", look)
+        monkeypatch.setattr(transport, "_sample", look)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stream.write, bytes(200_000))
             came = 0
@@ -230,7 +230,7 @@ async def test_a_full_window_is_filled_up_by_whole_segments(
             handed.append(registry.traffic.bytes_out)
             return SocketSample(FLOOR - 2_500, 0.02, 0.02, segment=1_000)
 
-        monkeypatch.setattr(transport, "_look_at", look)
+        monkeypatch.setattr(transport, "_sample", look)
         monkeypatch.setattr(SendWindow, "room", lambda *_: 2_500)
         await stream.write(bytes(FLOOR + 117))
 

@@ -245,7 +245,9 @@ class RelaySwarm(Swarm):
             await muxed_conn.close()
             raise _RefusedError(f"{muxed_conn.peer_id} is not let in")
         peer_id = muxed_conn.peer_id
-        if peer_id == self.self_id or (self._full(peer_id, 1) and not await self._room(muxed_conn)):
+        if peer_id == self.self_id or (
+            self._full(peer_id, 1) and not await self._free_slot_for(muxed_conn)
+        ):
             self.counters.duplicates_refused += 1
             await muxed_conn.close()
             raise _RefusedError(f"no further connection with {peer_id}")
@@ -280,7 +282,7 @@ class RelaySwarm(Swarm):
         held = sum(not conn.is_closed for conn in self.connections.get(peer_id, ()))
         return held + more > self.config.peer_connections_max
 
-    async def _room(self, muxed_conn: IMuxedConn) -> bool:
+    async def _free_slot_for(self, muxed_conn: IMuxedConn) -> bool:
         """Try to free a slot for a new connection of a peer at its limit; return whether it did.
 
         The new connection has proven the identity, so it replaces a silent one.

@@ -164,7 +164,7 @@ class RelayTcpStream(ReadWriteCloser):
             try:
                 while self._unsent:
                     if self._sent + len(self._unsent) > self._granted:
-                        self._granted = self._sent + await self._room()
+                        self._granted = self._sent + await self._wait_for_window()
                     room = self._granted - self._sent
                     sent = await self._send(self._unsent[:room])
                     self._unsent = self._unsent[sent:]
@@ -176,7 +176,7 @@ class RelayTcpStream(ReadWriteCloser):
         """Whether so many bytes may go by `write_now`: none wait, and the window has room (P51)."""
         if self._unsent or self.closed:
             return False
-        if self._sent + size > self._granted and (look := _look_at(self._stream.socket)):
+        if self._sent + size > self._granted and (look := _sample(self._stream.socket)):
             room = self._window.room(self._sent, look, trio.current_time())
             if room >= size:
                 self._granted = self._sent + room
@@ -212,10 +212,10 @@ class RelayTcpStream(ReadWriteCloser):
         self._sent += sent
         return sent
 
-    async def _room(self) -> int:
+    async def _wait_for_window(self) -> int:
         """Bytes that may be handed to the system, once there is room for some (P51)."""
         while True:
-            look = _look_at(self._stream.socket)
+            look = _sample(self._stream.socket)
             if look is None:
                 return _UNBOUNDED
             room = self._window.room(self._sent, look, trio.current_time())
@@ -229,7 +229,7 @@ class RelayTcpStream(ReadWriteCloser):
 
     def taken(self) -> tuple[int, int] | None:
         """Bytes that the other end has not acknowledged, and those that it has; None if unsaid."""
-        look = _look_at(self._stream.socket)
+        look = _sample(self._stream.socket)
         return None if look is None else (look.in_flight, self._sent - look.in_flight)
 
     def waits_s(self, now: float) -> float | None:
@@ -238,7 +238,7 @@ class RelayTcpStream(ReadWriteCloser):
         The usual one, or the age of the oldest byte that is not acknowledged. The usual one follows
         slowly when little is sent, and not at all while that is sent again and again.
         """
-        look = _look_at(self._stream.socket)
+        look = _sample(self._stream.socket)
         if look is None or look.closed:
             return None
         acknowledged, marks = self._sent + self._sending - look.in_flight, self._marks
@@ -272,7 +272,7 @@ class RelayTcpStream(ReadWriteCloser):
     @property
     def far(self) -> bool:
         """Whether the path is long enough to be watched (`NEAR_S`); False where it is not said."""
-        look = _look_at(self._stream.socket)
+        look = _sample(self._stream.socket)
         # Not by the shortest round trip, which may be of an earlier path. Over loopback the usual
         # one is that of delayed acknowledgements.
         return look is not None and look.rtt_s >= NEAR_S and not is_loopback(self.local_host)
@@ -287,7 +287,7 @@ class RelayTcpStream(ReadWriteCloser):
         return self._remote
 
 
-def _look_at(sock: trio.socket.SocketType) -> SocketSample | None:
+def _sample(sock: trio.socket.SocketType) -> SocketSample | None:
     """What the system says of a TCP socket; None where it does not say it.
 
     Source: tcp(7), TCP_INFO and SIOCOUTQ, which are Linux's.

@@ -470,9 +470,9 @@ class GuardedYamux(Yamux):
         stream.end()
         self.forget(stream)
         if self._nursery is not None and not self.event_shutting_down.is_set():
-            self._nursery.start_soon(self._tell_reset, stream.stream_id)
+            self._nursery.start_soon(self._send_reset, stream.stream_id)
 
-    async def _tell_reset(self, stream_id: int) -> None:
+    async def _send_reset(self, stream_id: int) -> None:
         with contextlib.suppress(BaseLibp2pError):
             await self._refuse(stream_id)
 

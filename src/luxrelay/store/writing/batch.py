@@ -363,9 +363,9 @@ class Group:
         self._size_bytes = 0
         self._accounts: dict[NamespaceId, NamespaceId] = {}
         self._growth: dict[NamespaceId, int] = {}
-        self._quota_room: dict[NamespaceId, int] = {}
+        self._quota_free: dict[NamespaceId, int] = {}
         """Bytes by which an account may have grown once the group is committed."""
-        self._store_room = config.max_storage_bytes - ledger.size_bytes
+        self._store_free = config.max_storage_bytes - ledger.size_bytes
         """The same for the store."""
         self._slice: Slice | None = None
         """Where the last message went."""
@@ -418,8 +418,8 @@ class Group:
             return None
         state = self._state(namespace, message.parent)
         account = self._account(state)
-        room = self._room_of(account) - self._growth.get(account, 0)
-        return state, min(room, self._store_room - self._size_bytes)
+        room = self._free_bytes_of(account) - self._growth.get(account, 0)
+        return state, min(room, self._store_free - self._size_bytes)
 
     def place(self, message: IncomingMessage, now_ms: int) -> PutOutcome:
         """Decide one message."""
@@ -741,7 +741,7 @@ class Group:
         """Return True when ``growth`` more bytes have room; else `shortage` says what lacks."""
         namespace = state.namespace_id
         account = self._accounts.get(namespace) or self._account(state)
-        room = self._room_of(account)
+        room = self._free_bytes_of(account)
         lack = None
         if namespace not in self.changed and self._is_one_too_many(namespace):
             lack = Lack.NAMESPACES
@@ -749,18 +749,18 @@ class Group:
             if self._growth.get(account, 0) + growth > room:
                 denied = growth > self._ledger.quotas.quota(account)
                 lack = Lack.DENIED if denied else Lack.ACCOUNT
-            elif self._size_bytes + growth > self._store_room:
+            elif self._size_bytes + growth > self._store_free:
                 lack = Lack.STORE
             if lack is not None and growth > self._config.max_storage_bytes:
                 lack = Lack.DENIED
         self.shortage = None if lack is None else Shortage(lack, account)
         return lack is None
 
-    def _room_of(self, account: NamespaceId) -> int:
-        room = self._quota_room.get(account)
+    def _free_bytes_of(self, account: NamespaceId) -> int:
+        room = self._quota_free.get(account)
         if room is None:
             quotas = self._ledger.quotas
-            room = self._quota_room[account] = quotas.quota(account) - quotas.size_bytes(account)
+            room = self._quota_free[account] = quotas.quota(account) - quotas.size_bytes(account)
         return room
 
     def _complete(

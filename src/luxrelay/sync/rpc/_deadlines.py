@@ -289,7 +289,7 @@ class DeadlineChannel(grpc.Channel):
         inner, name = partial(self._channel.unary_unary, *args, **options), _name(args[0])
 
         def call(request: Any, timeout: float | None = None) -> Any:
-            _require_room()
+            _check_hung_threads()
             answer = inner().future(request, timeout=timeout)
             try:
                 return answer.result(None if timeout is None else timeout + MARGIN_S)
@@ -328,7 +328,7 @@ class DeadlineChannel(grpc.Channel):
         self, inner: Callable[..., Any], name: str, kind: type[_Pump]
     ) -> Callable[..., _Pump]:
         def call(request: Any, timeout: float | None = None) -> _Pump:
-            _require_room()
+            _check_hung_threads()
             call = inner()(request, timeout=timeout)
             make = _Pump if _condition_of(call) is None else kind
             pump = make(call, timeout, self._broken, self._forget, name)
@@ -385,7 +385,7 @@ def _told(error: grpc.RpcError, name: str, timeout_s: float | None) -> grpc.RpcE
     return CallFault(error.code(), f"{name} had {timeout_s:.3g} s; {error.details() or ''}")
 
 
-def _require_room() -> None:
+def _check_hung_threads() -> None:
     """Return unless too many threads hang.
 
     Raises:

@@ -104,7 +104,7 @@ class SyncServicer(RelaySyncServicer):
                 answer = self._get_messages(request, self._open_store(call))
                 turn.read(answer.ByteSize())
             if self._beyond is not None and request.ids and answer.missing:
-                self._look_beyond(self._beyond, answer)
+                self._complete_from_archive(self._beyond, answer)
             return answer
         raise AssertionError  # the call above returns or aborts
 
@@ -264,7 +264,9 @@ class SyncServicer(RelaySyncServicer):
         self._calls.counters.sent(messages=len(answer.found), size_bytes=size)
         return answer
 
-    def _look_beyond(self, beyond: ArchiveFallback, answer: pb.GetMessagesResponse) -> None:
+    def _complete_from_archive(
+        self, beyond: ArchiveFallback, answer: pb.GetMessagesResponse
+    ) -> None:
         """Complete an answer by what is missing here; what was not looked for is omitted."""
         wanted = [MessageId(each) for each in answer.missing]
         rows, missing = beyond.slots(wanted)
