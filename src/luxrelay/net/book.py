@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 
 KEPT_MAX: Final = 6
-"""Addresses of records kept of one peer: those of the newest, and of the one before."""
+"""The most addresses kept for one peer: those of its newest record, then earlier ones."""
 
 
 class Source(IntEnum):
-    """Who named a peer; the higher, the more it is worth keeping."""
+    """The source of a peer's address; a higher one is more trusted."""
 
     EXCHANGE = 1
     """Another peer, by a signed record."""
@@ -40,24 +40,25 @@ class BookEntry:
     addresses: tuple[str, ...]
     """Multiaddresses with its peer id, tried in this order."""
     source: Source
-    """The best word for it so far."""
+    """Its most trusted source so far."""
     seq: int = 0
     """Number of the signed record that the addresses are from."""
     given: tuple[str, ...] = ()
-    """The operator's addresses, which stay whatever its records say."""
+    """The addresses that the operator gave, which stay whatever its records say."""
     failures: int = 0
     """Dials that failed since one succeeded."""
     retry_at: float = 0.0
     """Monotonic seconds before which it is not dialled."""
     away_until: float = 0.0
-    """The same because we let it go, whatever becomes of a dial under way."""
+    """The same after we disconnected it; a dial that is in progress does not reset this."""
 
 
 class AddressBook:
-    """At most ``book_max`` peers, each dialled again after a while that doubles.
+    """At most ``book_max`` peers, each redialled with exponential backoff.
 
-    Beyond the bound the least worth goes: named by others first, and of these whoever failed most.
-    A peer that others named is forgotten after ``dial_failures_max`` failures; the operator's stay.
+    Above the limit, the entry of the least trusted source is evicted, and among those the one with
+    most failures. A peer is forgotten after ``dial_failures_max`` failures, unless the operator
+    named it.
 
     Args:
         config: `book_max`, `redial_min_s`, `redial_max_s`, `dial_failures_max`.
@@ -79,15 +80,15 @@ class AddressBook:
     def learn(
         self, peer: PeerId, addresses: Sequence[str], source: Source, *, seq: int = 0
     ) -> bool:
-        """The peer can be tried at these addresses; an older record of another changes nothing.
+        """Add addresses for a peer; an older record from a third party changes nothing.
 
-        The addresses of its record before stay behind them as a fallback, `KEPT_MAX` in all, and
-        the operator's. A peer at new addresses is tried at once. What the peer itself says while it
-        is here is believed whatever its number: numbers are its clock's, and a clock that was ahead
-        would make the later record the older one.
+        Its earlier addresses stay after them as a fallback, `KEPT_MAX` in all, and so do the
+        operator's. A peer at new addresses is tried at once. A record from the connected peer
+        itself is accepted with any number: numbers come from its clock, so a clock that was ahead
+        would make the later record look older.
 
         Returns:
-            Whether the peer was known and is at an address now that was not.
+            Whether the peer was known and has a new address.
 
         """
         if not addresses:
@@ -119,10 +120,10 @@ class AddressBook:
             del self._entries[max(others, key=lambda peer: _worthless(self._entries[peer]))]
 
     def candidates(self, count: int, without: Collection[PeerId], now: float) -> list[PeerId]:
-        """Up to so many peers to dial now: the operator's first, then in turn by chance.
+        """Return up to ``count`` peers to dial now: the operator's first, the rest at random.
 
-        Those that were here once and those that were only named take turns, so that whoever fills
-        the book with made-up peers takes every other dial at most.
+        Peers that were once connected alternate with those that were only named, so an attacker
+        that fills the book with invented peers gets at most every other dial.
         """
         ready: dict[Source, list[PeerId]] = {source: [] for source in Source}
         for peer, entry in self._entries.items():
@@ -137,26 +138,26 @@ class AddressBook:
         return chosen[: max(0, count)]
 
     def addresses(self, peer: PeerId) -> tuple[str, ...]:
-        """Where to try it."""
+        """Return a peer's addresses, in the order of trying."""
         entry = self._entries.get(peer)
         if entry is None:
             return ()
         return tuple(dict.fromkeys([*entry.addresses, *entry.given]))
 
     def reached(self, peer: PeerId) -> None:
-        """A dial succeeded."""
+        """Record a successful dial."""
         entry = self._entries.get(peer)
         if entry is not None:
             entry.failures, entry.retry_at = 0, 0.0
 
     def postpone(self, peer: PeerId, now: float) -> None:
-        """A peer that we have just let go is not dialled at once."""
+        """Delay redialling a peer that we have just disconnected."""
         entry = self._entries.get(peer)
         if entry is not None:
             entry.away_until = now + self._config.redial_max_s
 
     def failed(self, peer: PeerId, now: float) -> int:
-        """A dial failed; how often it has by now."""
+        """Record a failed dial; return the number of consecutive failures."""
         entry = self._entries.get(peer)
         if entry is None:
             return 0
@@ -171,7 +172,7 @@ class AddressBook:
         return entry.failures
 
     def forget(self, peer: PeerId) -> None:
-        """The peer is not dialled any more unless somebody names it again."""
+        """Remove a peer until it is named again, unless the operator named it."""
         entry = self._entries.get(peer)
         if entry is not None and entry.source is not Source.BOOTSTRAP:
             del self._entries[peer]

@@ -1,4 +1,4 @@
-"""Keeps as many peers as the node wants: dials out of the address book, asks peers for others.
+"""Maintains the number of peers: dials from the address book, and asks peers for others.
 
 Source: LP-6420 §1.2, §1.3; decisions G21, G22; requirements 20-02, 20-05, 20-06.
 """
@@ -26,22 +26,22 @@ _LOGGER: Final = logging.getLogger("luxrelay.net")
 
 
 class Connector:
-    """Decides whom to dial next, and dials.
+    """Chooses the peers to dial, and dials them.
 
-    It keeps up `outbound_target` connections, and more while there are fewer than `peers_min` peers
-    at all; a place is left for each configured peer that is away at present. A target of 0 turns it
-    off.
+    It maintains `outbound_target` connections, and more while there are fewer than `peers_min`
+    peers in all. A slot is reserved for each configured peer that is not connected. A target of 0
+    turns it off.
 
     Args:
-        host: Who dials.
+        host: The host that dials.
         config: `bootstrap`, `outbound_target`, `peers_min`, `dials_max`, `upkeep_interval_s`.
-        exchange: Whom to ask for more peers.
-        rng: Chance of order and jitter.
+        exchange: Asks peers for more peers.
+        rng: Randomness for order and jitter.
         counters: Where dials are counted.
-        kept: Configured peers, which are somebody else's to dial.
-        refuses: Why a peer at an IP address would not be let in by the router; empty when it would.
+        kept: The configured peers, which the redialler dials.
+        refuses: Returns why the router would refuse a peer at an IP address; empty if it would not.
         greeted: The connected peers that are of our network and may be asked for others.
-        spared: Whether the link to a peer is too slow for what can wait (G41).
+        spared: Returns whether a peer's link is too slow for requests that can wait.
 
     Raises:
         AddressError: A bootstrap address names no peer that can be dialled.
@@ -72,7 +72,7 @@ class Connector:
         self._greeted = greeted
         self._spared = spared
         self.on_kept: Callable[[PeerId, Sequence[str]], None] = lambda peer, texts: None  # noqa: ARG005
-        """Told where the newest record of a configured peer says that it is."""
+        """Called with the addresses in the newest record of a configured peer."""
         self._dialling: set[PeerId] = set()
         self._extra = 0
         self._asked_for_more = trio.Event()
@@ -83,7 +83,7 @@ class Connector:
                 self.book.learn(peer, [text], Source.BOOTSTRAP)
 
     async def run(self) -> None:
-        """Dials and asks until cancelled; asks once an interval, whatever an answer brings."""
+        """Dial and ask for peers until cancelled; ask at most once an interval."""
         ask_at = trio.current_time()
         async with trio.open_nursery() as nursery:
             while True:
@@ -97,12 +97,12 @@ class Connector:
                 self._asked_for_more = trio.Event()
 
     def discover(self, count: int) -> None:
-        """So many peers more than the target are dialled, once (a rotation asks for them)."""
+        """Dial ``count`` peers beyond the target, once; a rotation asks for this."""
         self._extra = min(self._extra + count, self._config.outbound_max)
         self._asked_for_more.set()
 
     def suggest(self, peer: PeerId, record: bytes, by: PeerId) -> None:
-        """A peer that gossip named is tried, if its record is in order."""
+        """Add a peer that gossip suggested to the address book, if its record is valid."""
         try:
             self.learn(check(record, peer), Source.EXCHANGE, host=self._host.remote_host(by))
         except RecordError:
@@ -111,10 +111,10 @@ class Connector:
         self._asked_for_more.set()
 
     def learn(self, record: CheckedRecord, source: Source, *, host: str) -> bool:
-        """What a signed record says is in the book, as far as who is at ``host`` may say it.
+        """Add a signed record's addresses to the book, those that a peer at ``host`` may name.
 
         Returns:
-            Whether the peer was known and is at an address now that was not.
+            Whether the peer was known and has a new address.
 
         """
         if record.peer == self._host.peer_id:
@@ -132,7 +132,7 @@ class Connector:
         return moved
 
     def let_go(self, peer: PeerId) -> None:
-        """A peer was disconnected on purpose and is not dialled at once."""
+        """Delay redialling a peer that we disconnected on purpose."""
         self.book.postpone(peer, trio.current_time())
 
     def wanted(self) -> int:
@@ -188,7 +188,7 @@ class Connector:
     async def _ask_somebody(self) -> None:
         peers = self._greeted()
         if not self._away():
-            # Further peers can wait: a slow link is left to the messages.
+            # More peers can wait, so leave a slow link to the messages.
             peers = [peer for peer in peers if not self._spared(peer)]
         if not peers:
             return

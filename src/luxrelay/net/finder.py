@@ -1,19 +1,22 @@
 """Finding peers by a Kademlia distributed hash table; off by default.
 
-Theory of operation
-  Decides: whose records are kept and given out, and when a lookup begins. Whom to dial for good is
-    decided by the connector, from the records that lookups bring.
-  The lookup is py-libp2p's (`libp2p.kad_dht.peer_routing`), on a host that shows it as much as it
-    needs (`_LookupHost`): our protocol instead of ``/ipfs/kad/1.0.0``, which the library does not
-    let one choose; a peer store of its own, which is thrown away afterwards, because the library
-    writes into it whatever it is told; dials within a bound, by our rules.
-  The answering half is ours, because the library's keeps what strangers send: 50,000 values of a
-    MiB each, and providers without any bound. It answers FIND_NODE with the closest peers that have
-    said hello here and answered where their signed record says; other questions end the stream. So
-    there is no storing of values or providers, and no rendezvous by namespace.
-  What comes back is believed as far as its signatures go: peers without a signed record of their
-    own are passed over.
-  Bounds: the ``dht_…`` fields of `NetConfig`; a lookup takes `LOOKUP_S` at most.
+*Decides* which records are kept and served, and when a lookup begins. The connector decides which
+of the peers found are dialled permanently.
+
+*Lookups* use py-libp2p's code (`libp2p.kad_dht.peer_routing`) on a restricted host (`_LookupHost`).
+That host substitutes our protocol for ``/ipfs/kad/1.0.0``, which the library does not let us
+choose; gives it a temporary peer store, because the library writes whatever it receives into it;
+and limits its dials by our rules.
+
+*The server* is our own, because the library's stores what any peer sends: 50,000 values of a MiB
+each, and providers without a limit. Ours answers FIND_NODE with the closest peers that have sent us
+a hello and are reachable at their signed addresses; any other request ends the stream. So it stores
+no values or providers, and there is no rendezvous by namespace.
+
+*Results* are trusted only as far as they are signed: peers without their own signed record are
+ignored.
+
+*Bounds*: the ``dht_…`` fields of `NetConfig`; a lookup takes at most `LOOKUP_S`.
 
 Source: LP-6420 §1.2; decisions G21; requirement 20-04.
 """
@@ -56,7 +59,7 @@ if TYPE_CHECKING:
 ANSWER_MAX: Final = 20
 """Peers in one answer: Kademlia's k."""
 REQUEST_MAX: Final = 8 * 1024
-"""Bytes of one question; a signed record is in it."""
+"""The largest request in bytes, which includes a signed record."""
 LOOKUP_S: Final = 30.0
 """Seconds after which a lookup is over, whatever it has found."""
 LEARNED_MAX: Final = 64
@@ -66,7 +69,7 @@ _QUESTIONS_MAX: Final = 8
 
 
 def distance_key(name: bytes) -> int:
-    """The place of a peer id or of another key in Kademlia's space: its SHA-256."""
+    """Return the position of a peer id or another key in Kademlia's space: its SHA-256."""
     return int.from_bytes(hashlib.sha256(name).digest())
 
 
@@ -74,11 +77,11 @@ class PeerFinder:
     """One node's part in the hash table.
 
     Args:
-        host: Whose peers these are.
+        host: The host whose peers are used.
         config: The ``dht_…`` fields, `network`, `hello_timeout_s`.
-        rng: Where lookups aim.
-        connector: Told each signed record that a lookup brought; says how many more peers are
-            wanted, and whose address is not let in now.
+        rng: Chooses the keys and times of lookups.
+        connector: Gets each signed record that a lookup finds; says how many more peers are wanted,
+            and which addresses are refused.
 
     """
 
@@ -98,7 +101,7 @@ class PeerFinder:
         self._connector = connector
         self._known: OrderedDict[PeerId, tuple[int, bytes]] = OrderedDict()
         if config.dht:
-            import_module("libp2p.kad_dht")  # seconds: now, not while messages wait
+            import_module("libp2p.kad_dht")  # takes seconds, so not while messages wait
         rate = Rate(config.dht_requests_per_s)
         self._limits = RateLimiter(LimitConfig(peer=rate, keys_max=config.dht_peers_max))
 
@@ -106,7 +109,7 @@ class PeerFinder:
         return len(self._known)
 
     def know(self, peer: PeerId, record: bytes) -> None:
-        """Give out the signed record of a peer that has said hello and answers where it says."""
+        """Add a greeted peer that is reachable at its signed addresses to the table."""
         if self._config.dht and peer != self._host.peer_id:
             self._known.pop(peer, None)
             self._known[peer] = distance_key(peer), record
@@ -120,7 +123,7 @@ class PeerFinder:
         return [peer for peer in near[: ANSWER_MAX + 1] if peer != without][:ANSWER_MAX]
 
     async def run(self, *, task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Looks for peers while more are wanted: at ourselves and at a random place, in turn."""
+        """While more peers are wanted, look up our own id and a random key in turn."""
         task_status.started(None)
         own = True
         while True:
@@ -130,11 +133,11 @@ class PeerFinder:
                 own = not own
 
     async def look_up(self, key: bytes) -> int:
-        """Ask the network for the peers next to a key; how many signed records came."""
+        """Look up the peers closest to a key; return how many signed records were found."""
         from libp2p.kad_dht.peer_routing import PeerRouting  # noqa: PLC0415 - slow, rarely needed
         from libp2p.kad_dht.routing_table import RoutingTable  # noqa: PLC0415
 
-        # Who of those that are asked names a peer is not told; the nearest of them may.
+        # The library does not say which peer named a result, so assume the nearest one did.
         hosts = [self._host.remote_host(peer) for peer in self._host.connected()]
         near = max(hosts, key=lambda each: nearness(each) or 0, default="")
         host = _LookupHost(self._host, self._config, self.protocol, self._connector.refuses, near)
@@ -159,7 +162,7 @@ class PeerFinder:
         return len(found[:LEARNED_MAX])
 
     async def serve(self, stream: RelayStream) -> None:
-        """The peer's questions are answered until it ends the stream, breaks a rule or waits."""
+        """Answer a peer's requests until it ends the stream, breaks a rule or times out."""
         decoder = FrameDecoder(REQUEST_MAX)
         timeout_s = self._config.hello_timeout_s
         try:
@@ -186,7 +189,7 @@ class PeerFinder:
             self.counters.refused += 1
 
     def _answer(self, question: bytes, asker: PeerId) -> bytes:
-        """The answer to a question, empty when it gets none."""
+        """Return the answer to a request; empty if it is refused."""
         from google.protobuf.message import DecodeError  # noqa: PLC0415 - only with the table
         from libp2p.kad_dht.pb.kademlia_pb2 import Message  # noqa: PLC0415
 
@@ -204,14 +207,14 @@ class PeerFinder:
 
 
 class _LookupStore(PeerStore):
-    """What one lookup is told: signed records only, of so many peers."""
+    """The peer store of one lookup: only signed records, of at most ``peers_max`` peers."""
 
     def __init__(self, peers_max: int) -> None:
         super().__init__()
         self._peers_max = peers_max
 
     def take(self, record: bytes) -> None:
-        """The record of a peer we know is here."""
+        """Add the record of a known peer."""
         from libp2p.peer.envelope import consume_envelope  # noqa: PLC0415
         from libp2p.peer.peer_record import PEER_RECORD_ENVELOPE_DOMAIN  # noqa: PLC0415
 
@@ -219,19 +222,19 @@ class _LookupStore(PeerStore):
         self.consume_peer_record(envelope, round(LOOKUP_S * 2))
 
     def consume_peer_record(self, envelope: Any, ttl: int) -> bool:
-        """Whether a signed record is taken; none of a further peer above the bound."""
+        """Store a signed record; return False for a new peer above the limit."""
         peer = envelope.record().peer_id
         if peer not in self.peer_record_map and len(self.peer_record_map) >= self._peers_max:
             return False
         return super().consume_peer_record(envelope, ttl)
 
     def add_addrs(self, peer_id: ID, addrs: Sequence[Multiaddr], ttl: int = 0) -> None:
-        """Addresses are taken from signed records; what others say of a peer is passed over."""
+        """Accept addresses only for peers with a signed record."""
         if peer_id in self.peer_record_map:
             super().add_addrs(peer_id, addrs, ttl)
 
     def addresses(self, peer: ID) -> list[str]:
-        """Where a peer's own record says that it is."""
+        """Return the addresses in a peer's own record."""
         return [
             f"{address.text}/p2p/{peer_text(record.peer)}"
             for record in self.records(peer)
@@ -239,7 +242,7 @@ class _LookupStore(PeerStore):
         ]
 
     def records(self, peer: ID | None = None) -> Iterator[CheckedRecord]:
-        """The records that are in order and can be dialled, of one peer or of all."""
+        """Yield the valid records that have an address to dial, of one peer or of all."""
         states = self.peer_record_map
         chosen = list(states.values()) if peer is None else [states[peer]] if peer in states else []
         for state in chosen:
@@ -275,26 +278,26 @@ class _LookupHost:
         return ID(self._host.peer_id)
 
     def get_private_key(self) -> Any:
-        """Our key: the library signs a record of ours for each question."""
+        """Our key, with which the library signs a record for each request."""
         return self._host.keys.private_key
 
     def get_addrs(self) -> list[Multiaddr]:
-        """What that record says: nothing, since who asks is known by hello."""
+        """No addresses for that record: peers learn them from our hello."""
         return []
 
     def get_peerstore(self) -> PeerStore:
-        """What this lookup is told."""
+        """The peer store of this lookup."""
         return self.store
 
     def get_connected_peers(self) -> list[ID]:
-        """Who can be asked without a dial."""
+        """The peers that can be asked without a dial."""
         return [ID(peer) for peer in self._host.connected()]
 
     async def new_stream(self, peer_id: ID, protocols: Sequence[TProtocol]) -> INetStream:
-        """A stream of our protocol, whatever the library's is called; dials within the bound.
+        """Open a stream of our protocol, whichever the library names; dial within the limit.
 
         Raises:
-            StreamFailure: There is none.
+            StreamFailure: No stream can be opened.
 
         """
         del protocols
@@ -308,7 +311,7 @@ class _LookupHost:
 
     @property
     def protocol(self) -> str:
-        """The name of our hash table."""
+        """The protocol name of our hash table."""
         return self._protocol
 
     async def _dial(self, peer_id: ID) -> None:

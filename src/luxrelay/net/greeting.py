@@ -1,4 +1,4 @@
-"""Says hello to each new peer and answers theirs; a peer of another network is let go.
+"""Exchanges hellos with each new peer, and disconnects peers of another network.
 
 Source: decisions G32, G36; requirements 20-03, 20-55.
 """
@@ -29,14 +29,14 @@ from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 
 _LOGGER: Final = logging.getLogger("luxrelay.net")
 NAMED_PROTOCOLS: Final = (BLOB_CUT_THROUGH, BLOB_RANGES)
-"""What a hello names: to agree on them would cost the first blob two round trips."""
+"""The protocols that a hello lists; negotiating them would cost the first blob two round trips."""
 _RETRY_S: Final = 0.1
-"""Seconds before the second stream, doubled before the next."""
+"""Seconds before the second attempt; doubled for each further one."""
 
 
 @dataclass(slots=True, kw_only=True)
 class GreetingCounters:
-    """What came of hello."""
+    """The results of hellos."""
 
     accepted: int = 0
     """Peers of our network and version."""
@@ -61,20 +61,20 @@ class Greeted(Enum):
     OURS = "ours"
     """It is of our network."""
     PLAIN = "plain"
-    """It does not speak hello and may stay all the same."""
+    """It does not speak hello, but may stay connected."""
     GONE = "gone"
-    """It has to go, or is gone."""
+    """It was disconnected, or is gone."""
 
 
 class Greeter:
-    """Both halves of hello.
+    """Sends hellos and answers them.
 
     Args:
-        host: Whose peers are greeted.
-        config: What we say, `require_hello` and `hello_timeout_s`.
-        clocks: Learns what time the peers tell.
-        lazy_push: Whether we take large messages as their ids (G42).
-        batches: Whether we take many headers in one envelope (G43).
+        host: The host whose peers are greeted.
+        config: The contents of our hello, `require_hello` and `hello_timeout_s`.
+        clocks: Collects the times that peers report.
+        lazy_push: Whether we accept ids in place of large messages.
+        batches: Whether we accept many headers in one envelope.
 
     """
 
@@ -95,12 +95,12 @@ class Greeter:
         self._named = {parse_peer_address(text)[1] for text in config.peers}
         self.counters = GreetingCounters()
         self.objection = ""
-        """Why the last peer of another network or version was none of ours."""
+        """Why the last peer of another network or version was refused."""
         self.on_report: Callable[[PeerId, Sequence[str]], None] = lambda _peer, _texts: None
-        """Told where a peer sees other nodes with our identity."""
+        """Called with the addresses at which a peer sees other nodes with our identity."""
 
     def own(self) -> Hello:
-        """What we say."""
+        """Return our hello."""
         config = self._config
         return Hello(
             network=config.network,
@@ -119,7 +119,7 @@ class Greeter:
         )
 
     async def greet(self, peer: PeerId) -> tuple[Greeted, Hello | None]:
-        """What the peer is, and what it said; one that may not stay is disconnected."""
+        """Greet a peer; return the result and its hello. Disconnect it if it may not stay."""
         known = self._host.connections(peer)
         try:
             theirs = await self._hear(peer, known)
@@ -147,15 +147,15 @@ class Greeter:
         return Greeted.OURS, theirs
 
     async def ask_time(self, peer: PeerId) -> None:
-        """The peer's clock is known anew, unless it does not answer in time."""
+        """Measure the peer's clock again, unless it does not answer in time."""
         await self.ask_over(peer, None)
 
     async def ask_over(
         self, peer: PeerId, conn: INetConn | None, clash: Sequence[str] = ()
     ) -> Hello | None:
-        """What the peer says now over a connection, or the newest; None when it does not answer.
+        """Return the peer's hello over a connection, or the newest; None if it does not answer.
 
-        It is told ``clash``, the addresses of other nodes with its identity.
+        Our hello includes ``clash``, the addresses of other nodes with its identity.
         """
         with suppress(
             NetError, FrameError, HelloError, trio.BrokenResourceError, trio.TooSlowError
@@ -164,7 +164,7 @@ class Greeter:
         return None
 
     async def _hear(self, peer: PeerId, known: Sequence[INetConn]) -> Hello | None:
-        """What the peer says; None when nothing came in time or each stream broke.
+        """Return the peer's hello; None after a timeout or if every stream broke.
 
         Raises:
             NetError: It says that it does not speak hello.
@@ -189,10 +189,10 @@ class Greeter:
     async def _ask(
         self, peer: PeerId, conn: INetConn | None = None, clash: Sequence[str] = ()
     ) -> Hello:
-        """What the peer says on a stream of its own.
+        """Exchange hellos on a new stream, and return the peer's.
 
         Raises:
-            NetError: It opens none.
+            NetError: The peer accepts no such stream.
             trio.BrokenResourceError: The stream ended before the hello was whole.
             trio.TooSlowError: Nothing came in time.
             FrameError, HelloError: What came is no hello.
@@ -213,11 +213,11 @@ class Greeter:
             await stream.reset()
 
     async def answer(self, stream: RelayStream) -> None:
-        """The peer's own hello is answered; what it says is taken from the one it answers us."""
+        """Answer the peer's hello; its claims are taken only from its answer to ours."""
         try:
             with trio.fail_after(self._config.hello_timeout_s):
                 theirs, own = Hello.decode(await read_frame(stream, HELLO_MAX)), self.own()
-                # It may hang up on our answer before it has answered us.
+                # It may disconnect after our answer, before it has answered us.
                 self.objection = own.objection(theirs) or self.objection
                 if clash := theirs.clash:
                     self.on_report(stream.peer, clash)
@@ -225,14 +225,14 @@ class Greeter:
                 await stream.send_all(encode_frame(own.encode()))
                 await stream.send_eof()
                 while await stream.receive_some(HELLO_MAX):
-                    pass  # until the peer has taken it; the stream is reset when we return
+                    pass  # wait until the peer has read it, because returning resets the stream
         except (trio.TooSlowError, trio.BrokenResourceError, FrameError, HelloError):
             return
 
     def _same(self, peer: PeerId, known: Sequence[INetConn]) -> bool:
-        """Whether the peer is here over no other connection than those it was greeted on.
+        """Whether the peer is connected, and only over the connections it was greeted on.
 
-        What went wrong with a connection that is over is not held against the next one.
+        A failure of an ended connection must not count against the next one.
         """
         live = self._host.connections(peer)
         return bool(live) and all(conn in known for conn in live)
@@ -250,7 +250,7 @@ class Greeter:
     async def _let_go(
         self, peer: PeerId, cause: Cause, detail: str
     ) -> tuple[Greeted, Hello | None]:
-        """The peer is disconnected, and refused for a while only for what no network causes."""
+        """Disconnect the peer; ban it for a while only if the network cannot be the cause."""
         reason = f"{cause.value}: {detail}" if detail else cause.value
         if cause.misconduct:
             fields = {"peer": peer_text(peer), "reason": reason}

@@ -1,11 +1,11 @@
-"""Hello: version, network, roles and limits, told right after connecting.
+"""Hello: peers exchange version, network, roles and limits right after connecting.
 
-Each side opens a stream of its own and says who it is, and is answered in kind; so each learns
-about the other in one round trip, whoever dialled, and a peer that has never heard of hello is
-known as such at once. The message is one frame of JSON.
+Each side opens its own stream, sends its hello and gets the other's in return. So each learns about
+the other in one round trip, whichever dialled, and a peer without the protocol is recognised at
+once. The message is one frame of JSON.
 
-It tells the time as well, and may be asked again for that (G36): a peer that knows no such key
-passes over it, one that tells none is not asked.
+It also has the sender's time, and may be repeated to measure that again. Older peers ignore that
+key, and a peer that sends no time is not asked again.
 
 Source: LP-6420 §1.1; decisions G32, G36, G42, P62, P63; requirement 20-55.
 """
@@ -28,7 +28,7 @@ from luxrelay.text import parse_json
 HELLO: Final = "/lux/relay/hello/1.0.0"
 VERSION: Final = 1
 HELLO_MAX: Final = 32 * 1024
-"""Bytes of one message."""
+"""The largest message, in bytes."""
 _TEXTS_MAX: Final = 8
 _TEXT_MAX: Final = 64
 _LIMIT_MAX: Final = 2**53 - 1
@@ -36,40 +36,39 @@ _LIMIT_MAX: Final = 2**53 - 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """What a peer says of itself; none of it is proven but the record."""
+    """A peer's claims about itself; only the record is signed."""
 
     network: str
     """The network whose topics it speaks, 1 to 64 characters."""
     version: int = VERSION
     """Version of the relay protocol."""
     roles: tuple[str, ...] = ("relay",)
-    """At most eight; one that is no `NodeRole` says nothing to us."""
+    """At most eight; one that is no `NodeRole` is ignored."""
     agent: str = ""
     """Program and version, for people."""
     frame_max: int = 1024 * 1024
-    """Longest frame it takes, bytes."""
+    """The longest frame that it accepts, in bytes."""
     inline_blob_max: int = 0
-    """Longest blob it takes inside an announcement, bytes."""
+    """The longest blob that it accepts inside an announcement, in bytes."""
     passes_on: bool = False
-    """Whether it makes the announcement on ``headers/global`` from a namespace's, so that it needs
-    no second copy of a header (G34); an earlier version says nothing of it."""
+    """Whether it derives ``headers/global`` from the namespace topics, and so needs no second copy
+    of a header; earlier versions omit it."""
     lazy_push: bool = False
-    """Whether large messages may be forwarded to it as their ids (G42); an earlier version says
-    nothing of it."""
+    """Whether large messages may be forwarded to it as their ids; earlier versions omit it."""
     batches: bool = False
-    """Whether it takes many headers in one envelope (G43); an earlier version does not say."""
+    """Whether it accepts many headers in one envelope; earlier versions omit it."""
     protocols: tuple[str, ...] = ()
-    """Up to eight that it serves, of which a stream need not wait for its agreement."""
+    """Up to eight protocols that it serves, so that their streams need not wait for negotiation."""
     time_ms: int = 0
-    """Its wall clock when it said so, Unix milliseconds; 0 when it does not tell (G36)."""
+    """Its wall clock when it sent this, Unix milliseconds; 0 if it does not report it."""
     proof: bytes = b""
-    """What proves that a validator vouches for it (G24)."""
+    """The proof that a validator vouches for it."""
     record: bytes = b""
     """Its signed peer record, when it can be dialled."""
     announces: bool = False
-    """Whether an operator has named the addresses of its record (P63)."""
+    """Whether the operator configured the addresses in its record."""
     names_you: bool = False
-    """Whether its configuration names the receiver as a peer; an earlier version does not say."""
+    """Whether its configuration names the receiver as a peer; earlier versions omit it."""
     clash: tuple[str, ...] = ()
     """Where it sees other nodes with the receiver's identity; up to 8 multiaddresses (P62)."""
 
@@ -98,10 +97,10 @@ class Hello:
 
     @classmethod
     def decode(cls, data: bytes) -> Hello:
-        """The message in the bytes; keys that are not known are passed over.
+        """Parse a hello; unknown keys are ignored.
 
         Raises:
-            HelloError: The bytes are no hello; nothing else is raised.
+            HelloError: The bytes are malformed; the only error for any input.
 
         """
         if len(data) > HELLO_MAX:

@@ -1,18 +1,17 @@
 """The reconcile stream: comparison with a peer, and transfer of missing messages.
 
 `/lux/relay/reconcile/1.0.0` carries interval lists, Merkle sync and range-based reconciliation, and
-the messages that they find, between peers of which no gRPC address is known. A frame is an unsigned
-varint length and that many bytes; what is in it says `luxrelay.sync.rpc.stream_kinds`.
+the messages that they find, between peers whose gRPC address is unknown. A frame is an unsigned
+varint length and that many bytes; `luxrelay.sync.rpc.stream_kinds` defines the contents.
 
-*Who answers*: the same servicer as over gRPC, in worker threads, with the same turns and rates. A
-peer holds one stream at a time, an address and a subnet two, all peers together a few; a stream has
-a number of questions, a time for each and a time for all. When all places are taken, or those of
-the peer's address or subnet, the stream that has had one of them longest, and for `yield_s` at
-least, makes room. Whoever is above any of these, sends a frame that is too long, or stops in the
-middle of one, loses the stream and nothing else.
+*Server*: the same servicer as over gRPC, in worker threads, with the same turns and rates. Streams
+are limited per peer, address and subnet, and in all; each has a limit on its requests, a timeout
+for each and a lifetime. When all slots are taken, or those of the peer's address or subnet, the
+oldest stream among them is evicted if it has run for `yield_s`. A peer that exceeds a limit, sends
+too long a frame or stops inside one loses only the stream.
 
-*Who asks*: `StreamClient` in a worker thread, over a carrier that comes back to the loop for each
-frame, with bounds on the frames and seconds of an answer.
+*Client*: `StreamClient` in a worker thread, over a carrier that returns to the loop for each frame,
+with limits on the frames and duration of an answer.
 
 Source: docs/explanation/architecture.md; decisions J4, J5, J11; retention document, "Merkle Tree
 Implications".
@@ -46,7 +45,7 @@ from luxrelay.sync.rpc.stream_kinds import PREFIX, StreamKind
 
 RECONCILE: Final = "/lux/relay/reconcile/1.0.0"
 PIECE_BYTES: Final = 16 * 1024
-"""Bytes of an answer that a peer takes in `ReconcileStreamConfig.idle_s`: 13 kbit/s."""
+"""Bytes of an answer that a peer must read within `ReconcileStreamConfig.idle_s`: 13 kbit/s."""
 _READ_BYTES: Final = 262_144
 _NO_STREAM: Final = "the stream is gone"
 _PART: Final = b"\x00"
@@ -66,33 +65,33 @@ class ReconcileStreamConfig:
     subnet_streams_max: int = 2
     """Streams of one IPv4 /24 or IPv6 /56 that are answered at one time."""
     yield_s: float = 20.0
-    """Seconds after which a stream makes room for another when all places are taken."""
+    """Seconds after which a stream may be evicted for a new one when all slots are taken."""
     questions_max: int = 512
-    """Questions on one stream; after them it ends."""
+    """Requests on one stream; then it ends."""
     question_bytes_max: int = FRAME_BYTES_MAX
-    """Largest question, bytes; a reconciliation's own messages are the largest."""
+    """The largest request in bytes; reconciliation messages are the largest."""
     frame_bytes_max: int = FRAME_BYTES_MAX + 1024
     """Largest frame of an answer, bytes; nothing that a servicer makes is larger than 4 MiB."""
     answer_frames_max: int = 65_536
-    """Frames of one answer that are taken; a listing has one for each namespace."""
+    """The most frames that are accepted in one answer; a listing has one for each namespace."""
     idle_s: float = 10.0
-    """Seconds without a byte of a question, and for each piece of an answer to be taken; for the
-    asking side the longest silence in an answer (P46)."""
+    """The timeout in seconds for the next byte of a request, and for writing each piece of an
+    answer; on the client, for the next byte of an answer."""
     question_s: float = 30.0
-    """Seconds for a whole question."""
+    """Seconds for a whole request."""
     answer_s: float = 10.0
-    """Seconds that the making of one answer may take; a page is shorter then."""
+    """Seconds allowed for building one answer; a page is cut short then."""
     stream_s: float = 120.0
     """Longest life of a stream, seconds, and of one comparison on the asking side."""
     heads_max: int = 65_536
-    """Namespaces taken from one peer; a peer that lists more is left."""
+    """The most namespaces accepted from one peer; one that lists more is abandoned."""
     gaps_max: int = 1_000
     """Intervals of one namespace taken from a peer, and gaps of one page."""
     asked_max: int = 3
-    """Connected peers, chosen by chance, that may be asked for one comparison."""
+    """Connected peers, chosen at random, that may be asked for one comparison."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
+        """Validate the fields."""
         for each in fields(self):
             if not getattr(self, each.name) > 0:
                 raise ConfigError(
@@ -104,7 +103,7 @@ class ReconcileStreamConfig:
 
 @dataclass(slots=True, kw_only=True)
 class ReconcileStreamCounters:
-    """What the answering side did; they only grow."""
+    """The server's counters; they only grow."""
 
     streams: int = counter(
         "luxrelay_reconcile_stream_streams", "Reconcile streams served to peers."
@@ -136,11 +135,11 @@ class _Slot:
 
 
 class ReconcileStreams:
-    """Answers peers and asks them.
+    """The server and the clients of reconcile streams.
 
     Args:
-        host: Whose streams these are.
-        servicer: Who answers; None answers nobody.
+        host: The host that carries the streams.
+        servicer: Answers the requests; None serves no peer.
         config: Bounds.
         among: Ids of the peers that are answered, base58; None for all.
 
@@ -173,7 +172,7 @@ class ReconcileStreams:
         self.counters = ReconcileStreamCounters()
 
     def listen(self) -> None:
-        """Have the host give us the streams of its peers."""
+        """Register the protocol's handler with the host."""
         if self._servicer is not None:
             self._host.handle(RECONCILE, self.serve)
 
@@ -205,7 +204,7 @@ class ReconcileStreams:
                 await trio.to_thread.run_sync(session.close)
 
     def _find_slot(self, peer: PeerId, host: str) -> bool:
-        """Whether a peer finds a place; the oldest stream makes room when its time has come."""
+        """Find a slot for a peer's stream, evicting the oldest if it has run for `yield_s`."""
         held = sum(place.peer == peer for place in self._places.values())
         if held >= self._config.peer_streams_max:
             return False
@@ -301,7 +300,7 @@ async def _close_after(clients: Sequence[StreamClient]) -> None:
 
 
 class _Carrier:
-    """One stream to a peer, opened when it is needed; threads come to the loop for each frame."""
+    """One stream to a peer, opened on demand; threads call into the loop for each frame."""
 
     def __init__(
         self,
@@ -318,10 +317,10 @@ class _Carrier:
         self._decoder = FrameDecoder(config.frame_bytes_max)
         self._until = time.monotonic() + config.stream_s
         self._asked = 0
-        """Questions on this stream."""
+        """Requests sent on this stream."""
 
     def ask(self, question: bytes, timeout_s: float) -> Iterator[bytes]:
-        """Yield the frames of the answer to one question."""
+        """Yield the frames of the answer to one request."""
         if self._asked >= self._config.questions_max // 2 and question[0] != StreamKind.RECONCILE:
             self.drop()  # the other side ends a stream after so many; a reconciliation stays on it
         whole = False
@@ -342,7 +341,7 @@ class _Carrier:
         return max(0.0, self._until - time.monotonic())
 
     def drop(self) -> None:
-        """Reset the stream; the next question opens another."""
+        """Reset the stream; the next request opens another."""
         stream, self._stream = self._stream, None
         if stream is None:
             return
@@ -388,7 +387,7 @@ async def _reset(stream: RelayStream) -> None:
 
 
 async def _let_go(session: AnsweringStream) -> None:
-    """When the stream is over, a thread that waits in an answer is let go."""
+    """When the stream ends, release a thread that is waiting inside an answer."""
     try:
         await trio.sleep_forever()
     finally:
@@ -411,7 +410,7 @@ async def _frame(stream: RelayStream, decoder: FrameDecoder, silence_s: float) -
     """Return the next frame; None at the end of the stream.
 
     Raises:
-        trio.TooSlowError: no byte came for ``silence_s``; how long a frame takes is no matter.
+        trio.TooSlowError: no byte arrived for ``silence_s``; the whole frame has no deadline.
         FrameCutError: the stream ended inside a frame.
         FrameError: the bytes are no frame, or too many.
 

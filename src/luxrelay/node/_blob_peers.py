@@ -31,27 +31,27 @@ from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 
 NAMED_MAX: Final = 6
-"""Peers asked first, because they announced, brought or hinted at the blob."""
+"""The most peers that are asked first, because they announced, sent or hinted at the blob."""
 BUSY_AGAIN_MS: Final = 500
-"""When a busy peer is asked again, milliseconds; whoever fetches doubles it (P28)."""
+"""The delay before a busy peer is asked again, in milliseconds; the fetcher doubles it."""
 OTHERS_MAX: Final = 6
-"""Further connected peers asked, by chance."""
+"""The most further connected peers that are asked, chosen at random."""
 
 T = TypeVar("T")
 
 
 class BlobPeers:
-    """The gossip peers, as a `BlobFetcher` asks them.
+    """Makes the gossip peers available to a `BlobFetcher`.
 
-    Made on the trio loop that the host runs on.
+    Create it on the trio loop that runs the host.
 
     Args:
-        host: Whose peers these are.
-        exchange: Asks them.
-        wanted: Who announced or brought a header.
-        hints: Who hinted at a blob.
+        host: The host whose peers are asked.
+        exchange: Sends the requests.
+        wanted: Knows the peers that announced or sent a header.
+        hints: Knows the peers that hinted at a blob.
         clock_ms: Unix milliseconds.
-        rng: Which others are asked.
+        rng: Chooses the other peers.
 
     """
 
@@ -74,7 +74,7 @@ class BlobPeers:
         self._token = trio.lowlevel.current_trio_token()
 
     def peers(self, commitment: bytes) -> tuple[Sequence[str], Sequence[str]]:
-        """Return who is said to have a blob, and some others, among the connected."""
+        """Return the connected peers that should have a blob, and some others."""
         try:
             connected = self._on_loop(self._connected)
         except NetError:
@@ -90,26 +90,26 @@ class BlobPeers:
         return [_name(each) for each in named], [_name(each) for each in others]
 
     def new_holders(self, commitment: bytes) -> Sequence[str]:
-        """Return who has just said to have a blob; after a hint, all who are said to."""
+        """Return the peers that just announced a blob; after a hint, all that should have it."""
         wanted = self._wanted.find(commitment)
         if wanted is not None and wanted.said and all(wanted.said):
             return [_name(PeerId(each)) for each in wanted.said]
         return self.peers(commitment)[0]
 
     def hosts(self) -> dict[str, str]:
-        """Return the connected, by the IP addresses of their machines; one of each machine."""
+        """Return the connected peers by IP address, one for each address."""
         try:
             return self._on_loop(self._remote_hosts)
         except NetError:
             return {}
 
     def ask(self, ask: AskBlob, silence_s: float, scope: CallScope) -> BlobAnswer | None:
-        """Return what a peer sends; None when it does not have the blob.
+        """Request a blob from a peer; return None if the peer does not have it.
 
         Raises:
             NetError: the node is stopping.
             SyncUnreachableError: the peer gives no answer, or is busy.
-            SyncProtocolError: what it says breaks the protocol.
+            SyncProtocolError: its answer violates the protocol.
 
         """
         wanted = self._wanted.find(ask.commitment)
@@ -173,7 +173,7 @@ def _name(peer: PeerId) -> str:
 def _taken(
     answer: BlobAnswerStream | None, peer: str, parts: Generator[bytes, None, None]
 ) -> BlobAnswer | None:
-    """Return what a peer's answer means.
+    """Convert a peer's response for the fetcher.
 
     Raises:
         SyncUnreachableError: there is none, or the peer is busy.
@@ -196,7 +196,7 @@ def _taken(
 
 
 async def _read(answer: BlobAnswerStream, silence_s: float) -> bytes:
-    """What has come of an answer; empty at its end.
+    """Return the next bytes of a response; empty at its end.
 
     Raises:
         SyncUnreachableError: it ended early, or nothing came for too long.
@@ -210,7 +210,7 @@ async def _read(answer: BlobAnswerStream, silence_s: float) -> bytes:
 
 
 class _Dropped:
-    """Lets any thread end what is awaited on the loop for one request."""
+    """Lets any thread cancel what one request awaits on the loop."""
 
     def __init__(self, token: trio.lowlevel.TrioToken) -> None:
         self._token = token
@@ -218,7 +218,7 @@ class _Dropped:
         self._scope: trio.CancelScope | None = None
 
     def drop(self) -> None:
-        """End it, and whatever is awaited later."""
+        """Cancel the current wait and all later ones."""
         self._over = True
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._cancel)
@@ -228,10 +228,10 @@ class _Dropped:
             self._scope.cancel()
 
     async def unless(self, call: Coroutine[Any, Any, T]) -> T:
-        """What is awaited, unless it is dropped.
+        """Await ``call``, unless the request is dropped.
 
         Raises:
-            SyncUnreachableError: it was.
+            SyncUnreachableError: it was dropped.
 
         """
         with trio.CancelScope() as self._scope:

@@ -26,15 +26,15 @@ from luxrelay.sync.report import PeerReport
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 
 TELL_S: Final = 5.0
-"""Seconds between two times that the router is told."""
+"""Seconds between two updates of the router."""
 
 
 class GossipBlame:
-    """Carries blame from worker threads to the router; made on the loop that gossip runs on.
+    """Passes penalties from worker threads to the router; create it on the loop of gossip.
 
     Args:
         app_score: Sets the application score of a connected peer; called on the loop.
-        clock_ms: Milliseconds of a clock that nobody sets.
+        clock_ms: A monotonic clock, in milliseconds.
 
     """
 
@@ -49,7 +49,7 @@ class GossipBlame:
         self._token = trio.lowlevel.current_trio_token()
 
     def note(self, report: PeerReport) -> None:
-        """Take in what a peer did; peers that are reached by address are no peers of gossip."""
+        """Record a peer's report; relays that are reached by address have no gossip score."""
         if not report.peer.startswith(PREFIX):
             return
         with self._lock:
@@ -59,7 +59,7 @@ class GossipBlame:
                 self._token.run_sync_soon(self.tell, idempotent=True)
 
     def tell(self) -> None:
-        """Set the score of every peer that owes, and of those that owe no longer; on the loop."""
+        """Set the scores of penalised peers, and reset those that have recovered; on the loop."""
         with self._lock:
             owing = self._standing.owing(self._clock_ms())
         for name in self._told - owing.keys():
@@ -69,7 +69,7 @@ class GossipBlame:
         self._told = set(owing)
 
     async def keep(self, pause_s: float = TELL_S) -> None:
-        """Tell again and again: the router forgets with the peer, and time forgives."""
+        """Update periodically: the router forgets disconnected peers, and penalties decay."""
         while True:
             await trio.sleep(pause_s)
             self.tell()

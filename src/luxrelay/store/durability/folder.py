@@ -1,8 +1,8 @@
-"""The data folder: is it ours, is it free, may this version touch it?
+"""The data folder: checks that it is a store, is not in use, and has a supported layout.
 
-A marker file names the format and the layout version, so that all three questions are answered
-before RocksDB is asked: opening a database changes files even when it then fails. The marker also
-carries the lock, which two opens in one process respect as well (`flock`).
+A marker file names the format and the layout version, so that all three checks happen before
+RocksDB is opened, which changes files even when it fails. The marker also carries the lock
+(`flock`), which excludes a second open in the same process too.
 
 Source: decisions P43; store rows of the error catalogue.
 """
@@ -21,14 +21,14 @@ from luxrelay.files import holder, make_folder, read_bounded, sync_folder, uri_f
 
 MARKER: Final = "luxrelay-store"
 DATABASE: Final = "db"
-"""RocksDB's own folder below ours."""
+"""RocksDB's subfolder."""
 MARKER_BYTES_MAX: Final = 256
 
 _FORM: Final = re.compile(rb"luxrelay store, layout ([0-9]{1,9})\n")
 
 
 class Folder:
-    """A data folder: claimed, so that nobody else writes it until `release`, or looked at only."""
+    """A data folder, either locked for writing until `release`, or opened only for reading."""
 
     __slots__ = ("_lock", "path")
 
@@ -43,11 +43,11 @@ class Folder:
 
     @classmethod
     def claim(cls, path: Path, layout_version: int) -> Folder:
-        """Return the folder, marked and locked; a missing or empty one becomes ours.
+        """Lock and return the folder; a missing or empty one becomes a new store.
 
         Raises:
-            StoreError: ``store.foreign``, ``store.version``, ``store.locked`` or ``store.io``;
-                an existing folder is then as it was.
+            StoreError: ``store.foreign``, ``store.version``, ``store.locked`` or ``store.io``; an
+                existing folder is left unchanged.
             StoreArgumentError: the path is a URI.
 
         """
@@ -78,7 +78,7 @@ class Folder:
 
     @classmethod
     def look(cls, path: Path, layout_version: int) -> Folder:
-        """Return the folder without a claim; it has exactly this layout, whoever writes it.
+        """Return the folder without locking it; it must have exactly this layout version.
 
         Raises:
             StoreError: ``store.foreign``, ``store.version`` or ``store.io``.
@@ -106,7 +106,7 @@ class Folder:
         return cls(path, None)
 
     def mark(self, layout_version: int) -> None:
-        """Older versions refuse the folder from now on.
+        """Write a new layout version, so that older releases refuse the folder.
 
         Raises:
             StoreError: ``store.io``.
@@ -120,13 +120,13 @@ class Folder:
             raise _refused(error, self.path) from error
 
     def release(self) -> None:
-        """The folder is free for the next to claim it."""
+        """Release the lock."""
         if self._lock is not None:
             os.close(self._lock)
 
 
 def holds_no_store(path: Path) -> bool:
-    """Return True for a folder with something in it that is no relay store; nothing is changed.
+    """Return True for a folder that is neither empty nor a relay store; changes nothing.
 
     Raises:
         OSError: it cannot be listed.
@@ -137,7 +137,7 @@ def holds_no_store(path: Path) -> bool:
 
 
 def _is_fresh(path: Path) -> bool:
-    """Return True for a folder that may become ours; make it when it is missing."""
+    """Return True for an empty folder; create it if it is missing."""
     try:
         names = {entry.name for entry in path.iterdir()}
     except FileNotFoundError:
