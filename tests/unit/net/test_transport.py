@@ -243,7 +243,7 @@ async def test_what_the_system_says_of_a_connection() -> None:
     near = await trio.testing.open_stream_to_socket_listener(listener[0])
     far = await listener[0].accept()
     await near.send_all(bytes(100_000))
-    look = transport._look_at(near.socket)
+    look = transport._sample(near.socket)
     assert look is not None
     assert 0 <= look.in_flight <= 100_000
     assert 0 < look.shortest_s <= look.rtt_s < 1
@@ -252,7 +252,7 @@ async def test_what_the_system_says_of_a_connection() -> None:
     await trio.testing.wait_all_tasks_blocked()
     await far.aclose()
     await near.aclose()
-    assert transport._look_at(near.socket) is None
+    assert transport._sample(near.socket) is None
     async with pair() as (_, other, _registry):
-        assert transport._look_at(other.socket) is None
+        assert transport._sample(other.socket) is None
     await listener[0].aclose()
