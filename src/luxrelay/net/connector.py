@@ -145,7 +145,7 @@ class Connector:
         return min(wanted, self._config.outbound_max - away - outbound) - len(self._dialling)
 
     def _away(self) -> int:
-        """Configured peers that are not here; another peer may know where they are now."""
+        """Count the configured peers that are not connected; others may know their addresses."""
         return sum(not self._host.is_connected(peer) for peer in self._kept)
 
     def _dial_more(self, nursery: trio.Nursery) -> None:

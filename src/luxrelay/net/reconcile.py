@@ -322,7 +322,7 @@ class _Carrier:
     def ask(self, question: bytes, timeout_s: float) -> Iterator[bytes]:
         """Yield the frames of the answer to one request."""
         if self._asked >= self._config.questions_max // 2 and question[0] != StreamKind.RECONCILE:
-            self.drop()  # the other side ends a stream after so many; a reconciliation stays on it
+            self.drop()  # the server limits requests; a reconciliation must stay on its stream
         whole = False
         try:
             self._run(self._send, question, min(timeout_s, self._left()))
