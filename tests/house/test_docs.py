@@ -62,6 +62,7 @@ TYPED = {
     "docs/how-to/share-work.md": "test_docs_commands.py",
     "docs/how-to/web-chat.md": "test_docs_commands.py",
     "docs/how-to/simulate.md": "test_docs_commands.py",
+    "docs/how-to/survive-a-lost-relay.md": "test_cluster.py",
     "docs/how-to/troubleshoot.md": "test_doctor.py",
     "docs/how-to/use-a-channel.md": "test_docs_commands.py",
     "docs/how-to/write-a-client.md": "gateway/test_http_examples.py",

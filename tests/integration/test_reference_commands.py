@@ -23,6 +23,7 @@ ELSEWHERE = {
     "pub": ("tests/integration/first_hour/test_get_started.py", '"pub"'),
     "sub": ("tests/integration/first_hour/test_get_started.py", '"sub"'),
     "context": ("tests/integration/first_hour/test_get_started.py", '"context"'),
+    "cluster": ("tests/integration/test_cluster.py", "cluster init"),
     "demo": ("tests/integration/test_demo.py", '"demo"'),
     "archive": ("tests/integration/archive/test_archive_upkeep.py", '"archive"'),
     "verify": ("tests/integration/test_proof_files.py", '"verify"'),
@@ -41,7 +42,7 @@ ELSEWHERE = {
 }
 """Commands that want Spark, peers, a recording or another program, and where they run."""
 HERE = {
-    "node run", "node check", "node init", "node token new", "node token list",
+    "node run", "node check", "node init", "node id", "node token new", "node token list",
     "node token revoke", "keys new", "keys new-shared", "keys show", "keys export-public",
     "header encode",
     "header decode", "header verify", "policy encode", "policy decode", "policy sign", "publish",
@@ -128,7 +129,9 @@ def test_those_that_need_a_node(terminal: Terminal, eventually: Callable[..., An
     terminal.type("luxrelay node init --profile messenger --topic /chat/1/room")
     terminal.move_listeners()
     terminal.type(EXAMPLES["node check"])
+    peer_id = terminal.type(EXAMPLES["node id"]).strip()
     runtime = terminal.run_node(EXAMPLES["node run"], folder, eventually, GATEWAY)
+    assert runtime.peer_id == peer_id
 
     made = terminal.type(EXAMPLES["node token new"])
     (token,) = re.findall(r"lrt_\S+", made)
@@ -162,7 +165,7 @@ def test_those_that_need_a_node(terminal: Terminal, eventually: Callable[..., An
     node.terminate()
     assert node.wait(60) == 0
     (folder / "data").rename(folder / "relay-data")
-    assert terminal.type(EXAMPLES["store stats"])
+    assert "/chat/1/room" in terminal.type(EXAMPLES["store stats"])
     terminal.type(EXAMPLES["store verify"])
     terminal.type(EXAMPLES["store gc"])
     terminal.type(EXAMPLES["store export"])

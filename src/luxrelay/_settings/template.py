@@ -47,5 +47,7 @@ def toml_value(value: Any) -> str:
     if isinstance(value, list):
         return "[" + ", ".join(toml_value(entry) for entry in value) + "]"
     if isinstance(value, str):
-        return json.dumps(value)  # TOML's basic strings take JSON's escapes
+        # TOML's basic strings take JSON's escapes, except its surrogate pairs.
+        parts = (each if ord(each) > 0xFFFF else json.dumps(each)[1:-1] for each in value)
+        return f'"{"".join(parts)}"'
     return str(value)

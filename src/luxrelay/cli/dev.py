@@ -159,8 +159,8 @@ def _configure(path: Path, port: int | None) -> None:
 
 def _token(path: Path, config: NodeConfig) -> str:
     """Return the token of the last run while it holds, else a new one."""
-    DataFolder(config.data_dir).identity()
-    tokens = TokenFile(config.data_dir, config.gateway.tokens_max)
+    DataFolder(config.data_dir, config.keys_dir).identity()
+    tokens = TokenFile(config.tokens_dir, config.gateway.tokens_max)
     now_ms = time.time_ns() // 1_000_000
     with file_errors(path, "the token"):
         with suppress(FileNotFoundError, GatewayError):

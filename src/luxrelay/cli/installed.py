@@ -20,7 +20,19 @@ _EXTRAS: Final = {
 """By the name that a library is imported with."""
 _POSIX_ONLY: Final = frozenset({"fcntl", "resource", "termios"})
 _OF_THE_NODE: Final = frozenset(
-    {"archive", "demo", "dev", "head", "node", "query", "sim", "store", "sync", "vectors"}
+    {
+        "archive",
+        "cluster",
+        "demo",
+        "dev",
+        "head",
+        "node",
+        "query",
+        "sim",
+        "store",
+        "sync",
+        "vectors",
+    }
 )
 """Commands whose modules do not load without luxrelay-node."""
 

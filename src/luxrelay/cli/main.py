@@ -33,6 +33,7 @@ _COMMANDS: Final = {
         "run a demo on this machine: relays, an outage, a hostile peer, and the archive",
     ),
     "node": ("node", "create and check a relay's configuration, and run the relay"),
+    "cluster": ("cluster", "set up several relays that replicate each other"),
     "keys": ("keys", "create and show signing keys"),
     "header": ("header", "encode, decode, sign and verify message headers"),
     "policy": ("policy", "encode, decode and sign namespace policies"),
@@ -177,10 +178,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     return code
 
 
+def _topics(arguments: argparse.Namespace) -> Sequence[str]:
+    given = getattr(arguments, "topic", None) or ()
+    return [given] if isinstance(given, str) else given
+
+
 def _warn_of_topics(arguments: argparse.Namespace) -> None:
     """Say when a topic is probably not the one that was meant, whatever the command."""
-    given = getattr(arguments, "topic", None) or ()
-    for topic in [given] if isinstance(given, str) else given:
+    for topic in _topics(arguments):
         from luxrelay.bus._topic_warning import topic_warning  # noqa: PLC0415  slows --help
 
         if warning := topic_warning(topic):
@@ -194,6 +199,11 @@ def _run(arguments: argparse.Namespace) -> int:
     except LuxRelayError as error:
         if "explain_error" in arguments:
             arguments.explain_error(error, arguments)
+        if topics := _topics(arguments):
+            from luxrelay.bus._topic_names import TopicNames  # noqa: PLC0415  slows --help
+
+            names = TopicNames(topics)
+            error.what, error.where = names.annotated(error.what), names.annotated(error.where)
         raise
     return code
 

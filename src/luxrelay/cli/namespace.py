@@ -155,7 +155,8 @@ def _unfollow(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json({"namespaceId": to_hex(namespace)})
     else:
-        print(f"{to_hex(namespace)} is no longer followed; stored messages stay until they expire")
+        name = to_hex(namespace) + (f" ({printable(arguments.topic)})" if arguments.topic else "")
+        print(f"{name} is no longer followed; stored messages stay until they expire")
     return 0
 
 

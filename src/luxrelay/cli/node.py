@@ -1,4 +1,4 @@
-"""node init, node check, node run, node token: one relay from its configuration file."""
+"""node init, node id, node check, node run, node token: one relay from its configuration file."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.loading import lasting_imports
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import ConfigError, NodeError, UsageError
+from luxrelay.keyfile import read_key_file
 from luxrelay.node._config.template import commented_file
 from luxrelay.node._open_paths import open_paths
 from luxrelay.node.config import NodeConfig, load_config, problems_of, unknown_variables
-from luxrelay.node.folder import IDENTITY_FILE, DataFolder
+from luxrelay.node.folder import IDENTITY_FILE, DataFolder, peer_id_of
 from luxrelay.node.policies import load_registry
 from luxrelay.node.settings import PROFILES
 
@@ -62,6 +63,17 @@ def register(commands: SubParsers) -> None:
     init.add_argument(
         "--out", type=local_path, default=Path(_FILE), metavar="FILE", help="default %(default)s"
     )
+    show = add_command(
+        actions,
+        "id",
+        "print a relay's peer id, also before its first start; a missing identity key is made",
+        f"luxrelay node id --config {_FILE}",
+        _id,
+    )
+    show.add_argument(
+        "--config", type=local_path, required=True, metavar="FILE", help="the TOML file"
+    )
+    show.add_argument("--json", action="store_true", help="print JSON")
     token.register(actions)
 
 
@@ -74,6 +86,19 @@ def _run(arguments: argparse.Namespace) -> int:
 
     config = read()
     return run_node(config, read, early=arguments.early, doubts=unknown_variables(os.environ))
+
+
+def _id(arguments: argparse.Namespace) -> int:
+    config = load_config(arguments.config, os.environ)
+    if config.keys_dir is None:
+        identity = DataFolder(config.data_dir).identity()
+    else:  # the data folder may be on another machine
+        identity = read_key_file(config.keys_dir / IDENTITY_FILE)
+    if arguments.json:
+        print_json({"peerId": peer_id_of(identity)})
+    else:
+        print(peer_id_of(identity))
+    return 0
 
 
 def _check(arguments: argparse.Namespace) -> int:
@@ -122,11 +147,12 @@ def _init(arguments: argparse.Namespace) -> int:
         ) from error
     try:
         folder = DataFolder(load_config(arguments.out).data_dir)
-        folder.identity()
+        peer_id = peer_id_of(folder.identity())
     except (ConfigError, NodeError):
         arguments.out.unlink()  # so that the command may be given again
         raise
     identity = folder.path / IDENTITY_FILE
     print(f"wrote {arguments.out} and {identity}, the relay's identity key")
+    print(f"peer id: {peer_id}")
     print(f"next: luxrelay node run --config {arguments.out}")
     return 0

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
+from luxrelay.bus._topic_names import TopicNames
 from luxrelay.cli.arguments import SubParsers, add_command
 from luxrelay.cli.gateway import add_gateway, chosen_relays, clock_text
 from luxrelay.cli.output import print_json, printable, table
@@ -39,6 +40,7 @@ def register(commands: SubParsers) -> None:
 def _peers(arguments: argparse.Namespace) -> int:
     with chosen_relays(arguments).client() as client:
         shown_peers = client.described("/v1/peers")
+        policies = client.described("/v1/policies")["policies"] if arguments.peer else ()
     for clash in shown_peers.get("clashes", ()):  # an older node tells none
         print(f"luxrelay: {_text(clash['text'])}: {_text(clash['remedy'])}", file=sys.stderr)
     rows: list[dict[str, Any]] = shown_peers["peers"]
@@ -70,7 +72,8 @@ def _peers(arguments: argparse.Namespace) -> int:
     counted = ("accepted", "rejected", "malformed", "promises broken", "given up", "link")
     print(table((*names, *counted), shown))
     if arguments.peer is not None:
-        _print_topics(rows[0]["score"] or {})
+        known = TopicNames(str(each["contentTopic"] or "") for each in policies)
+        _print_topics(rows[0]["score"] or {}, known)
     return 0
 
 
@@ -85,12 +88,15 @@ def _terms(row: Mapping[str, Any]) -> list[object]:
     return [float(score[name]) if name in score else "" for name in _TERMS]
 
 
-def _print_topics(score: Mapping[str, Any]) -> None:
+def _print_topics(score: Mapping[str, Any], known: TopicNames) -> None:
     """Print the terms of each topic; the empty one stands for frames that named none."""
     topics = score.get("topics", {})
     names = sorted({name for terms in topics.values() for name in terms})
     rows = [
-        (_text(topic) or "(unreadable)", *(float(terms.get(name, 0)) for name in names))
+        (
+            _text(known.annotated(topic)) or "(unreadable)",
+            *(float(terms.get(name, 0)) for name in names),
+        )
         for topic, terms in sorted(topics.items())
     ]
     if rows:

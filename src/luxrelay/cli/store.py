@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 from luxrelay._deprecated import with_earlier_head_keys
 from luxrelay.bus import NamespaceId
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
-from luxrelay.cli.output import Progress, print_json, table
+from luxrelay.cli.output import Progress, print_json, printable, table
 from luxrelay.cli.store_import import export_line, register_import, state_lines
 from luxrelay.errors import InputError, UsageError
 from luxrelay.files import write_whole
-from luxrelay.node.folder import STORE_FOLDER, complete_folder
+from luxrelay.node.folder import STORE_FOLDER, complete_folder, topic_names
 from luxrelay.store import (
     NamespaceHead,
     NamespaceQuery,
@@ -186,7 +186,12 @@ def _stats(arguments: argparse.Namespace) -> int:
     if shown:
         print()
         names = ("namespace", "messages", "bytes", "earliest", "contiguous", "latest", "archived")
-        print(table(names, [_head_row(head, watermarks[head.namespace_id]) for head in shown]))
+        topics = topic_names(_store_folder(arguments.folder).resolve().parent)
+        lines = [
+            (*_head_row(head, watermarks[head.namespace_id]), printable(topics.of(head.parent)))
+            for head in shown
+        ]
+        print(table((*names, "topic"), lines))
     return 0
 
 

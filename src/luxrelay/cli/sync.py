@@ -6,9 +6,11 @@ import argparse
 import os
 import sys
 from collections.abc import Callable, Sequence
+from itertools import cycle
 from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._topic_names import TopicNames
 from luxrelay.cli.arguments import (
     SubParsers,
     add_command,
@@ -123,7 +125,9 @@ def _catch_up(
     with clients_of(config, relays, arguments.timeout_s) as clients:
         try:
             with offline_node(config, clients) as node:
-                reports = [node.catch_up(each, _told(each, progress)) for each in parents]
+                reports = [
+                    node.catch_up(each, _told(each, _topics(config), progress)) for each in parents
+                ]
                 for report in reports:
                     for peer in report.peers:
                         _add(totals[peer.peer], peer)
@@ -177,11 +181,19 @@ def _add(total: dict[str, Any], peer: Any) -> None:
         total["reason"] = peer.reason
 
 
-def _told(parent: NamespaceId | None, progress: Progress) -> Callable[[CatchUpProgress], None]:
+def _topics(config: NodeConfig) -> TopicNames:
+    from luxrelay.node.policies import hosted_of  # noqa: PLC0415  the command starts without it
+
+    return TopicNames(each.content_topic for each in hosted_of(config).entries())
+
+
+def _told(
+    parent: NamespaceId | None, topics: TopicNames, progress: Progress
+) -> Callable[[CatchUpProgress], None]:
     def tell(now: CatchUpProgress) -> None:
         share = now.namespaces_done / now.namespaces if now.namespaces else 1.0
         bar = "█" * int(share * _BAR)
-        name = "every" if parent is None else parent.hex()[:12]
+        name = "every" if parent is None else printable(topics.annotated(parent.hex()[:12]))
         progress.update(
             f"{name}  {bar:░<{_BAR}}  {now.namespaces_done:,} of "
             f"{now.namespaces:,} lanes, {now.stored:,} stored, {now.rejected:,} refused"
@@ -261,7 +273,7 @@ def _compare(
     if arguments.json:
         print_json({"comparisons": [_as_json(each) for each in found], "unreachable": faults})
     else:
-        _show_differences(found)
+        _show_differences(found, [_topics(config).of(each or b"") for each in parents])
         for fault in faults.values():
             print(f"luxrelay: {printable(fault)}", file=sys.stderr)
     return 0 if found and not faults and all(each.equal for each in found) else 1
@@ -288,14 +300,15 @@ def _as_json(each: Comparison) -> dict[str, Any]:
     }
 
 
-def _show_differences(found: Sequence[Comparison]) -> None:
+def _show_differences(found: Sequence[Comparison], topics: Sequence[str]) -> None:
+    """Print the comparisons, which are of these topics in turn for each relay."""
     rows = [
-        (each.peer, lane.namespace_id.hex(), lane.ours, lane.theirs, lane.here, lane.there)
-        for each in found
+        (each.peer, lane.namespace_id.hex(), lane.ours, lane.theirs, lane.here, lane.there, topic)
+        for each, topic in zip(found, cycle(map(printable, topics)))
         for lane in each.lanes
     ]
     if rows:
-        names = ("relay", "lane", "here", "there", "only there", "only here")
+        names = ("relay", "lane", "here", "there", "only there", "only here", "topic")
         print(table(names, rows[:_LISTED]))
     if len(rows) > _LISTED:
         print(f"… and {len(rows) - _LISTED:,} more; --json lists all")

@@ -50,6 +50,8 @@ def _another_may_serve(error: Fault) -> bool:
     """Return whether the fault is the relay's and not the request's."""
     if not isinstance(error, ClientRefusedError) or isinstance(error, NotCarriedError):
         return True
+    if "replicas" in error.where:  # it is of an earlier release, or has too few peers
+        return True
     # A relay that has lost its disk may no longer know the token. A rate limit is obeyed.
     return error.status in {401, 403} or (error.status != 429 and may_retry(error, known=True))
 

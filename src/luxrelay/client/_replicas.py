@@ -36,7 +36,7 @@ def checked_request(
         raise ClientArgumentError(
             f"expected {error}",
             where="replicas",
-            hint="`luxrelay node status` and /v1/limits show a relay's peer id",
+            hint="`luxrelay node id` and /v1/limits show a relay's peer id",
         ) from None
 
 

@@ -55,6 +55,8 @@ _PASSING: Final = frozenset(
 """Refusals that may end by themselves although the relay names no time."""
 _OF_THE_RELAY: Final = frozenset({Code.INVALID_NAMESPACE, Code.TIMESTAMP_INVALID})
 """Final refusals that may be due to one relay's configuration or clock."""
+_ANY_RELAY: Final = -1
+"""Among the holders of a message that was stored: it may have spread, whoever denies it later."""
 _HOLDER_WAIT_MS: Final = 15_000
 """How long a refused message waits for the answer of another relay that may have stored it."""
 
@@ -208,6 +210,8 @@ class Backlog:
                     self._end(message, "unknown")
             elif receipt.stored and len(receipt.stored_by) < self.signers_min:
                 message.in_doubt = True  # so the duplicate that the next attempt meets is ours
+                message.holders.add(_ANY_RELAY)
+                message.refusals.clear()  # a relay that has it still answers
             elif receipt.stored:
                 self._largest = max(self._largest, len(message.payload))
                 self._end(message, "stored")
@@ -303,9 +307,7 @@ class Backlog:
         """Keep a message that this relay will not store and another may have, for a while."""
         message.refusals.setdefault(relay, now_ms)
         if abs(now_ms - min(message.refusals.values())) >= _HOLDER_WAIT_MS:
-            message.remark = (
-                f"a relay that may have it does not answer, so sequence {message.seq} is not reused"
-            )
+            message.remark = f"another relay may have it, so sequence {message.seq} is not reused"
             self._end(message, "unknown")
 
     def _give_up(self, message: QueuedMessage, relay: int, now_ms: int, *, below: bool) -> bool:

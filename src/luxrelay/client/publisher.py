@@ -613,13 +613,15 @@ class AsyncPublisher(TopicUser):
         """Return the relay's receipts, also if a stored message has too few replicas so far."""
         if not self._backlog.signers_min:
             return await self._client.publish(messages)
-        shortfall = None
+        shortfall, wait_s = None, min(_REPLICAS_WAIT_S, self._config.wait_s / 4)
+        if self._relays.several:
+            wait_s = min(wait_s, self._relays.failover_s / 2)
         try:
             return await self._client.publish(
                 messages,
                 replicas=self._replicas,
                 trusted_relays=self._trusted_relays,
-                wait_s=min(_REPLICAS_WAIT_S, self._config.wait_s / 4),
+                wait_s=wait_s,
             )
         except ReplicationError as error:
             if self._shortfall is None:

@@ -8,6 +8,8 @@ from typing import Final
 
 import trio
 
+from luxrelay._relay.hosted import HostedNamespaces
+from luxrelay.bus._topic_names import TopicNames
 from luxrelay.node._health import Problem
 from luxrelay.node.logs import log
 from luxrelay.node.network_health import LOOK_S
@@ -20,7 +22,10 @@ _NAMED_MAX: Final = 10
 class Displacements:
     """Logs each wave of displacements, and warns as long as any displaced message is kept."""
 
-    def __init__(self, store: RelayStore, clock_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, store: RelayStore, hosted: HostedNamespaces, clock_ms: Callable[[], int]
+    ) -> None:
+        self._hosted = hosted
         self._store = store
         self._clock_ms = clock_ms
         self._logged = 0
@@ -29,10 +34,12 @@ class Displacements:
         """Report the displaced messages; any sender can displace its own, so nothing fails."""
         if kept := self._store.displacements(self._clock_ms()):
             last = kept[-1]
+            topic = TopicNames(e.content_topic for e in self._hosted.entries()).of(last.parent)
             yield Problem(
                 "displaced",
                 f"{len(kept):,} stored messages were displaced by others with the same sequence, "
-                f"the last at {last.seq:,} of lane {last.namespace_id.hex():.12}",
+                f"the last at {last.seq:,} of lane {last.namespace_id.hex():.12}"
+                + (f" in {topic}" if topic else ""),
                 "fetch them from /v1/displaced before they expire, and publish them again; "
                 "a sender signed sequences twice, as after a relay lost its store",
                 failing=False,
@@ -50,7 +57,12 @@ class Displacements:
                     "stored messages were displaced by others with the same sequence",
                     messages=count,
                     last=[
-                        {"lane": e.namespace_id.hex(), "seq": e.seq, "digest": e.digest.hex()}
+                        {
+                            "namespace": e.parent.hex(),
+                            "lane": e.namespace_id.hex(),
+                            "seq": e.seq,
+                            "digest": e.digest.hex(),
+                        }
                         for e in named
                     ],
                     fetch="GET /v1/displaced/{digest}",

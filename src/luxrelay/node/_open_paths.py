@@ -19,7 +19,7 @@ def open_paths(config: NodeConfig) -> list[str]:
     gateway = config.gateway
     if not gateway.listen:
         return []
-    tokens = TokenFile(config.data_dir, gateway.tokens_max).list()
+    tokens = TokenFile(config.tokens_dir, gateway.tokens_max).list()
     if not (gateway.jwt_issuer or any(token.limit for token in tokens)):
         return []
     return [f"topic limits do not cover {path}" for path in _paths(config)]

@@ -209,7 +209,7 @@ def assemble(
     health.add(first.problems)
     health.add(catch_up.behind.problems)
     health.add(Throttling(meters.peers.peers, guards.rates.take_limited_peers).problems)
-    displacements, ingest.displaced = Displacements(store, clock_ms), store.displaced
+    displacements, ingest.displaced = Displacements(store, hosted, clock_ms), store.displaced
     health.add(displacements.problems)
     health.add(Evictions(store, hosted).problems)
     return Parts(

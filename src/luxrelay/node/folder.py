@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -15,9 +16,11 @@ from typing import Final
 
 from luxrelay._relay.tokens import TOKENS_FILE
 from luxrelay.bus import SigningKey
+from luxrelay.bus._storage_receipt import peer_text
+from luxrelay.bus._topic_names import TopicNames
 from luxrelay.errors import CATALOGUE, KeyFileError, NodeError
 from luxrelay.files import make_folder, make_private, read_bounded, write_whole
-from luxrelay.keyfile import read_or_create
+from luxrelay.keyfile import create_key_file, read_or_create
 from luxrelay.store.durability.folder import MARKER, holds_no_store
 from luxrelay.text import parse_json
 
@@ -25,6 +28,8 @@ IDENTITY_FILE: Final = "identity.pem"
 STORE_FOLDER: Final = "store"
 RUNTIME_FILE: Final = "runtime.json"
 PEERS_FILE: Final = "peers.json"
+TOPICS_FILE: Final = "topics.json"
+_TOPICS_BYTES_MAX: Final = 16 * 1024 * 1024
 _NEW_IDENTITY: Final = (
     f"go on with store and tokens under a new peer id: luxrelay keys new FOLDER/{IDENTITY_FILE}"
 )
@@ -59,8 +64,12 @@ class Runtime:
 class DataFolder:
     """Opens a data folder, or refuses one that is not ours."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, keys_dir: Path | None = None) -> None:
         """Make the folder, or take one that holds a node's identity, or an empty one.
+
+        Args:
+            path: The data folder.
+            keys_dir: Where identity and tokens are, if not in the data folder.
 
         Raises:
             NodeError: it holds something else, cannot be made, or cannot be made private
@@ -68,6 +77,7 @@ class DataFolder:
 
         """
         self.path = path
+        self._keys_dir = keys_dir
         self.restricted: list[str]
         """What others could open, and no longer can; the folder itself is ``.``."""
         try:
@@ -96,6 +106,8 @@ class DataFolder:
 
     def identity(self) -> SigningKey:
         """Return the node's identity key, made on the first start."""
+        if self._keys_dir is not None:
+            return self._identity_from(self._keys_dir / IDENTITY_FILE)
         new = not os.path.lexists(self.path / IDENTITY_FILE)
         try:
             key = read_or_create(self.path / IDENTITY_FILE)
@@ -110,6 +122,24 @@ class DataFolder:
             with suppress(OSError):
                 write_whole(self.path / PEERS_FILE, b'{"version": 1, "peers": []}')
         return key
+
+    def _identity_from(self, path: Path) -> SigningKey:
+        if not path.exists():  # a new key would lock the relay out of its peers' lists
+            raise NodeError(
+                f"node.keys_dir has no {IDENTITY_FILE}",
+                where=str(path.parent),
+                hint=f"move the relay's there, or make a new one: luxrelay keys new {path}",
+                code="store.foreign",
+            )
+        key = read_or_create(path)
+        if not os.path.lexists(self.path / IDENTITY_FILE):  # the file marks a data folder as one
+            create_key_file(self.path / IDENTITY_FILE, key)
+        return key
+
+    def name_topics(self, topics: Iterable[str]) -> None:
+        """Save the names of topics for `topic_names`; a store knows only their ids."""
+        with suppress(OSError):
+            write_whole(self.path / TOPICS_FILE, json.dumps([*filter(None, topics)]).encode())
 
     def announce(self, runtime: Runtime) -> None:
         """Write where the node listens, whole or not at all.
@@ -134,6 +164,19 @@ class DataFolder:
         if runtime is not None and runtime.pid == os.getpid():
             with suppress(OSError):  # its process id tells a stale file anyway
                 (self.path / RUNTIME_FILE).unlink(missing_ok=True)
+
+
+def peer_id_of(identity: SigningKey) -> str:
+    """Return the peer id of a relay with this identity key."""
+    return peer_text(identity.public_field[1:])
+
+
+def topic_names(data_dir: Path) -> TopicNames:
+    """Return the topics that the relay of a data folder carried last."""
+    try:
+        return TopicNames(parse_json(read_bounded(data_dir / TOPICS_FILE, _TOPICS_BYTES_MAX)))
+    except (OSError, ValueError, TypeError, AttributeError):
+        return TopicNames()
 
 
 def complete_folder(path: Path, old: Path | None = None) -> str:

@@ -5,7 +5,8 @@ names say secret are never written. A line names the module that wrote it, and a
 may have a level of its own.
 
 Peers choose parts of many values (agents, reasons, topics), so every text is cleaned here, in one
-place: a line stays one line, is valid UTF-8 and cannot steer a terminal.
+place: a line stays one line, is valid UTF-8 and cannot steer a terminal. A line that has the id
+of a topic whose name is known gets the field ``content_topic``.
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ from __future__ import annotations
 import json
 import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
 from luxrelay._deprecated import RENAMED_LOGGERS
+from luxrelay.bus._topic_names import TopicNames
 from luxrelay.text import clean, cleaned
 
 LOGGER: Final = "luxrelay"
@@ -34,6 +36,7 @@ class FieldFormatter(logging.Formatter):
         super().__init__()
         self._node = node
         self._as_json = as_json
+        self.topics = TopicNames()
 
     def format(self, record: logging.LogRecord) -> str:
         """Return one line."""
@@ -43,6 +46,8 @@ class FieldFormatter(logging.Formatter):
             for name, value in getattr(record, "fields", {}).items()
             if not any(word in name for word in _SECRET)
         }
+        if topics := self.topics.found_in(str(fields)[:FIELD_MAX]):
+            fields.setdefault("content_topic", ", ".join(topics))
         if record.exc_info:
             fields["error"] = self.formatException(record.exc_info)
         text = clean(record.getMessage())
@@ -84,6 +89,13 @@ def start_logging(
     # What a library says goes the same way, so that the log is JSON line by line.
     logging.lastResort = handler
     set_levels(level, levels or {})
+
+
+def name_topics(topics: Iterable[str]) -> None:
+    """Have the lines from now on name these topics beside their ids."""
+    for handler in logging.getLogger(LOGGER).handlers:
+        if isinstance(handler.formatter, FieldFormatter):
+            handler.formatter.topics = TopicNames(topics)
 
 
 def set_levels(level: str, levels: Mapping[str, str]) -> None:

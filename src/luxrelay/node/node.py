@@ -34,6 +34,7 @@ from luxrelay._api.service import GatewayService, GatewayStats
 from luxrelay._limits.descriptors import raise_descriptor_limit
 from luxrelay._relay.capacity import Capacity
 from luxrelay._relay.clock import wall_ms
+from luxrelay._relay.hosted import HostedNamespace, HostedNamespaces
 from luxrelay._relay.tokens import TokenFile
 from luxrelay._relay.tracing import open_traces
 from luxrelay.bus import SigningKey, secp256k1
@@ -53,7 +54,7 @@ from luxrelay.node.assembly import Parts, assemble
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.folder import DataFolder, Runtime
 from luxrelay.node.gateway.assembly import NodeParts, gateway_of
-from luxrelay.node.logs import log, set_levels, start_logging
+from luxrelay.node.logs import log, name_topics, set_levels, start_logging
 from luxrelay.node.modules import Module, Modules, ModulesConfig
 from luxrelay.node.observe import Observer, ObserverStats, Views
 from luxrelay.node.policies import CurrentPolicies
@@ -98,6 +99,7 @@ def run_node(
     """
     os.umask(PRIVATE_UMASK)  # RocksDB makes its files as the process says
     start_logging(config.name, config.log_level, levels=config.log_levels)
+    name_topics([each.content_topic for each in config.namespaces])
     for doubt in doubts:
         log(logging.WARNING, "an environment variable may be a mistake", what=doubt)
     _log_warnings(config)
@@ -112,6 +114,23 @@ def run_node(
             raise first_error(group) from group
     # Not spared: threads that hang would keep the process at its very end too.
     return 0
+
+
+def _publish_topic_names(hosted: HostedNamespaces, folder: DataFolder) -> None:
+    """Keep the names of the carried topics known to the log and to ``luxrelay store``."""
+
+    def publish() -> None:
+        topics = [each.content_topic for each in hosted.entries()]
+        name_topics(topics)
+        folder.name_topics(topics)
+
+    def changed(entry: HostedNamespace, begins: bool) -> None:
+        if begins and entry.content_topic:  # one that ends keeps its name, as its messages stay
+            publish()
+        before(entry, begins)
+
+    before, hosted.on_change = hosted.on_change, changed
+    publish()
 
 
 def _log_warnings(config: NodeConfig) -> None:
@@ -190,7 +209,7 @@ class Node:
         self._grace = ShutdownDeadline(
             config.stop_grace_ms / 1000, lambda: [*self._hanging(), *self._rounds.hanging()]
         )
-        self._tokens = TokenFile(config.data_dir, config.gateway.tokens_max)
+        self._tokens = TokenFile(config.tokens_dir, config.gateway.tokens_max)
         """Of the gateway, checked at the start."""
         self._lend: Callable[[], MessagingPool] | None = None
         self._lent: MessagingPool | None = None
@@ -225,7 +244,7 @@ class Node:
         """Open everything, serve, and close it; cancelled when a signal says so."""
         policies = CurrentPolicies(self._config)
         require_ephemeral(self._config, policies, self._clock_ms())
-        folder = DataFolder(self._config.data_dir)
+        folder = DataFolder(self._config.data_dir, self._config.keys_dir)
         if folder.restricted:
             words = "other users could open the data folder; its permissions were restricted"
             log(logging.WARNING, words, files=len(folder.restricted), first=folder.restricted[:10])
@@ -264,6 +283,7 @@ class Node:
                 clock_ms=self._clock_ms,
             )
             stack.callback(parts.validator.close)
+            _publish_topic_names(parts.hosted, folder)
             stack.callback(folder.withdraw)
 
             def lend() -> MessagingPool:

@@ -110,7 +110,7 @@ def offline_node(config: NodeConfig, clients: Sequence[RelaySyncClient]) -> Iter
 
     """
     policies = CurrentPolicies(config)
-    folder = DataFolder(config.data_dir)
+    folder = DataFolder(config.data_dir, config.keys_dir)
     identity = folder.identity()
     with ExitStack() as stack:
         store = RelayStore.open(folder.store, store_config_of(config), now_ms=wall_ms())

@@ -18,22 +18,25 @@ import pytest
 from ports import held_port  # in tests/doors
 
 from luxrelay import LaneSigner, Publisher, SigningKey, Subscriber, connect
-from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus import Code, NamespaceId, VerdictKind, topic_namespace
 from luxrelay.channel import Channel
 from luxrelay.cli.main import main
 from luxrelay.client import (
     Connection,
     Gap,
+    Head,
     Message,
     Outgoing,
     PublisherConfig,
     Query,
+    Receipt,
     Search,
     Subscribe,
     SubscriberConfig,
     calls,
     subscribe,
 )
+from luxrelay.client.backlog import Backlog, QueuedMessage
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,
@@ -267,6 +270,29 @@ def test_a_token_is_refused_only_when_every_relay_refuses_it(pair: Pair) -> None
     pair.b.forges = pair.a.forges
     with pytest.raises(ClientRefusedError, match=f"token.*{pair.a.url}.*{pair.b.url}"):
         Publisher(pair.topic, relay=pair.connect())
+
+
+def test_what_was_stored_with_too_few_replicas_is_not_signed_again() -> None:
+    """The relay that stored it has lost its store, and finds it too old."""
+    signer = LaneSigner(SigningKey.generate(), topic_namespace(CARRIED[0]))
+    backlog, empty = (
+        Backlog(signer),
+        Head(namespace_id=signer.namespace_id, parent_id=signer.parent),
+    )
+    backlog.signers_min = 2
+    backlog.add(message := QueuedMessage(b"once"))
+    backlog.answered(
+        backlog.batch(1, 100, 1_000), [Receipt(verdict=VerdictKind.ACCEPT, stored=True)]
+    )
+    header, too_old = (
+        message.header,
+        Receipt(verdict=VerdictKind.IGNORE, code=Code.TIMESTAMP_INVALID),
+    )
+    for time_ms in (60_000, 80_000):
+        backlog.review(
+            backlog.answered(backlog.batch(1, 100, time_ms), [too_old]), empty, [], time_ms
+        )
+    assert (message.outcome, message.header, signer.next_seq) == ("unknown", header, 2)
 
 
 def test_a_relay_of_another_network_gets_no_message(pair: Pair) -> None:

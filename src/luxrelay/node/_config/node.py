@@ -66,6 +66,9 @@ class NodeConfig:
     data_dir: Path = setting(REQUIRED, key="node.data_dir", unit="path", check=path_text(1))
     """Folder of the store and the identity key; created if missing. A relative path starts at the
     configuration file's folder."""
+    keys_dir: Path | None = setting(None, key="node.keys_dir", unit="path", check=path_text())
+    """Folder that has identity.pem and tokens.json instead of data_dir, so that the relay keeps its
+    peer id and its tokens when it loses its data. Move both files there before you set it."""
     log_level: str = setting(
         "info",
         key="node.log_level",
@@ -193,6 +196,11 @@ class NodeConfig:
     namespaces: tuple[NamespaceEntry, ...]
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """Settings that are valid but limited by another, without effect, or probably mistyped."""
+
+    @property
+    def tokens_dir(self) -> Path:
+        """The folder of the token file."""
+        return self.keys_dir or self.data_dir
 
 
 RELOADABLE: Final = frozenset(

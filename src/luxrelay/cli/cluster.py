@@ -1,0 +1,219 @@
+"""cluster init: the configurations, keys and common token of relays that name each other."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import shutil
+import tempfile
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from luxrelay._relay.tokens import TOKENS_FILE, TokenFile
+from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.output import print_json, printable, table
+from luxrelay.client.connection import RELAYS_MAX
+from luxrelay.errors import ConfigError, UsageError
+from luxrelay.files import make_folder, sync_folder, write_whole
+from luxrelay.keyfile import read_or_create
+from luxrelay.node._authority import CERTIFICATE_DAYS, Authority
+from luxrelay.node._cluster_plan import (
+    AUTHORITY_FILE,
+    CERTIFICATE_FILE,
+    CERTIFICATE_KEY_FILE,
+    KEYS_FOLDER,
+    LOOPBACK,
+    PORT_STEP,
+    ClusterPlan,
+    plan_relays,
+)
+from luxrelay.node.config import load_config
+from luxrelay.node.folder import IDENTITY_FILE, peer_id_of
+
+_RELAYS: Final = 3
+_CONFIG_FILE: Final = "relay.toml"
+_TOKEN_FILE: Final = "app.token"  # noqa: S105  the name of a file
+
+
+def register(commands: SubParsers) -> None:
+    """Add the command."""
+    cluster = commands.add_parser("cluster", help="set up several relays that replicate each other")
+    init = add_command(
+        cluster.add_subparsers(dest="action", metavar="ACTION", required=True),
+        "init",
+        "write the configurations and keys of relays that name each other, and a token that all "
+        "of them accept",
+        "luxrelay cluster init --relays 3 --topic /chat/1/room",
+        _init,
+    )
+    init.add_argument(
+        "--topic",
+        action="append",
+        required=True,
+        metavar="TEXT",
+        help="content topic that every relay carries; repeatable",
+    )
+    where = init.add_mutually_exclusive_group()
+    where.add_argument(
+        "--relays",
+        type=whole_number(2, RELAYS_MAX),
+        metavar="N",
+        help=f"so many relays on this machine's loopback (default {_RELAYS})",
+    )
+    where.add_argument(
+        "--host",
+        action="append",
+        metavar="HOST",
+        help="host name or IP address of one relay; give it once for each relay",
+    )
+    init.add_argument(
+        "--port",
+        type=whole_number(1, 65_535),
+        default=9643,
+        metavar="N",
+        help=(
+            "port of the gateway; three below it and one above are used too, and each further "
+            f"relay of a host adds {PORT_STEP} (default %(default)s)"
+        ),
+    )
+    init.add_argument(
+        "--network", default="devnet", metavar="NAME", help="network name (default %(default)s)"
+    )
+    init.add_argument(
+        "--data-dir",
+        default="data",
+        metavar="FOLDER",
+        help="each relay's data folder; a relative one is beside its file (default %(default)s)",
+    )
+    init.add_argument(
+        "--tls",
+        action="store_true",
+        help="make certificates and use TLS on loopback too; other hosts always do",
+    )
+    init.add_argument(
+        "--out",
+        type=local_path,
+        default=Path("cluster"),
+        metavar="FOLDER",
+        help="a new or empty folder (default %(default)s)",
+    )
+    init.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _init(arguments: argparse.Namespace) -> int:
+    hosts = arguments.host or [LOOPBACK] * (arguments.relays or _RELAYS)
+    if not 2 <= len(hosts) <= RELAYS_MAX:
+        raise UsageError(
+            f"2 to {RELAYS_MAX} hosts are expected, not {len(hosts)}",
+            where="--host",
+            hint="give --host once for each relay; `luxrelay node init` sets up a single one",
+        )
+    relays = plan_relays(hosts, arguments.port)
+    plan = ClusterPlan(
+        relays=relays,
+        topics=list(dict.fromkeys(arguments.topic)),
+        network=arguments.network,
+        data_dir=arguments.data_dir,
+        tls=arguments.tls or not relays[0].is_local,
+    )
+    _report(plan, _write_whole(plan, arguments.out), arguments)
+    return 0
+
+
+def _write_whole(plan: ClusterPlan, out: Path) -> dict[str, str]:
+    """Make the folder, complete or not at all; return the peer ids by name."""
+    try:
+        if out.exists() and any(out.iterdir()):
+            raise UsageError(
+                "the folder is not empty, and keys are never replaced",
+                where=str(out),
+                hint="give another with --out",
+            )
+        parent = out.resolve().parent
+        make_folder(parent)
+        draft = Path(tempfile.mkdtemp(prefix=".cluster.", dir=parent))
+        try:
+            peer_ids = _write(plan, draft)
+            if out.exists():  # it may be the working directory or a mount point, so it stays
+                for entry in draft.iterdir():
+                    shutil.move(entry, out)
+            else:
+                draft.rename(out)
+            sync_folder(parent)
+        finally:
+            shutil.rmtree(draft, ignore_errors=True)
+    except OSError as error:
+        raise ConfigError(f"cannot write the folder: {error.strerror}", where=str(out)) from error
+    return peer_ids
+
+
+def _write(plan: ClusterPlan, out: Path) -> dict[str, str]:
+    peer_ids = {}
+    for relay in plan.relays:
+        make_folder(keys := out / relay.name / KEYS_FOLDER)
+        peer_ids[relay.name] = peer_id_of(read_or_create(keys / IDENTITY_FILE))
+    first, *others = (out / relay.name / KEYS_FOLDER for relay in plan.relays)
+    token, _ = TokenFile(first, 1).new("app", ("read", "publish"), time.time_ns() // 1_000_000)
+    write_whole(out / _TOKEN_FILE, f"{token}\n".encode())
+    for keys in others:
+        write_whole(keys / TOKENS_FILE, (first / TOKENS_FILE).read_bytes())
+    if plan.tls:
+        _write_certificates(plan, out)
+    for relay in plan.relays:
+        path = out / relay.name / _CONFIG_FILE
+        write_whole(path, plan.configuration(relay, peer_ids).encode())
+        try:
+            load_config(path)
+        except ConfigError as error:
+            hint = f"{error.hint.rstrip('.')}; see --network, --topic and --data-dir"
+            raise UsageError(error.what, hint=hint) from error  # without the draft's path
+    return peer_ids
+
+
+def _write_certificates(plan: ClusterPlan, out: Path) -> None:
+    authority = Authority("LuxRelay cluster", datetime.now(UTC))
+    write_whole(out / AUTHORITY_FILE, authority.own.certificate)
+    write_whole(out / "ca.key", authority.own.key)
+    for relay in plan.relays:
+        # Loopback, because the admin listener uses the same certificate.
+        issued = authority.issue(relay.name, list(dict.fromkeys((relay.host, LOOPBACK))))
+        write_whole(out / relay.name / AUTHORITY_FILE, authority.own.certificate)
+        write_whole(out / relay.name / CERTIFICATE_FILE, issued.certificate)
+        write_whole(out / relay.name / CERTIFICATE_KEY_FILE, issued.key)
+
+
+def _report(plan: ClusterPlan, peer_ids: dict[str, str], arguments: argparse.Namespace) -> None:
+    out: Path = arguments.out
+    rows = [
+        (each.name, plan.url(each), peer_ids[each.name], str(out / each.name / _CONFIG_FILE))
+        for each in plan.relays
+    ]
+    if arguments.json:
+        names = ("name", "gateway", "peerId", "config")
+        print_json(
+            {
+                "relays": [dict(zip(names, row, strict=True)) for row in rows],
+                "tokenFile": str(out / _TOKEN_FILE),
+                "caFile": str(out / AUTHORITY_FILE) if plan.tls else None,
+            }
+        )
+        return
+    print(table(("relay", "gateway", "peer id"), [row[:3] for row in rows]))
+    local = plan.relays[0].is_local
+    lines = [
+        "",
+        "Start each relay:" if local else "Copy each relay's folder to its host, and start it:",
+    ]
+    lines += [f"  luxrelay node run --config {shlex.quote(row[3])}" for row in rows]
+    lines += ["Then, for an application:"]
+    if plan.tls:
+        lines += [f"  export SSL_CERT_FILE={shlex.quote(str(out.absolute() / AUTHORITY_FILE))}"]
+    urls, token = ",".join(row[1] for row in rows), str(out / _TOKEN_FILE)
+    lines += [f"  luxrelay context add cluster {shlex.join((urls, '--token-file', token))}"]
+    lines += ["  luxrelay context use cluster"]
+    lines += [f"  luxrelay pub {shlex.quote(plan.topics[0])} hello --replicas 2"]
+    if plan.tls:
+        lines += [f"The certificates last {CERTIFICATE_DAYS} days. Keep ca.key off the relays."]
+    print("\n".join(map(printable, lines)))

@@ -1,0 +1,125 @@
+"""Three relays and two replicas under load; each in turn is killed and loses its data folder."""
+
+import json
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from clusters import Cluster  # in tests/doors
+
+from luxrelay import Publisher, Subscriber, connect
+from luxrelay.bus import topic_namespace
+from luxrelay.cli.main import main
+from luxrelay.client import PublisherConfig, Query
+
+pytestmark = [pytest.mark.slow, pytest.mark.chaos]
+TOPIC = "/chat/1/room"
+PATIENCE_S = 180
+
+
+def publish(relays, name, acknowledged, stop, *, burst, size):
+    """Send bursts without a pause for the faults; return the counts."""
+    config = PublisherConfig(wait_s=PATIENCE_S)
+    with Publisher(TOPIC, relay=relays, replicas=2, config=config) as publisher:
+        while not stop.wait(0.05):
+            numbers = range(len(acknowledged), len(acknowledged) + burst)
+            payloads = [f"{name} {number} ".encode().ljust(size, b".") for number in numbers]
+            for payload in payloads:
+                publisher.send(payload)
+            publisher.flush()
+            acknowledged += payloads
+    return publisher.stats
+
+
+def read(relays, delivered, stop):
+    """Collect payloads until told to stop."""
+    with Subscriber(TOPIC, relay=relays) as subscriber:
+        while not stop.is_set():
+            if message := subscriber.receive(0.1):
+                delivered.append(message.payload)
+
+
+def stored(url, token):
+    """Return the payloads that one relay has."""
+    with connect(url, token).client() as client:
+        lanes = [head.namespace_id for head in client.heads(topic_namespace(TOPIC))]
+        return Counter(x.blob for lane in lanes for x in client.messages(Query(namespace_id=lane)))
+
+
+@pytest.mark.parametrize(
+    ("loads", "turns"),
+    [
+        pytest.param([(8, 100)], 3, id="short"),
+        pytest.param([(200, 100), (1, 100), (1, 70_000)], 6, id="long", marks=pytest.mark.long),
+    ],
+)
+def test_no_acknowledged_message_is_lost(tmp_path, capsys, eventually, loads, turns):
+    """Clients start at the first relay and take the next, so each kill hits the one in use."""
+    folder = tmp_path / "cluster"
+    assert main(["cluster", "init", "--topic", TOPIC, "--out", str(folder), "--json"]) == 0
+    said = json.loads(capsys.readouterr().out)
+    token = Path(said["tokenFile"]).read_text().strip()
+    acknowledged, delivered = [[] for _ in loads], []
+    stop_sending, stop_reading = threading.Event(), threading.Event()
+
+    with closing(Cluster(folder)) as cluster, ThreadPoolExecutor(4) as pool, ExitStack() as stack:
+        stack.callback(stop_sending.set)
+        stack.callback(stop_reading.set)
+        urls = [cluster.moved(each["gateway"]) for each in said["relays"]]
+        relays = connect(urls, token, connect_s=PATIENCE_S)
+        cluster.start(1, 2, 3)
+        reading = pool.submit(read, relays, delivered, stop_reading)
+        sending = [
+            pool.submit(publish, relays, n, acknowledged[n], stop_sending, burst=burst, size=size)
+            for n, (burst, size) in enumerate(loads)
+        ]
+
+        def wait_for(condition, every_s=0.05):
+            def look():
+                for job in (reading, *sending):
+                    assert not job.done() or job.result()
+                return condition()
+
+            eventually(look, PATIENCE_S, every_s=every_s)
+
+        def all_acknowledged():
+            return Counter(payload for each in acknowledged for payload in list(each))
+
+        def clients_go_on():
+            goals = [
+                len(each) + 3 * burst for each, (burst, _) in zip(acknowledged, loads, strict=True)
+            ]
+            wait_for(
+                lambda: all(len(a) >= goal for a, goal in zip(acknowledged, goals, strict=True))
+            )
+            so_far = all_acknowledged()
+            wait_for(lambda: so_far <= Counter(delivered))
+
+        def has(url, payloads):
+            wait_for(lambda: payloads <= stored(url, token), every_s=1)
+
+        for turn in range(turns):
+            clients_go_on()
+            cluster.destroy(turn % 3 + 1)
+            clients_go_on()
+            before_the_restart = all_acknowledged()
+            cluster.start(turn % 3 + 1)
+            has(urls[turn % 3], before_the_restart)  # so that each has two copies again
+
+        stop_sending.set()
+        counts = [job.result(PATIENCE_S) for job in sending]
+        everything = all_acknowledged()
+        for url in urls:
+            has(url, everything)
+            assert stored(url, token) == everything
+        wait_for(lambda: everything <= Counter(delivered))
+        stop_reading.set()
+        reading.result(PATIENCE_S)
+
+    assert Counter(delivered) == everything
+    assert [(each.stored, each.last_seq) for each in counts] == [
+        (len(x),) * 2 for x in acknowledged
+    ]

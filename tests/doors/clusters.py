@@ -1,0 +1,56 @@
+"""The relays of a folder that `luxrelay cluster init` wrote, as processes on free ports."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import time
+from collections import defaultdict
+from pathlib import Path
+
+from forked import ForkedCommand
+from ports import held_port
+
+from luxrelay.node.folder import read_runtime
+
+
+class Cluster:
+    """Starts, kills and wipes the relays; only their ports differ from what was written."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._ports: dict[str, int] = defaultdict(held_port)
+        self._running: dict[int, ForkedCommand] = {}
+        for path in folder.glob("*/relay.toml"):
+            path.write_text(self.moved(path.read_text()))
+
+    def moved(self, text: str) -> str:
+        """Return a text with this test's ports in place of the usual ones."""
+        return re.sub(r"(?<=[:/])96\d\d\b", lambda found: str(self._ports[found[0]]), text)
+
+    def start(self, *numbers: int) -> None:
+        """Start relays together, and wait until each listens."""
+        homes = {number: self.folder / f"relay-{number}" for number in numbers}
+        for number, home in homes.items():
+            arguments = ["node", "run", "--config", str(home / "relay.toml")]
+            self._running[number] = ForkedCommand(arguments, home / "log", dict(os.environ))
+        deadline = time.monotonic() + 180
+        for number, home in homes.items():
+            while read_runtime(home / "data") is None:
+                assert self._running[number].poll() is None, (home / "log").read_text()
+                assert time.monotonic() < deadline
+                time.sleep(0.02)
+
+    def destroy(self, number: int) -> None:
+        """Kill a relay and delete its data folder."""
+        process = self._running.pop(number)
+        process.kill()
+        process.wait()
+        shutil.rmtree(self.folder / f"relay-{number}" / "data")
+
+    def close(self) -> None:
+        """End all of them."""
+        for process in self._running.values():
+            process.kill()
+            process.wait()

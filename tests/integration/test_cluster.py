@@ -1,0 +1,127 @@
+"""`luxrelay cluster init`, and the page that uses it."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import ssl
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from clusters import Cluster  # in tests/doors
+
+from luxrelay import Publisher, Subscriber, connect
+from luxrelay.cli.main import main
+from luxrelay.node.config import load_config
+
+from .test_docs_commands import blocks, typed
+
+PAGE = "docs/how-to/survive-a-lost-relay.md"
+TOPIC = "/chat/1/room"
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> Any:
+    """Runs a command line in an empty folder, and returns what it printed."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+
+    def typed_line(line: str, code: int = 0) -> str:
+        ended, said = main(shlex.split(line)[1:]), capsys.readouterr()
+        assert ended == code, said.out + said.err
+        return said.err if code else said.out
+
+    return typed_line
+
+
+@pytest.mark.slow
+def test_the_page(run: Any, tmp_path: Path, capsys: Any, eventually: Any) -> None:
+    """Its commands in their order, then its program; only the ports differ."""
+    init, *starts, add, use, hello, second, both, again, restored, doctor, _ = typed(PAGE)
+    printed = run(init)
+    assert all(line in printed for line in (*starts, add, use, hello))
+    assert again == starts[0]
+    with closing(Cluster(tmp_path / "cluster")) as cluster:
+        cluster.start(1, 2, 3)
+        for line in (add, use, hello):
+            run(cluster.moved(line))
+        cluster.destroy(1)
+        run(second)
+        assert sorted(run(both).splitlines()) == ["hello", "still here"]
+        cluster.start(1)
+        assert sorted(run(cluster.moved(restored)).splitlines()) == ["hello", "still here"]
+        eventually(lambda: main(doctor.split()[1:]) == 0, every_s=0.5)
+        (program,) = blocks(PAGE, "python")
+        exec(cluster.moved(program), {})  # noqa: S102  our own page
+        assert capsys.readouterr().out.endswith("from Python\n")
+        log = (cluster.folder / "relay-1/log").read_text()
+    lines = [json.loads(line) for line in log.splitlines()]
+    assert len({each["peer_id"] for each in lines if each["event"] == "ready"}) == 1
+    assert all(each["content_topic"] == TOPIC for each in lines if "namespace" in each)
+
+
+def test_relays_on_several_machines_name_each_other(run: Any) -> None:
+    """The page's command; nothing is started or dialled."""
+    relays = json.loads(run(f"{typed(PAGE)[-1]} --json"))["relays"]
+    assert relays[2]["gateway"] == "https://relay-3.example.org:9643"
+    for relay in relays:
+        config = load_config(Path(relay["config"]))
+        others = [each for each in relays if each is not relay]
+        assert run(f"luxrelay node id --config {relay['config']}") == f"{relay['peerId']}\n"
+        assert [each.rpartition("/")[2] for each in config.gossip_peers] == [
+            each["peerId"] for each in others
+        ]
+        assert len(config.sync_peers) == 2
+        assert config.sync_limits.tls_client_ca
+        assert not config.warnings
+    assert not [each for each in Path("production").rglob("*") if each.stat().st_mode & 0o077]
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_certificates_serve_clients_and_peers(run: Any, tmp_path: Path) -> None:
+    """A relay that starts late can get the message only by catching up."""
+    said = json.loads(run(f"luxrelay cluster init --tls --topic {TOPIC} --json"))
+    tls = ssl.create_default_context(cafile=said["caFile"])
+    tls.verify_flags |= ssl.VERIFY_X509_STRICT
+    token = Path(said["tokenFile"]).read_text().strip()
+    with closing(Cluster(tmp_path / "cluster")) as cluster:
+        urls = [cluster.moved(each["gateway"]) for each in said["relays"]]
+        cluster.start(1, 2)
+        with Publisher(TOPIC, relay=connect(urls, token, tls=tls), replicas=2) as publisher:
+            publisher.publish("hello")
+        cluster.start(3)
+        with Subscriber(TOPIC, relay=connect(urls[2], token, tls=tls)) as subscriber:
+            assert subscriber.receive(120).text == "hello"
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("--host 192.0.2.1", "2 to 16 hosts"),
+        ("--host 192.0.2.1 --host localhost", "loopback"),
+        ("--host 192.0.2.1 --host 192.0.2.2:9643", "without a port"),
+        ("--host 192.0.2.1 --host 0.0.0.0", "no address of one machine"),
+        ("--host a.example --host 'b\"\n[x]'", "--host"),
+        ("--port 65520", "ports do not fit"),
+        ("--network 'Not Valid'", "network"),
+        ("--topic ''", "topic"),
+    ],
+    ids=["one", "mixed", "port", "any", "quote", "ports", "network", "topic"],
+)
+def test_bad_options_leave_nothing_behind(run: Any, options: str, words: str) -> None:
+    """So the command can be given again."""
+    assert words in run(f"luxrelay cluster init --topic {TOPIC} {options}", 1)
+    assert not list(Path().iterdir())
+
+
+def test_keys_are_never_replaced(run: Any) -> None:
+    """An empty folder is filled, and one with anything in it is refused."""
+    line = "luxrelay cluster init --topic '/a/1/\"é😀\"' --out ."
+    run(line)
+    before = {each: each.read_bytes() for each in Path().rglob("*") if each.is_file()}
+    assert "not empty" in run(line, 1)
+    assert before == {each: each.read_bytes() for each in Path().rglob("*") if each.is_file()}
+    assert load_config(Path("relay-2/relay.toml")).namespaces[0].content_topic == '/a/1/"é😀"'
