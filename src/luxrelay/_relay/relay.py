@@ -202,7 +202,7 @@ class Relay:
             GatewayError: as `publish`; or this relay names too few peers, or too many wait.
 
         """
-        authorize(caller, Scope.PUBLISH)
+        authorize(caller, Scope.PUBLISH, topics=())  # `publish` checks those of the messages
         publish = partial(self.publish, caller, size_bytes=size_bytes, prepaid=prepaid)
         return await self.parts.replicas.publish(request, decode, publish, caller.key)
 

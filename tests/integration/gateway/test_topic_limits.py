@@ -155,6 +155,8 @@ def targets(path: str, operation: dict[str, Any], topic: Topic) -> Iterator[str]
     for each in params:
         if each["in"] == "query" and each["name"].endswith("topic"):
             queries.append({each["name"]: topic.name})
+        elif each["name"] == "replicas":
+            queries.append({"replicas": "1"})
         elif each["in"] == "query" and re.search(r"\{(40|64)\}", each["schema"].get("pattern", "")):
             # Where a list begins is no secret, and depends on the random ids.
             ids = [] if each["name"] == "after" else topic.ids[HTTP_IDS[each["name"]]]
@@ -202,6 +204,7 @@ def socket_call(stand: Stand, path: str) -> Ask:
         messages: list[dict[str, Any]] = [
             *({"type": "subscribe", "namespaces": [x.hex()]} for x in topic.ids["namespace"]),
             {"type": "publish", "messages": [entry(topic.unsent)]},
+            {"type": "publishReplicated", "messages": [entry(topic.unsent)], "replicas": 1},
         ]
         for message in messages:
             with closing(BrowserSocket(stand.address, token, path, [named] if named else [])) as ws:
@@ -238,8 +241,8 @@ def requests_of(kind: Any, topic: Topic) -> Iterator[Any]:
             for x in (topic.unsent, topic.large)
         ],
     }
-    no_ids = {"cursor", "payload", "documents", "senders", "positions", "without"}
-    more = {"blocks": 1} if "blocks" in kind.fields_by_name else {}
+    no_ids = {"cursor", "payload", "documents", "senders", "positions", "without", "nonce"}
+    more = {name: 1 for name in ("blocks", "replicas") if name in kind.fields_by_name}
     yield make()
     for field in kind.fields:
         if field.type in {field.TYPE_BYTES, field.TYPE_MESSAGE} and field.name not in no_ids:
@@ -324,7 +327,7 @@ def test_no_call_reads_or_writes_another_topic(world: World, kind: str) -> None:
         "RelaySync/SyncNamespace", "RelaySync/GetNamespaceHead", "RelaySync/ListHeads",
         "RelaySync/ListHeld", "RelaySync/GetBlob", "RelaySync/GetBlobParts", "RelayNode/Publish",
         "RelayNode/Subscribe", "RelayNode/GetReceipts", "RelayGateway/SearchMessages",
-        "RelayGateway/ReadBlob",
+        "RelayGateway/ReadBlob", "RelayNode/PublishReplicated",
     }  # fmt: skip
     assert stand.store.head(own.lane).latest_seq == 3
 

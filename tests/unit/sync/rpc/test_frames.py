@@ -120,7 +120,14 @@ def test_golden_service_names() -> None:
     assert calls[:4] == ["SyncNamespace", "GetMessages", "GetNamespaceHead", "ListHeads"]
     assert calls[4:] == ["ListHeld", "GetDigests", "Reconcile", "GetBlob", "GetBlobParts"]
     calls = [method.name for method in node.methods]
-    assert calls == ["Publish", "Subscribe", "GetReceipts", "GetQuotas", "SetWatermarks"]
+    assert calls == [
+        "Publish",
+        "PublishReplicated",
+        "Subscribe",
+        "GetReceipts",
+        "GetQuotas",
+        "SetWatermarks",
+    ]
 
 
 # Pages
