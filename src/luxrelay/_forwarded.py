@@ -57,7 +57,7 @@ class Proxies:
         """Return the address of the last hop that is not trusted.
 
         Args:
-            peer: Who is connected.
+            peer: The address of the connection's other end.
             forwarded_for: Every header ``X-Forwarded-For``, in their order.
             forwarded: Every header ``Forwarded``.
 

@@ -94,7 +94,7 @@ def decode_text(data: bytes) -> str:
 
 
 def to_utf8(data: bytes) -> bytes:
-    """Return a whole file as UTF-8 with LF, for formats such as PEM whose remarks nobody decodes.
+    """Return a whole file as UTF-8 with LF, for formats such as PEM whose comments are not read.
 
     Bytes that are not UTF-8 stay as they are in a file without a mark of UTF-16 or UTF-32.
 

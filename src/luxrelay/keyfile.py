@@ -239,7 +239,7 @@ def read_shared_key(path: Path) -> bytes:
 
 
 def _read(path: Path) -> bytes:
-    """Return the bytes of a file that nobody else may read; what is checked is what is read."""
+    """Return the bytes of a file that other users cannot read; checks the opened descriptor."""
     try:
         descriptor = open_file(path, os.O_RDONLY)
         try:

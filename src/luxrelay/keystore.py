@@ -93,8 +93,8 @@ def open_keystore(text: bytes, passphrase: bytes, where: str) -> SigningKey:
         where: The file, for the error.
 
     Raises:
-        KeyFileError: it is no keystore, asks for absurd work, or the seal does not hold: the
-            passphrase is wrong or a byte was changed, and nobody can tell which.
+        KeyFileError: it is not a keystore, demands excessive work, or fails authentication. A wrong
+            passphrase and a changed byte cannot be distinguished.
 
     """
     _check_passphrase(passphrase, where)

@@ -1,6 +1,7 @@
 """Pauses that double: after a failure, before the next attempt.
 
-One formula for every room, so that none overflows after a thousand failures and each has its bound.
+All packages share this formula, so that no backoff overflows after a thousand failures and each has
+a limit.
 
 Source: architecture, rule 4.
 """

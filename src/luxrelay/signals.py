@@ -51,7 +51,7 @@ class EarlySignals:
 def early_signals(end: Callable[[int], object] = os._exit) -> Iterator[EarlySignals]:
     """Note signals until the node takes them over; afterwards they are as they were before.
 
-    Outside the main thread, where nobody may set handlers, nothing is noted.
+    Outside the main thread, where handlers cannot be set, nothing is recorded.
     """
     early = EarlySignals(end)
     if threading.current_thread() is not threading.main_thread():

@@ -62,8 +62,8 @@ def parse_json(data: bytes | str, *, depth_max: int = DEPTH_MAX) -> Any:
         depth_max: Arrays and objects inside one another.
 
     Raises:
-        ValueError: It is no such text: not UTF-8, not JSON, a lone surrogate in a name or a
-            value, a member twice, NaN or a number that nobody holds, or nested too deeply.
+        ValueError: It is no such text: not UTF-8, not JSON, a lone surrogate in a name or a value,
+            a member twice, NaN or a number out of range, or nested too deeply.
 
     """
     text = decode(bytes(data)) if isinstance(data, (bytes, bytearray, memoryview)) else data

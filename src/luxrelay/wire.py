@@ -28,7 +28,7 @@ def from_hex(text: str, length: int | None = None) -> bytes:
     """Return the bytes of hex digits, with or without 0x.
 
     Args:
-        text: What somebody wrote.
+        text: Untrusted input.
         length: Bytes expected; None for any number.
 
     Raises:

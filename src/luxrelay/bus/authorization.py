@@ -44,7 +44,7 @@ class Access(Enum):
 
 
 class BalanceCheck(Protocol):
-    """Answers whether an address holds what a token gate asks; given by whoever knows a chain."""
+    """Answers whether an address meets a token gate; implemented by code with access to a chain."""
 
     def holds(self, address: bytes, gate: TokenGate) -> bool | None:
         """Return True or False as of a state that all nodes share, None when it cannot tell."""

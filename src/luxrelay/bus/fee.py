@@ -10,11 +10,10 @@
     Stake        := amount u64 ‖ validUntil u64 (ms) ‖ root 32 ‖ index u32 ‖ count u8 ‖ hash 32 …
 
 The payer signs SHA3-256("lux.feeproof.v1" ‖ networkLen u8 ‖ network ‖ kind ‖ headerHash ‖
-SHA3-256(senderPubKey) ‖ everything between kind and signature): the header's own signature does
-not cover its fee proof, so this one does, and a proof moved to another header is worthless (H3).
-Body version 1, and for Prepaid also 2: version 1 counts expiresAt in seconds, version 2 in
-milliseconds (S7). 1 KiB leaves no room for ML-DSA, so payers and issuers sign with Ed25519 or
-secp256k1.
+SHA3-256(senderPubKey) ‖ everything between kind and signature): the header's own signature does not
+cover its fee proof, so this one does, and a proof moved to another header is worthless (H3). Body
+version 1, and for Prepaid also 2: version 1 counts expiresAt in seconds, version 2 in milliseconds
+(S7). ML-DSA does not fit into 1 KiB, so payers and issuers sign with Ed25519 or secp256k1.
 
 Source: LP-6411 §2.9, LP-6422 §4, LP-6442 §3.2, LP-6481; docs/reference/fees-and-policies.md;
 decisions H12, S6, S7.
@@ -196,7 +195,7 @@ class StateChannel:
     def account(self, network: str) -> bytes:
         """Return SHA3-256(tag ‖ network ‖ channelId): the channel's name in the ledger.
 
-        Whoever opens a channel may choose its id; hashed, it can never be a quota's name.
+        A channel's opener chooses its id, so it is hashed and can never equal a quota's name.
         """
         return hashlib.sha3_256(TAG_CHANNEL + network_bytes(network) + self.channel_id).digest()
 
@@ -262,7 +261,7 @@ class FeeProof:
     body: FeeBody
     """What is paid, and how."""
     payer: bytes
-    """The payer's key field; the message's sender may be somebody else."""
+    """The payer's key field, which may differ from the message's sender."""
     signature: bytes
     """By the payer, over `binding_digest`, 64 bytes."""
 

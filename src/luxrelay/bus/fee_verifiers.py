@@ -1,11 +1,11 @@
 """Verifiers of fee proofs by kind: a table of verifiers, and the four that ship.
 
 Order for one header: ``form`` (no signature: kind, layout, place, time, amount), then, once the
-header's own signature holds, ``prove`` (the payer's binding and whatever the kind adds), then
+header's own signature is verified, ``prove`` (the payer's binding and whatever the kind adds), then
 ``reserve`` before the message is stored and ``settle`` after. Kind 0 is accepted under the free
-tier; a kind without a verifier, and what a verifier cannot find out, is ignored, never held
-against a peer; what is wrong for everybody is rejected. A quota's end and place are compared with
-the header's own fields, so every node and every later reader finds the same answer.
+tier; a kind without a verifier, and what a verifier cannot find out, is ignored, without blaming
+the peer; what is invalid on every node is rejected. A quota's end and place are compared with the
+header's own fields, so every node and every later reader finds the same answer.
 
 Source: LP-6411 §2.9, LP-6422 §4; decisions S6, S7 and the verdict table; 11-33, 11-34.
 """

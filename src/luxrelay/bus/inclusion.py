@@ -9,7 +9,7 @@ and content id:
 
 The tree is that of RFC 9162 with another hash: leaves, nodes and roots cannot be taken for one
 another, no leaf is repeated, and a proof names its place. A day is its number since 1970-01-01.
-Whoever holds a day's root can check that a message belongs to it without trusting the archive.
+With a day's root, a client can check that a message belongs to it without trusting the archive.
 
 Source: LP-6440's proofs of inclusion; decisions J11, P85.
 """
@@ -128,14 +128,15 @@ class MessageProof:
     bound_network: str | None = None
     """The network, if the signature is bound to one."""
     receipts: tuple[ServedCopy, ...] = ()
-    """Who served it. `check` cannot check these."""
+    """The relays that served it. `check` cannot verify these."""
 
     def check(self, root: bytes | None = None) -> None:
         """Check signature, payload, topic and path; needs neither archive nor network.
 
         Args:
-            root: The day's root from a source that the caller trusts. Without it the proof says
-                who signed what, and nothing about any archive: anybody can build a tree.
+            root: The day's root from a source that the caller trusts. Without it the proof shows
+                only the signer and the content, and nothing about any archive, because a forger can
+                build a tree.
 
         Raises:
             ProofError: a step does not hold; ``where`` names it.

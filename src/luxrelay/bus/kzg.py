@@ -12,10 +12,9 @@ blob, in the container of `KzgCommitment`.
 
 The libraries load at the first call, not with the bus, and so does the setup of the public
 ceremony: 1.9 s in which the interpreter does nothing else. A process that must not pause calls
-`load_kzg_setup` when it starts. ckzg holds the interpreter lock throughout: whoever has many
-blobs to check runs this in a process of its own. The setup is the one file that the bus reads, a
-constant of 800 KB whose SHA-256 stands below. A commitment hides nothing (S18): equal blobs have
-equal commitments.
+`load_kzg_setup` when it starts. ckzg holds the interpreter lock throughout: to check many blobs,
+run this in a separate process. The setup is the one file that the bus reads, a constant of 800 KB
+whose SHA-256 stands below. A commitment hides nothing (S18): equal blobs have equal commitments.
 
 Source: LP-6411 §2.4; decisions H2, S18.
 """
@@ -246,7 +245,7 @@ def _load() -> _Loaded:
         digest = hashlib.sha256(path.read_bytes()).hexdigest()
         if digest != SETUP_SHA256:
             raise KzgUnavailableError("this is not the ceremony's trusted setup", where=str(path))
-        # 0: no tables for cell proofs, which nobody asks for here
+        # 0: no tables for cell proofs, which are not used here
         return _Loaded(ckzg, ckzg.load_trusted_setup(str(path), 0))
     except (ImportError, OSError, RuntimeError, ValueError) as error:
         raise KzgUnavailableError(f"the setup does not load: {error}", where=str(path)) from error

@@ -1,4 +1,4 @@
-"""The payer's half of prepaid quotas: the file of a quota, and who pays messages from it.
+"""The payer's half of prepaid quotas: the file of a quota, and paying for messages from it.
 
     SignedQuotaV1 := "lux.quota.file.v1" ‖ networkLen u8 ‖ network ‖ bodyVersion u8 ‖ bodyLen u16
                      ‖ body
@@ -70,7 +70,7 @@ class SignedQuota:
         return self.quota.quota_hash(self.network)
 
     def verify(self) -> bool:
-        """Return True when the issuer's signature holds; says nothing about who honours it."""
+        """Return True if the issuer's signature is valid; a relay may still refuse the issuer."""
         return verify_digest(self.quota.issuer, self.account, self.quota.issuer_signature)
 
     def encode(self) -> bytes:
@@ -118,12 +118,12 @@ class PrepaidPayer:
     """Pays messages from quotas of one owner, the first one first, and counts what it paid.
 
     Args:
-        key: The owner's key; the sender of the messages may be somebody else.
+        key: The owner's key, which may differ from the messages' sender.
         quotas: Quotas of one network, in the order in which they are used up.
 
     Raises:
         BusArgumentError: no quota, of several networks, or a key that cannot pay.
-        QuotaError: a quota is somebody else's, or its issuer's signature does not verify.
+        QuotaError: a quota has another owner, or its issuer's signature does not verify.
 
     """
 

@@ -7,8 +7,8 @@ a channel's account) and has two limits: messages and units (bytes, or money). A
 the content id of the message it pays.
 *Order*: ``reserve`` takes the charge from the account at once, so that two messages in flight can
 never both take the last unit; ``commit`` makes it final when the message was stored, ``release``
-gives it back when it was not. Who neither commits nor releases loses the reservation after
-``reservation_ms``, and a commit that comes later says False.
+gives it back when it was not. A reservation that is neither committed nor released expires after
+``reservation_ms``, and a commit that comes later returns False.
 *Limits rise only*: a charge may bring a higher limit (a channel's newer voucher); a lower one, from
 a voucher that gossip brought late, changes nothing. So vouchers may arrive in any order, and the
 accepted charges never exceed the highest voucher seen.
@@ -50,7 +50,7 @@ class ReserveOutcome(Enum):
     EXPIRED = "expired"
     """The account has ended."""
     FULL = "full"
-    """The ledger has no room; the account's fault it is not."""
+    """The ledger is full, which is not the account's fault."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,6 +1,6 @@
 """Verdicts: accept, ignore or reject, with a code and a reason.
 
-A verdict is a value, never an exception: an IGNORE is nobody's fault and a REJECT is the sender's.
+A verdict is a value, never an exception: an IGNORE blames no peer, and a REJECT blames the sender.
 A `Receipt` is the verdict as a publisher gets it, the same on every transport.
 
 Source: decisions G19 and the verdict table; S11, J10, P56, P65.

@@ -36,5 +36,5 @@ class ProofProvider(Protocol):
         ...
 
     def verify(self, payload: bytes, proof: bytes, now_ms: int) -> bool:
-        """Return whether a proof of somebody else holds; must not block."""
+        """Return whether another participant's proof is valid; must not block."""
         ...

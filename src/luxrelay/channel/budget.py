@@ -52,7 +52,7 @@ def check_fits(
         segmentation: Sizes of segments.
         sds: Sizes of Bloom filter and history.
         channel_id: The channel.
-        sender_id: Who we are.
+        sender_id: Our id.
         cipher_bytes: What encryption adds.
         payload_bytes_max: What the transport takes.
 

@@ -4,9 +4,9 @@ A channel gives its hook one message or segment at a time (`EncryptionPosition`)
 on scheme and keys; the channel knows neither. What does not decrypt is counted and dropped: it is
 not delivered and not acknowledged.
 
-Both ready hooks draw a fresh nonce or key for each message from libsodium. Neither proves who sent
-a message: with a shared key it was somebody who has the key, with a sealed box anybody who has the
-recipient's public key.
+Both ready hooks draw a fresh nonce or key for each message from libsodium. Neither authenticates
+the sender: with a shared key it can be any holder of that key, and with a sealed box any holder of
+the recipient's public key.
 
 Source: reliable-channel-api (encryption hook); decision C1.
 """
@@ -133,7 +133,7 @@ class SealedBoxEncryption:
         """Return the content of a box sealed to us.
 
         Raises:
-            CipherError: it was sealed to somebody else, or changed.
+            CipherError: it was sealed to another key, or changed.
 
         """
         if len(payload) < self.overhead_bytes:

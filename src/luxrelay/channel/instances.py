@@ -2,8 +2,8 @@
 
 A message with our sender id that we did not make proves nothing: stores and repair bring back those
 of earlier runs. It is answered with a sync message. The answer to a sync message ``sync-A`` has the
-id ``sync-B-A``, and only somebody who runs now can repeat an ``A`` of this run. Other participants
-do not look into the ids of sync messages.
+id ``sync-B-A``, and only a running instance can repeat an ``A`` of this run. Other participants do
+not look into the ids of sync messages.
 
 *Bounds*: ``recent_max`` ids; one report in ``sync_interval_max_ms``. An answer is answered only
 along with a report, so the exchange ends among any number of instances.

@@ -42,7 +42,7 @@ class Dispatch:
     ephemeral: bool
     """No store needs to keep it."""
     ours: bool
-    """It is a message of ours, not the answer to somebody who asked for one."""
+    """It is our own message, not the answer to a repair request."""
 
 
 @dataclass(slots=True)

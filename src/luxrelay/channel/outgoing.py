@@ -5,9 +5,9 @@ At the timeout it is sent again, at most ``max_retransmissions`` times; one time
 of these it is *exhausted*. One that a Bloom filter shows waits a second timeout before it is sent
 again (the specification asks for unacknowledged ones first).
 
-An entry of somebody's causal history acknowledges for certain. Bloom filters acknowledge when
-``possible_acks_threshold`` different participants show the message: a false positive stays in a
-filter, so one participant's next filter is no second witness.
+An entry of another participant's causal history acknowledges for certain. Bloom filters acknowledge
+when ``possible_acks_threshold`` different participants show the message: a false positive stays in
+a filter, so one participant's next filter is no second witness.
 
 Bounds: ``outgoing_max`` messages, ``outgoing_bytes_max`` bytes; the check before `add` is
 `room_for`. A filter is compared with the 256 oldest only.

@@ -5,11 +5,11 @@ Theory of operation
 
 *Decides*: whether a message may leave in the epoch that is, and as the how-manieth.
 
-*Does not know*: what the message is, who waits; the session holds the queue.
+*Does not know*: the messages or their queue, which the session keeps.
 
-*Machines and their states*: one counter, (epoch, used). Epochs are windows of the wall clock,
-``floor(now / epoch_size)``, the same for everybody. The epoch never goes back, not even with the
-wall clock: a nonce used twice in one epoch gives the sender's RLN secret away.
+*State*: one counter, (epoch, used). Epochs are windows of the wall clock, ``floor(now /
+epoch_size)``, the same for all participants. The epoch never goes back, not even with the wall
+clock: a nonce used twice in one epoch gives the sender's RLN secret away.
 
 *Inputs and what they may cause*: ``admit`` uses one up and writes it down before anything leaves,
 so that a restart cannot use it again. Nothing else changes the counter.

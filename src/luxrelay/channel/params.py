@@ -57,7 +57,7 @@ class EncryptionPosition(Enum):
     OUTER = "outer"
     """On what SDS made of a segment: identities and acknowledgements are hidden too."""
     INNER = "inner"
-    """On the segment: who lacks the key can still repair."""
+    """On the segment, so that a participant without the key can still repair."""
 
 
 class EventProfile(Enum):
@@ -90,9 +90,9 @@ class SegmentationConfig:
     segments_max: int = 256
     """Data and parity segments of one message together; a message above it is refused."""
     sets_max: int = 100
-    """Messages partly received at once; the one that waited longest makes room."""
+    """Messages partly received at once; the one that has waited longest is evicted."""
     buffered_bytes_max: int = 32 * 1024 * 1024
-    """Bytes partly received at once; the one that waited longest makes room."""
+    """Bytes partly received at once; the message that has waited longest is evicted."""
     set_timeout_ms: int = 1_800_000
     """Time without a new segment after which a partial message is given up; three epochs, because
     a paced sender may pause for one between two segments."""
@@ -110,7 +110,7 @@ class SegmentationConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepairConfig:
-    """SDS-R: who asks for a missing message, who answers, and when."""
+    """SDS-R: which participants request and resend a missing message, and when."""
 
     enabled: bool = True
     """Ask and answer at all."""
@@ -123,7 +123,7 @@ class RepairConfig:
     requests_per_message: int = 3
     """Requests attached to one message."""
     buffer_max: int = 1_000
-    """Missing messages asked for, and requests to be answered, each; the furthest gives way."""
+    """The most pending requests, and the most pending answers; the one due last is evicted."""
 
     def __post_init__(self) -> None:
         """Refuse what cannot work."""
@@ -151,8 +151,9 @@ class SdsConfig:
     )
     """Number of most recent log entries that each message references."""
     causal_history_max: int = 64
-    """Entries of a causal history in all: the newest, those nobody has named yet, and those whose
-    senders wait for an acknowledgement. Equal to `causal_history_size` for the bare protocol."""
+    """Entries of a causal history in all: the newest, those that no message refers to yet, and
+    those whose senders wait for an acknowledgement. Equal to `causal_history_size` for the bare
+    protocol."""
     possible_acks_threshold: int = 2
     """Participants whose Bloom filters must show a message before it counts as acknowledged."""
     bloom_capacity: int = 10_000

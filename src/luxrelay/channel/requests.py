@@ -46,7 +46,7 @@ class RequestChange:
     error: str = ""
     """What went wrong."""
     abandoned: tuple[str, ...] = ()
-    """Ids of its other segments, which nobody needs to wait for now."""
+    """The ids of its other segments, which no longer need an acknowledgement."""
 
 
 @dataclass(frozen=True, slots=True)

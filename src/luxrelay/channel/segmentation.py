@@ -13,9 +13,9 @@ it is open, then complete or given up. A complete set with parity leaves a **mar
 segments that were not needed arrive later: the mark swallows each once and is gone when all have
 come. The same payload sent again is therefore whole a second time.
 
-*Inputs and what they may cause*: ``add`` returns a `Complete` when a payload is whole, `SetGivenUp`
-for sets that gave way or did not have the hash they claimed, and raises `SegmentError` for bytes
-that are no segment. ``wake`` returns `SetGivenUp` for sets that waited too long.
+*Results*: ``add`` returns a `Complete` when a payload is whole, `SetGivenUp` for sets that were
+evicted or did not have the hash they claimed, and raises `SegmentError` for bytes that are no
+segment. ``wake`` returns `SetGivenUp` for sets that waited too long.
 
 *Timers*: one for each open set, from its last new segment.
 

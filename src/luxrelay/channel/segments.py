@@ -23,7 +23,7 @@ from luxrelay.errors import ChannelArgumentError, SegmentError
 from luxrelay.wire import varint
 
 HEADER_BYTES: Final = 128
-"""Room for the fields beside the payload of a segment; revision C reserves it."""
+"""Bytes for the fields beside the payload of a segment; revision C reserves them."""
 LENGTH_MAX: Final = (1 << 32) - 1
 """Longest payload a segment can name."""
 _WHERE: Final = "segment"

@@ -115,7 +115,7 @@ class Persistence(Protocol):
         """Return the rows of a scope, locked against every other opener.
 
         Raises:
-            ChannelError: ``channel.locked``, somebody has it open; ``channel.state``, it cannot be
+            ChannelError: ``channel.locked``, it is already open; ``channel.state``, it cannot be
                 read.
 
         """
@@ -162,9 +162,9 @@ _WAIT: Final = Struct(">8sd")
 class KeptWaits:
     """How long missing messages and partial payloads have been waited for, over restarts.
 
-    Only time in which the channel was open counts, for nothing could come otherwise. Without it a
-    program that never runs for a whole timeout would never be told of a loss. One row of META,
-    which earlier versions pass over.
+    Only time in which the channel was open counts, because nothing can arrive otherwise. Without it
+    a program that never runs for a whole timeout would never learn of a loss. One row of META,
+    which earlier versions ignore.
     """
 
     def __init__(self, journal: Journal) -> None:

@@ -1,13 +1,13 @@
 """Timer of sync messages, and acknowledgements that others wait for.
 
-Whoever sends something learns that it arrived from the causal history of somebody else's message.
-So what was delivered is *to be acknowledged* until a message names it: one of ours, or one of
-another participant, because one witness is enough. When none of ours goes out within a random part
-of ``acknowledge_after_ms``, a sync message does it.
+A sender learns that its message arrived from the causal history of another participant's message.
+So a delivered message is *to be acknowledged* until a message refers to it: ours or another
+participant's, because one witness is enough. If we send none within a random part of
+``acknowledge_after_ms``, a sync message does it.
 
-Beside that, a sync message goes out when nothing was heard for long, so that whoever missed the
-last messages finds out. Its interval doubles with each one up to a bound, begins again with
-content, and is put off by another participant whose sync message says all that ours would.
+A sync message is also sent after a long silence, so that a participant that missed the last
+messages finds out. Its interval doubles each time up to a limit, restarts with new content, and is
+postponed by another participant's sync message that has all that ours would.
 
 Source: SDS (sync messages).
 """
@@ -49,7 +49,7 @@ class SyncPlan:
         self._idle_at = now + self._pause()
 
     def acknowledge(self, name: str, now: float) -> None:
-        """Name a delivered message of somebody else soon."""
+        """Schedule the acknowledgement of another participant's delivered message."""
         self._to_acknowledge[name] = None
         if len(self._to_acknowledge) > self._config.log_max:
             del self._to_acknowledge[next(iter(self._to_acknowledge))]

@@ -42,7 +42,7 @@ _WHERE: Final = "SDS message"
 
 
 class MessageKind(Enum):
-    """What a message is, told by its clock and content."""
+    """The kind of a message, determined by its clock and content."""
 
     CONTENT = 0
     SYNC = 1
@@ -58,7 +58,7 @@ class HistoryEntry:
     retrieval_hint: bytes | None = None
     """The name under which a store has it."""
     sender_id: str | None = None
-    """Who sent it; repair needs it."""
+    """Its sender, which repair needs."""
 
     def encode(self) -> bytes:
         """Return the bytes of the entry alone.
@@ -113,8 +113,8 @@ class SdsMessage:
         """Return the bytes.
 
         Args:
-            history: The entries of the causal history as bytes, when somebody has them; they then
-                stand in place of ``causal_history``.
+            history: The encoded entries of the causal history, if the caller has them; they replace
+                ``causal_history``.
 
         Raises:
             ChannelArgumentError: an id, a hint, the clock or the whole is out of its limit.
@@ -318,7 +318,7 @@ def _decode_entry(data: bytes) -> HistoryEntry:
 
 
 def _quick_entry(data: bytes) -> HistoryEntry | None:
-    """Return an entry as everybody writes it, checked; None sends anything else the long way."""
+    """Parse and check an entry in the usual encoding; None leaves any other to the slow path."""
     end = len(data)
     if end < 3 or data[0] != 0x0A or not 0 < data[1] < 128:
         return None

@@ -80,7 +80,7 @@ class HeaderNotice:
 
 @dataclass(slots=True, kw_only=True)
 class BlobNotice:
-    """OnBlob: who has the blob of a header that was reported."""
+    """OnBlob: the providers of the blob of a reported header."""
 
     namespace_id: NamespaceId
     """The namespace subscribed to."""
@@ -104,7 +104,7 @@ class SubscriptionStats:
     throttled: int = 0
     """Headers beyond a rate."""
     foreign: int = 0
-    """Messages of namespaces or types that nobody follows here."""
+    """Messages of namespaces or types that have no subscriber here."""
     unreadable: int = 0
     """Messages whose payload is not what its type says; the verdict was wrong."""
     active: int = 0

@@ -34,8 +34,8 @@ def peer_id_of(public_key: bytes) -> PeerId:
 def verify_by_peer(peer: bytes, message: bytes, signature: bytes) -> bool:
     """Return True when ``signature`` over ``message`` is by the key inside ``peer``; never raises.
 
-    False also for a peer id without an Ed25519 key inside: nobody could check such a signature
-    without asking for the key first (G7).
+    Also False for a peer id that does not embed an Ed25519 key: checking such a signature would
+    need a request for the key first.
     """
     if len(peer) != len(_ED25519_PREFIX) + _KEY_BYTES or not peer.startswith(_ED25519_PREFIX):
         return False

@@ -2,7 +2,7 @@
 
 A batch's signature covers all of its entries and nothing less. A relay that sends a part of one, or
 sends to a peer that takes no batches, is therefore the source of what it sends. Only accepted
-messages are sent, and a message's single envelope is signed once, whoever asks and how often.
+messages are sent, and a message's single envelope is signed once, however often it is requested.
 
 Source: LP-6420 §3.1; decisions G8, G34, G43.
 """
@@ -119,7 +119,7 @@ class OutgoingBatch:
         self._frames: dict[str, bytes] = {}
 
     def send(self, state: PeerState, wanted: Sequence[BatchedMessage]) -> int:
-        """Queue the ``wanted`` ones for a peer; return how many of them found room.
+        """Queue the ``wanted`` ones for a peer; return how many of them fitted.
 
         A peer that takes batches gets all: duplicates cost it less than a signature for each peer
         would cost us.

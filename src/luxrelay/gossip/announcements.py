@@ -5,9 +5,9 @@ before each variable field and nothing after the last. The codecs check structur
 `judge_hint` and `judge_block`, which the validator calls, add the checks that need a clock or keys.
 
 A hint must be signed, name at most 16 providers and 2 MiB, and expire within the next ten minutes.
-Its signer must be one of its providers or a trusted operator, so that nobody can direct traffic at
-a third party. A block announcement must be signed by its proposer and be recent, so that an old one
-cannot be replayed for ever. Cheap checks come first.
+Its signer must be one of its providers or a trusted operator, so that an attacker cannot direct
+traffic at a third party. A block announcement must be signed by its proposer and be recent, so that
+an old one cannot be replayed for ever. Cheap checks come first.
 
 Source: LP-6420 §3, §3.2, §3.3; 20-11, 20-12, 20-34; decisions G7, G8, G9, G10, G12, G19, G34, J7.
 """
@@ -54,7 +54,7 @@ _BEHIND_HEADER: Final = Struct(">H38sQH64s")
 
 @dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class HeaderAnnouncement:
-    """A header, who announces it and when: u16 ‖ header ‖ u16 ‖ peer id ‖ u64 ms ‖ u16 ‖ sig.
+    """A header, its announcer and a time: u16 ‖ header ‖ u16 ‖ peer id ‖ u64 ms ‖ u16 ‖ sig.
 
     A value; not frozen, which would make it cost four times as much.
     """
@@ -230,14 +230,14 @@ def parent_named(message: RelayMessage) -> NamespaceId:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlobAvailabilityHint:
-    """Who has a blob: commitment ‖ u32 blobLen ‖ u16 n ‖ n × (u16 ‖ peer id) ‖ u64 ms (§3.2)."""
+    """Blob providers: commitment ‖ u32 blobLen ‖ u16 n ‖ n × (u16 ‖ peer id) ‖ u64 ms (§3.2)."""
 
     commitment: bytes
     """The blob's commitment, 32 bytes."""
     blob_len: int
     """Its length, bytes, at most 2 MiB."""
     providers: tuple[bytes, ...]
-    """Peer ids of who has it, 1 to 16 (G10)."""
+    """The peer ids of the providers, 1 to 16."""
     expires_at_ms: int
     """When the hint ends, milliseconds since 1970."""
 

@@ -24,7 +24,7 @@ Source: LP-6420 §6; decisions G21, G22, G23.
 #   and counts. Loopback counts unless exempt_loopback says that this is a development network. An
 #   address that cannot be read belongs to no group.
 # What else to change when you change this: `GossipRouter.refuses` is what the `net` package asks
-#   before it dials and when somebody knocks.
+#   before it dials or accepts a connection.
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ class Diversity:
         return ""
 
     def joined(self, peer: PeerId, address: str, *, outbound: bool) -> None:
-        """Count a connected peer; one that is counted already is counted anew."""
+        """Count a connected peer; an earlier entry for it is replaced."""
         self.left(peer)
         location = self._locate(address)
         place = self._place(location) if location is not None else UNKNOWN

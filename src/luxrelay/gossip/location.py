@@ -44,23 +44,22 @@ class Location:
     address: str
     """The address in its usual spelling; an IPv4 address inside an IPv6 one as IPv4."""
     host: str
-    """Who counts as one host: an IPv4 address, or the /64 of an IPv6 address, which one customer
-    has to himself."""
+    """The key of one host: an IPv4 address, or the /64 of an IPv6 address, which belongs to one
+    customer."""
     group: str
     """Its /16, for IPv6 its /32 (G23)."""
     loopback: bool
     """True for an address of this machine."""
     private: bool
-    """True for an address that anybody may use behind a router of his own, loopback included: who
-    has one costs nothing, and many peers of one such network are one operator's rule, not an
-    attacker's mark."""
+    """True for a private or loopback address. Such addresses cost nothing, and many peers in one
+    such network usually mean one operator, not an attacker."""
 
 
 @lru_cache(maxsize=_LOCATED_MAX)
 def locate(address: str) -> Location | None:
     """Return what an IP address says, None for text that is none.
 
-    An IPv4 address inside an IPv6 one is that IPv4 address, so that nobody counts twice.
+    An IPv4-mapped IPv6 address is treated as that IPv4 address, so that no host counts twice.
 
     Source: G23; 20-30.
 

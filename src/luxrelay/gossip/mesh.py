@@ -402,7 +402,7 @@ class Mesh:
             self._send_prune(topic, state, self._params.prune_backoff_s, now)
 
     def _top_up_outbound(self, topic: str, mesh: MeshPeers, now: float) -> None:
-        """Graft outbound peers while a mesh has fewer than ``d_out`` and room for more."""
+        """Graft outbound peers while a mesh has fewer than ``d_out`` and is below ``d_hi``."""
         missing = self._params.d_out - sum(state.outbound for state in mesh.values())
         room = self._params.d_hi - len(mesh)
         self._graft_some(topic, mesh, min(missing, room), now, outbound=True)

@@ -22,7 +22,7 @@ class NodeRole(StrEnum):
     """What a node is for (LP-6420 §1.1)."""
 
     VALIDATOR = "validator"
-    """Follows all headers and blocks; a namespace only when it is told to (G25)."""
+    """Subscribes to all headers and blocks, and to a namespace only on request."""
     RELAY = "relay"
     """Follows all headers, finalized blocks and its namespaces; forwards all of it."""
     LIGHT = "light"
@@ -68,7 +68,7 @@ def role_topics(
 def validator_proof(key: SigningKey, peer: PeerId) -> bytes:
     """Return the proof that the holder of a validator's ``key`` runs the relay ``peer``.
 
-    A peer id is authenticated by its connection, so a proof is worth nothing to anybody else.
+    A peer id is authenticated by its connection, so a proof is useless to any other peer.
     """
     return vouch(key, PROOF_TAG, peer)
 

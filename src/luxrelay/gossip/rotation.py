@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class Rotation:
-    """Chooses whom to drop."""
+    """Chooses the peers to drop."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Rotation:
         return not first
 
     def choose(self) -> list[PeerState]:
-        """Return who has to go, in order (20-32)."""
+        """Return the peers to drop, in order (20-32)."""
         gone: list[PeerState] = []
         threshold = self._scores.rotation_threshold
         poor = [state for state in self._peers if state.score < threshold]

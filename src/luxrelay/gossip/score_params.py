@@ -1,7 +1,7 @@
 """Parameters of the peer score: weights, decays, caps, thresholds; checked as a set.
 
-Penalties are magnitudes of zero or more that are subtracted (G17). Whoever copies the numbers of
-another gossipsub drops their minus signs.
+Penalties are magnitudes of zero or more that are subtracted. When copying the numbers of another
+gossipsub implementation, drop their minus signs.
 
 Source: LP-6420 §5; decisions G16, G17, G18 and the table of score defaults.
 """

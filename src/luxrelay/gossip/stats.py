@@ -200,7 +200,7 @@ class GossipStats:
         "luxrelay_gossip_dropped", "Messages dropped because a peer's send queue was full."
     )
     dropped_gossip: int = 0
-    """IHAVE and IWANT entries not queued, or thrown out to make room for messages."""
+    """IHAVE and IWANT entries that were not queued, or were evicted for messages."""
     disconnected: int = counter(
         "luxrelay_gossip_disconnected", "Peers disconnected because of their low score."
     )

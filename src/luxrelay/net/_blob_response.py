@@ -44,7 +44,7 @@ class BlobAnswerStream:
         self._first = first
         self._counters = counters
         self.came: Callable[[bytes], None] = lambda _: None
-        """Told of the bytes that are read, and of none at `close`."""
+        """Called with the bytes that are read, and with none at `close`."""
 
     async def read(self) -> bytes:
         """What has come, at least a byte; empty at the end of what was asked for.

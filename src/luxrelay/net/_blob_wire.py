@@ -64,7 +64,7 @@ class BlobStatus(IntEnum):
     BROKEN = 4
     """The answer breaks the protocol, or is longer than it may be."""
     LATER = 5
-    """The peer sends it to another now; whoever wants it asks again later, or there (P52)."""
+    """The peer is sending it to another; ask again later, or ask that one."""
     ARRIVING = 6
     """The peer is fetching it and sends it on; only a whole answer was checked there (P95)."""
 

@@ -28,7 +28,7 @@ class Redialler:
     """Dials a lost peer after a while that doubles, with jitter so that nodes do not march in step.
 
     Args:
-        host: Who dials.
+        host: The host that dials.
         config: `redial_min_s`, `redial_max_s`, `redial_down_s`, `steady_s`.
         rng: The jitter: between half of the while and all of it.
         counters: Where dials are counted.
@@ -50,7 +50,7 @@ class Redialler:
 
         Args:
             addresses: All that the configuration names for the peer; each dial tries them in turn.
-            peer: Who has to answer there.
+            peer: The id that must answer there.
 
         """
         lost = failures = 0

@@ -187,14 +187,15 @@ class NetStats:
     clock: ClockOffset = field(default_factory=ClockOffset)
     """How far our wall clock is from those of the peers."""
     clock_offsets: dict[bytes, int] = field(default_factory=dict)
-    """The same by peer that told its clock, milliseconds, positive when ours is ahead."""
+    """The same for each peer that reported its clock, in milliseconds; positive if ours is
+    ahead."""
     quiet_s: float | None = None
     """Seconds since the last byte of any peer; None without peers, now and in the configuration."""
     clashes: tuple[IdentityClash, ...] = ()
     """Identities and addresses that were lately seen to be shared."""
     known_peers: int = gauge("luxrelay_net_known_peers", "Peers with a known address.")
     bans: dict[PeerId, Ban] = field(default_factory=dict)
-    """Who is not let in now."""
+    """The peers that are banned now."""
     faults: dict[str, int] = counter(
         "luxrelay_net_faults",
         "Unexpected errors that ended one stream, connection or round, by kind.",

@@ -69,7 +69,7 @@ class BanList:
     Args:
         bans_max: The bound.
         path: Where the list is kept, or None for memory alone.
-        steady_ms: The clock of every time in the list, which nobody sets; milliseconds.
+        steady_ms: The monotonic clock of all times in the list, in milliseconds.
         wall_ms: The wall clock, for files of an older version and for people; milliseconds.
 
     """

@@ -70,11 +70,11 @@ class IdentityClash:
 
 
 class RecentClashes:
-    """The last finding of each kind and peer; strangers cannot push out those of another kind.
+    """The last finding of each kind and peer; findings of one kind cannot evict another kind.
 
     Args:
         config: `clash_hold_s` and `clashes_max`.
-        steady_ms: A clock that nobody sets, milliseconds.
+        steady_ms: A monotonic clock, in milliseconds.
 
     """
 
@@ -86,14 +86,14 @@ class RecentClashes:
         }
 
     def note(self, clash: IdentityClash) -> None:
-        """The clash is told for `clash_hold_s` from now."""
+        """Report the clash for `clash_hold_s` from now."""
         seen = self._seen[clash.kind]
         seen[clash.peer] = clash, self._steady_ms()
         if len(seen) > self._config.clashes_max:
             del seen[min(seen, key=lambda peer: seen[peer][1])]
 
     def view(self) -> tuple[IdentityClash, ...]:
-        """What is told now; any thread may call it."""
+        """Return the current clashes; any thread may call it."""
         since_ms = self._steady_ms() - 1000 * self._config.clash_hold_s
         return tuple(
             clash

@@ -1,4 +1,4 @@
-"""Every bound of the room, once, with its unit and the decision behind it."""
+"""Every limit of the `net` package, declared once, with its unit and its reason."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class NetConfig:
     roles: tuple[str, ...] = ("relay",)
     """What we say we are: validator, relay, light, da-operator (LP-6420 §1.1)."""
     validator_proof: bytes = b""
-    """What proves that a validator vouches for us, told in hello (G24)."""
+    """The proof that a validator vouches for us, sent in hello."""
     agent: str = "luxrelay"
     """What we call ourselves in hello, for people."""
     inline_blob_max: int = setting(
@@ -141,7 +141,7 @@ class NetConfig:
     stream_attempts_max: int = 4
     """Tries in a row to open the gossip stream, all refused, before a peer may be let go."""
     stream_pause_max_s: float = 5.0
-    """Longest pause before a gossip stream that broke is opened anew on a live connection."""
+    """The longest pause before a broken gossip stream is reopened on a live connection."""
 
     # Handshakes.
     first_byte_timeout_s: float = setting(
@@ -525,7 +525,7 @@ class BlobConfig:
     tell_s: float = 5.0
     """Seconds in which a peer takes the news of a blob."""
     tells_max: int = 16
-    """Peers that are told at once of a blob which has come."""
+    """The most peers that are notified of an arrived blob at once."""
     lookups_max: int = 4
     """Looks into the store at once."""
     asks_max: int = 32

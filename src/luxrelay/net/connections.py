@@ -53,7 +53,7 @@ class ConnectionLimits:
         return ""
 
     def frees(self, leaving: str, host: str) -> bool:
-        """Whether the host has room for one more connection once one of ``leaving`` has ended."""
+        """Whether the host may have another connection once one of ``leaving`` has ended."""
         self.closed(leaving)
         refusal = self.refusal(host)
         self.opened(leaving)

@@ -41,7 +41,7 @@ class ExchangeCounters:
     refused: int = 0
     """Records of others that were not."""
     hurried: int = 0
-    """Askers who came too often; on a busy machine an honest one may seem to."""
+    """Requests that came too often; on a busy machine an honest peer's may seem to."""
 
 
 class PeerExchange:
@@ -66,8 +66,8 @@ class PeerExchange:
     async def vouch(self, peer: PeerId, record: bytes) -> CheckedRecord | None:
         """The record of a connected peer, if it is in order and the peer answers where it says.
 
-        An address counts that has the IP the peer is connected from and takes a TCP connection;
-        others are not tried, or a record would aim our connections at strangers.
+        An address counts only if it has the IP from which the peer is connected and accepts a TCP
+        connection. Others are not tried, or a record could direct our connections at third parties.
         """
         try:
             checked = check(record, peer)

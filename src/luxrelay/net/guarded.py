@@ -6,7 +6,7 @@ Theory of operation
   Does not know: what the guarded work is, or which of its errors are expected; those the work
     handles itself, before they come here.
   `contained` is the context manager; `run` and `start` wrap one task; `keep` runs background work
-    that must not end: it is begun anew after a pause that doubles.
+    that must not end: it is restarted after a pause that doubles.
   Passes: cancellation, `KeyboardInterrupt` and `SystemExit`, also when a nursery raised them in one
     group with failures. The failures of such a group are counted, the rest goes on.
   Bounds: those of `luxrelay.failures`.
@@ -110,12 +110,12 @@ class Faults:
         pause_s: float = 0.5,
         pause_max_s: float = 60.0,
     ) -> None:
-        """Background work runs until it returns or is cancelled, begun anew after a failure.
+        """Run background work until it returns or is cancelled; restart it after a failure.
 
         Args:
             kind: What the failures count as.
-            work: What runs; it has to bear being begun anew.
-            pause_s: Seconds before it is begun anew the first time; doubled with each failure.
+            work: The work, which must be safe to restart.
+            pause_s: Seconds before the first restart; doubled with each failure.
             pause_max_s: Longest pause, seconds; work that ran longer than that starts again at
                 ``pause_s``.
 

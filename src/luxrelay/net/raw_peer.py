@@ -1,4 +1,4 @@
-"""A diagnostic peer: real libp2p, then exactly the bytes it is told to send.
+"""A diagnostic peer: real libp2p, and then exactly the bytes that its caller gives it.
 
 For tests and the demonstration, where something must send what no honest router would. It has a
 `RelayHost` of its own, listens on nothing, and keeps no mesh.
@@ -51,7 +51,7 @@ class RawPubsubPeer:
         await self._stream.send_all(data)
 
     async def subscribe(self, topics: Sequence[str]) -> None:
-        """The relay has been told that we want these topics."""
+        """Send the relay a subscription to these topics."""
         await self.send_rpc(subscription_rpc(topics))
 
     async def open_stream(self, protocol: str = MESHSUB[0]) -> RelayStream:

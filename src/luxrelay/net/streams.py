@@ -245,7 +245,7 @@ class FrameReader:
     Args:
         stream: Where they come from.
         config: `frame_max`, `empty_frames_max`, `frame_batch_max`.
-        park: Told how many bytes of an unfinished frame wait here, before more are waited for.
+        park: Called with the buffered size of an unfinished frame, before waiting for more.
 
     """
 
@@ -326,13 +326,14 @@ class _Waiting:
 
 
 class PeerWriter:
-    """The bounded queue in front of one stream, and the only one who writes to it.
+    """The bounded queue in front of one stream, and that stream's only writer.
 
-    A message that does not fit is given up, and may be asked for; what is urgent goes first, has as
-    much room of its own, and ends the writer when it does not fit. A peer is slow from the moment
-    its oldest frame has waited `slow_after_s`, that which is being written included, or a message
-    was given up, until its queue was found empty for `slow_hold_s`. What waits for it goes then:
-    its other neighbours are about to send the same, so it asks one of them for each (G39).
+    A message that does not fit is dropped, and the peer may request it. Urgent frames go first,
+    have a separate queue of the same size, and end the writer if they do not fit. A peer becomes
+    slow when its oldest frame, including the one being written, has waited `slow_after_s`, or when
+    a message was dropped. It stays slow until its queue has been empty for `slow_hold_s`. Its
+    queued messages are dropped when it becomes slow: its other neighbours are about to send the
+    same, so it requests each from one of them.
     """
 
     def __init__(
@@ -371,8 +372,8 @@ class PeerWriter:
     def pressed(self, now: float) -> bool:
         """Whether it is half full, and has not been for longer than `patience_s`.
 
-        Whoever makes more for this peer should wait a little. A peer that stays slower than that
-        is not waited for: it is slow, and what does not fit is given up.
+        Producers for this peer should then wait a little. A peer that stays slower than that is not
+        waited for: it is slow, and what does not fit is dropped.
         """
         since = self._pressed_since
         return since is not None and now - since < self._config.patience_s
@@ -380,8 +381,8 @@ class PeerWriter:
     def look(self, now: float) -> int | None:
         """How many bytes of messages a slow peer may be sent now; None while it is not slow.
 
-        Called about once a heartbeat. What passes in `slow_after_s` may wait, at most `slow_bytes`;
-        whoever has nothing waiting has room for one message at least.
+        Called about once a heartbeat. The queue may have what the link carries in `slow_after_s`,
+        at most `slow_bytes`; an empty queue takes at least one message.
         """
         config = self._config
         late = self._waits_since(now) > config.slow_after_s

@@ -58,7 +58,7 @@ def startup_barrier_of(config: NodeConfig, known: KnownPeers) -> StartupBarrier:
 
 
 class FirstCatchUp:
-    """Chooses whom to compare with first, opens the gate, and reports when nobody answers.
+    """Chooses the first peers to compare with, opens the barrier, and reports if none answers.
 
     Args:
         config: The relay's.
@@ -103,7 +103,7 @@ class FirstCatchUp:
             await self._host.wait_changed()
 
     def _counts(self, peer: str) -> bool:
-        # Anybody can connect and claim to hold nothing.
+        # Any peer can connect and claim to have nothing.
         return peer in self._trusted or not self._trusted
 
     def answered(self, address: str, whole: bool) -> None:
@@ -116,7 +116,7 @@ class FirstCatchUp:
         self._caught_up |= whole
 
     async def next_comparison(self, pause_s: float) -> frozenset[str] | None:
-        """Wait for the next comparison; return whom to ask, None for any peer."""
+        """Wait for the next comparison; return the peers to ask, or None for any peer."""
         with trio.move_on_after(pause_s):
             # With sync peers the catch-up brings the messages, which would come twice.
             while not self._config.sync_peers and not (self._caught_up and self._barrier.passed):
@@ -193,5 +193,5 @@ class FirstCatchUp:
         if lacks or self._config.sync_peers:
             yield Problem("catch-up", text, _REMEDY)
         elif self._trusted:
-            # Gossip peers need not serve comparisons, and anybody can have been one.
+            # Gossip peers need not serve comparisons, and any host can have been one.
             yield Problem("catch-up", text, _REMEDY, failing=False)

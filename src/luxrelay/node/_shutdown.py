@@ -95,14 +95,14 @@ def _flush() -> None:
         try:
             stream.flush()
         except (OSError, ValueError, RuntimeError):
-            continue  # nobody reads it, or a handler of signals interrupted its write
+            continue  # it has no reader, or a signal handler interrupted its write
 
 
 @asynccontextmanager
 async def received_signals(
     otherwise: Callable[[int, FrameType | None], None],
 ) -> AsyncIterator[AsyncIterator[int]]:
-    """Receive what a node heeds; outside the main thread, where nobody may, wait.
+    """Yield the signals that a node handles; outside the main thread, yield none.
 
     ``otherwise`` answers what comes before and after, and stays when this ends.
     """

@@ -49,7 +49,7 @@ class Throttling:
             lasting = self._lasting(self._clock())
         own = [(peer, limit) for peer, limit in lasting if peer.named or peer.pooled]
         others = [each for each in lasting if each not in own]
-        # Anybody on the internet can get itself throttled; that must not fail the relay.
+        # Any host on the internet can get itself throttled; that must not fail the relay.
         found = (("throttled-peer", own, True), ("throttled-unknown-peer", others, False))
         return [_problem(check, some, failing=failing) for check, some, failing in found if some]
 

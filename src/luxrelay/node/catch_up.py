@@ -152,7 +152,7 @@ class StoreSink:
         self.gaps = store.expected
         self.skip_to = store.skip_to
         self.pages = 0
-        """Pages that were validated; who watches a round sees by it that it moves on."""
+        """Pages that were validated; shows an observer that a round makes progress."""
 
     def heads(self, parent: NamespaceId | None) -> Iterator[PeerHead]:
         """Yield our heads of a parent and its lanes."""
@@ -176,7 +176,7 @@ class StoreSink:
         self, peer: str, parent: NamespaceId, messages: Sequence[WireMessage]
     ) -> AcceptResult:
         """Validate and store one page; return what became of each message."""
-        verdicts = self._ingest.history(parent, messages)  # who served them is not kept (P35)
+        verdicts = self._ingest.history(parent, messages)  # the serving peer is not stored
         for message, verdict in zip(messages, verdicts, strict=True):
             if verdict is ACCEPTED:
                 continue
@@ -299,16 +299,15 @@ class CatchUpLoop:
         """Serve ``parents`` from ``peers`` (``host:port``) until ``stopping`` is set.
 
         A catch-up that brings something begins ``interval_ms`` after the last one began, if that
-        has ended; one that waits for a relay in vain is no reason to ask again sooner.
-        Of the parents None stands for every namespace that a peer has.
-        ``others`` are asked for blobs as well, within ``fetching``; ``kept`` learns which blobs
-        came, ``blamed`` what peers did in reconciliations and with blobs. ``steady_ms`` is a clock
-        that nobody sets, by which what they did is forgiven. Of messages that came before their
-        time ``postponed_max`` are not asked for again until then; what is not kept is not asked for
-        during ``declined_ms``, and ``without_max`` ranges of it are named in a comparison.
-        ``identity_proof`` tells the peers which relay calls.
-        ``turns`` says which contents each comparison takes (P103).
-        ``lacking`` receives the ends of lanes that peers name and this node lacks (P93).
+        has ended; one that waits for a relay in vain is no reason to ask again sooner. Of the
+        parents None stands for every namespace that a peer has. ``others`` are asked for blobs as
+        well, within ``fetching``; ``kept`` learns which blobs came, ``blamed`` what peers did in
+        reconciliations and with blobs. ``steady_ms`` is a monotonic clock, by which what they did
+        is forgiven. Of messages that came before their time ``postponed_max`` are not asked for
+        again until then; what is not kept is not asked for during ``declined_ms``, and
+        ``without_max`` ranges of it are named in a comparison. ``identity_proof`` tells the peers
+        which relay calls. ``turns`` says which contents each comparison takes (P103). ``lacking``
+        receives the ends of lanes that peers name and this node lacks (P93).
         """
         self.blob_latency = LatencyHistogram()
         """How long blobs took that peers sent, milliseconds."""
@@ -320,7 +319,8 @@ class CatchUpLoop:
         self.slow_hosts: Callable[[], Container[str]] = frozenset
         """Returns the IP addresses of the peers of gossip that say their own links are slow."""
         self.compared: Callable[[str, bool], None] = lambda _peer, _whole: None
-        """Learns with whom a comparison has ended, and whether it fetched all that was lacking."""
+        """Called with the peer of a finished comparison, and whether all missing messages were
+        fetched."""
         self._others = others
         self._fetching_config = fetching
         self._kept = kept
@@ -619,8 +619,8 @@ class CatchUpLoop:
     def blob(self, commitment: bytes) -> bytes | None:
         """Return a blob: ours, else a peer's when a stored header lacks it.
 
-        May take seconds; for a worker thread. Nobody is asked for a commitment that no stored
-        header names (P28).
+        May take seconds, so call it in a worker thread. No peer is asked for a commitment that no
+        stored header names.
 
         Raises:
             StoreError: the store cannot be read or written.
@@ -646,7 +646,7 @@ class CatchUpLoop:
     def _look_back(self) -> None:
         """Ask again, after a restart, for the blobs that stored headers lack.
 
-        Not where blobs have a bound of their own: those that made room would come back.
+        Skipped if blobs have their own size limit, because evicted ones would be fetched again.
         """
         with self._lock:
             done, self._looked_back = self._looked_back, True
@@ -702,7 +702,7 @@ class CatchUpLoop:
             }
         running = None if progress is None else asdict(progress)
         return {
-            # Without a peer there is nobody to be level with: neither true nor false.
+            # Without a peer, completeness is undefined.
             "complete": complete if self._peers else None,
             "running": running,
             "publishing_waits_ms": self._ingest.barrier.left_ms(),
@@ -837,7 +837,7 @@ class CatchUpLoop:
             )
 
     def _note_peers(self, report: CatchUpReport) -> None:
-        """Name who lied; say once that a peer does not serve us, and once that it does again."""
+        """Log misbehaving peers; log once when a peer stops serving us and once when it resumes."""
         for peer in report.peers:
             with self._lock:
                 cause = self._cause(peer.peer)
@@ -892,5 +892,5 @@ def _outcome(verdict: Verdict) -> Outcome:
         return Outcome.STORED
     if verdict.kind is VerdictKind.REJECT and verdict.code is not Code.TIMESTAMP_INVALID:
         return Outcome.REJECTED
-    # A time that does not fit is nobody's fault (verdict table): our clock may be the slow one.
+    # A timestamp out of range is not the peer's fault: our own clock may be slow.
     return Outcome.DUPLICATE if verdict.code in _ALREADY_HERE else Outcome.UNKEPT

@@ -16,7 +16,7 @@ from luxrelay.sync import ClientTls, ServerTls
 
 
 def server_tls_of(limits: SyncLimits) -> ServerTls | None:
-    """Return what the sync port shows and whom it lets in; None in the clear.
+    """Return the sync port's certificate and client authorities; None without TLS.
 
     Raises:
         SyncArgumentError: a file cannot be read or is not what it should be; names it.
@@ -29,7 +29,7 @@ def server_tls_of(limits: SyncLimits) -> ServerTls | None:
 
 
 def client_tls_of(limits: SyncLimits) -> ClientTls | None:
-    """Return whom to believe and what to show when sync peers are dialled; None in the clear.
+    """Return the authorities and certificate for dialling sync peers; None without TLS.
 
     Raises:
         SyncArgumentError: a file cannot be read or is not what it should be; names it.

@@ -1,9 +1,9 @@
 """`NodeMessaging`: the layer below channels that live in the node's own process.
 
 As `luxrelay.channel.runtime.remote` through a gateway, each payload is a message in the node's own
-lane of the topic's namespace; what arrives is told by the node's feed and read from its store, a
-payload that is fetched later when it has come. The objects live on the node's trio loop; the store
-and ingest is called in worker threads.
+lane of the topic's namespace; what arrives is reported by the node's feed and read from its store,
+a payload that is fetched later when it has come. The objects live on the node's trio loop; the
+store and ingest are called in worker threads.
 
 Source: docs/explanation/channel.md; J6, J7, C10.
 """
@@ -93,7 +93,7 @@ class NodeMessaging:
         self.received = 0
         """Payloads delivered to subscribers."""
         self.dropped = 0
-        """Notes that a subscriber had no room for."""
+        """Notices dropped because a subscriber's queue was full."""
 
     carries_proofs = False
     """Headers have no place for a rate limit proof beside the fee."""
@@ -279,7 +279,7 @@ class MessagingPool:
     Args:
         config: The node's.
         parts: Its parts.
-        identity: Its own key, for who gives none.
+        identity: The node's own key, for callers that give none.
         encryption_key: That of ``channel.encryption_key_file``; None without one.
 
     """
@@ -360,7 +360,7 @@ class _Notes:
         self._messaging.dropped += 1
 
     def wake(self) -> None:
-        """Have whoever waits look again."""
+        """Wake the waiting task."""
         self._changed.set()
 
     async def next(self) -> list[ContentId]:

@@ -53,7 +53,7 @@ class Views:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObserverConfig:
-    """Where the listener answers, to whom, and what that may cost."""
+    """The listener's address, access rules and CPU budget."""
 
     listen: str
     """``host:port``; port 0 takes a free one."""
@@ -154,7 +154,7 @@ class Observer:
             "/status": Shared(lambda: _as_json(HTTPStatus.OK, views.status())),
         }
         self.faults = Faults(logger=logging.getLogger("luxrelay.node.observe"))
-        """What failed although nobody expected it."""
+        """Unexpected failures."""
         self.toll = PagesMeter(config)
         """What addresses cost here."""
         try:

@@ -1,7 +1,7 @@
 """Reputation of sync peers: forged and withheld messages, forgiven over time.
 
-A peer that lies is named in the log by whoever keeps this, and asked last; it is asked still,
-because it may hold what nobody else has, and what it sends is verified anyway.
+A peer that lies is logged by the caller and asked last. It is still asked, because it may have
+messages that no other peer has, and what it sends is verified anyway.
 
 Source: 21-27, 21-28; decision P26.
 """
@@ -36,7 +36,7 @@ PEERS_MAX: Final = 4096
 class PeerStanding:
     """Penalties by peer: sync peers by address, gossip peers by peer id.
 
-    Every ``now_ms`` is of a clock that nobody sets: a wall clock that jumps would forgive all, or
+    Every ``now_ms`` is of a monotonic clock: a wall clock that jumps would forgive everything, or
     nothing for as long as it is behind.
     """
 

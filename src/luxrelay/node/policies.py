@@ -131,7 +131,7 @@ def hosted_of(
     Args:
         config: The configuration.
         parent_held: The parent under which its store holds a namespace; None for an unknown.
-        clock_ms: Milliseconds of a clock that nobody sets.
+        clock_ms: A monotonic clock, in milliseconds.
 
     """
     following = config.following

@@ -44,7 +44,7 @@ _IN_MULTIADDRESS: Final = re.compile(r"^/ip[46]/([^/]+)/")
 
 
 def known_hosts(config: NodeConfig) -> frozenset[str]:
-    """Return the addresses of those whom the operator has named; no name is looked up."""
+    """Return the addresses of the hosts that the operator has named; no name is resolved."""
     found = set(config.sync_limits.known_hosts)
     found |= {peer.rpartition(":")[0].strip("[]") for peer in config.sync_peers}
     found |= {match[1] for each in config.gossip_peers if (match := _IN_MULTIADDRESS.match(each))}
@@ -82,7 +82,7 @@ class Meters:
         return cls(meter_of(config), _peer_meter(config))
 
     def stored(self, messages: int, size_bytes: int) -> None:
-        """Let everybody earn one delivery of messages that the node has stored."""
+        """Credit every address with one delivery of messages that the node has stored."""
         self.clients.stored(messages, size_bytes)
         self.peers.stored(messages, size_bytes)
 

@@ -68,7 +68,7 @@ class HotCache:
         return row
 
     def keep(self, message_id: bytes, row: bytes) -> None:
-        """The slot holds one message, ``row`` as it is on disk; the oldest entries make room."""
+        """Cache a slot's only message, ``row`` as it is on disk; evict the oldest entries."""
         self.keep_all({message_id: row}, layout.expires_at_of(row))
 
     def keep_all(self, rows: dict[bytes, bytes], due: int) -> None:

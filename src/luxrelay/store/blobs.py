@@ -1,4 +1,4 @@
-"""Where a blob is kept, how it is read, and when nobody refers to it any more.
+"""Where a blob is stored, how it is read, and when it is no longer referenced.
 
 Small blobs ride in their header's row: one read gives the whole message, and catching up is four
 times faster than with a second read. A large blob has its own row under its commitment. Either way
@@ -154,7 +154,7 @@ class References:
         self._added.get(commitment, set()).discard(key)
 
     def unneeded(self, where: Slice) -> list[bytes]:
-        """Return the commitments whose blob row nobody needs once the batch is written."""
+        """Return the commitments whose blob rows are unreferenced once the batch is written."""
         apart = bytes([BlobLocation.APART])
         found: list[bytes] = []
         for commitment, removed in self._removed.items():

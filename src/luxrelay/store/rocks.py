@@ -44,7 +44,7 @@ _CURRENT: Final = "CURRENT"
 class RocksTable:
     """One column family: rows of bytes in order of their keys.
 
-    A table that has been dropped is still read by whoever holds it; its files go with the last.
+    A table; once dropped it stays readable, and its files are deleted after the last reader.
     """
 
     __slots__ = ("_path", "_rows", "handle", "name")
@@ -300,7 +300,7 @@ class Database:
         return root
 
     def reopen(self) -> None:
-        """The database takes writes again; nobody else uses it meanwhile.
+        """Reopen the database for writing; the caller must have exclusive access.
 
         What it holds may be more or less than before: what became of the last writes is known only
         now. When it cannot be opened for writing it is open for reading, and ``failed`` stays True.
@@ -350,7 +350,7 @@ class Database:
         return table
 
     def drop(self, name: str) -> None:
-        """The table is gone, and its files with the last who reads it."""
+        """Drop a table; its files are deleted after its last reader ends."""
         self._tables.pop(name, None)
         try:
             self._root.drop_column_family(name)

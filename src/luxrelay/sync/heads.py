@@ -62,7 +62,7 @@ def missing_up_to(own: PeerHead | None, gaps: Sequence[SeqRange], latest: int) -
     Args:
         own: Our head; None when we have never seen the namespace.
         gaps: Our holes between our contiguous head and our latest sequence, ascending.
-        latest: The highest sequence anybody reports.
+        latest: The highest sequence that any peer reports.
 
     """
     contiguous = own.contiguous_seq if own else 0

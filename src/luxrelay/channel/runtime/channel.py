@@ -39,7 +39,7 @@ from luxrelay.errors import ChannelError, LuxRelayError, MessagingError
 _LOG: Final = logging.getLogger("luxrelay.channel")
 Result = TypeVar("Result")
 Input = Callable[[float, int], None]
-"""Something to do with the session: told the monotonic seconds and the Unix milliseconds."""
+"""An input for the session; called with the monotonic seconds and the Unix milliseconds."""
 
 
 @dataclass(slots=True, eq=False)
@@ -287,7 +287,7 @@ class ReliableChannel:
         return call.ephemeral or self._session.room_for(len(call.message))
 
     def _start_sends(self, now: float, now_ms: int) -> None:
-        """Feed calls of `send`, in order, as far as there is room."""
+        """Feed the queued calls of `send`, in order, as far as they fit."""
         for _ in range(self._config.batch_max):
             if not self._startable():
                 return
@@ -336,7 +336,7 @@ class ReliableChannel:
             self._post(await self._dispatched(dispatch))
 
     async def _dispatched(self, dispatch: Dispatch) -> Input:
-        """Hand one payload over and return what the session is to be told."""
+        """Pass one payload to the transport; return the resulting input for the session."""
         session, ticket = self._session, dispatch.ticket
         try:
             receipt = await self._messaging.send(

@@ -1,7 +1,7 @@
 """Events to an application: as an async iterator, or to callbacks; one of the two.
 
 An event is *taken* when the iterator is asked for the next one, or when all callbacks for it have
-returned; only then is it forgotten. What is not taken is told again after a restart.
+returned; only then is it forgotten. What is not taken is delivered again after a restart.
 
 Source: reliable-channel-api (messageEvents); decision C2.
 """

@@ -1,7 +1,7 @@
 """One sender in one topic of a gateway: signs in sequence, publishes in batches.
 
-A call to a node takes milliseconds and carries one message as well as sixteen, so whoever finds a
-call under way waits for it and goes with the next, as in a group commit.
+A call to a node takes milliseconds, for one message as for sixteen. So a message that finds a call
+in progress waits and is sent with the next, as in a group commit.
 
 *Order*: payloads are signed in the order in which `send` was called. *Sequences* are certain only
 once the receipt is here: after a failure what was signed is handed over again as it is, then the

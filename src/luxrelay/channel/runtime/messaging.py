@@ -47,7 +47,8 @@ class ChannelReceipt:
     """The transport's receipt for a payload that it accepted."""
 
     hint: bytes = b""
-    """The name under which anybody's `Messaging.fetch` finds it, 64 bytes at most; may be empty."""
+    """The id by which any participant's `Messaging.fetch` finds it, at most 64 bytes; may be
+    empty."""
     stored: bool = False
     """A store has confirmed that it holds the payload."""
 
@@ -78,7 +79,7 @@ class Messaging(Protocol):
     ) -> AbstractAsyncContextManager[Subscription]:
         """Receive what is sent on a topic while the context is open; leaving it unsubscribes.
 
-        Entering returns once the subscription is established: what is sent by anybody afterwards
+        Entering returns once the subscription is established: what any participant sends afterwards
         arrives, as far as the transport delivers at all. Two contexts on one topic both get
         everything, and the topic is unsubscribed when the last of them is left.
 

@@ -278,7 +278,7 @@ def _persistence_of(asked: _Asked, sds: SdsConfig, defaults: ChannelDefaults) ->
 
 
 class _Begun(TaskStatus[None]):
-    """Tells whoever waits that a task has begun, or why it has not."""
+    """Reports to a waiting caller that a task has started, or why it has not."""
 
     def __init__(self) -> None:
         self.told = anyio.Event()

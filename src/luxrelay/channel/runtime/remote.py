@@ -51,7 +51,7 @@ LANES_MAX: Final = 1000
 FETCHES_MAX: Final = 32
 """Payloads of old messages that a subscription asks for singly; the channel repairs the rest."""
 LIVE_MARGIN_S: Final = 5.0
-"""Seconds beyond ``Retry.first_contact_s`` in which a node has to have told what it holds."""
+"""Seconds beyond ``Retry.first_contact_s`` in which a node must have sent its stored messages."""
 TOPICS_MAX: Final = 1024
 """Topics that one object may send on."""
 
@@ -274,7 +274,7 @@ async def _push(
 
 
 async def _until_live(events: AsyncGenerator[Event, None]) -> list[Message]:
-    """Return what came before everything held was told; new lanes may have begun meanwhile."""
+    """Return the messages that arrive before `Live`; new lanes may have begun meanwhile."""
     early: list[Message] = []
     async for event in events:
         if isinstance(event, Message):

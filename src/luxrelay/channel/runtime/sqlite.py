@@ -1,8 +1,8 @@
 """State in SQLite: one file for each participant in each channel.
 
 The only file that imports sqlite3. A commit is one transaction, synced before it returns (with a
-write-ahead log and ``synchronous = FULL``). A file is locked by whoever has it open, until it
-closes it or dies; a second opener, in this process or another, is told so.
+write-ahead log and ``synchronous = FULL``). A file stays locked until it is closed or its process
+dies; a second opener, in this process or another, gets an error.
 
 Source: reliable-channel-api (Persistence); decision C7.
 """
@@ -53,8 +53,8 @@ class SqlitePersistence:
         """Return the rows of a scope, locked against every other opener.
 
         Raises:
-            ChannelError: ``channel.locked``: somebody has the file open; ``channel.state``: it
-                cannot be opened, or is not ours.
+            ChannelError: ``channel.locked``: the file is already open; ``channel.state``: it cannot
+                be opened, or is not ours.
 
         """
         path = self.path(scope)

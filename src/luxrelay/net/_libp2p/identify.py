@@ -69,7 +69,7 @@ def _observed(remote: tuple[str, int] | None) -> bytes:
 
 
 async def send_identify(stream: INetStream, message: bytes) -> None:
-    """The peer has been told, or is gone."""
+    """Send the identify message; do nothing if the peer is gone."""
     with contextlib.suppress(BaseLibp2pError):
         await stream.write(message)
         await stream.close()

@@ -1,4 +1,4 @@
-"""Inbound connections, from the socket to the end: strangers first, then peers.
+"""Inbound connections from the socket to their end: first unauthenticated, then peers.
 
 Three stages, each with places and a deadline of its own:
 
@@ -8,8 +8,8 @@ Three stages, each with places and a deadline of its own:
    limits of its address and subnet; one network has a quarter of them (a private one half), and the
    one that came first goes for a newer one. A stream for a protocol of ours within
    `speak_timeout_s`, or it is closed.
-3. A peer that speaks: whoever runs the host decides how long it stays. When all places are taken,
-   the one that has been silent longest goes; when all speak, the newcomer is refused.
+3. A peer that speaks: the host's owner decides how long it stays. When all slots are taken, the one
+   that has been silent longest is evicted; if all speak, the new one is refused.
 
 Source: LP-6420 §1.3, LP-6422 §6; decisions G21, G23.
 """
@@ -116,7 +116,7 @@ class Inbound:
         self.counters = counters
         self.doorway = HandshakeLimiter(config)
         self.charges = Charges()
-        """What connections cost, and who waits for it."""
+        """The CPU accounts of connections, which pause those over budget."""
         self._config = config
         self._upgrader = upgrader
         self._limits = limits
@@ -171,7 +171,7 @@ class Inbound:
             socket.on_first = heard
             try:
                 return await self._upgrade(socket, stranger)
-            except Exception:  # noqa: BLE001 - whatever a stranger on the port provoked
+            except Exception:  # noqa: BLE001  any client on the port can provoke one
                 scope.cancel()
             finally:
                 self.doorway.leave(stranger)
@@ -191,7 +191,7 @@ class Inbound:
         await trio.sleep(self.doorway.pause(remote[0] if remote else "", trio.current_time()))
 
     async def _place(self, muxed: GuardedYamux, host: str, socket: RelayTcpStream) -> _Slot | None:
-        """A place for a peer that has proven who it is; None when there is none."""
+        """Return a slot for an authenticated peer; None if there is none."""
         if self._limits.refusal(host):
             self.counters.address_refused += 1
             return None

@@ -1,9 +1,9 @@
 """Which protocol a connection or stream speaks, agreed on in bounded lines.
 
 The library reads a line of multistream-select by the length the peer announces, up to 2^64 bytes,
-on the raw port before anybody has proved anything. Here a line has at most `LINE_MAX` bytes. And
-where `new_host()` offers SECIO and plaintext beside Noise, and Mplex beside Yamux, there is exactly
-one choice of each.
+on the raw port before any authentication. Here a line has at most `LINE_MAX` bytes. And where
+`new_host()` offers SECIO and plaintext beside Noise, and Mplex beside Yamux, there is exactly one
+choice of each.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ class Instance(NamedTuple):
 
     @classmethod
     def of(cls, secured: ISecureConn) -> Instance:
-        """Who is at the other end; at the unspecified address when the socket does not say."""
+        """Return the other end's instance; its address is unspecified if the socket has none."""
         key = secured.get_remote_public_key()
         host, port = secured.get_remote_address() or ("::", 0)
         return cls(PeerId(secured.get_remote_peer().to_bytes()), key.to_bytes(), host, port)
@@ -203,7 +203,7 @@ class Instance(NamedTuple):
 
 
 async def _at_once(_: IRawConnection) -> None:
-    """Nobody is made to wait."""
+    """Do not wait."""
 
 
 class NoiseYamuxUpgrader(TransportUpgrader):
@@ -227,10 +227,10 @@ class NoiseYamuxUpgrader(TransportUpgrader):
         self.before_noise: Callable[[IRawConnection], Awaitable[None]] = _at_once
         """Waits until the arithmetic of an inbound handshake may be done."""
         self.on_secured: Callable[[Instance], None] = lambda _: None
-        """Told of each handshake that came to its end."""
+        """Called after each completed handshake."""
 
     async def identify(self, raw_conn: IRawConnection) -> Instance:
-        """Who proves an identity on a connection that we dialled; raises as the library does."""
+        """Return the identity proven on a connection we dialled; raises as the library does."""
         await self._agree(raw_conn, NOISE, initiator=True)
         secured = await self._noise.get_pattern().handshake_outbound(raw_conn, None)
         return Instance.of(self._seen(secured))
@@ -253,7 +253,7 @@ class NoiseYamuxUpgrader(TransportUpgrader):
         """The connection is secured and its other end is ``peer_id`` when we dialled.
 
         Raises:
-            SecurityUpgradeFailure: The peer speaks no Noise, or is somebody else.
+            SecurityUpgradeFailure: The peer speaks no Noise, or has another identity.
 
         """
         try:

@@ -68,7 +68,7 @@ class TrafficCounters:
     held_back: int = 0
     """Looks at connections whose window was full: what was to be sent waited (P51)."""
     handler_errors: int = 0
-    """Connections that ended in an exception nobody expected."""
+    """Connections that ended in an unexpected exception."""
     accept_errors: int = 0
     """Connections that could not be accepted, for want of descriptors or another reason."""
 
@@ -106,7 +106,7 @@ class RelayTcpStream(ReadWriteCloser):
         self._reads = 0
         self._remote = _remote_of(stream)
         self.local_host = _local_of(stream)
-        """IP address of this machine that the connection is from; empty when it cannot be told."""
+        """The connection's local IP address; empty if unknown."""
         self.on_first: Callable[[], None] | None = None
         """Called once, when the first bytes have come."""
         self.before_read: Callable[[], Awaitable[None]] | None = None
@@ -173,7 +173,7 @@ class RelayTcpStream(ReadWriteCloser):
                 raise ConnectionClosedError("the connection is gone", transport="tcp") from error
 
     def has_room(self, size: int) -> bool:
-        """Whether so many bytes may go by `write_now`: none wait, and the window has room (P51)."""
+        """Whether `write_now` may send ``size`` bytes: none are queued, and they fit the window."""
         if self._unsent or self.closed:
             return False
         if self._sent + size > self._granted and (look := _sample(self._stream.socket)):
@@ -213,7 +213,7 @@ class RelayTcpStream(ReadWriteCloser):
         return sent
 
     async def _wait_for_window(self) -> int:
-        """Bytes that may be handed to the system, once there is room for some (P51)."""
+        """Wait until the send window is open; return how many bytes may be written."""
         while True:
             look = _sample(self._stream.socket)
             if look is None:
@@ -329,7 +329,7 @@ def _local_of(stream: trio.SocketStream) -> str:
 
 
 def is_here(host: str) -> bool:
-    """Whether an IP address is one of this machine; also when that cannot be told."""
+    """Whether an IP address belongs to this machine; also True if that cannot be determined."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

@@ -76,8 +76,8 @@ from luxrelay.net.scopes import shielded
 from luxrelay.net.unread import UnreadBudget
 
 CREDIT_BYTES: Final = 64 * 1024
-"""Bytes that may be read from a stream before the peer is told that it may send so many more; a
-quarter of the smallest window, so that a sender never waits for them."""
+"""Bytes read from a stream before a window update is sent; a quarter of the smallest window, so
+that a sender never waits for it."""
 CREDIT_WAIT_S: Final = 5.0
 """Seconds a write waits for credit on a stream of the library's own, as the library does."""
 
@@ -116,7 +116,7 @@ class GuardedStream(YamuxStream):
         self._room.set()
 
     def push(self, data: bytes) -> None:
-        """Bytes have come; nobody may ever read them when the stream is over for us."""
+        """Buffer received bytes, unless the stream is closed or abandoned on our side."""
         if self.recv_closed or self.abandoned_at is not None:
             return
         self.buffer += data
@@ -130,7 +130,7 @@ class GuardedStream(YamuxStream):
         return self.mux.negotiation_max - len(self.buffer)
 
     async def wait_room(self) -> None:
-        """Somebody read, or the stream is agreed on or over."""
+        """Wait until bytes are read, or the stream is negotiated or ends."""
         self._room = trio.Event()
         await self._room.wait()
 
@@ -168,7 +168,7 @@ class GuardedStream(YamuxStream):
             self.mux.holds(change)
 
     def abandon(self) -> None:
-        """Nobody here reads or writes any more; the peer has a while to close the stream."""
+        """Stop using the stream; the peer has a limited time to close it."""
         self.discard()
         if not self.closed and self.abandoned_at is None:
             self.abandoned_at = trio.current_time()
@@ -213,7 +213,7 @@ class GuardedStream(YamuxStream):
         return data
 
     async def _give(self, count: int) -> None:
-        """The peer may send what was read again, told in larger pieces."""
+        """Return credit for bytes that were read, batched into larger window updates."""
         self._owed += count
         if self._owed < CREDIT_BYTES:
             return
@@ -386,11 +386,11 @@ class GuardedYamux(Yamux):
 
     Args:
         secured_conn: The Noise session.
-        peer_id: Who is at its other end.
+        peer_id: The peer at its other end.
         config: Bounds.
         counters: What was stopped.
         budget: Bytes that all connections of the host hold together; one of its own when None.
-        faults: Where exceptions are noted that nobody expected.
+        faults: Records unexpected exceptions.
         heard: Called whenever bytes of the peer have come.
 
     """
@@ -466,7 +466,7 @@ class GuardedYamux(Yamux):
         return [s for s in self.streams.values() if isinstance(s, GuardedStream)]
 
     def _cut(self, stream: GuardedStream) -> None:
-        """The stream is over; the peer is told as soon as the connection takes it."""
+        """End a stream, and send the reset as soon as the connection can take it."""
         stream.end()
         self.forget(stream)
         if self._nursery is not None and not self.event_shutting_down.is_set():
@@ -518,7 +518,7 @@ class GuardedYamux(Yamux):
             await self._faults.run("connection", super().start)
         finally:
             self._forget_all()
-            self.event_started.set()  # or whoever waits for the start would wait for ever
+            self.event_started.set()  # or a task that waits for the start would wait for ever
         if not self.event_closed.is_set():
             await self._faults.run("connection", self._cleanup_on_error)
 
@@ -530,7 +530,7 @@ class GuardedYamux(Yamux):
     async def close(self, error_code: int = GO_AWAY_NORMAL) -> None:
         """The connection is closed within half a second, whatever the peer does.
 
-        Also when who closes it is cancelled: half closed, its socket would be nobody's.
+        It completes even if the caller is cancelled, or the socket would leak.
         """
         with shielded(2 * _GOODBYE_S):
             if not self.event_shutting_down.is_set():
@@ -661,7 +661,7 @@ class GuardedYamux(Yamux):
         if self._below is None or self._nursery is None or self.event_shutting_down.is_set():
             return False
         noise, socket = self._below
-        # Who waits for the lock has the earlier frame, and who holds it the earlier nonce.
+        # A task that waits for the lock has an earlier frame, and its holder an earlier nonce.
         waiting = self._ahead or self._write_lock.locked()
         if waiting or not socket.has_room(len(data) + _WRAPPED_BYTES):
             return False

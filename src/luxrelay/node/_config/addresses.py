@@ -15,7 +15,7 @@ _HOST_PORT_TEXT: Final = re.compile(
 
 
 def multiaddress(pattern: str, ports: range, words: str) -> Check:
-    """Return a check for a multiaddress, as far as it can be told without loading libp2p."""
+    """Return a check for a multiaddress, as far as that is possible without loading libp2p."""
     compiled = re.compile(pattern)
 
     def check(value: Any) -> str | None:

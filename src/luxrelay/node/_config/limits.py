@@ -61,7 +61,7 @@ class RateLimits:
     """Size of a burst, in seconds at each rate."""
 
     def limit_config(self, is_set: Callable[[str], bool]) -> LimitConfig:
-        """Return the configuration of the rate limiter; a key that ``is_set`` limits everybody."""
+        """Return the rate limiter's configuration; a key that ``is_set`` limits all sources."""
         layers = (Layer.PEER, Layer.NAMESPACE, Layer.SENDER)
         skip = [each for each in layers if not is_set(f"limits.{each.value}_messages_per_s")]
         return LimitConfig(

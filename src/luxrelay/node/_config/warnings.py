@@ -1,7 +1,7 @@
 """Find settings that are valid but do not have the effect that their value promises.
 
 These are warnings, not errors: a file that an earlier release accepted still starts. Only keys that
-differ from their default are reported, because nobody chose the others.
+differ from their default are reported, because the operator did not choose the others.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ class DescendingGaps:
         self.query = query
         top = min(query.to_seq or latest_seq, latest_seq) + 1
         self.reached = min(top, layout.read_u64(query.cursor)) if query.cursor else top
-        """Everything from this sequence up is told."""
+        """Everything from this sequence up has been reported."""
         self.reached_ms = latest_ms
         """Timestamp there, or a later one."""
         self.found: list[tuple[int, int]] = []

@@ -379,7 +379,7 @@ def _gone(
 
 
 def take_message(slices: Slices, scan: PageScan, bounds: PageBounds, row: RowParts) -> bool:
-    """Add the message of ``row``; False when the page has no room for it."""
+    """Add the message of ``row``; return False if the page is full."""
     received_at, expires_at, finality, place, blob_len, source, header, blob, sidecar_len = row
     messages = scan.messages
     size = scan.size_bytes + len(header) + blob_len

@@ -1,1 +1,1 @@
-"""Writing: batches, their rows, what makes room."""
+"""Writing: batches, their rows, and eviction."""

@@ -3,7 +3,7 @@
 They are rows of the default table, ``displaced/`` ‖ header digest, so no query, tree or comparison
 sees them, and a version that does not know them opens the store all the same. A row is written in
 the batch that removes its message, and stays until the message would have expired or until newer
-rows need its room.
+rows need its space.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class DisplacedIndex:
     def stage(
         self, batch: Batch, rows: dict[bytes, bytes], expired_ms: int
     ) -> tuple[list[bytes], list[Displacement]]:
-        """Put ``rows`` into a batch, and delete what has no room or expires by ``expired_ms``.
+        """Put ``rows`` into a batch, and delete what does not fit or expires by ``expired_ms``.
 
         Returns the arguments of `apply`, which is called once the batch is written.
         """

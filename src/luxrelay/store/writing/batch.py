@@ -147,8 +147,8 @@ class Appender:
     ) -> None:
         """Append to ``where``.
 
-        ``find`` gives the state to which a message may be appended, and the bytes for which its
-        account and the store have room; None when the message has to be looked at closely.
+        ``find`` returns the state to which a message may be appended, and the free bytes of its
+        account and the store; None if the message needs the full checks.
         """
         self._where = where
         self._rows = rows
@@ -356,7 +356,7 @@ class Group:
         """Namespaces whose state changes."""
         self._created = 0
         self._revived: set[NamespaceId] = set()
-        """Namespaces that had made room for others and are known again."""
+        """Namespaces that were evicted from memory and are loaded again."""
         self._idle: list[NamespaceId] = []
         self._touched = TouchedSlots(ledger.slices)
         self._messages = 0
@@ -411,7 +411,7 @@ class Group:
         return start + stored
 
     def _appendable(self, message: IncomingMessage) -> tuple[NamespaceState, int] | None:
-        """Return the state of a message's namespace and the room for it; None for a closer look."""
+        """Return state and free bytes of a message's namespace; None if it needs full checks."""
         namespace = message.header.namespace_id
         known = self._states.get(namespace) or self._ledger.states.get(namespace)
         if known is None or known.parent != message.parent:
@@ -451,7 +451,7 @@ class Group:
         charge = layout.charge_bytes(row)
         freed = sum([layout.charge_bytes(layout.decode_row(rows[gone])) for gone in leaving])
         if not self._fits(state, charge - freed):
-            self.equivocations = known_equivocations  # the message may come again with room
+            self.equivocations = known_equivocations  # the message may come again and fit
             del self.evidence[known_equivocations:]
             return PutOutcome.FULL
         for gone in leaving:
@@ -738,7 +738,7 @@ class Group:
         return len(self._ledger.states) + self._created >= self._config.namespaces_max
 
     def _fits(self, state: NamespaceState, growth: int) -> bool:
-        """Return True when ``growth`` more bytes have room; else `shortage` says what lacks."""
+        """Return True if ``growth`` more bytes fit; otherwise `shortage` names the limit."""
         namespace = state.namespace_id
         account = self._accounts.get(namespace) or self._account(state)
         room = self._free_bytes_of(account)
@@ -766,7 +766,7 @@ class Group:
     def _complete(
         self, state: NamespaceState, key: bytes, rows: SlotRows, message: IncomingMessage
     ) -> None:
-        """Add blob and sidecar that were missing, when the message brings them and there is room.
+        """Add a missing blob and sidecar, if the message has them and they fit.
 
         A sidecar is added only to the header that refers to it (H3).
         """

@@ -35,7 +35,7 @@ _EXPIRY: Final = layout.SLOT_BYTES + 8
 
 
 class Plain:
-    """Messages that are nobody's rivals, with what their rows are made of; blobs ride in them."""
+    """Messages without rivals and with inline blobs, as the parts of their rows."""
 
     __slots__ = ("blob_bytes", "contents", "names", "references", "rows", "runs")
 
@@ -195,7 +195,7 @@ class Rows:
         self._batch.put_rows(where.table, [(layout.SIDECARS + key, sidecar)])
 
     def contend(self, slot: bytes) -> None:
-        """Several messages stand in a slot, or did: the hot cache is told what is left there."""
+        """Mark a slot that has or had several messages, so that the hot cache is updated."""
         self._touched[slot] = (layout.slot_name(slot), True)
 
     def replace(

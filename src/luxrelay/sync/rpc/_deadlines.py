@@ -175,7 +175,7 @@ class _Pump:
         raise CallFault(grpc.StatusCode.DEADLINE_EXCEEDED, f"gRPC did not end {self._name}")
 
     def cancel(self) -> bool:
-        """End the call; who waits for it is let go at once, and so is its thread."""
+        """Cancel the call, and release its waiting caller and its thread at once."""
         with self._changed:
             running = not self._over and not self._ended
             self._ended = True
@@ -251,7 +251,7 @@ class _DirectPump(_Pump):
         threading.Condition.wait(condition, left)
 
     def cancel(self) -> bool:
-        """End the call; who waits for it is let go at once."""
+        """Cancel the call, and release its waiting caller at once."""
         condition = _condition_of(self._call)
         with condition:
             self._ended = True
@@ -269,11 +269,11 @@ def beating(call: _Call, silence_s: float | None) -> _Call:
 
 
 class DeadlineChannel(grpc.Channel):
-    """A channel on whose calls nobody waits longer than they may take.
+    """A channel whose callers never wait beyond a call's deadline.
 
     Args:
         channel: gRPC's own.
-        broken: Told that gRPC did not end a call in time: the channel is not to be believed.
+        broken: Called when gRPC did not end a call in time, so that the channel is unreliable.
 
     """
 
@@ -344,7 +344,7 @@ class DeadlineChannel(grpc.Channel):
             self._open.discard(pump)
 
     def subscribe(self, *args: Any, **options: Any) -> None:
-        """Have a callback told of the connection's state."""
+        """Register a callback for the connection's state."""
         self._channel.subscribe(*args, **options)
 
     def unsubscribe(self, *args: Any, **options: Any) -> None:

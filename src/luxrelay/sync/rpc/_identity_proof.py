@@ -1,4 +1,4 @@
-"""How a relay says who it is at another relay's sync port.
+"""How a relay proves its identity at another relay's sync port.
 
 gRPC without client certificates shows only an address. So a relay that catches up adds a signature
 of its identity key to each call, and the call is charged to that peer. The proof can be copied; it

@@ -219,7 +219,7 @@ class CallTracker:
         call = ServedCall(context, relay or caller, self._peers if relay else self._meter)
         PAYER.set(call.caller.payer)
         with ExitStack() as leaving:
-            leaving.callback(PAYER.set, None)  # the thread's next work is somebody else's
+            leaving.callback(PAYER.set, None)  # the thread's next call has another payer
             try:
                 if stream:
                     self._place(call, context, leaving)
@@ -267,7 +267,7 @@ class CallTracker:
         try:
             call.pass_through(passage)
             if call.ended.is_set():
-                passage.end()  # it ended before it could be told of the passage
+                passage.end()  # it ended before the passage was registered with it
             with passage.turn() as turn:
                 turn.read(size_bytes)
             yield

@@ -506,7 +506,7 @@ class _Parts:
 
 
 def _guarded(request: int, work: Callable[[], _Answer]) -> _Answer:
-    """Return what ``work`` returns, or its fault as a value: threads have nobody to raise to."""
+    """Return the result of ``work``, or its fault as a value, since a worker cannot raise it."""
     try:
         return work()
     except SyncUnreachableError as failure:

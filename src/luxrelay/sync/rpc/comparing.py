@@ -55,7 +55,7 @@ class Comparison:
     """What differs between a store and one relay."""
 
     peer: str
-    """Whom with."""
+    """The peer that was compared with."""
     lanes: tuple[LaneDifference, ...]
     """Namespaces that differ, in the order of their ids."""
     alike: int
@@ -147,7 +147,8 @@ def _compared(
     latest, earliest = (head.latest_seq, head.earliest_seq) if head is not None else (0, 0)
     gaps = store.gaps(namespace, limit) if latest else ()
     ours, cut = held_spans(earliest, latest, gaps, limit)
-    # What lies below our earliest was here or is expected no more: nobody lacks it.
+    # Sequences below our earliest were stored once or are no longer expected, so they are not
+    # missing.
     settled, _ = held_spans(1 if latest else 0, latest, store.expected(namespace, limit), limit)
     difference = LaneDifference(
         namespace_id=namespace,

@@ -93,8 +93,8 @@ class SyncServerConfig:
     """Maximum connections to the sync port. One /16 (IPv6: /32) may use a quarter, a private one
     half, this machine all. At the limit, the oldest of the least trusted connections is closed."""
     entrance: bool = True
-    """Whether connections come in through `GrpcAcceptor`, which bounds those of one address;
-    without it gRPC takes whoever comes."""
+    """Whether connections pass through `GrpcAcceptor`, which limits them per address; without it
+    gRPC accepts every connection."""
     address_connections_per_s: float = setting(
         10.0, key="sync.address_connections_per_s", unit="connections/s", high=1_000_000
     )
@@ -143,7 +143,7 @@ class SyncServerConfig:
     address_looks_max: int = 2
     """Such streams of one address at once."""
     look_s: float = 20.0
-    """Longest life of such a stream, seconds; who watches on asks again."""
+    """Longest life of such a stream, seconds; a client that keeps watching opens another."""
     idle_ms: int = 60_000
     """A connection without a call is closed after this long, milliseconds."""
     subscription_namespaces_max: int = 4_096

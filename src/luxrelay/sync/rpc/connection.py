@@ -114,7 +114,7 @@ class RelayConnection:
     Args:
         address: ``host:port``; an IPv6 address in brackets.
         config: Deadlines and sizes.
-        tls: Whom to believe and what to show; None speaks in the clear.
+        tls: The trusted authorities and the client's certificate; None for plain text.
         token: Bearer token of a gateway that answers over gRPC; empty for a sync port.
         token_in_clear: Whether the token may leave this machine without TLS, for a way that is
             protected otherwise.

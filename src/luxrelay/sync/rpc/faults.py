@@ -42,7 +42,7 @@ _SHOW: Final = "show a token or a certificate that it knows, with the scope that
 _LESS: Final = "ask later or for less at once, or show the relay a token or a certificate"
 _STARTING: Final = "ask again then, or another relay; its log says which peers do not answer"
 TOLD_S: Final = 0.5
-"""Waits from this length on are told, seconds."""
+"""A wait of at least this many seconds is mentioned in the error."""
 DETAIL_CHARS_MAX: Final = 300
 """Characters of a relay's own words that are repeated."""
 
@@ -69,9 +69,9 @@ def translated(
     """Return the error to raise for a failed call to ``address``.
 
     Args:
-        error: What gRPC, or who stands for it, said.
+        error: The error from gRPC or its substitute.
         address: The relay.
-        waited_s: How long it was waited for, seconds; told when that is of any use.
+        waited_s: How long the call waited, in seconds; mentioned if that is useful.
         secure: Whether TLS was spoken.
 
     """

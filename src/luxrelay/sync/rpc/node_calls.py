@@ -220,8 +220,7 @@ class NodeCalls(RelayConnection):
         Raises:
             SyncArgumentError: more than 1,000, or an id that has not 20 bytes.
             SyncUnreachableError: no answer in time.
-            SyncRemoteError: the relay lets nobody move its watermarks, or its answer cannot be
-                used.
+            SyncRemoteError: the relay does not allow setting watermarks, or its answer is invalid.
 
         Source: J8, P42.
 

@@ -211,7 +211,7 @@ class ServedPageRequest:
 
 
 class PageTurn(Protocol):
-    """One use of the store, as whoever shares it out wants to know it."""
+    """One read of the store, as the scheduler accounts for it."""
 
     def read(self, size_bytes: int) -> None:
         """Say how much was read; held until the next turn of this page."""
@@ -223,7 +223,7 @@ Turns = Callable[[], AbstractContextManager[PageTurn]]
 
 
 class _NoTurn:
-    """Nobody else reads."""
+    """A turn without a scheduler."""
 
     def read(self, size_bytes: int) -> None:
         """Forget it."""
@@ -231,7 +231,7 @@ class _NoTurn:
 
 @contextmanager
 def at_once() -> Iterator[PageTurn]:
-    """Let a page read without waiting for anybody."""
+    """Let a page read at once, without a scheduler."""
     yield _NoTurn()
 
 
@@ -477,7 +477,7 @@ class _LaneScan:
 
     @property
     def gaps_left(self) -> int:
-        """Gaps that the status has room for, beside one at the end of the range."""
+        """How many more gaps fit into the status, apart from one at the end of the range."""
         return max(0, self._config.gaps_max - len(self._gaps))
 
     def status(self, now_ms: int) -> SyncStatus:

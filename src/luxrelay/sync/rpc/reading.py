@@ -313,7 +313,7 @@ class SyncServicer(RelaySyncServicer):
             head = store.head(NamespaceId(namespace))
             subscribed = head.parent in self._subscribed
             if request.from_seq and not request.lanes:
-                # Who has everything but the newest asks for what came after it, so for recent ones.
+                # A client that lacks only the newest messages is asking for recent ones.
                 behind = head.latest_seq - min(request.from_seq, head.latest_seq)
                 fresh = is_recent(head.latest_timestamp, now_ms)
                 recent |= fresh and behind <= RECENT_MESSAGES

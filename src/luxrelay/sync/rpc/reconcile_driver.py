@@ -5,9 +5,9 @@ nearly everything. Then ranges over (timestamp, content id), which also find for
 everything at once the tree's root is compared before, 33 bytes when the stores are equal. What is
 lacking is fetched and handed to the sink, which verifies it like every other message.
 
-Only what both sides should hold is compared: neither what may have expired on one side nor what may
-still be on its way, with room for clocks apart. Contents cost both sides a read of every id, so
-who compares again and again takes them a part at a time (`ContentTurns`).
+Only what both sides should have is compared: neither what may have expired on one side nor what may
+still be in transit, with a margin for clock skew. Comparing contents costs both sides a read of
+every id, so periodic comparisons take them a part at a time (`ContentTurns`).
 
 Source: decisions J4, J5, J11, P26, P57, P103; ADR 0006 §8.
 """
@@ -39,7 +39,8 @@ from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
 ROUND_IDS: Final = 131_072
-"""Ids that a node compares in one round: well within what a peer lets a stranger cost at once."""
+"""Ids that a node compares in one round: well within the burst of an unauthenticated peer's
+budget."""
 _HEADS_READ: Final = 1_000
 _PAGE_MESSAGES: Final = 1_000
 _UNWANTED_GAPS: Final = 8
@@ -85,7 +86,7 @@ class ReconcileReport:
     """What one reconciliation with one relay found and brought."""
 
     peer: str
-    """Whom with."""
+    """The peer that was compared with."""
     methods: list[str] = field(default_factory=list)
     """What was compared: ``intervals``, ``tree``, ``ranges``."""
     rounds: int = 0
@@ -367,7 +368,8 @@ class _Run:
         plan, report = self._plan, self.report
         from_ms = max(part.from_ms, now_ms - plan.ttl_ms + plan.skew_ms)
         to_ms = max(1, now_ms - plan.settle_ms)
-        # Who is far behind could fetch nothing more, and the relay would read all it has for that.
+        # A node that is far behind could fetch no more, and the relay would read all it has for
+        # nothing.
         if not part.ids or (report.cut and report.fetched >= plan.fetch_max):
             report.next_ms = max(1, from_ms)
             return

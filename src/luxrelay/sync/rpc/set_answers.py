@@ -26,7 +26,7 @@ ANSWER_BYTES: Final = FRAME_BYTES_MAX - MESSAGE_BYTES_MAX
 
 
 class SetAnswers:
-    """Reads a store for those who compare it with their own."""
+    """Reads a store for peers that compare it with their own."""
 
     def __init__(self, config: SyncServerConfig, counters: SyncCounters) -> None:
         self._config = config

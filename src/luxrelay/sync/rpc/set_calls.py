@@ -255,7 +255,7 @@ class SetCalls(RelayConnection):
         until = time.monotonic() + silence_s
 
         def asked(questions: _Questions) -> Iterator[pb.ReconcileRequest]:
-            """Yield the questions; whoever takes them does not wait beyond the deadline."""
+            """Yield the requests; the consumer never waits beyond the deadline."""
             with suppress(queue.Empty):
                 while request := questions.get(timeout=max(0.0, until - time.monotonic())):
                     yield request

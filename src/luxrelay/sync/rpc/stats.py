@@ -103,7 +103,7 @@ class SyncServerStats:
     )
 
     mishaps: Mapping[str, int] = field(default_factory=dict)
-    """Calls that ended by an exception nobody expected, by call and class of the exception."""
+    """Calls that ended in an unexpected exception, by call and class of the exception."""
 
     @property
     def errors(self) -> int:
@@ -121,7 +121,7 @@ class SyncCounters:
         self._latency: dict[str, list[int]] = {}
         self._sum_ms: dict[str, float] = {}
         self.mishaps = ErrorCounter()
-        """Exceptions that nobody expected."""
+        """Unexpected exceptions."""
         self._messages = self._bytes = self._heads = self._items = self._active = 0
         self._validator_pages = 0
 

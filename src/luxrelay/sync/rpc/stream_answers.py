@@ -34,7 +34,7 @@ class StreamContext(grpc.ServicerContext):
         peer: Its name; its share of the relay is under it.
         answer_s: Seconds until the answer must be complete.
         host: Its address.
-        peer_id: Its peer id; with the address, it says who pays.
+        peer_id: Its peer id; together with the address, it determines the payer.
 
     """
 
@@ -70,7 +70,7 @@ class StreamContext(grpc.ServicerContext):
         raise _Ended
 
     def cancel(self) -> bool:
-        """End the call, from any thread; whoever waits for it is let go."""
+        """Cancel the call from any thread, and release its waiters."""
         with self._lock:
             callbacks, self._callbacks = self._callbacks, None
         for callback in callbacks or ():
@@ -143,7 +143,7 @@ class AnsweringStream:
     """Answers the questions of one stream, one after another; may be called from changing threads.
 
     Args:
-        servicer: Who answers.
+        servicer: Answers the requests.
         peer: Name of the peer.
         answer_s: Seconds for one answer.
         host: Its address.

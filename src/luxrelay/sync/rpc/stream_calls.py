@@ -126,9 +126,10 @@ class StreamChannel(grpc.Channel):
         def turns(requests: Iterable[Any], timeout: float) -> Iterator[Any]:
             for request in requests:
                 data = request_serializer(request)
-                # To its end: who has what it wanted looks no further, and the stream goes on.
+                # Read to the end: a caller stops at what it wanted, but the stream is reused.
                 parts = list(self._ask(method, data, response_deserializer, timeout))
-                # Without a response nobody would ask on, and this thread wait for the question.
+                # Without a response no further request would come, and this thread would wait for
+                # it.
                 yield _one(parts)
 
         def call(requests: Iterable[Any], timeout: float) -> _Answer:

@@ -1,8 +1,8 @@
 """TLS credentials of the sync port: certificates and trusted authorities of each side.
 
-Files are read and checked here, so that a wrong one is a clear word at the start and not a failed
-handshake later. Mutual TLS: with ``client_ca`` a server answers nobody without a certificate of
-that authority, and the key in it is the client's proven name (P33).
+Files are read and checked here, so that a wrong one gives a clear error at startup and not a failed
+handshake later. Mutual TLS: with ``client_ca`` a server requires a certificate of that authority,
+and the key in it is the client's verified identity.
 
 Source: decisions P33, P37.
 """
@@ -32,14 +32,14 @@ PEM_BYTES_MAX: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerTls:
-    """What a server shows, and whom it lets in."""
+    """A server's certificate and key, and the authorities of the clients that it admits."""
 
     certificate: bytes
     """Its certificate and the chain above it, PEM."""
     key: bytes = field(repr=False)
     """The private key of the first certificate, PEM, without a passphrase."""
     client_ca: bytes = b""
-    """Authorities whose clients are let in, PEM; empty lets everybody in."""
+    """The authorities whose clients are admitted, PEM; empty admits every client."""
 
     def __post_init__(self) -> None:
         """Refuse what no handshake can use."""
@@ -72,7 +72,7 @@ class ServerTls:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientTls:
-    """Whom a client believes, and what it shows."""
+    """The authorities that a client trusts, and its own certificate."""
 
     ca: bytes = b""
     """Authorities of the relays it believes, PEM; empty for those of the system."""

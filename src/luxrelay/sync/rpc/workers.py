@@ -17,7 +17,7 @@ from queue import SimpleQueue
 from typing import Final, TypeVar
 
 CLOSE_S: Final = 5.0
-"""Seconds that `Workers.close` waits for work under way, unless it is told otherwise."""
+"""The default number of seconds that `Workers.close` waits for running work."""
 _Work = Callable[[], object]
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
