@@ -144,7 +144,7 @@ first-hour: $(STAMPS)/packages  ## from installed wheels: a user's first hour on
 
 ##@ Longer runs
 .PHONY: mutants
-mutants: setup s3  ## remove each defence; the test named for it must fail; SHARD=1/4 or SAMPLE=40 for some
+mutants: setup s3 npm  ## remove each defence; the test named for it must fail; SHARD=1/4 or SAMPLE=40 for some
 	$(BIN)/python tools/mutants.py --jobs $(JOBS) --shard $(SHARD) $(if $(SAMPLE),--sample $(SAMPLE) --seed $(DAY)) $(if $(GO_ON),--go-on)
 
 .PHONY: properties
@@ -232,7 +232,7 @@ interop: $(STAMPS)/packages $(STAMPS)/interop-js/peer.mjs $(STAMPS)/interop-go-p
 	LUXRELAY_INTEROP_MESSAGES=$(MESSAGES) LUXRELAY_INTEROP_SDS_MESSAGES=$(if $(filter 1000,$(MESSAGES)),200,$(MESSAGES)) $(PYTEST) tests/interop
 
 .PHONY: browser
-browser: $(STAMPS)/packages $(STAMPS)/browser/node_modules/axe-core/axe.min.js  ## the chat page and the dashboard in headless Chromium, with an accessibility checker; SHOTS=docs/how-to/images makes the pictures
+browser: $(STAMPS)/packages npm $(STAMPS)/browser/node_modules/axe-core/axe.min.js  ## the chat page and the dashboard in headless Chromium, with an accessibility checker; SHOTS=docs/how-to/images makes the pictures
 	@command -v chromium >/dev/null || command -v chromium-browser >/dev/null || { echo "make browser needs Chromium (Debian: apt-get install chromium)"; exit 1; }
 	LUXRELAY_SCREENSHOTS=$(SHOTS) $(PYTEST) tests/browser
 

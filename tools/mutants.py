@@ -55,6 +55,7 @@ START_S = 40
 TIMES = 5
 """A test that takes as many times as long as with its defence waits in vain: it has noticed."""
 COPIED = ("src", "tests", "tools", "docs", "deploy", "vectors", "examples", "bench", "changelog.d")
+CLIENT = "clients/js"
 FILES = ("pyproject.toml", "README.md", "CHANGELOG.md", "constraints.txt", "Makefile", "LICENSE")
 
 
@@ -81,7 +82,7 @@ def mutants() -> list[Mutant]:
 
 def sources(tree: Path = ROOT) -> Sources:
     """Return the code of a tree in which mutants are resolved."""
-    return Sources(tree / "src", tree / "tools")
+    return Sources(tree / "src", tree / "tools", tree / CLIENT / "src")
 
 
 def shard(text: str) -> slice:
@@ -102,9 +103,10 @@ def copy_tree(target: Path) -> None:
     """Copy what tests need; the environment stays where it is."""
     target.mkdir(parents=True, exist_ok=True)
     (target / ".make").symlink_to(ROOT / ".make")  # the S3 server of the tests
-    for name in COPIED:
+    for name in (*COPIED, CLIENT):
         ignored = shutil.ignore_patterns("__pycache__", "node_modules")
         shutil.copytree(ROOT / name, target / name, ignore=ignored)
+    (target / CLIENT / "node_modules").symlink_to(ROOT / CLIENT / "node_modules")
     for name in FILES:
         shutil.copy2(ROOT / name, target / name)
 

@@ -27,7 +27,8 @@ class Edit:
     """One replacement.
 
     Attributes:
-        at: A function, class or constant; members as ``Class.method``.
+        at: A function, class or constant; members as ``Class.method``. Or the name of a TypeScript
+            file, in which ``old`` is text that occurs once, however it is wrapped.
         old: An expression, or consecutive statements. A block of ``...`` matches any block.
         new: What replaces it. Each statement ``...`` stands for the next block so matched.
         nth: Which match, from 1, where ``old`` occurs several times in the definition.
@@ -54,7 +55,7 @@ class Match:
 
 
 class Sources:
-    """The Python files under some folders, each parsed when it is first needed."""
+    """The source files under some folders, each parsed when it is first needed."""
 
     def __init__(self, *folders: Path) -> None:
         """Index the files by the names that start their lines: parsing all takes seconds."""
@@ -63,6 +64,7 @@ class Sources:
             for folder in folders
             for path in sorted(folder.rglob("*.py"))
         }
+        self._typescript = {path.name: path for each in folders for path in each.rglob("*.ts")}
         self._trees: dict[Path, ast.Module] = {}
         self._paths: defaultdict[str, list[Path]] = defaultdict(list)
         for path, text in self._texts.items():
@@ -76,6 +78,10 @@ class Sources:
             UnresolvedError: there is none, or there are several.
 
         """
+        if path := self._typescript.get(edit.at):
+            if (count := len(_wrapped(edit.old).findall(path.read_text(encoding="utf-8")))) != 1:
+                raise UnresolvedError(f"{edit.at} has {count} matches of: {edit.old}")
+            return Match(path, [], [])
         names = edit.at.split(".")
         definitions = [
             (path, node)
@@ -97,6 +103,12 @@ class Sources:
     def edited(self, edits: Iterable[Edit]) -> dict[Path, str]:
         """Return the text of each file that the edits change, without its comments."""
         found = [(edit, self.find(edit)) for edit in edits]
+        texts: dict[Path, str] = {}
+        for edit, match in found:
+            if edit.at in self._typescript:
+                text = texts.get(match.path) or match.path.read_text(encoding="utf-8")
+                texts[match.path] = edit.new.join(_wrapped(edit.old).split(text))
+        found = [(edit, match) for edit, match in found if match.path not in texts]
         # These trees are about to change, so they leave the cache.
         trees = {path: self._trees.pop(path) for path in {match.path for _, match in found}}
         for edit, match in found:
@@ -106,12 +118,16 @@ class Sources:
             _Replace(match.nodes, new).visit(tree)
             first = next((n for n, each in enumerate(tree.body) if not _is_preamble(each)), 0)
             tree.body[first:first] = ast.parse(edit.imports).body
-        return {path: ast.unparse(tree) + "\n" for path, tree in trees.items()}
+        return texts | {path: ast.unparse(tree) + "\n" for path, tree in trees.items()}
 
     def _tree(self, path: Path) -> ast.Module:
         if path not in self._trees:
             self._trees[path] = ast.parse(self._texts[path], path)
         return self._trees[path]
+
+
+def _wrapped(text: str) -> re.Pattern[str]:
+    return re.compile(r"\s+".join(map(re.escape, text.split())))
 
 
 def _parse(edit: Edit) -> tuple[list, list]:

@@ -30,7 +30,13 @@ try {
   const common = { GATEWAY_GAP_WAIT_MS: 20 };
   // A and B are not peers, so to a client of one, the other is behind or has lost its store.
   const [a, b, strict] = await Promise.all([
-    startRelay("a", common),
+    startRelay("a", {
+      ...common,
+      GATEWAY_JWT_ISSUER: "backend",
+      GATEWAY_JWT_AUDIENCE: "relays",
+      GATEWAY_JWT_ALGORITHM: "HS256",
+      GATEWAY_JWT_KEY_FILE: join(folder, "jwt.key"),
+    }),
     startRelay("b", common),
     startRelay("strict", {
       NODE_NETWORK: "closed",

@@ -1,12 +1,15 @@
 /** The HTTP calls of one relay for one topic. */
 
-import { RemoteError } from "./errors.js";
 import type { Header } from "./header.js";
 import { type Http, jsonOf, parsing } from "./http.js";
 import { array, hex, integer, type JsonObject, object, string } from "./json.js";
 import { openPolicyHash } from "./namespace.js";
 import type { Range } from "./ranges.js";
 import { checkPayload, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
+import { type Replication, replicationQuery, signersOf } from "./replicas.js";
+
+/** How long a relay waits for its peers before it answers with the copies that it has. */
+const REPLICAS_MS_MAX = 2000;
 
 export interface Limits {
   readonly network: string;
@@ -28,6 +31,8 @@ export interface Head {
 /** A relay's answer to one published message. */
 export interface Verdict {
   readonly stored: boolean;
+  /** The trusted relays whose storage receipts are valid, if replicas were asked for. */
+  readonly storedBy: readonly string[];
   /** False for a message that the relay had already. */
   readonly accepted: boolean;
   readonly code: number;
@@ -54,9 +59,10 @@ function headOf(value: JsonObject): Head {
   };
 }
 
-function verdictOf(value: JsonObject): Verdict {
+function verdictOf(value: JsonObject, storedBy: string[]): Verdict {
   return {
     stored: value["stored"] === true,
+    storedBy,
     accepted: value["verdict"] === "accept",
     code: integer(value["code"]),
     reason: string(value["reason"]),
@@ -133,14 +139,21 @@ export class Gateway {
     return body;
   }
 
-  /** Publishes `count` encoded messages. A refused message has a verdict and is no error. */
-  async publish(body: Uint8Array, count: number): Promise<Verdict[]> {
-    const answer = await this.http.send("/v1/messages", { headers: { "Content-Type": MESSAGES_TYPE }, body });
-    const { receipts } = jsonOf(answer);
+  /** Publishes the encoded messages with these content ids. A refused one has a verdict and is no error. */
+  async publish(body: Uint8Array, contentIds: readonly string[], replication?: Replication): Promise<Verdict[]> {
+    // A new nonce each time: a receipt from before a relay lost its disk must prove nothing.
+    const nonce = crypto.getRandomValues(new Uint8Array(16));
+    const waitMs = Math.min(REPLICAS_MS_MAX, this.http.timeoutMs / 2);
+    const path = `/v1/messages${replication ? replicationQuery(replication, nonce, waitMs) : ""}`;
+    const answer = await this.http.send(path, { headers: { "Content-Type": MESSAGES_TYPE }, body });
+    const { receipts, storageReceipts, relays } = jsonOf(answer);
     if (!receipts) throw this.http.refusal(answer);
-    const verdicts = parsing(this.http.url, () => array(receipts).map(object).map(verdictOf));
-    if (verdicts.length !== count) throw new RemoteError(`${this.http.url}: the receipts do not match the messages`);
-    return verdicts;
+    return parsing(this.http.url, () => {
+      if (array(receipts).length !== contentIds.length) throw new TypeError("expected one receipt for each message");
+      const trusted = replication?.trustedRelays.length ? replication.trustedRelays : array(relays ?? []).map(string);
+      const signers = replication ? signersOf(storageReceipts, nonce, contentIds, trusted) : [];
+      return array(receipts).map((receipt, index) => verdictOf(object(receipt), signers[index] ?? []));
+    });
   }
 
   async #json<T>(path: string, parse: (value: JsonObject) => T): Promise<T> {

@@ -7,7 +7,7 @@
  */
 
 import { concat } from "./bytes.js";
-import { RefusedError, UnreachableError } from "./errors.js";
+import { RefusedError } from "./errors.js";
 import { type Failover, isRelayError } from "./failover.js";
 import type { Gateway, Head, Limits, Verdict } from "./gateway.js";
 import { signHeader } from "./header.js";
@@ -15,6 +15,7 @@ import type { SigningKey } from "./key.js";
 import { laneOf } from "./namespace.js";
 import { Code, type Entry, type LaneView, Outbox, PASSING, type Sign, type Signed } from "./outbox.js";
 import { encodeRecord } from "./records.js";
+import type { Replication } from "./replicas.js";
 import { type Store, storing, valueName } from "./store.js";
 import { waitUpTo } from "./wait.js";
 
@@ -26,10 +27,19 @@ const HEADS_SHARE = 0.4;
 export interface LaneWriterOptions {
   readonly key: SigningKey;
   readonly keyIsShared: boolean;
+  readonly replication: Replication | undefined;
   readonly store: Store;
   readonly clock: () => number;
   readonly settled: (entries: Entry[]) => void;
   readonly warn: (error: Error) => void;
+}
+
+function storedNothing(error: unknown): error is RefusedError {
+  return error instanceof RefusedError && error.status >= 400 && error.status < 500 && error.status !== 408;
+}
+
+function isTooLarge({ status, message }: RefusedError): boolean {
+  return status === 413 || (status === 429 && message.includes("never fit"));
 }
 
 export class LaneWriter {
@@ -58,7 +68,7 @@ export class LaneWriter {
       const fields = { namespaceId: this.lane, seq, timestamp, policyHash: this.#policyHash };
       return signHeader(options.key, fields, payload, limits.boundNetwork);
     };
-    this.outbox = new Outbox(sign, options.clock, options.keyIsShared);
+    this.outbox = new Outbox(sign, options.clock, options.keyIsShared, options.replication?.replicas ?? 0);
   }
 
   /** Finds the end of the lane. One relay may be behind, so all are asked. */
@@ -142,42 +152,47 @@ export class LaneWriter {
     const unclear = this.outbox.answered(batch, verdicts, relay);
     await this.#settle();
 
-    const [refusal] = refusals;
-    if (refusal?.code === Code.notCarried && this.#triesAnother(batch)) throw new UnreachableError(refusal.reason);
+    const askedMs = Math.max(0, ...refusals.map((verdict) => verdict.retryAfterMs));
+    const tryNextRelay = (reason = ""): never => {
+      throw new RefusedError(`${relay}: ${reason}`, 503, {}, askedMs);
+    };
+    const untried = unclear.find(
+      (entry) => entry.verdict?.code === Code.notCarried && entry.sendings < this.#relays.all.length,
+    );
+    if (untried) tryNextRelay(untried.verdict?.reason);
     if (unclear.length) {
       this.outbox.review(unclear, await this.#survey(gateway));
       await this.#settle();
     }
-    const needsAnother = unclear.some((entry) => !entry.outcome && entry.holders.size);
-    const askedMs = Math.max(0, ...refusals.map((verdict) => verdict.retryAfterMs));
-    if (refusal && (needsAnother || refusals.some(({ code }) => PASSING.includes(code)))) {
-      throw new RefusedError(`${relay}: ${refusal.reason}`, 503, {}, askedMs);
+    for (const entry of batch) {
+      const { outcome, verdict, holders } = entry;
+      if (outcome || !verdict) continue;
+      if (verdict.stored && holders.size) {
+        tryNextRelay(
+          `${verdict.storedBy.length} of ${this.#options.replication?.replicas ?? 1} relays have signed for the message`,
+        );
+      }
+      if (PASSING.includes(verdict.code) || (holders.size && unclear.includes(entry))) tryNextRelay(verdict.reason);
     }
-    this.trouble = refusal?.reason ?? "";
+    this.trouble = refusals[0]?.reason ?? "";
     return askedMs;
-  }
-
-  #triesAnother(batch: readonly Signed[]): boolean {
-    return batch.some((entry) => !entry.outcome && entry.sendings < this.#relays.all.length);
   }
 
   /** Returns the verdicts of a batch, or undefined if it has to be split. */
   async #exchange(gateway: Gateway, batch: readonly Signed[]): Promise<Verdict[] | undefined> {
     const body = concat(...batch.map((entry) => encodeRecord(gateway.namespace, entry.header, entry.payload)));
+    const ids = batch.map((entry) => entry.header.contentId);
     let reason = `a request of ${body.length} bytes exceeds gateway.body_bytes_max`;
     try {
       // The relay might close the connection on a larger request before its answer is read.
-      if (body.length <= this.#limits.bodyBytesMax) return await gateway.publish(body, batch.length);
+      if (body.length <= this.#limits.bodyBytesMax) return await gateway.publish(body, ids, this.#options.replication);
     } catch (error) {
-      const refused =
-        error instanceof RefusedError && error.status >= 400 && error.status < 500 && error.status !== 408;
-      if (!refused) for (const entry of batch) entry.holders.add(gateway.http.url);
-      if (!refused || !(error.status === 413 || (error.status === 429 && error.message.includes("never fit"))))
-        throw error;
+      if (!storedNothing(error)) for (const entry of batch) entry.holders.add(gateway.http.url);
+      if (!storedNothing(error) || !isTooLarge(error)) throw error;
       reason = error.message;
     }
     if (batch.length > 1) return undefined;
-    return [{ stored: false, accepted: false, code: Code.blobTooLarge, reason, retryAfterMs: 0 }];
+    return [{ stored: false, storedBy: [], accepted: false, code: Code.blobTooLarge, reason, retryAfterMs: 0 }];
   }
 
   async #survey(gateway: Gateway): Promise<LaneView> {

@@ -36,6 +36,8 @@ const AGED_MS = 10_000;
 const DOUBT_MS = 15_000;
 /** Beyond this many duplicates of one message, the likelier cause is a proxy that repeats requests. */
 const TWINS_MAX = 4;
+/** A holder that no refusal removes: the message was stored, and gossip may have taken it anywhere. */
+const SOME_RELAY = "";
 
 export type Outcome = "stored" | "refused" | "unknown";
 
@@ -82,6 +84,8 @@ export class Outbox {
     private readonly clock: () => number,
     /** Whether a publisher that does not share our store may have the key. */
     private readonly keyIsShared: boolean,
+    /** Relays that must have signed for a stored message; with fewer it is sent again. */
+    private readonly signersMin: number,
   ) {}
 
   follow(head: Pick<Head, "latestSeq" | "latestTimestamp">): void {
@@ -110,9 +114,11 @@ export class Outbox {
       }
       this.usedSeq = Math.max(this.usedSeq, entry.header.seq);
       // A duplicate at the first sending is another publisher's: equal payload, same millisecond.
-      if (verdict.accepted || entry.holders.size || !this.keyIsShared) entry.outcome = "stored";
-      else if (++entry.twins < TWINS_MAX) this.#unsign(entry);
-      else entry.outcome = "unknown";
+      if (!verdict.accepted && !entry.holders.size && this.keyIsShared) {
+        if (++entry.twins < TWINS_MAX) this.#unsign(entry);
+        else entry.outcome = "unknown";
+      } else if (verdict.storedBy.length < this.signersMin) entry.holders.add(SOME_RELAY);
+      else entry.outcome = "stored";
       return false;
     });
   }
@@ -145,7 +151,11 @@ export class Outbox {
   /** Returns what the next publisher of the lane has to know. */
   save(): string {
     const open = this.entries.filter((entry) => !entry.outcome);
-    const pending = open.map(({ header, payload }) => [header ? toHex(header.bytes) : "", toHex(payload)]);
+    const pending = open.map(({ header, payload, holders }) => [
+      header ? toHex(header.bytes) : "",
+      toHex(payload),
+      holders.has(SOME_RELAY),
+    ]);
     return JSON.stringify({ format: 1, usedSeq: this.usedSeq, timestamp: this.#timestamp, pending });
   }
 
@@ -154,12 +164,12 @@ export class Outbox {
     const saved = object(JSON.parse(text));
     if (saved["format"] !== 1) throw new TypeError("unknown format");
     this.follow({ latestSeq: integer(saved["usedSeq"]), latestTimestamp: integer(saved["timestamp"]) });
-    for (const [header, payload] of array(saved["pending"]).map(array)) {
+    for (const [header, payload, wasStored] of array(saved["pending"]).map(array)) {
       const entry = new Entry(fromHex(string(payload)));
       if (header) {
         entry.header = decodeHeader(fromHex(string(header)));
         entry.sendings = 1;
-        entry.holders = new Set(relays);
+        entry.holders = new Set(wasStored ? [SOME_RELAY] : relays);
       }
       this.entries.push(entry);
     }

@@ -9,6 +9,7 @@ import { type Header, PAYLOAD_BYTES_MAX } from "./header.js";
 import { SigningKey } from "./key.js";
 import { LaneWriter, type LaneWriterOptions } from "./lane-writer.js";
 import { Entry, type Outcome } from "./outbox.js";
+import { replicationOf } from "./replicas.js";
 import { memoryStore, type Store, storedKey } from "./store.js";
 import { Condition } from "./wait.js";
 
@@ -23,6 +24,10 @@ export interface PublisherOptions {
   store?: Store;
   /** By default the store's key, or a new one without a store. */
   key?: SigningKey;
+  /** A message counts as stored when so many relays have synced it and signed for that: 1. */
+  replicas?: number;
+  /** The peer ids whose signatures count; by default the relay and the peers that it names. */
+  trustedRelays?: readonly string[];
   /** How long a call waits while no message is stored: 60 s. */
   waitMs?: number;
   /** The wall clock in Unix milliseconds. Relays refuse one that is more than 30 s off. */
@@ -34,6 +39,8 @@ export interface PublisherOptions {
 /** Confirms that a message is on a relay's disk. */
 export interface Receipt {
   readonly header: Header;
+  /** The peer ids of the relays that have signed for it; empty unless replicas were asked for. */
+  readonly storedBy: readonly string[];
 }
 
 /** This publisher's messages by outcome; `pending` ones have none yet. */
@@ -82,6 +89,7 @@ export class Publisher {
     requirePositive({ waitMs });
     if (options.key !== undefined && !(options.key instanceof SigningKey))
       throw new ArgumentError("key must be a SigningKey");
+    const replication = replicationOf(options.replicas, options.trustedRelays);
     const stop = new AbortController();
     const relays = new Failover(relay, topic, stop.signal);
     const store = options.store ?? (options.key && storesOfKeys.get(options.key)) ?? memoryStore();
@@ -89,7 +97,7 @@ export class Publisher {
     if (!options.store) storesOfKeys.set(key, store);
 
     const limits = await relays.retrying(() => relays.limits());
-    const writing = { key, keyIsShared: !!options.key, store, clock, warn: onWarning };
+    const writing = { key, keyIsShared: !!options.key, replication, store, clock, warn: onWarning };
     const publisher = new Publisher(topic, stop, waitMs, relays, limits, writing);
     try {
       await publisher.#writer.open();
@@ -132,7 +140,7 @@ export class Publisher {
       if (this.#pending.has(entry)) this.#pending.set(entry, false);
     }
     if (entry.outcome !== "stored" || !entry.header) throw this.#failure(entry, "the message");
-    return { header: entry.header };
+    return { header: entry.header, storedBy: entry.verdict?.storedBy ?? [] };
   }
 
   /** Queues a payload, and waits only while the queue is full. Throws if an earlier one failed. */

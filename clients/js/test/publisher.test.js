@@ -165,6 +165,54 @@ test("a sequence that an absent relay may hold is never signed again", async (t)
   assert.equal(publisher.stats.unknown, 1);
 });
 
+const peerIdOf = async (relay) => (await (await fetch(`${relay.url}/v1/limits`)).json()).replicaRelays[0];
+
+test("a message counts as stored only with a fresh receipt of a trusted relay", async (t) => {
+  const [network, trustedRelays] = [new Network(), [await peerIdOf(a)]];
+  const publisher = await openPublisher(t, { relay: network.connect([a]), key: keyNumber(1), trustedRelays });
+  let answer;
+  network.onPublish.push(async (forward) => {
+    answer = await (await forward()).json();
+    return Response.json({ ...answer, storageReceipts: [] });
+  });
+  network.onPublish.push(() => Response.json(answer));
+
+  const { storedBy } = await publisher.publish("signed for");
+
+  assert.deepEqual(storedBy, trustedRelays);
+  assert.equal(network.published.length, 3);
+  assert.match(publisher.warnings[0].message, /0 of 1 relays/);
+  assert.deepEqual(await storedIn(a, publisher.lane), [[1, "signed for"]]);
+});
+
+test("a message with too few replicas is not signed again when a relay has lost it", async (t) => {
+  const [network, store] = [new Network(), memoryStore()];
+  const trustedRelays = [await peerIdOf(a)];
+  const first = await openPublisher(t, {
+    relay: network.connect([a]),
+    store,
+    trustedRelays,
+    clock: () => Date.now() - 60_000,
+  });
+  const receipt = { verdict: "accept", stored: true, code: 0, reason: "" };
+  network.onPublish.push(() => (network.down.add(a), Response.json({ receipts: [receipt], storageReceipts: [] })));
+  await first.send("on some relay");
+  await support.eventually(() => first.warnings.length);
+  await assert.rejects(first.close({ flush: false }));
+
+  let offsetMs = 0;
+  const second = await openPublisher(t, { store, clock: () => Date.now() + (offsetMs += 8000) });
+
+  assert.match(second.warnings.at(-1).message, /earlier run may have been stored/);
+  assert.deepEqual(await storedIn(a, second.lane), []);
+});
+
+test("more replicas than a relay has peers are refused before anything is stored", async (t) => {
+  const publisher = await openPublisher(t, { replicas: 2 });
+  await assert.rejects(publisher.publish("alone"), /replicas/);
+  assert.deepEqual(await storedIn(a, publisher.lane), []);
+});
+
 test("bound signatures, a rate limit and small requests", async (t) => {
   const network = new Network();
   const publisher = await openPublisher(t, { relay: network.connect([strict]) });
@@ -216,7 +264,13 @@ test("bad arguments are refused before anything is sent", async (t) => {
   for (const topic of ["", "\ud800", "x".repeat(4097), undefined]) {
     await assert.rejects(Publisher.open(topic, { relay: direct(a) }), ArgumentError);
   }
-  for (const options of [{ relay: a.url }, { key: "alice.pem" }, { waitMs: 0 }]) {
+  for (const options of [
+    { relay: a.url },
+    { key: "alice.pem" },
+    { waitMs: 0 },
+    { replicas: 17 },
+    { trustedRelays: ["a"] },
+  ]) {
     await assert.rejects(openPublisher(t, options), ArgumentError);
   }
   const publisher = await openPublisher(t);

@@ -7,6 +7,7 @@ import { fromHex, toHex } from "../dist/bytes.js";
 import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
 import { ArgumentError, RemoteError, SigningKey } from "../dist/index.js";
 import { laneOf, topicNamespace } from "../dist/namespace.js";
+import { signersOf } from "../dist/replicas.js";
 import { addressOf } from "../dist/schemes.js";
 
 function casesOf(kind) {
@@ -57,5 +58,19 @@ test("topics and lanes have the expected ids", () => {
     const derive = () => prefixed(derivations[given.derive](given));
     if (expect.wellFormed) assert.equal(derive(), expect.namespaceId, name);
     else if (given.derive === "topic") assert.throws(derive, ArgumentError, name);
+  }
+});
+
+test("storage receipts count as expected", () => {
+  const cases = casesOf("storage").filter(({ given }) => given.storageReceipts);
+  assert.ok(cases.length > 10);
+  for (const { name, given, expect } of cases) {
+    const ids = given.headers.map((header) => decodeHeader(fromHex(header)).contentId);
+    const signers = signersOf(given.storageReceipts, fromHex(given.nonce), ids, given.trusted);
+    assert.deepEqual(
+      signers.map(({ length }) => length),
+      expect.copies,
+      name,
+    );
   }
 });

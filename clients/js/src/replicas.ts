@@ -1,0 +1,70 @@
+/** Storage receipts: the signatures by which relays confirm that they have synced messages. */
+
+import { sha3_256 } from "@noble/hashes/sha3.js";
+
+import { concat, fromHex, toHex, utf8 } from "./bytes.js";
+import { ArgumentError } from "./errors.js";
+import { array, object, string } from "./json.js";
+import { ED25519, verifySignature } from "./schemes.js";
+
+const REPLICAS_MAX = 16;
+const BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz";
+/** What libp2p puts before an Ed25519 key to make a peer id. */
+const PEER_ID_PREFIX = "002408011220";
+
+export interface Replication {
+  readonly replicas: number;
+  /** The peer ids that count; empty for those that the publisher's relay names. */
+  readonly trustedRelays: readonly string[];
+}
+
+/** Returns the key field in a peer id. Each key has one spelling, so ids compare as text. */
+function keyOfPeer(id: unknown): Uint8Array | undefined {
+  if (typeof id !== "string" || !/^1[1-9A-HJ-NP-Za-km-z]{51}$/.test(id)) return undefined;
+  const number = Array.from(id).reduce((sum, digit) => 58n * sum + BigInt(BASE58.indexOf(digit)), 0n);
+  const digits = number.toString(16).padStart(PEER_ID_PREFIX.length + 64, "0");
+  return digits.startsWith(PEER_ID_PREFIX) ? concat(Uint8Array.of(ED25519), fromHex(digits.slice(-64))) : undefined;
+}
+
+/** Checks a publisher's options; returns undefined if its relay's word is enough. */
+export function replicationOf(replicas = 1, trusted: readonly string[] = []): Replication | undefined {
+  if (!Number.isInteger(replicas) || replicas < 1 || replicas > REPLICAS_MAX) {
+    throw new ArgumentError(`replicas must be from 1 to ${REPLICAS_MAX}`);
+  }
+  const trustedRelays = [...new Set([trusted].flat())];
+  const { length } = trustedRelays;
+  if (!trustedRelays.every(keyOfPeer) || length > REPLICAS_MAX || (length && length < replicas)) {
+    throw new ArgumentError(`trustedRelays must be ${replicas} to ${REPLICAS_MAX} different peer ids (12D3KooW...)`);
+  }
+  return replicas > 1 || length ? { replicas, trustedRelays } : undefined;
+}
+
+/** Returns the query of a publish request. */
+export function replicationQuery({ replicas, trustedRelays }: Replication, nonce: Uint8Array, waitMs: number): string {
+  const relays = trustedRelays.length ? `&relays=${trustedRelays.join(",")}` : "";
+  return `?replicas=${replicas}&nonce=${toHex(nonce)}&timeout_ms=${Math.ceil(waitMs)}${relays}`;
+}
+
+/** Returns, for each content id of a batch, the trusted relays that have signed for it and this nonce. */
+export function signersOf(
+  receipts: unknown,
+  nonce: Uint8Array,
+  contentIds: readonly string[],
+  trusted: readonly string[],
+): string[][] {
+  const signers = contentIds.map((): string[] => []);
+  const unheard = new Set(trusted);
+  for (const receipt of array(receipts).map(object)) {
+    const relay = string(receipt["relay"]);
+    const key = keyOfPeer(relay);
+    // Only a relay's first receipt is read, so none counts twice.
+    if (!unheard.delete(relay) || !key) continue;
+    const places = array(receipt["messages"]).map(Number);
+    const ids = places.map((place, index) => (place > (places[index - 1] ?? -1) ? contentIds[place] : undefined));
+    if (!ids.every(Boolean)) continue;
+    const statement = sha3_256(concat(utf8("lux.relay.storage-receipt.v1\0"), nonce, fromHex(ids.join(""))));
+    if (!verifySignature(fromHex(string(receipt["signature"])), statement, key)) continue;
+    for (const place of places) signers[place]?.push(relay);
+  }
+  return signers;
+}
