@@ -120,7 +120,14 @@ spark: setup s3  ## the shorter tests that start Spark with Delta, archives of e
 
 .PHONY: js
 js: $(STAMPS)/packages npm $(STAMPS)/chromium  ## the TypeScript client: lint, vectors, tests against relays, and its tutorial in Chromium
-	cd $(JS) && npm run --silent lint && npm test --silent
+	@$(MAKE) --no-print-directory -j $(JOBS) js-tutorial js-tests js-lint
+
+.PHONY: js-lint js-tests js-tutorial
+js-lint:
+	cd $(JS) && npm run --silent lint
+js-tests:
+	cd $(JS) && npm test --silent
+js-tutorial:
 	LUXRELAY_SCREENSHOTS=$(SHOTS) $(PYTEST) tests/browser/test_chat_page.py
 
 .PHONY: s3
