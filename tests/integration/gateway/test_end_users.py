@@ -19,6 +19,7 @@ from luxrelay._proto import relay_node_pb2 as node_pb
 from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.errors import GatewayError
 
 from . import conftest
 from .conftest import PARENT, TOPIC, Stand
@@ -120,6 +121,23 @@ def test_only_the_operator_s_messages_skip_the_default_rates(
         with RelayClient(stand.address, token=token) as client:
             assert client.publish([signer.sign(b"x", conftest.now_ms())])[0].stored
     assert trusted == [True, False, False]
+
+
+def test_users_wait_for_replicas_as_one_caller(
+    stand_with: Maker, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One caller has half of the requests that may wait, so the rest is left for the operator."""
+    stand, owners = stand_with(**issuer.settings), []
+
+    async def busy(*arguments: Any) -> None:
+        owners.append(arguments[-1])
+        raise GatewayError("too many wait", code="gateway.busy")
+
+    monkeypatch.setattr(stand.relay.parts.replicas, "publish", busy)
+    for token in (issuer.token("alice"), issuer.token("bob"), stand.token("publish")):
+        headers = {"Authorization": f"Bearer {token}", "Content_Type": "application/json"}
+        stand.fetch("/v1/messages?replicas=1", method="POST", body=b"{}", admin=False, **headers)
+    assert owners[0] == owners[1] != owners[2]
 
 
 def test_a_user_has_few_streams_and_yields_them_to_the_operator(

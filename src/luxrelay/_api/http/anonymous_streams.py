@@ -12,7 +12,7 @@ Source: docs/explanation/threat-model.md.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -52,7 +52,7 @@ class StreamSlots:
         self._slots: set[StreamSlot] = set()
         self._anonymous: dict[StreamSlot, None] = {}
         self._user_max = user_max
-        self._of_users: dict[StreamSlot, None] = {}
+        self._of_users: OrderedDict[StreamSlot, None] = OrderedDict()
         self._per_user: Counter[bytes] = Counter()
         self.evicted = 0
         """Streams that lost their slot to a new one."""
