@@ -98,7 +98,7 @@ class Stand:
             "grpc_admin_listen": "127.0.0.1:0",
             "idle_ms": 5000,
         }
-        secret = node.folder / "jwt.secret"
+        secret = node.folder.with_name("jwt.secret")
         secret.touch(0o600)
         secret.write_text(JWT_SECRET)
         node.sections["gateway"] |= {
