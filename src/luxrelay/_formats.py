@@ -1,8 +1,9 @@
-"""The version check that readers of stored formats share."""
+"""What stored formats share: the version check, and the checksummed lines of append logs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from zlib import crc32
 
 from luxrelay.errors import LuxRelayError
 
@@ -32,3 +33,21 @@ def check_version(
             where=str(where),
             hint="upgrade LuxRelay",
         )
+
+
+def log_seed(snapshot: bytes) -> int:
+    """Return where the checksums after a snapshot start, so that lines of an older file fail."""
+    return crc32(snapshot)
+
+
+def log_lines(records: Iterable[bytes], seed: int) -> bytes:
+    """Return a line for each record: its CRC-32 in hexadecimal, a space and the record."""
+    return b"".join([b"%08x %b\n" % (crc32(each, seed), each) for each in records])
+
+
+def log_records(lines: Iterable[bytes], seed: int) -> Iterator[bytes]:
+    """Yield the records of the lines before the first that fails its checksum."""
+    for line in lines:
+        if line[:9] != b"%08x " % crc32(line[9:], seed):
+            return
+        yield line[9:]

@@ -113,7 +113,7 @@ class GatewayService:
         """Serve until cancelled; ``task_status`` gets the addresses, empty for what is off.
 
         Raises:
-            NodeError: a port or the certificate cannot be had.
+            NodeError: a port or the certificate cannot be had, or a group's file cannot be read.
             SyncUnreachableError: a port of gRPC cannot be had.
             SyncArgumentError: gRPC cannot use the certificate.
 
@@ -121,6 +121,7 @@ class GatewayService:
         async with trio.open_nursery() as nursery:
             if self._relay.parts.older is not None:
                 nursery.start_soon(_close_at_last, self._relay.parts.older)
+            await nursery.start(self._relay.groups.run)
             with named("gateway", "listen"):
                 public = await nursery.start(self.public.run)
             admin = ""

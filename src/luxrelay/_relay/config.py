@@ -259,6 +259,26 @@ class GatewayConfig:
     gap_wait_ms: int = setting(3000, key="gateway.gap_wait_ms", unit="milliseconds", high=600_000)
     """Time that a subscription waits for a missing message before it reports a gap and
     continues."""
+    groups_max: int = setting(256, key="gateway.groups_max", unit="groups", high=65_536)
+    """Maximum consumer groups; tokens that are read-only or limited to topics may create half of
+    them. 0 allows none."""
+    user_groups_max: int = setting(8, key="gateway.user_groups_max", unit="groups", high=65_536)
+    """Maximum consumer groups of one token name or JWT subject that is read-only or limited to
+    topics."""
+    group_members_max: int = setting(
+        256, key="gateway.group_members_max", unit="connections", low=1, high=4096
+    )
+    """Maximum members of one consumer group."""
+    group_unacknowledged_max: int = setting(
+        1024, key="gateway.group_unacknowledged_max", unit="messages", low=1, high=65_536
+    )
+    """Maximum messages that one consumer group has read and not finished, each kept in memory with
+    up to 4 KiB of payload. At the limit, further ones wait in the store."""
+    group_lanes_max: int = setting(
+        65_536, key="gateway.group_lanes_max", unit="lanes", low=1, high=1_000_000
+    )
+    """Maximum lanes whose positions one consumer group keeps. It forgets the one idle longest, and
+    may then repeat that sender's stored messages."""
     ping_ms: int = setting(
         20_000, key="gateway.ping_ms", unit="milliseconds", low=100, high=600_000
     )

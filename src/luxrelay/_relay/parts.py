@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from luxrelay._limits.metering import SharedMeter
@@ -15,6 +16,7 @@ from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.tokens import TokenFile
+from luxrelay.bus import SigningKey
 from luxrelay.bus.registry import PolicySource
 from luxrelay.gossip import PeerId
 from luxrelay.net import NetStats
@@ -55,6 +57,10 @@ class RelayParts:
     registry: PolicySource
     tokens: TokenFile
     peers: PeerControl
+    identity: SigningKey
+    """Signs dead letters."""
+    groups_folder: Path
+    """Where consumer groups are saved."""
     in_order: InOrder
     """Validates messages for ordered views."""
     blob: Callable[[bytes], bytes | None]

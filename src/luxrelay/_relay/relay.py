@@ -19,6 +19,7 @@ from luxrelay._relay.admin import Admin
 from luxrelay._relay.auth import Caller, Scope, authorize
 from luxrelay._relay.batch import Batch, Commit, Origin
 from luxrelay._relay.client_rates import Rates
+from luxrelay._relay.groups.registry import Groups
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.queries import Queries
 from luxrelay._relay.refusals import revoked
@@ -40,7 +41,7 @@ _SHORT_BYTES_MAX: Final = 4096
 
 
 class Relay:
-    """Admission, publishing and subscriptions; `queries` and `admin` have the other calls."""
+    """Admission, publishing and subscriptions; `queries`, `groups` and `admin` have the rest."""
 
     def __init__(self, parts: RelayParts) -> None:
         self.parts = parts
@@ -57,6 +58,7 @@ class Relay:
             window_ms=parts.window_ms,
         )
         self._jwts = _jwt_verifier(parts)
+        self.groups = Groups(parts, self.work, self.with_topics)
         self.admin = Admin(parts, self.work)
         self._subscriptions = Subscriptions(
             store=parts.store,

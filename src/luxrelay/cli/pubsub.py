@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 
 from luxrelay._model.events import Live
+from luxrelay._model.groups import ATTEMPTS_MAX, WAIT_MS_MAX
 from luxrelay.bus import SigningKey
 from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_U64
@@ -24,6 +25,7 @@ from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json, printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.client.connection import CONNECT_S, Connection, config_folder, file_errors
+from luxrelay.client.group import Group
 from luxrelay.client.publisher import Publisher, PublisherConfig, PublisherStats, sender_key
 from luxrelay.client.running import LOG, WAIT_S
 from luxrelay.client.subscriber import Subscriber, TopicMessage, log_event
@@ -105,6 +107,46 @@ def register(commands: SubParsers) -> None:
     sub.add_argument(
         "--count", type=whole_number(1, MAX_U64), metavar="N", help="exit after N messages"
     )
+    _add_group(sub)
+
+
+def _add_group(sub: argparse.ArgumentParser) -> None:
+    options = sub.add_argument_group("consumer group", "The relay keeps a group's settings.")
+    options.add_argument(
+        "--group",
+        metavar="NAME",
+        help="share the messages with the other members; a printed message is acknowledged",
+    )
+    options.add_argument(
+        "--ordered",
+        action=argparse.BooleanOptionalAction,
+        help="deliver each sender's messages one at a time, in order",
+    )
+    options.add_argument(
+        "--ack-wait-s",
+        type=whole_number(1, WAIT_MS_MAX // 1000),
+        metavar="N",
+        help="seconds before an unacknowledged message goes to another member (a new group: 30)",
+    )
+    options.add_argument(
+        "--max-attempts",
+        type=whole_number(0, ATTEMPTS_MAX),
+        metavar="N",
+        help="deliveries before a message is a dead letter, 0 for no limit (a new group: 5)",
+    )
+    options.add_argument(
+        "--dead-letters", metavar="TOPIC", help="their topic (a new group: TOPIC/dead-letters)"
+    )
+
+
+def _group(arguments: argparse.Namespace) -> Group | None:
+    names = "ordered", "ack_wait_s", "max_attempts", "dead_letters"
+    given = {name: value for name in names if (value := getattr(arguments, name)) is not None}
+    if arguments.group is not None:
+        return Group(arguments.group, **given)
+    for name in given:
+        raise UsageError("it needs --group", where=f"--{name.replace('_', '-')}")
+    return None
 
 
 class _Remarks(logging.Handler):
@@ -226,8 +268,11 @@ def _sub(arguments: argparse.Namespace) -> int:
             position=arguments.position,
             start="latest" if arguments.latest else "earliest",
             on_event=tell,
+            group=_group(arguments),
         ) as subscriber,
     ):
+        if arguments.group is not None:
+            LOG.warning("joined the group %s of %s", arguments.group, arguments.topic)
         count = 0
         while count != arguments.count:
             if (message := subscriber.receive(READER_CHECK_S)) is not None:

@@ -3,6 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from luxrelay._model.dead_letter import DeadLetter
 from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Refused, Waiting
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.verdict import Receipt
@@ -22,6 +23,7 @@ from luxrelay.client.values import (
 
 if TYPE_CHECKING:
     from luxrelay.client.connection import Connection, connect
+    from luxrelay.client.group import Group
     from luxrelay.client.publisher import AsyncPublisher, Publisher, PublisherConfig, PublisherStats
     from luxrelay.client.session import LATEST, Place, Subscribe
     from luxrelay.client.stream import NO_RETRY, PublishStream, Retry, subscribe, subscribe_async
@@ -42,11 +44,13 @@ __all__ = [
     "Checks",
     "Connection",
     "CountedQuota",
+    "DeadLetter",
     "Displaced",
     "Dropped",
     "Event",
     "FollowedNamespace",
     "Gap",
+    "Group",
     "Head",
     "LaneSigner",
     "Live",
@@ -78,6 +82,7 @@ __all__ = [
 _HOMES = {
     "Connection": "connection",
     "connect": "connection",
+    "Group": "group",
     "AsyncPublisher": "publisher",
     "Publisher": "publisher",
     "PublisherConfig": "publisher",

@@ -19,10 +19,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
-from zlib import crc32
 
 import anyio
 
+from luxrelay._formats import log_lines, log_records, log_seed
 from luxrelay._system import open_file
 from luxrelay.bus import NamespaceId
 from luxrelay.client._state_file import StateFile, in_thread
@@ -47,12 +47,7 @@ def parse_log(data: bytes) -> tuple[Any, list[Any]]:
         snapshot = parse_json(first)
     except ValueError:
         return parse_json(data), []
-    seed, records = crc32(first), []
-    for line in lines:
-        if line[:9] != b"%08x " % crc32(line[9:], seed):
-            break
-        records.append(parse_json(line[9:]))
-    return snapshot, records
+    return snapshot, [parse_json(each) for each in log_records(lines, log_seed(first))]
 
 
 class Appender:
@@ -65,7 +60,7 @@ class Appender:
     def __init__(self, path: Path, snapshot: bytes) -> None:
         self._handle = open_file(path, os.O_WRONLY | os.O_APPEND)
         weakref.finalize(self, os.close, self._handle).atexit = False
-        self._seed = crc32(snapshot.rstrip(b"\n"))
+        self._seed = log_seed(snapshot.rstrip(b"\n"))
         self._synced_bytes = len(snapshot)
         self.free_bytes = max(_LOG_BYTES_MIN, len(snapshot))
         """What may still be appended before a compaction is due."""
@@ -75,7 +70,7 @@ class Appender:
     def append(self, records: Sequence[bytes]) -> bool:
         """Append in one write; return False if the file needs a new snapshot instead."""
         if not self.failed:
-            data = b"".join([b"%08x %b\n" % (crc32(each, self._seed), each) for each in records])
+            data = log_lines(records, self._seed)
             self.free_bytes -= len(data)
             try:
                 if DISK.write(self._handle, data) == len(data):

@@ -355,15 +355,20 @@ class _OpenAsync:
 
 
 async def _open_async(client: AsyncRelayClient) -> _OpenAsync:
+    line, received = await _upgrade_async(client)
+    return _OpenAsync(line, StreamSession(received, client.checks, client.endpoint.place))
+
+
+async def _upgrade_async(client: AsyncRelayClient) -> tuple[AsyncLine, bytes]:
+    """Return an open WebSocket, and the bytes that came after its handshake."""
     return await client._credentials.run_async(partial(_connect_async, client))  # noqa: SLF001
 
 
-async def _connect_async(client: AsyncRelayClient) -> _OpenAsync:
+async def _connect_async(client: AsyncRelayClient) -> tuple[AsyncLine, bytes]:
     line = await client.connect()
     try:
         steps = Exchanges(client.endpoint).upgrade(STREAM_PATH, os.urandom(KEY_BYTES))
-        where = client.endpoint.place
-        return _OpenAsync(line, StreamSession(await line.run(steps), client.checks, where))
+        return line, await line.run(steps)
     except BaseException:
         await line.aclose()
         raise

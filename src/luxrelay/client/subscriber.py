@@ -35,12 +35,15 @@ from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.client import calls
 from luxrelay.client._failover import relays_of
+from luxrelay.client._group_session import Delivered
 from luxrelay.client._handover import Handover
+from luxrelay.client._member import Member
 from luxrelay.client._position import Position, message_record
 from luxrelay.client._position_log import PositionLog
 from luxrelay.client._relay_choice import FAULTS, NotCarriedError, may_retry
 from luxrelay.client.calls import Query
 from luxrelay.client.connection import Connection
+from luxrelay.client.group import Group
 from luxrelay.client.http import AsyncRelayClient
 from luxrelay.client.resume import ResumeCheck
 from luxrelay.client.running import (
@@ -74,6 +77,8 @@ class TopicMessage:
     """The header: ``seq``, ``timestamp``, ``sender_address``, and the lane as ``namespace_id``."""
     late: bool = False
     """Whether it arrived after later messages of its lane."""
+    attempt: int = 1
+    """In a group, which delivery this is; above 1 a member may have handled it already."""
 
     @property
     def text(self) -> str:
@@ -139,6 +144,14 @@ def _topic_message(message: Message) -> TopicMessage:
     return TopicMessage(message.blob, message.header, message.late or message.completes)
 
 
+def _group_message(taken: Delivered | None) -> TopicMessage | None:
+    if taken is None:
+        return None
+    message = taken.message
+    assert message.blob is not None
+    return TopicMessage(message.blob, message.header, message.late, taken.attempt)
+
+
 def _in_order(event: Event) -> TypeGuard[Message]:
     """Return True for a message that only moves its lane forward."""
     if not isinstance(event, Message):
@@ -178,6 +191,8 @@ class AsyncSubscriber(TopicUser):
         on_event: Called in order with each event that is not a message: `Gap`, `Live`, `Beyond`,
             `Waiting`, `Displaced`, `Dropped`, `Reconnected`. It must not call the subscriber.
         config: Limits.
+        group: A consumer group, or its name: each message then goes to one of its members. The
+            relay keeps the position, and ``start`` counts only for a new group. It needs a token.
 
     Raises:
         ClientUnreachableError: the relay cannot be reached on opening.
@@ -194,6 +209,7 @@ class AsyncSubscriber(TopicUser):
         start: Literal["earliest", "latest"] = "earliest",
         on_event: Callable[[Event], None] = log_event,
         config: SubscriberConfig | None = None,
+        group: Group | str | None = None,
     ) -> None:
         if start not in {"earliest", LATEST}:
             raise ClientArgumentError('"earliest" or "latest" is expected', where="start")
@@ -216,6 +232,19 @@ class AsyncSubscriber(TopicUser):
         self._handover: Handover | None = None
         self._subscribed = self._away = False
         self._first_by = 0.0
+        self._member = None if group is None else self._member_of(group)
+
+    def _member_of(self, group: Group | str) -> Member:
+        if self._file_name:
+            raise ClientArgumentError("a group keeps its position at the relay", where="position")
+        return Member(
+            self.topic,
+            group if isinstance(group, Group) else Group(group),
+            self._relay,
+            self._client,
+            latest=self._wanted.after == LATEST,
+            on_event=self._on_event,
+        )
 
     def __aiter__(self) -> Self:
         return self
@@ -239,6 +268,10 @@ class AsyncSubscriber(TopicUser):
         if self._closed:
             return None
         self._require_open()
+        if self._member is not None:
+            if (taken := await self._member.take(timeout_s, receiving)) is not None:
+                self._receiver = anyio.get_current_task()
+            return _group_message(taken)
         self._handled()
         if len(self._position.sequences) > 2 * self._config.lanes_max:  # a file may never be due
             self._position.prune(self._config.lanes_max, self._parent)
@@ -256,6 +289,8 @@ class AsyncSubscriber(TopicUser):
         self, timeout_s: float | None, receiving: _Receiving
     ) -> TopicMessage | None:
         """Take a message for the blocking form, and hand over those that follow it in order."""
+        if self._member is not None:
+            self._member.allow_threads()
         taken = await self._take(timeout_s, receiving)
         first = self._in_hand
         if taken and first and _in_order(first) and not self._log.needs_snapshot:
@@ -267,6 +302,8 @@ class AsyncSubscriber(TopicUser):
 
     def _take_handed_over(self, receiving: _Receiving) -> TopicMessage | None:
         """Take a message in an application thread; None if only the loop can."""
+        if self._member is not None:
+            return _group_message(self._member.take_here(receiving))
         handover = self._handover
         message = None if handover is None else handover.take(receiving)
         return None if message is None else _topic_message(message)
@@ -290,10 +327,24 @@ class AsyncSubscriber(TopicUser):
 
         Raises:
             ClientFileError: the position cannot be saved.
+            ClientUnreachableError: in a group, no relay has confirmed it for a minute.
         """
         self._require_open()
         self._handled()
-        await self._log.sync()
+        await (self._log.sync() if self._member is None else self._member.ack())
+
+    async def nak(self, delay_s: float = 0.0) -> None:
+        """Have the group deliver the last message again, after ``delay_s`` seconds.
+
+        It counts as a failed attempt, as does an exception that ends the ``with`` block.
+
+        Raises:
+            ClientArgumentError: there is no group, or no message that is unacknowledged.
+        """
+        self._require_open()
+        if self._member is None:
+            raise ClientArgumentError("only a group delivers a message again", where="nak")
+        self._member.nak(delay_s)
 
     async def _next(self, receiving: _Receiving) -> TopicMessage | None:
         while not self._closed and not receiving.raised:
@@ -323,6 +374,8 @@ class AsyncSubscriber(TopicUser):
         return None
 
     def _handled(self) -> None:
+        if self._member is not None:
+            self._member.handled()
         self._take_back()
         message = self._in_hand
         if message is not None and self._receiving.raised:
@@ -363,6 +416,10 @@ class AsyncSubscriber(TopicUser):
     async def _open(self) -> None:
         self._stack.enter_context(self._log.opened(self._position.restore))
         await self._first(self._limits)
+        if self._member is not None:
+            await self._start(self._member.run)
+            await self._member.wait_joined()
+            return
         self._first_by = anyio.current_time() + self._relay.connect_s
         await self._start(self._read, self._refill)
         while not self._subscribed:
@@ -373,8 +430,9 @@ class AsyncSubscriber(TopicUser):
         await self._start(self._log.sync_periodically)
 
     async def _close(self, error: BaseException | None) -> None:
-        del error
         self._closed = True  # a task that waits for a message gets none while this one saves
+        if self._member is not None:
+            await self._member.close(error)
         self._take_back()
         await self._log.compact()
 
@@ -548,10 +606,17 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         start: Literal["earliest", "latest"] = "earliest",
         on_event: Callable[[Event], None] = log_event,
         config: SubscriberConfig | None = None,
+        group: Group | str | None = None,
     ) -> None:
         super().__init__(
             AsyncSubscriber(
-                topic, relay=relay, position=position, start=start, on_event=on_event, config=config
+                topic,
+                relay=relay,
+                position=position,
+                start=start,
+                on_event=on_event,
+                config=config,
+                group=group,
             )
         )
 
@@ -570,3 +635,7 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
     def ack(self) -> None:
         """Mark the last message as handled and save the position now, durably."""
         self._call(self._inner.ack)
+
+    def nak(self, delay_s: float = 0.0) -> None:
+        """Have the group deliver the last message again; see `AsyncSubscriber.nak`."""
+        self._call(self._inner.nak, delay_s)

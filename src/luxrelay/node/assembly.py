@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from hashlib import sha3_256
 from typing import Final
 
 import trio
@@ -21,6 +20,7 @@ from luxrelay._relay.announce import LoopSpread
 from luxrelay._relay.batch import Batch, Commit
 from luxrelay._relay.clock import wall_ms
 from luxrelay._relay.feed import Feed
+from luxrelay._relay.groups.reading import store_id
 from luxrelay._relay.hosted import HostedNamespace, HostedNamespaces
 from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.replicas import Replicas
@@ -73,6 +73,7 @@ BANS_FILE: Final = "bans.json"
 class Parts:
     """What one relay is made of."""
 
+    identity: SigningKey
     store: RelayStore
     guards: MessageLimits
     validator: Validator
@@ -169,8 +170,7 @@ def assemble(
     )
     blobs.topics.needed = driver.needs_global
     _exempt_named_peers(config, driver, blobs, meters.peers.is_named)
-    store_id = sha3_256(store.cursor_key).hexdigest()[:16]
-    known = KnownPeers(config.data_dir, store_id, store_is_new=store_is_new)
+    known = KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new)
     peer_heads = PeerHeads(store, ingest.history)
     ingest.barrier = startup_barrier_of(config, known)
     ingest.barrier.before_head = peer_heads.prove
@@ -213,6 +213,7 @@ def assemble(
     health.add(displacements.problems)
     health.add(Evictions(store, hosted).problems)
     return Parts(
+        identity=identity,
         store=store,
         guards=guards,
         validator=validator,

@@ -419,6 +419,7 @@ class Node:
     def _gateway_parts(self, parts: Parts, views: Views) -> NodeParts:
         return NodeParts(
             config=self._config,
+            identity=parts.identity,
             store=parts.store,
             hosted=parts.hosted,
             ingest=parts.ingest,

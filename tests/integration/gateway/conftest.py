@@ -172,6 +172,8 @@ class Stand:
             feed=self.feed,
             tokens=TokenFile(self.folder, self.config.tokens_max),
             peers=_control(),
+            identity=SigningKey.generate(),
+            groups_folder=self.folder / "groups",
             blob=lambda commitment: self.store.get_blob(commitment, now_ms()),
             older=older,
             net=_no_net,

@@ -14,6 +14,7 @@ import trio
 from luxrelay._api.http.event_json import json_text
 from luxrelay._api.http.event_stream import EventStream
 from luxrelay._api.http.exchange import Request, parsed_json
+from luxrelay._api.http.group_frames import WebSocketMemberSink, decode_join, decode_report
 from luxrelay._api.http.messages import items_of_bytes, items_of_json
 from luxrelay._api.http.problem import problem
 from luxrelay._api.http.replicas import answer_json, request_of_json
@@ -24,6 +25,7 @@ from luxrelay._api.http.websocket import CROWDED, REFUSED, SocketOverError, WebS
 from luxrelay._limits.cost import Price
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.auth import Caller
+from luxrelay._relay.groups.membership import Membership
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.replicas import shortfall_error
 from luxrelay.errors import GatewayError, LuxRelayError
@@ -59,6 +61,7 @@ class WebSocketSession:
         self._caller = request.caller
         self._socket = socket
         self._subscribed = False
+        self._membership: Membership | None = None
 
     async def run(self, nursery: trio.Nursery, on_subscribed: Callable[[], None]) -> None:
         """Serve until the client leaves or breaks the protocol."""
@@ -79,14 +82,16 @@ class WebSocketSession:
         self, message: str | bytes, subscribe: Callable[[dict[str, Any]], Awaitable[None]]
     ) -> None:
         relay, items_max = self._relay, self._relay.config.publish_items_max
-        relay.rates.request(self._caller, trio.current_time())
+        await self._count_request()
         if isinstance(message, bytes):
             await self._publish(partial(items_of_bytes, message, items_max), len(message), None)
             return
         value = await parse_message(relay, self._caller, message.encode("utf-8", "surrogatepass"))
         kind = value.get("type") if isinstance(value, dict) else None
-        if kind == "subscribe":
+        if kind in ("subscribe", "join"):
             await subscribe(value)
+        elif kind == "report":
+            self._report(value)
         elif kind in ("publish", "publishReplicated"):
             given = value.get("id")
             # The error has the id too: several publish messages may be under way.
@@ -97,8 +102,27 @@ class WebSocketSession:
             await self._send({"type": "pong"})
         else:
             raise GatewayError(
-                "expected type subscribe, publish, publishReplicated or ping", where="type"
+                "expected type subscribe, join, report, publish, publishReplicated or ping",
+                where="type",
             )
+
+    async def _count_request(self) -> None:
+        """Count a message against the caller's rate; a member waits, so no report is lost."""
+        while True:
+            try:
+                return self._relay.rates.request(self._caller, trio.current_time())
+            except GatewayError as error:
+                if self._membership is None or not error.retry_after_ms:
+                    raise
+                await trio.sleep(error.retry_after_ms / 1000)
+
+    def _report(self, value: dict[str, Any]) -> None:
+        if self._membership is None:
+            raise GatewayError("a report needs a join before it", where="report")
+        report, report_id, sync = decode_report(value)
+        named = len(report.ack) + len(report.nak) + len(report.release)
+        self._relay.rates.account(self._caller).settle(named * Price.RANGE)
+        self._membership.report(report, report_id, urgent=sync)
 
     async def _publish_json(self, value: dict[str, Any], size_bytes: int) -> None:
         relay, given_id = self._relay, value.get("id")
@@ -133,20 +157,21 @@ class WebSocketSession:
     ) -> None:
         if self._subscribed:
             raise GatewayError("one subscription a connection", where="type")
+        relay, caller, joins = self._relay, self._caller, value.get("type") == "join"
         try:
-            request = decode_subscribe(value, self._relay.config)
+            request = decode_join(value) if joins else decode_subscribe(value, relay.config)
         except GatewayError as error:
             await self._send({"type": "error", "problem": problem(error)})
             await self._socket.close(REFUSED, error.what)
             raise SocketOverError(REFUSED) from error
-        sink = WebSocketSink(
-            self._socket,
-            self._counters,
-            self._relay.rates.account(self._caller),
-            on_subscribed,
-            binary=value.get("format") == "binary",
-        )
-        await nursery.start(self._relay.subscribe, self._caller, request, sink)
+        parts = self._socket, self._counters, relay.rates.account(caller), on_subscribed
+        binary = value.get("format") == "binary"
+        if isinstance(request, SubscribeRequest):
+            sink = WebSocketSink(*parts, binary=binary)
+            await nursery.start(relay.subscribe, caller, request, sink)
+        else:
+            member = WebSocketMemberSink(*parts, binary=binary)
+            self._membership = await nursery.start(relay.groups.serve, caller, request, member)
         self._subscribed = True
 
     async def _send(self, value: dict[str, Any]) -> None:

@@ -47,7 +47,7 @@ def lane_starts(store: RelayStore, request: SubscribeRequest, lanes_max: int) ->
 
     def ranked() -> Iterator[tuple[bool, int, LaneStart]]:
         for parent in namespaces:
-            for head in _heads(store, parent):
+            for head in all_heads(store, parent):
                 if head.namespace_id not in namespaces:
                     behind = head.latest_seq > positions.get(head.namespace_id, head.latest_seq)
                     yield behind, head.latest_timestamp, start(head, parent)
@@ -63,7 +63,7 @@ def lane_starts(store: RelayStore, request: SubscribeRequest, lanes_max: int) ->
     return [*found, *reversed(newest[:free]), *newest[free:]]
 
 
-def _heads(store: RelayStore, parent: NamespaceId) -> Iterator[NamespaceHead]:
+def all_heads(store: RelayStore, parent: NamespaceId) -> Iterator[NamespaceHead]:
     heads, cursor = store.heads(parent, b"", 0)
     yield from heads
     while cursor:

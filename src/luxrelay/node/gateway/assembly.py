@@ -16,6 +16,7 @@ from luxrelay._api.service import GatewayService
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._relay.archive_fallback import OlderMessages
 from luxrelay._relay.feed import Feed
+from luxrelay._relay.groups.file import GROUPS_FOLDER
 from luxrelay._relay.hosted import HostedNamespaces
 from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.parts import BannedPeer, PeerControl, RelayParts
@@ -23,6 +24,7 @@ from luxrelay._relay.relay import Relay
 from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.tokens import TokenFile
+from luxrelay.bus import SigningKey
 from luxrelay.bus.registry import PolicySource
 from luxrelay.errors import AddressError
 from luxrelay.gossip import PeerId
@@ -42,6 +44,7 @@ class NodeParts:
     """What the gateway needs of a node."""
 
     config: NodeConfig
+    identity: SigningKey
     store: RelayStore
     hosted: HostedNamespaces
     ingest: Ingest
@@ -79,6 +82,8 @@ def gateway_of(node: NodeParts) -> GatewayService:
         feed=node.feed,
         tokens=node.tokens,
         peers=_control(node),
+        identity=node.identity,
+        groups_folder=config.data_dir / GROUPS_FOLDER,
         blob=node.blob,
         older=older_of(config),
         window_ms=config.ttl_ms,

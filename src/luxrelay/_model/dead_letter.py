@@ -1,0 +1,92 @@
+"""`DeadLetter`: the payload in which a relay wraps a message that a group has given up on.
+
+It is one line of JSON, a line feed, and the original payload.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Final
+
+from luxrelay.bus import MsgHeader, check_blob, verify_headers
+from luxrelay.errors import ClientRemoteError, HeaderError
+from luxrelay.text import parse_json
+from luxrelay.wire import from_hex, to_hex
+
+_VERSION: Final = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeadLetter:
+    """A message that failed at every attempt. Only the relay vouches for the other fields."""
+
+    topic: str
+    """The topic that the message was published to."""
+    group: str
+    """The group that gave up on it."""
+    attempts: int
+    """How often it was delivered."""
+    reason: str
+    """How the last attempt ended: ``nak``, ``timeout`` or ``disconnect``."""
+    header: MsgHeader
+    """The original header, as its sender signed it."""
+    payload: bytes | None
+    """The original payload; None if it did not fit into the dead letter."""
+
+    def encode(self) -> bytes:
+        """Return the payload of the dead letter."""
+        first = {
+            "deadLetter": _VERSION,
+            "topic": self.topic,
+            "group": self.group,
+            "attempts": self.attempts,
+            "reason": self.reason,
+            "header": to_hex(self.header.encode()),
+            "payloadFollows": self.payload is not None,
+        }
+        return json.dumps(first).encode() + b"\n" + (self.payload or b"")
+
+    @classmethod
+    def decode(cls, data: bytes, bound_network: str = "") -> DeadLetter:
+        """Parse a payload of a dead-letter topic, and verify the original message.
+
+        Args:
+            data: The payload.
+            bound_network: Name of the network if it uses bound signatures.
+
+        Raises:
+            ClientRemoteError: it is no dead letter, or the original is not what its sender signed.
+        """
+        line, _, rest = data.partition(b"\n")
+        try:
+            letter = cls._of(parse_json(line), rest)
+        except (ValueError, TypeError, KeyError, HeaderError) as error:
+            raise _invalid(f"the payload is no dead letter: {error!r}"[:200]) from error
+        (signed,) = verify_headers([letter.header], bound_network)
+        if not signed:
+            raise _invalid("the original message has an invalid signature")
+        if letter.payload is not None and not check_blob(letter.header, letter.payload).accepted:
+            raise _invalid("the original payload does not match its header")
+        return letter
+
+    @classmethod
+    def _of(cls, value: object, rest: bytes) -> DeadLetter:
+        if not isinstance(value, dict) or value.get("deadLetter") != _VERSION:
+            raise ValueError(f"expected format version {_VERSION}")
+        types = {"topic": str, "group": str, "attempts": int, "reason": str, "header": str}
+        if not all(type(value[name]) is kind for name, kind in types.items()):
+            raise TypeError("a member has the wrong type")
+        return cls(
+            topic=value["topic"],
+            group=value["group"],
+            attempts=value["attempts"],
+            reason=value["reason"],
+            header=MsgHeader.decode(from_hex(value["header"])),
+            payload=rest if value["payloadFollows"] else None,
+        )
+
+
+def _invalid(what: str) -> ClientRemoteError:
+    hint = "whoever may publish to a dead-letter topic can put anything there; check the sender"
+    return ClientRemoteError(what, where="dead letter", hint=hint)

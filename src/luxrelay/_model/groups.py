@@ -1,0 +1,51 @@
+"""What the member of a consumer group asks of a relay."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from luxrelay.bus import ContentId
+
+GROUP_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+GROUP_NAME_RULE: Final = "1 to 64 of A-Z a-z 0-9 . _ -, the first a letter or digit"
+WINDOW_MAX: Final = 256
+"""Most unacknowledged messages of one member."""
+REPORTED_MAX: Final = 4096
+"""Most messages in each list of one `Report`."""
+ACK_WAIT_MS_MIN: Final = 100
+WAIT_MS_MAX: Final = 86_400_000
+"""Longest acknowledgement timeout, and longest delay before a retry."""
+ATTEMPTS_MAX: Final = 1000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JoinRequest:
+    """Which group to join. A setting that is None stays as the group has it."""
+
+    topic: str
+    group: str
+    latest: bool = False
+    """If the group is new, it leaves out the messages that are stored already."""
+    member_since_ms: int = 0
+    """When the group that this member first joined was created; 0 for a new member."""
+    ordered: bool | None = None
+    ack_wait_ms: int | None = None
+    max_attempts: int | None = None
+    dead_letters: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    """What a member has done with messages, and how many it wants."""
+
+    ack: Sequence[ContentId] = ()
+    """Handled. They may have been delivered on an earlier connection."""
+    nak: Mapping[ContentId, int] = field(default_factory=dict)
+    """Failed, each with the milliseconds before its next attempt."""
+    release: Mapping[ContentId, int] = field(default_factory=dict)
+    """Returned without an attempt, each with such a delay."""
+    window: int | None = None
+    """How many unacknowledged messages the member may have from now on; None for no change."""

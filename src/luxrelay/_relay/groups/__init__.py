@@ -1,0 +1,1 @@
+"""Consumer groups: each message of a topic goes to one member, until it is acknowledged."""

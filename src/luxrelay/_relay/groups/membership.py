@@ -1,0 +1,65 @@
+"""`Membership`: one member's connection to a group, on any transport."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, Protocol
+
+import trio
+
+from luxrelay._model.groups import Report
+from luxrelay._relay.groups.dispatch import Output
+from luxrelay._relay.groups.runner import GroupRunner
+from luxrelay._relay.groups.values import GroupRecord
+from luxrelay.net.scopes import ReadyReport
+
+_UNCONFIRMED_MAX: Final = 2
+"""One save is under way and one is due, so reports wait for one of two."""
+
+
+class MemberSink(Protocol):
+    """A transport's end of a membership."""
+
+    async def joined(self, group: GroupRecord) -> None:
+        """Confirm the join."""
+
+    async def send(self, output: Output, saved_id: int | None) -> None:
+        """Send the output, and confirm that the reports up to ``saved_id`` are durable."""
+
+
+class Membership:
+    """Joins at once; `serve` must follow, since only its end leaves the group."""
+
+    def __init__(self, runner: GroupRunner) -> None:
+        self._runner = runner
+        self._wake = trio.Event()
+        self._member = runner.join(lambda: self._wake.set())  # noqa: PLW0108  the event is replaced
+        self._unconfirmed: deque[tuple[int, int]] = deque(maxlen=_UNCONFIRMED_MAX)
+        """The number of a save, and the id of the last report that it covers."""
+
+    def report(self, report: Report, report_id: int | None = None, *, urgent: bool = False) -> None:
+        """Apply a report; one with an id is confirmed once it is durable, ``urgent`` at once."""
+        self._runner.report(self._member, report)
+        if report_id is not None:
+            save = self._runner.saver.request(urgent=urgent)
+            if self._unconfirmed and self._unconfirmed[-1][0] == save:
+                self._unconfirmed.pop()
+            self._unconfirmed.append((save, report_id))
+
+    async def serve(self, sink: MemberSink, joined: ReadyReport[Membership]) -> None:
+        """Send the member's output until cancelled."""
+        runner = self._runner
+        try:
+            await sink.joined(runner.record)
+            joined.started(self)
+            while True:
+                await self._wake.wait()
+                self._wake, saved_id = trio.Event(), None
+                while self._unconfirmed and self._unconfirmed[0][0] <= runner.saver.saved:
+                    saved_id = self._unconfirmed.popleft()[1]
+                output = self._member.drain()
+                if len(output.deliveries) > len(self._member.jobs):  # they had limited its room
+                    runner.step()
+                await sink.send(output, saved_id)
+        finally:
+            runner.leave(self._member)

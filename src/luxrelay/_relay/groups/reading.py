@@ -1,0 +1,98 @@
+"""The blocking reads of the store that a group makes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from hashlib import sha3_256
+
+from luxrelay._relay.groups.values import Checkpoint, Comparison, Page
+from luxrelay._relay.subscriptions.reading import LanePage, all_heads, read_pages
+from luxrelay._relay.subscriptions.resume import unchanged_up_to
+from luxrelay._relay.subscriptions.values import Read
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.constants import MAX_U64
+from luxrelay.store import NamespaceHead, RelayStore
+
+
+def store_id(store: RelayStore) -> str:
+    """Return what distinguishes a store from one that has replaced it; a copy has the same."""
+    return sha3_256(store.cursor_key).hexdigest()[:16]
+
+
+def heads_of(store: RelayStore, topic: NamespaceId) -> list[NamespaceHead]:
+    """Return the heads of a topic's lanes, and its own if it has messages."""
+    return [head for head in all_heads(store, topic) if head.latest_seq or head.floor]
+
+
+def starts(store: RelayStore, topic: NamespaceId, *, latest: bool) -> dict[NamespaceId, Checkpoint]:
+    """Return where a group starts. What has expired by now is no gap of that group."""
+    heads = heads_of(store, topic)
+    return {
+        head.namespace_id: _checkpoint(store, head, head.latest_seq if latest else 0)
+        for head in heads
+        if latest or head.floor
+    }
+
+
+def _checkpoint(store: RelayStore, head: NamespaceHead, seq: int) -> Checkpoint:
+    """Return the checkpoint of the last message up to ``seq``, or that of the floor."""
+    found = store.predecessor(head.namespace_id, min(seq + 1, MAX_U64)) if seq else None
+    if found is None or found[0] < head.floor:
+        return Checkpoint(head.floor)
+    content_ids = store.slot_holders(head.namespace_id, found[0]).values()
+    return Checkpoint(found[0], min(content_ids, default=b""), found[1])
+
+
+def compare(
+    store: RelayStore,
+    topic: NamespaceId,
+    checkpoints: Mapping[NamespaceId, Checkpoint],
+    *,
+    same_store: bool,
+    since_ms: int,
+) -> Comparison:
+    """Return what a group has to read again after a time without notices.
+
+    Args:
+        store: It may have been lost, restored, or filled from other relays.
+        topic: The group's.
+        checkpoints: Of its lanes.
+        same_store: The checkpoints were taken in this store, or in a later state of it.
+        since_ms: When that time began, Unix milliseconds.
+
+    """
+    rewound = {}
+    for name, (seq, content_id, newest_ms) in checkpoints.items():
+        head = store.head(name)
+        if head.floor >= seq or content_id in store.slot_holders(name, seq).values():
+            continue
+        # Only a store's own history shows which earlier messages are those that the group has read.
+        same = min(seq - 1, head.latest_seq) if same_store else 0
+        if (unchanged := unchanged_up_to(store, name, same, newest_ms)) is not None:
+            same = unchanged
+        rewound[name] = _checkpoint(store, head, same)
+    _, displaced = store.displacements_since(0)
+    recent = (x for x in displaced if x.parent == topic and x.displaced_at >= since_ms)
+    return Comparison(rewound, [(each.namespace_id, each.seq) for each in recent])
+
+
+def pages(store: RelayStore, reads: Sequence[Read], rows: int, now_ms: int) -> list[Page]:
+    """Return the pages of the first ``reads``, with about ``rows`` messages in all."""
+    return [_whole_slots(store, each, now_ms) for each in read_pages(store, reads, rows, now_ms)]
+
+
+def _whole_slots(store: RelayStore, found: LanePage, now_ms: int) -> Page:
+    query, page, head = found.query, found.page, found.head
+    if not page.messages:  # with more to come, the page has only passed over expired rows
+        return Page(
+            [], min(head.floor, page.expired_seq) if page.has_more else head.floor, page.has_more
+        )
+    messages, rest = list(page.messages), page
+    while rest.has_more and head.parent == head.namespace_id:  # in a lane a slot has one message
+        slot = replace(query, to_seq=page.last_seq, cursor=rest.next_cursor)
+        rest = store.query(slot, now_ms)
+        messages += rest.messages
+    for message in messages:
+        _ = message.header.content_id  # decoded and hashed here, not on the loop
+    return Page(messages, head.floor, page.has_more)

@@ -1,0 +1,102 @@
+"""`Saver`: makes the changes of one group durable, many of them with one sync."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from luxrelay._relay.groups.file import GroupFile, SavedGroup
+from luxrelay._relay.log import field_log
+from luxrelay.errors import GatewayError
+
+log = field_log(logging.getLogger("luxrelay.node.gateway"))
+
+SAVE_S: Final = 0.05
+"""How long changes are collected unless somebody waits for them."""
+_RETRY_S: Final = 1.0
+
+
+class Saver:
+    """Writes a group's file; on the loop.
+
+    Args:
+        file: Where to.
+        state: Returns the whole state for True, else that of the lanes changed since its last call.
+        on_saved: Called after each write.
+
+    """
+
+    def __init__(
+        self, file: GroupFile, state: Callable[[bool], SavedGroup], on_saved: Callable[[], None]
+    ) -> None:
+        self._file = file
+        self._state = state
+        self._on_saved = on_saved
+        self._lock = trio.Lock()
+        self._due, self._urgent = trio.Event(), trio.Event()
+        self._failing = self._deleted = False
+        self.begun = self.saved = 0
+        """The numbers of the last write that was begun, and of the last that is durable."""
+
+    def request(self, *, urgent: bool = False) -> int:
+        """Have the present state saved; return the value that `saved` then reaches."""
+        self._due.set()
+        if urgent:
+            self._urgent.set()
+        return self.begun + 1
+
+    async def run(self) -> None:
+        """Save what is requested, until cancelled."""
+        while True:
+            await self._due.wait()
+            with trio.move_on_after(SAVE_S):
+                await self._urgent.wait()
+            self._due, self._urgent = trio.Event(), trio.Event()
+            try:
+                await self.save()
+            except GatewayError:  # deliveries go on, and no acknowledgement is confirmed
+                self.request()
+                await trio.sleep(_RETRY_S)
+
+    @property
+    def pending(self) -> bool:
+        """Whether a request has not been served."""
+        return self._due.is_set()
+
+    async def save(self, *, whole: bool = False) -> None:
+        """Save the present state now, also in a task that is cancelled.
+
+        Raises:
+            GatewayError: the disk refuses (``store.io``).
+
+        """
+        with trio.CancelScope(shield=True):
+            async with self._lock:
+                if self._deleted:
+                    return
+                whole = whole or self._file.needs_snapshot
+                state, self.begun = self._state(whole), self.begun + 1
+                write = self._file.replace if whole else self._file.append
+                await self._on_disk(lambda: write(state))
+                self.saved = self.begun
+        self._on_saved()
+
+    async def delete(self) -> None:
+        """Remove the file for good; raises as `save` does."""
+        async with self._lock:
+            await self._on_disk(self._file.delete)
+            self._deleted = True
+
+    async def _on_disk(self, call: Callable[[], None]) -> None:
+        try:
+            await trio.to_thread.run_sync(call)
+        except OSError as error:
+            what = f"the state of a group cannot be saved: {error.strerror}"
+            if not self._failing:
+                log(logging.ERROR, what, file=str(self._file.path))
+            self._failing = True
+            raise GatewayError(what, hint="check the relay's disk", code="store.io") from error
+        self._failing = False

@@ -1,0 +1,111 @@
+"""The values that the parts of a consumer group exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.store import StoredMessage
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupSettings:
+    """How a group delivers."""
+
+    ordered: bool = False
+    """A lane's next message is delivered only after the one before it is finished."""
+    ack_wait_ms: int = 30_000
+    """How long a member that has messages may acknowledge none of them."""
+    max_attempts: int = 5
+    """Deliveries after which a message is a dead letter; 0 for no limit."""
+    dead_letters: str = ""
+    """Their topic. Without one they stay in the group, and are retried every ``ack_wait_ms``."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupRecord:
+    """What a group is, apart from its progress."""
+
+    topic: str
+    name: str
+    owner: str
+    """See `access.owner_of`."""
+    settings: GroupSettings
+    created_ms: int
+    latest: bool = False
+    """It left out the messages that were stored when it was created."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Counts:
+    """Numbers that are saved with each change."""
+
+    redelivered: int = 0
+    dead_lettered: int = 0
+    expired: int = 0
+    members: int = 0
+    """Members at the last acknowledgement."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupStatus:
+    """A group as an operator sees it."""
+
+    topic: str
+    name: str
+    owner: str
+    """Empty for the operator's tokens that may read and publish; else the token or user."""
+    members: int
+    lag: int
+    """Stored messages that are not acknowledged yet, including ``unacknowledged``."""
+    unacknowledged: int
+    """Messages that members have, or that wait for another attempt."""
+    redelivered: int
+    dead_lettered: int
+    expired: int
+    """Messages that left the store before they were handled."""
+    ordered: bool
+    ack_wait_ms: int
+    max_attempts: int
+    dead_letters: str
+
+
+class Checkpoint(NamedTuple):
+    """A position in a lane, with what shows whether a store still has the same lane."""
+
+    seq: int = 0
+    content_id: bytes = b""
+    """Of the message at ``seq``; empty if there was none."""
+    newest_ms: int = 0
+    """The newest timestamp up to ``seq``."""
+
+
+class SavedLane(NamedTuple):
+    """The durable state of a lane: all up to the checkpoint is finished, except ``unfinished``."""
+
+    checkpoint: Checkpoint
+    unfinished: SeqRanges = ()
+    attempts: Mapping[int, int] = {}
+    """Failed attempts, by sequence."""
+
+
+class Page(NamedTuple):
+    """The store's answer to a read of one lane."""
+
+    messages: Sequence[StoredMessage]
+    """Ascending, with every candidate of each slot."""
+    floor: int = 0
+    """What is absent up to this sequence has expired."""
+    more: bool = False
+
+
+class Comparison(NamedTuple):
+    """How the store differs from what a group knows of it."""
+
+    rewound: Mapping[NamespaceId, Checkpoint]
+    """The lanes that are the same only up to an earlier checkpoint."""
+    replaced: Sequence[tuple[NamespaceId, int]]
+    """The slots in which one message has displaced another."""
