@@ -4,12 +4,13 @@ Prints one JSON line a result. The baseline is the least that Spark can do for a
 a JSON file of one row and appends it to one table, with the archive's JVM flags and Delta settings.
 
 * cold: CPU of a command that starts, appends one message to existing tables, and ends;
-* warm: CPU for each message of a standing query that is given one at a time, periodic jobs
-  included;
+* warm: CPU for each message of a standing query that is given one at a time: the median, and
+  the mean, which includes the periodic jobs;
 * latency: from a publisher's receipt until the table has the message, at two messages a second.
 
 CPU is that of the process and all its descendants, sampled, so other load does not count; it does
-lengthen the latency. LUXRELAY_BENCH_ROUNDS (3) sets the cold rounds, of which the least counts.
+lengthen the latency. LUXRELAY_BENCH_ROUNDS (3) sets the cold rounds, of which the least counts,
+and ten warm messages for each.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
 import psutil
@@ -35,7 +37,7 @@ from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
 
 ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))
-WARM_UP, WARM, STEADY = 10, 20, 120
+WARM_UP, WARM, STEADY = 5, 10 * ROUNDS, 120
 """Messages that are not measured, that are sent one at a time, and that are sent at a rate."""
 GAP_S, SAMPLE_S, WAIT_S = 0.5, 0.2, 900
 BASELINE = """
@@ -123,15 +125,15 @@ def cold(side: Side) -> float:
         return cpu_s()
 
 
-def standing(side: Side) -> tuple[float, list[float]]:
+def standing(side: Side) -> tuple[list[float], list[float]]:
     """Return the CPU seconds for each message, and the latencies."""
     with metered(side.standing, side.folder.with_suffix(".log")) as (_, cpu_s):
         for _ in range(WARM_UP):
             side.deliver_one()
-        before = cpu_s()
+        totals = [cpu_s()]
         for _ in range(WARM):
             side.deliver_one()
-        each_s = (cpu_s() - before) / WARM
+            totals.append(cpu_s())
         first, began = side.rows(), time.monotonic()
         sent, latencies = list[float](), list[float]()
         while len(latencies) < STEADY and time.monotonic() < began + WAIT_S:
@@ -143,7 +145,7 @@ def standing(side: Side) -> tuple[float, list[float]]:
             time.sleep(SAMPLE_S)
         if len(latencies) < STEADY:
             sys.exit(f"{side.folder.name} did not write every message")
-    return each_s, latencies
+    return [after - before for before, after in pairwise(totals)], latencies
 
 
 def say(name: str, unit: str, ours: float, theirs: float, aim: float | None = None) -> None:
@@ -183,8 +185,9 @@ def main() -> None:
         rounds = [[cold(side) for side in sides] for _ in range(1 + ROUNDS)]
         ours, theirs = map(min, zip(*rounds[1:], strict=True))  # the first has made the tables
         say("one message, cold", "s CPU", ours, theirs, 1 / 1.5)
-        (ours, our_times), (theirs, their_times) = map(standing, sides)
-        say("one message, warm", "s CPU", ours, theirs, 1 / 2)
+        (our_cpu, our_times), (their_cpu, their_times) = map(standing, sides)
+        for word, summary in (("median", statistics.median), ("mean", statistics.mean)):
+            say(f"one message, warm, {word}", "s CPU", summary(our_cpu), summary(their_cpu), 1 / 2)
         for word, summary in (("median", statistics.median), ("worst", max)):
             say(f"publish to query, {word}", "s", summary(our_times), summary(their_times))
 
