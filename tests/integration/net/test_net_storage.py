@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,17 @@ from luxrelay._relay import storage_signer as signing
 from luxrelay._relay.batch import Batch
 from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.storage_signer import CopyIntake, StorageSigner
-from luxrelay.bus import ACCEPTED, MsgHeader, NamespaceId, SignatureScheme, SigningKey, Verdict
+from luxrelay.bus import (
+    ACCEPTED,
+    CiphertextType,
+    MsgHeader,
+    NamespaceId,
+    SignatureScheme,
+    SigningKey,
+    TFHECiphertext,
+    Verdict,
+    attach_sidecar,
+)
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.errors import GatewayError, NetError
@@ -140,12 +150,28 @@ async def test_a_relay_signs_only_for_what_it_has_with_its_blob(world: Any, tmp_
         assert peer.store.sync_messages(IDS, NOW_MS + 365 * 86_400_000) == []
 
 
+def test_a_message_is_not_whole_without_its_sidecar(tmp_path: Path) -> None:
+    """Its blob may come first."""
+    ciphertext = TFHECiphertext(type=CiphertextType.U8, data=b"\x01" * 8)
+    header, sidecar = attach_sidecar(MESSAGES[0].header, ciphertext)
+    message = IncomingMessage(
+        header=header, blob=MESSAGES[0].blob, parent=NAMESPACE, received_at=NOW_MS
+    )
+    with RelayStore.open(tmp_path, now_ms=NOW_MS) as store:
+        store.put_many([message], NOW_MS)
+        assert store.sync_messages([header.content_id], NOW_MS) == []
+        store.put_many([replace(message, sidecar=sidecar)], NOW_MS)
+        assert store.sync_messages([header.content_id], NOW_MS) == [0]
+
+
 async def test_a_relay_syncs_before_it_signs(world: Any, tmp_path: Path) -> None:
     """Also one whose durability leaves that to the operating system, and only once."""
     config = RelayStoreConfig(durability=Durability.OS, mark_interval_ms=3_600_000)
     async with pair(world, tmp_path, config=config) as (asker, peer, _):
         for each in MESSAGES:
             peer.put(each.header, each.blob)
+            # The store syncs for its first mark, and then not for an hour.
+            await world.until(lambda: peer.store.stats().syncs)
         before = peer.store.stats().syncs
         assert await asker.ask(peer) == await asker.ask(peer) == [SYNCED] * 3
         assert peer.store.stats().syncs == before + 1
@@ -241,6 +267,35 @@ async def test_a_lying_peer_does_not_end_the_wait(world: Any, tmp_path: Path) ->
         answer = await asker.publish()
         assert [each.relay for each in answer.storage_receipts] == [asker.host.peer_text]
         assert answer.shortfall == f"{peer.host.peer_text} has sent an invalid storage receipt"
+
+
+@pytest.mark.parametrize("lie", ["another length", "never asked"])
+async def test_a_wrong_answer_ends_the_stream(world: Any, tmp_path: Path, lie: str) -> None:
+    """The next request opens another, over which the peer may answer properly."""
+
+    async def answer(stream: RelayStream) -> None:
+        async for ask in FrameSource(stream, ASK_BYTES_MAX):
+            assert isinstance(ask, Ask)
+            number = ask.number + (lie == "never asked")
+            await stream.send_all(2 * encode_frame(Answer(number, bytes(9)).encode()))
+
+    async with pair(world, tmp_path) as (asker, peer, _):
+        peer.host.handle(STORAGE, answer)
+        with pytest.raises(NetError, match="ended the stream"):
+            await asker.ask(peer)
+        peer.host.handle(STORAGE, peer.replicas.signer.serve)
+        assert (await asker.publish()).copies == 2
+
+
+async def test_too_many_messages_are_refused_before_any_is_stored(
+    world: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would not fit into one frame."""
+    monkeypatch.setattr(collecting, "MESSAGES_MAX", 2)
+    async with pair(world, tmp_path) as (asker, _, _):
+        with pytest.raises(GatewayError, match="more than 2 messages"):
+            await asker.publish()
+        assert not asker.store.has(IDS[0])
 
 
 async def test_a_peer_without_the_protocol_is_named_as_older(world: Any, tmp_path: Path) -> None:
