@@ -46,12 +46,19 @@ def register(commands: SubParsers) -> None:
     sub = add_command(
         commands,
         "sub",
-        "print the messages of a topic, stored ones first",
+        "print the messages of topics, stored ones first",
         "luxrelay sub /chat/1/room",
         _sub,
     )
+    pub.add_argument("topic", metavar="TOPIC", help="content topic, such as /chat/1/room")
+    sub.add_argument(
+        "topics",
+        nargs="+",
+        metavar="TOPIC",
+        help="content topic, such as /chat/1/room; with several, each line starts with the "
+        "message's topic and a tab",
+    )
     for parser in (pub, sub):
-        parser.add_argument("topic", metavar="TOPIC", help="content topic, such as /chat/1/room")
         add_gateway(parser)
         add_first_contact(parser, int(CONNECT_S))
     forms = sub.add_mutually_exclusive_group()
@@ -255,15 +262,17 @@ def _unsent(read: int, before: PublisherStats, after: PublisherStats) -> str:
 
 
 def _sub(arguments: argparse.Namespace) -> int:
+    topics = ", ".join(arguments.topics)
+
     def tell(event: Event) -> None:
-        log_event(event, arguments.topic)
+        log_event(event, topics)
         if isinstance(event, Live):
-            LOG.warning("waiting for new messages of %s at %s", arguments.topic, arguments.gateway)
+            LOG.warning("waiting for new messages of %s at %s", topics, arguments.gateway)
 
     with (
         _relay(arguments) as relay,
         Subscriber(
-            arguments.topic,
+            arguments.topics,
             relay=relay,
             position=arguments.position,
             start="latest" if arguments.latest else "earliest",
@@ -272,7 +281,7 @@ def _sub(arguments: argparse.Namespace) -> int:
         ) as subscriber,
     ):
         if arguments.group is not None:
-            LOG.warning("joined the group %s of %s", arguments.group, arguments.topic)
+            LOG.warning("joined the group %s of %s", arguments.group, topics)
         count = 0
         while count != arguments.count:
             if (message := subscriber.receive(READER_CHECK_S)) is not None:
@@ -287,10 +296,15 @@ def _write(message: TopicMessage, arguments: argparse.Namespace) -> None:
     if arguments.raw:
         sys.stdout.buffer.write(message.payload)
         sys.stdout.buffer.flush()
+    elif arguments.json:
+        print(_as_json(message), flush=True)
     else:
-        print(_as_json(message) if arguments.json else payload_line(message.payload), flush=True)
+        topic = f"{payload_line(message.topic.encode())}\t" if len(arguments.topics) > 1 else ""
+        print(topic + payload_line(message.payload), flush=True)
 
 
 def _as_json(message: TopicMessage) -> str:
-    blob = b64encode(message.payload).decode()
-    return json.dumps({"header": message.header.to_json(), "blob": blob, "late": message.late})
+    header, blob = message.header.to_json(), b64encode(message.payload).decode()
+    return json.dumps(
+        {"header": header, "blob": blob, "late": message.late, "topic": message.topic}
+    )

@@ -1,4 +1,4 @@
-"""`Position`: what a subscriber's application has handled of a topic.
+"""`Position`: what a subscriber's application has handled of its topics.
 
 It is saved as a snapshot followed by records, both JSON:
 
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from itertools import islice
 from typing import Any
 
@@ -90,9 +90,9 @@ class Position:
             if first <= seq:
                 self.gaps.tell(lane, first, min(last, seq))
 
-    def prune(self, lanes_max: int, parent: NamespaceId) -> None:
-        """Forget the lanes that moved longest ago, except the topic's own and those with gaps."""
-        quiet = (each for each in self.sequences if each != parent and each not in self.gaps.ranges)
+    def prune(self, lanes_max: int, topics: Container[NamespaceId]) -> None:
+        """Forget the lanes that moved longest ago, except the topics' own and those with gaps."""
+        quiet = (x for x in self.sequences if x not in topics and x not in self.gaps.ranges)
         for lane in list(islice(quiet, max(0, len(self.sequences) - lanes_max))):
             del self.sequences[lane]
             self.checkpoints.pop(lane, None)

@@ -9,6 +9,9 @@ that lines of an older file, which a power cut can expose, fail it too.
 The file is replaced by a new snapshot on opening, on closing, after a failed write or sync, and
 when the log outgrows the snapshot; that keeps the cost of a record independent of the number of
 lanes. Version 1 is a snapshot alone, on any number of lines.
+
+The snapshot names the first topic as ``namespace``, and any others as ``otherNamespaces``. A file
+is taken by a subscriber that has at least one of them.
 """
 
 from __future__ import annotations
@@ -28,9 +31,12 @@ from luxrelay.bus import NamespaceId
 from luxrelay.client._state_file import StateFile, in_thread
 from luxrelay.files import DISK
 from luxrelay.text import parse_json
+from luxrelay.wire import from_hex
 
 VERSION: Final = 2
 _SYNC_S: Final = 1.0
+_FORMER_TOPICS_MAX: Final = 1024
+"""Topics of earlier runs that a file still names."""
 _LOG_BYTES_MIN: Final = 1024 * 1024
 """A log is compacted when it is larger than this and than its snapshot."""
 
@@ -98,7 +104,7 @@ class PositionLog:
 
     Args:
         path: The file.
-        parent: The topic's namespace.
+        topics: The subscriber's namespaces.
         snapshot: Returns the state that all records so far have led to.
         save_every: Records that are collected for one write.
 
@@ -107,11 +113,13 @@ class PositionLog:
     def __init__(
         self,
         path: Path | str | None,
-        parent: NamespaceId,
+        topics: Sequence[NamespaceId],
         snapshot: Callable[[], dict[str, Any]],
         save_every: int,
     ) -> None:
-        self._file = StateFile(path, "positions", parent, version=VERSION)
+        self._file = StateFile(path, "positions", topics[0], version=VERSION)
+        self.topics = dict.fromkeys(topics)
+        """Of this run and then, once the file is open, those that it has positions of."""
         self._snapshot = snapshot
         self.save_every = save_every
         self.unwritten: list[bytes] = []
@@ -132,7 +140,13 @@ class PositionLog:
 
         def load(data: bytes) -> None:
             snapshot, records = parse_log(data)
-            self._file.check(snapshot)
+            self._file.check_version(snapshot)
+            names = [snapshot["namespace"], *snapshot.get("otherNamespaces", ())]
+            saved = [NamespaceId(from_hex(each)) for each in names]
+            if self.topics.keys().isdisjoint(saved):
+                raise OSError(0, "it belongs to another topic")
+            former = [each for each in saved if each not in self.topics]
+            self.topics |= dict.fromkeys(former[:_FORMER_TOPICS_MAX])
             restore(snapshot, records)
 
         with self._file.locked(load):
@@ -190,7 +204,9 @@ class PositionLog:
             return
         with anyio.CancelScope(shield=True):
             async with self._busy:
-                data = self._file.encode(self._snapshot()) + b"\n"
+                _, *others = (each.hex() for each in self.topics)
+                named = {"otherNamespaces": others} if others else {}
+                data = self._file.encode(named | self._snapshot()) + b"\n"
                 # Closed first, because Windows replaces no open file.
                 self.appender, self.unwritten, self._outdated = None, [], False
                 await self._file.write(data)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 
 if TYPE_CHECKING:
+    from luxrelay.bus import NamespaceId
     from luxrelay.client.http import AsyncRelayClient, RelayClient
 
 Client = TypeVar("Client", bound="RelayClient | AsyncRelayClient")
@@ -24,9 +25,17 @@ _NOT_CARRIED: Final = 404
 
 
 class NotCarriedError(ClientRefusedError):
-    """One of several relays does not carry what was subscribed to."""
+    """A relay does not carry all that was subscribed to."""
 
     status = _NOT_CARRIED
+    namespaces: frozenset[NamespaceId] = frozenset()
+
+    @classmethod
+    def of(cls, namespaces: frozenset[NamespaceId]) -> NotCarriedError:
+        """Return the error for these namespaces."""
+        error = cls(f"the relay does not carry {min(namespaces).hex()}")
+        error.namespaces = namespaces
+        return error
 
 
 def may_retry(error: Exception, *, known: bool = False) -> bool:

@@ -63,6 +63,13 @@ class StateFile:
 
     def check(self, state: Any) -> Any:
         """Return a state that was read, unless it is of a newer version or another namespace."""
+        self.check_version(state)
+        if state["namespace"] != self._owner:
+            raise OSError(0, "it belongs to another topic or key")
+        return state
+
+    def check_version(self, state: Any) -> None:
+        """Refuse a state of a newer version."""
         check_version(
             state.get("version", 1),  # the first files had no number
             supported=self._version,
@@ -70,9 +77,6 @@ class StateFile:
             where=self.path,
             error=ClientFileError,
         )
-        if state["namespace"] != self._owner:
-            raise OSError(0, "it belongs to another topic or key")
-        return state
 
     def encode(self, content: dict[str, Any]) -> bytes:
         """Return a state as one line of JSON, with its version and namespace."""

@@ -174,13 +174,13 @@ class _Reconnection(Generic[Client]):
         self._failures = 0
 
     def received(self, relay: Client, event: Incoming, wanted: Subscribe) -> None:
-        """Note an event; raise if the relay carries nothing of what another one may."""
+        """Note an event; raise if the relay does not carry a namespace that another one may."""
         self._failures = self.attempts = 0
         self.contact.made = True
         # Not before Live: a forged message in every relay's store has to end the subscription.
         if isinstance(event, Live):
-            if self.relays.several and event.not_carried >= set(wanted.namespaces):
-                raise NotCarriedError(f"the relay does not carry {wanted.namespaces[0].hex()}")
+            if self.relays.several and (absent := event.not_carried & set(wanted.namespaces)):
+                raise NotCarriedError.of(absent)
             self._round.worked(relay)
 
     def failed(self, relay: Client, fault: Fault) -> float:

@@ -1,4 +1,4 @@
-"""`Subscriber` and `AsyncSubscriber`: the messages of a topic, over restarts of either side.
+"""`Subscriber` and `AsyncSubscriber`: the messages of topics, over restarts of either side.
 
 Theory of operation
 -------------------
@@ -12,6 +12,8 @@ task asks for all of them now and then, until they are filled or have expired. A
 payload the relay cannot give yet is such a gap. With several relays each is asked, and a gap has
 expired only if it has at all that answer.
 *Checkpoints* are saved too; by them `ResumeCheck` finds lanes that were begun again.
+*Several topics* share the stream and the file, since positions are by lane. The file keeps those of
+a topic that a run leaves out.
 
 Source: docs/how-to/errors-and-retries.md; P48, P74; user-01.
 """
@@ -21,7 +23,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice, takewhile
 from pathlib import Path
@@ -41,6 +43,7 @@ from luxrelay.client._member import Member
 from luxrelay.client._position import Position, message_record
 from luxrelay.client._position_log import PositionLog
 from luxrelay.client._relay_choice import FAULTS, NotCarriedError, may_retry
+from luxrelay.client._topics import Topics
 from luxrelay.client.calls import Query
 from luxrelay.client.connection import Connection
 from luxrelay.client.group import Group
@@ -79,6 +82,8 @@ class TopicMessage:
     """Whether it arrived after later messages of its lane."""
     attempt: int = 1
     """In a group, which delivery this is; above 1 a member may have handled it already."""
+    topic: str = field(default="", kw_only=True)
+    """The content topic, for which the sender has signed it."""
 
     @property
     def text(self) -> str:
@@ -139,17 +144,18 @@ def log_event(event: Event, topic: str = "") -> None:
             warn("the relay left out %d lanes, %d late messages, %d payloads", lanes, late, blobs)
 
 
-def _topic_message(message: Message) -> TopicMessage:
+def _topic_message(message: Message, topics: Topics) -> TopicMessage:
     assert message.blob is not None
-    return TopicMessage(message.blob, message.header, message.late or message.completes)
+    late = message.late or message.completes
+    return TopicMessage(message.blob, message.header, late, topic=topics.of(message))
 
 
-def _group_message(taken: Delivered | None) -> TopicMessage | None:
+def _group_message(taken: Delivered | None, topics: Topics) -> TopicMessage | None:
     if taken is None:
         return None
-    message = taken.message
+    message, topic = taken.message, topics.of(taken.message)
     assert message.blob is not None
-    return TopicMessage(message.blob, message.header, message.late, taken.attempt)
+    return TopicMessage(message.blob, message.header, message.late, taken.attempt, topic=topic)
 
 
 def _in_order(event: Event) -> TypeGuard[Message]:
@@ -164,30 +170,35 @@ def _size_bytes(event: Event) -> int:
 
 
 class _WatchedPlace(Place):
-    """Tells when a relay has taken the subscription."""
+    """Tells when a relay has taken the subscription, and refuses messages of other topics."""
 
     began: Callable[[Began], None]
+    topics: Topics
 
     def _named_timestamps(self) -> dict[NamespaceId, int]:
         return {}  # `ResumeCheck` compares them here, which works with relays of every version
 
     def take(self, event: Event | Began) -> bool:
-        if isinstance(event, Began):
+        if isinstance(event, Message):
+            self.topics.of(event)  # raised inside the stream, it leads to the next relay
+        elif isinstance(event, Began):
             self.began(event)
         return super().take(event)
 
 
 class AsyncSubscriber(TopicUser):
-    """Follows all lanes of a topic on asyncio or trio; open it with ``async with``.
+    """Follows all lanes of its topics on asyncio or trio; open it with ``async with``.
 
     Only one task at a time may iterate over it. Once open, it reconnects after any outage.
 
     Args:
-        topic: Content topic, such as ``/chat/1/room``.
+        topic: Content topic, such as ``/chat/1/room``, or a list of them (a relay takes 64 by
+            default), which share one connection. `TopicMessage.topic` tells their messages apart.
         relay: The result of `connect`; by default ``connect()``.
-        position: File in which the position is saved; a later run resumes from it.
-        start: Where to start without a saved position: ``"earliest"`` for all stored messages,
-            ``"latest"`` for those published after opening.
+        position: File in which the position is saved; a later run resumes from it, and may add
+            topics or leave some out.
+        start: Where to start in a topic without a saved position: ``"earliest"`` for all stored
+            messages, ``"latest"`` for those published after opening.
         on_event: Called in order with each event that is not a message: `Gap`, `Live`, `Beyond`,
             `Waiting`, `Displaced`, `Dropped`, `Reconnected`. It must not call the subscriber.
         config: Limits.
@@ -197,12 +208,12 @@ class AsyncSubscriber(TopicUser):
     Raises:
         ClientUnreachableError: the relay cannot be reached on opening.
         ClientRefusedError: the relay refuses the token.
-        ClientFileError: the position file is damaged, in use, or belongs to another topic.
+        ClientFileError: the position file is damaged, in use, or has none of the topics.
     """
 
     def __init__(
         self,
-        topic: str,
+        topic: str | Iterable[str],
         *,
         relay: Connection | None = None,
         position: Path | str | None = None,
@@ -213,17 +224,24 @@ class AsyncSubscriber(TopicUser):
     ) -> None:
         if start not in {"earliest", LATEST}:
             raise ClientArgumentError('"earliest" or "latest" is expected', where="start")
-        super().__init__(topic, relay)
+        self._topics = Topics(topic)
+        self._parents = list(self._topics.names)
+        self.topics = tuple(self._topics.names.values())
+        """The content topics; ``topic`` is the first."""
+        super().__init__(self.topics[0], relay)
+        for each in self.topics:
+            self._client.name_topic(each)
         after = LATEST if start == LATEST else 0
         self._wanted = Subscribe(
-            namespaces=[self._parent], after=after, blobs="later", displaced=True
+            namespaces=self._parents, after=after, blobs="later", displaced=True
         )
         self._config = config or SubscriberConfig()
         self._relays = relays_of(self._client)
-        self._on_event = partial(log_event, topic=topic) if on_event is log_event else on_event
+        named = partial(log_event, topic=", ".join(self.topics))
+        self._on_event = named if on_event is log_event else on_event
         self._position = Position()
         self._gaps = self._position.gaps
-        self._log = PositionLog(position, self._parent, self._snapshot, self._config.save_every)
+        self._log = PositionLog(position, self._parents, self._snapshot, self._config.save_every)
         self._file_name = str(position or "")
         self._queue: deque[Event] = deque()
         """Includes what is handed over, until that is taken back."""
@@ -237,6 +255,9 @@ class AsyncSubscriber(TopicUser):
     def _member_of(self, group: Group | str) -> Member:
         if self._file_name:
             raise ClientArgumentError("a group keeps its position at the relay", where="position")
+        if len(self.topics) > 1:
+            hint = "open a subscriber for each"
+            raise ClientArgumentError("a group has one topic", where="topic", hint=hint)
         return Member(
             self.topic,
             group if isinstance(group, Group) else Group(group),
@@ -271,10 +292,10 @@ class AsyncSubscriber(TopicUser):
         if self._member is not None:
             if (taken := await self._member.take(timeout_s, receiving)) is not None:
                 self._receiver = anyio.get_current_task()
-            return _group_message(taken)
+            return _group_message(taken, self._topics)
         self._handled()
         if len(self._position.sequences) > 2 * self._config.lanes_max:  # a file may never be due
-            self._position.prune(self._config.lanes_max, self._parent)
+            self._position.prune(self._config.lanes_max, self._log.topics)
         if self._log.needs_snapshot:
             await self._log.compact()
         await anyio.lowlevel.checkpoint()
@@ -303,10 +324,10 @@ class AsyncSubscriber(TopicUser):
     def _take_handed_over(self, receiving: _Receiving) -> TopicMessage | None:
         """Take a message in an application thread; None if only the loop can."""
         if self._member is not None:
-            return _group_message(self._member.take_here(receiving))
+            return _group_message(self._member.take_here(receiving), self._topics)
         handover = self._handover
         message = None if handover is None else handover.take(receiving)
-        return None if message is None else _topic_message(message)
+        return None if message is None else _topic_message(message, self._topics)
 
     def _take_back(self) -> None:
         """Bring queue and position up to date with what application threads have taken."""
@@ -363,7 +384,7 @@ class AsyncSubscriber(TopicUser):
                     seq = event.header.seq
                     reports = self._note(Gap(event.header.namespace_id, seq, seq, "coming"))
             elif self._position.is_new(event):
-                taken = _topic_message(event)
+                taken = _topic_message(event, self._topics)
                 self._receiver = anyio.get_current_task()
                 self._receiving, self._in_hand = receiving, event
             self._dequeue()
@@ -410,7 +431,7 @@ class AsyncSubscriber(TopicUser):
 
     def _snapshot(self) -> dict[str, Any]:
         self._take_back()
-        self._position.prune(self._config.lanes_max, self._parent)
+        self._position.prune(self._config.lanes_max, self._log.topics)
         return self._position.snapshot()
 
     async def _open(self) -> None:
@@ -451,13 +472,16 @@ class AsyncSubscriber(TopicUser):
 
     async def _read(self) -> None:
         sequences, checkpoints = self._position.sequences, self._position.checkpoints
-        place = _WatchedPlace(sequences)
-        place.began = self._began
         latest = self._wanted.after == LATEST and not sequences
         heads = await self._heads() if latest or sequences else None
+        if self._wanted.after == LATEST and sequences:
+            self._start_added_topics(heads or {})
         for lane, head in (heads or {}).items():  # for positions that no message has led to
             if head.latest_seq and (latest or head.latest_seq == sequences.get(lane)):
                 checkpoints.setdefault(lane, (head.latest_seq, head.latest_timestamp))
+        # A copy: the check sets back what this relay lacks, such as the lanes of a former topic.
+        place = _WatchedPlace(OrderedDict(sequences))
+        place.began, place.topics = self._began, self._topics
         check = ResumeCheck(place, checkpoints.copy())
         if heads is not None:
             self._queue += check.compare(heads)  # not `_put`: nobody makes room before the opening
@@ -465,8 +489,22 @@ class AsyncSubscriber(TopicUser):
         try:
             while True:
                 await self._follow(place, check)
-        except NotCarriedError:
-            raise await not_carried(self._client, self.topic) from None
+        except NotCarriedError as error:
+            absent = next((x for x in self._parents if x in error.namespaces), self._parent)
+            raise await not_carried(self._client, self._topics.names[absent]) from None
+
+    def _start_added_topics(self, heads: dict[NamespaceId, Head]) -> None:
+        """Set the topics without a position to their heads.
+
+        Asking the relay for ``latest`` would also skip the new lanes of the other topics.
+        """
+        sequences = self._position.sequences
+        added = {each for each in self._parents if each not in sequences}
+        for lane, head in heads.items():
+            if head.parent_id in added:
+                sequences.setdefault(lane, head.latest_seq)
+        for each in added:
+            sequences.setdefault(each, 0)
 
     async def _follow(self, place: Place, check: ResumeCheck) -> None:
         """Queue the events of a stream until the place is set back."""
@@ -477,7 +515,7 @@ class AsyncSubscriber(TopicUser):
         async with aclosing(events):
             async for event in events:
                 if isinstance(event, Live) and event.not_carried:
-                    raise await not_carried(self._client, self.topic)
+                    raise NotCarriedError.of(event.not_carried)
                 for each in (
                     check.take(event) if isinstance(event, Message) else self._open_to_refill(event)
                 ):
@@ -499,13 +537,21 @@ class AsyncSubscriber(TopicUser):
         return [event]
 
     async def _heads(self) -> dict[NamespaceId, Head] | None:
-        """Return the heads of the topic's lanes, waiting out an outage; None if it is refused."""
+        """Return the heads of all lanes, waiting out an outage; None if it is refused."""
+        found: dict[NamespaceId, Head] = {}
+        for parent in self._parents:
+            if (heads := await self._heads_of(parent, LANES_MAX - len(found))) is None:
+                return None
+            found |= heads
+        return found
+
+    async def _heads_of(self, parent: NamespaceId, most: int) -> dict[NamespaceId, Head] | None:
         found: dict[NamespaceId, Head] = {}
         cursor, failures = "", 0
-        while len(found) <= LANES_MAX:  # a lane that is left out is read again, and not repeated
+        while len(found) <= most:  # a lane that is left out is read again, and not repeated
             relay = self._relays.current
             try:
-                call = partial(self._client.call, calls.heads(self._parent, cursor))
+                call = partial(self._client.call, calls.heads(parent, cursor))
                 page, cursor = await patiently(call)
             except (ClientUnreachableError, ClientRefusedError) as error:
                 if cursor and relay is not self._relays.current:  # which refuses that cursor
@@ -567,6 +613,8 @@ class AsyncSubscriber(TopicUser):
     ) -> list[int]:
         """Queue what a relay has of the gaps; return up to where each has expired there."""
         head = await patiently(partial(relay.head, lane))
+        if head.parent_id != lane and head.parent_id not in self._topics.names:
+            return [0] * len(gaps)  # they stay open for a run that names their topic
         holes = await patiently(partial(relay.gaps, lane))
         floors = []
         for first, last in gaps:
@@ -585,7 +633,8 @@ class AsyncSubscriber(TopicUser):
             page = await patiently(partial(relay.page, query))
             answered &= not page.unanswered
             for message in page.messages:
-                await self._put(replace(message, completes=True))
+                if self._topics.find(message) is not None:
+                    await self._put(replace(message, completes=True))
             if not page.has_more:
                 return answered
             query = replace(query, cursor=page.next_cursor)
@@ -599,7 +648,7 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
 
     def __init__(
         self,
-        topic: str,
+        topic: str | Iterable[str],
         *,
         relay: Connection | None = None,
         position: Path | str | None = None,
@@ -619,6 +668,11 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
                 group=group,
             )
         )
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """The content topics."""
+        return self._running.topics
 
     def __iter__(self) -> Self:
         return self

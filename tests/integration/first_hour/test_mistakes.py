@@ -80,7 +80,7 @@ def test_wrong_types(relay: Connection) -> None:
         with pytest.raises(ClientArgumentError, match="relay=connect"):
             kind(ROOM, relay=relay.url)
         with pytest.raises(ClientArgumentError, match="one topic"):
-            kind([ROOM], relay=relay)
+            kind([ROOM.encode()] if kind is Subscriber else [ROOM], relay=relay)
     for kind in kinds[::2]:
         with kind(ROOM, relay=relay) as sender, pytest.raises(ClientArgumentError, match="dumps"):
             sender.send({})
