@@ -18,7 +18,7 @@ function jwt(claims, lifetimeS = 3600) {
 
 const withToken = (token) => ({ relay: new Network().connect([a], { token }) });
 
-test("a token for a prefix works in its topics: größer, oder ≥?", async (t) => {
+test("a token for a prefix works in its topics: größer, or ≥?", async (t) => {
   const options = withToken(jwt({ topic_prefixes: ["/test/1/a token for a prefix"] }));
   await put(a, signed(t, keyNumber(1), 2, "behind a gap"));
   await (await openPublisher(t, options)).publish("allowed");
