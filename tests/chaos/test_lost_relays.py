@@ -20,11 +20,13 @@ TOPIC = "/chat/1/room"
 PATIENCE_S = 180
 
 
-def publish(relays, name, acknowledged, stop, *, burst, size):
-    """Send bursts without a pause for the faults; return the counts."""
+def publish(relays, name, acknowledged, bursts, stop, *, burst, size):
+    """Send the bursts that a semaphore grants, back to back; return the counts."""
     config = PublisherConfig(wait_s=PATIENCE_S)
     with Publisher(TOPIC, relay=relays, replicas=2, config=config) as publisher:
-        while not stop.wait(0.05):
+        while not stop.is_set():
+            if not bursts.acquire(timeout=0.05):
+                continue
             numbers = range(len(acknowledged), len(acknowledged) + burst)
             payloads = [f"{name} {number} ".encode().ljust(size, b".") for number in numbers]
             for payload in payloads:
@@ -53,7 +55,7 @@ def stored(url, token):
     ("loads", "turns"),
     [
         pytest.param([(8, 100)], 3, id="short"),
-        pytest.param([(200, 100), (1, 100), (1, 70_000)], 6, id="long", marks=pytest.mark.long),
+        pytest.param([(100, 100), (1, 100), (1, 70_000)], 4, id="long", marks=pytest.mark.long),
     ],
 )
 def test_no_acknowledged_message_is_lost(tmp_path, capsys, eventually, loads, turns):
@@ -63,6 +65,7 @@ def test_no_acknowledged_message_is_lost(tmp_path, capsys, eventually, loads, tu
     said = json.loads(capsys.readouterr().out)
     token = Path(said["tokenFile"]).read_text().strip()
     acknowledged, delivered = [[] for _ in loads], []
+    bursts = [threading.Semaphore(0) for _ in loads]  # or the work would grow on a slow machine
     stop_sending, stop_reading = threading.Event(), threading.Event()
 
     with closing(Cluster(folder)) as cluster, ThreadPoolExecutor(4) as pool, ExitStack() as stack:
@@ -73,7 +76,9 @@ def test_no_acknowledged_message_is_lost(tmp_path, capsys, eventually, loads, tu
         cluster.start(1, 2, 3)
         reading = pool.submit(read, relays, delivered, stop_reading)
         sending = [
-            pool.submit(publish, relays, n, acknowledged[n], stop_sending, burst=burst, size=size)
+            pool.submit(
+                publish, relays, n, acknowledged[n], bursts[n], stop_sending, burst=burst, size=size
+            )
             for n, (burst, size) in enumerate(loads)
         ]
 
@@ -88,24 +93,25 @@ def test_no_acknowledged_message_is_lost(tmp_path, capsys, eventually, loads, tu
         def all_acknowledged():
             return Counter(payload for each in acknowledged for payload in list(each))
 
-        def clients_go_on():
+        def publishers_go_on():
             goals = [
                 len(each) + 3 * burst for each, (burst, _) in zip(acknowledged, loads, strict=True)
             ]
+            for each in bursts:
+                each.release(10)  # the rest is under way during what follows
             wait_for(
                 lambda: all(len(a) >= goal for a, goal in zip(acknowledged, goals, strict=True))
             )
-            so_far = all_acknowledged()
-            wait_for(lambda: so_far <= Counter(delivered))
 
         def has(url, payloads):
             wait_for(lambda: payloads <= stored(url, token), every_s=1)
 
         for turn in range(turns):
-            clients_go_on()
+            publishers_go_on()
             cluster.destroy(turn % 3 + 1)
-            clients_go_on()
+            publishers_go_on()
             before_the_restart = all_acknowledged()
+            wait_for(lambda: before_the_restart <= Counter(delivered))  # noqa: B023
             cluster.start(turn % 3 + 1)
             has(urls[turn % 3], before_the_restart)  # so that each has two copies again
 

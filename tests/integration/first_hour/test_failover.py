@@ -161,8 +161,12 @@ def pair(relays: list[Connection]) -> Iterator[Pair]:
 
 def received(subscriber: Subscriber, count: int) -> list[bytes]:
     """Return the next payloads."""
-    messages = [subscriber.receive(PATIENCE_S) for _ in range(count)]
-    return [each.payload for each in messages if each]
+    payloads = []
+    for _ in range(count):
+        message = subscriber.receive(PATIENCE_S)
+        assert message is not None, f"nothing came after {payloads}"
+        payloads.append(message.payload)
+    return payloads
 
 
 @pytest.mark.parametrize("fault", ["down", "stalled"])
