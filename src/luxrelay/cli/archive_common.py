@@ -6,7 +6,7 @@ import argparse
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -246,11 +246,10 @@ def open_session(arguments: argparse.Namespace) -> Iterator[ArchiveSession]:
         log_file=arguments.spark_log,
         options=tuple((key, value) for key, value in options),
     )
-    with _showing_steps():
+    with _showing_steps(), ExitStack() as stack:
         with step("starting Spark"):
-            session = ArchiveSession(config)
-        with session:
-            yield session
+            session = stack.enter_context(ArchiveSession(config))
+        yield session
 
 
 def show(arguments: argparse.Namespace, values: dict[str, Any]) -> None:
