@@ -399,6 +399,16 @@ _ENTRIES: Final = (
         "Publish the same signed message again; check that the relays are up and connected.",
     ),
     ErrorEntry(
+        "client.no_reply",
+        "No reply to a request came in time; the request may have been handled.",
+        "Check that a responder is running, with the same reply topic and a correct clock.",
+    ),
+    ErrorEntry(
+        "client.request_failed",
+        "The responder answered a request with a failure.",
+        "The message has the responder's reason.",
+    ),
+    ErrorEntry(
         "client.file",
         "A file of contexts, positions or a publisher's state cannot be used.",
         "Check the path and the permissions, repair the file, or use another one.",
@@ -832,6 +842,22 @@ class ReplicationError(PublishError):
     """How many trusted relays have signed for the message that has the fewest."""
     receipts: Sequence[Any] = ()
     """From a single call: the `luxrelay.client.Receipt` of each message, with ``stored_by``."""
+
+
+class RequestTimeoutError(RemoteError):
+    """No reply to a request came in time; the request may have been handled."""
+
+    default_code = "client.no_reply"
+
+
+class RequestFailedError(RemoteError):
+    """The responder answered a request with a failure."""
+
+    default_code = "client.request_failed"
+    reason: str = ""
+    """What the responder gave to ``fail``."""
+    responder: bytes = b""
+    """The address that signed the answer, 20 bytes."""
 
 
 class ClientFileError(ResourceError):

@@ -165,6 +165,7 @@ class WebAttack:
                     "format": rng.choice(("json", "binary")),
                     "positions": {chosen.parent.hex(): 1},
                     "gapWaitMs": 0,
+                    "payloadPrefix": rng.choice(("", "", chosen.blob[:2].hex(), "ab" * 257, "0")),
                 },
                 {"type": "publish", "id": "a", "messages": [entry(chosen)]},
                 {

@@ -473,6 +473,22 @@ def test_how_to_share_work(terminal: Terminal, eventually: Callable[..., Any]) -
     assert shipped("restarted") in (["figs"], ["pears", "figs"])
 
 
+def test_how_to_request_and_reply(terminal: Terminal, eventually: Callable[..., Any]) -> None:
+    """A price, a refusal, and two requests at once."""
+    page = "docs/how-to/request-and-reply.md"
+    for name, program in zip(("prices", "ask", "many"), blocks(page, "python"), strict=True):
+        (terminal.folder / f"{name}.py").write_text(program)
+    (script,) = blocks(page, "sh")
+    responder, *callers = (line.split()[1:] for line in script.splitlines())
+    terminal.begin("luxrelay dev --port 0")
+    eventually(lambda: "ready" in (terminal.folder / "log").read_text())
+    terminal.python(*responder, output="responder")
+    eventually(lambda: "ready" in (terminal.folder / "responder").read_text())
+    for arguments in (*callers, ["many.py"]):
+        assert terminal.python(*arguments, output="answers").wait(120) == 0
+    assert (terminal.folder / "answers").read_text() == "1.20\nrefused: not for sale\n1.20 1.50\n"
+
+
 def test_how_to_build_a_web_chat(
     terminal: Terminal, eventually: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,8 @@ from luxrelay.bus import NamespaceId
 
 SENDERS_MAX: Final = 1024
 """Senders that one subscription may name."""
+PREFIX_BYTES_MAX: Final = 256
+"""Longest ``payload_prefix``."""
 RATE_MAX: Final = 1_000_000
 """Highest ``max_rate``, messages a second."""
 GAP_WAIT_MS_MAX: Final = 600_000
@@ -46,3 +48,5 @@ class SubscribeRequest:
     message at or below the position was signed again, and is delivered. Older relays ignore it."""
     displaced: bool = False
     """Also send `Displaced` events. Older relays send none."""
+    payload_prefix: bytes = b""
+    """Deliver only messages whose payload the relay has and starts with these bytes."""

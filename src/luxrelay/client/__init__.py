@@ -22,9 +22,12 @@ from luxrelay.client.values import (
 )
 
 if TYPE_CHECKING:
+    from luxrelay.client._envelopes import Reply, Request
     from luxrelay.client.connection import Connection, connect
     from luxrelay.client.group import Group
     from luxrelay.client.publisher import AsyncPublisher, Publisher, PublisherConfig, PublisherStats
+    from luxrelay.client.requester import AsyncRequester, Requester, request, request_async
+    from luxrelay.client.responder import AsyncResponder, Responder
     from luxrelay.client.session import LATEST, Place, Subscribe
     from luxrelay.client.stream import NO_RETRY, PublishStream, Retry, subscribe, subscribe_async
     from luxrelay.client.subscriber import (
@@ -39,6 +42,8 @@ __all__ = [
     "NO_RETRY",
     "AsyncPublisher",
     "AsyncRelayClient",
+    "AsyncRequester",
+    "AsyncResponder",
     "AsyncSubscriber",
     "Beyond",
     "Checks",
@@ -67,6 +72,10 @@ __all__ = [
     "Reconnected",
     "Refused",
     "RelayClient",
+    "Reply",
+    "Request",
+    "Requester",
+    "Responder",
     "Retry",
     "Search",
     "Subscribe",
@@ -75,11 +84,21 @@ __all__ = [
     "TopicMessage",
     "Waiting",
     "connect",
+    "request",
+    "request_async",
     "subscribe",
     "subscribe_async",
 ]
 
 _HOMES = {
+    "AsyncRequester": "requester",
+    "Requester": "requester",
+    "request": "requester",
+    "request_async": "requester",
+    "AsyncResponder": "responder",
+    "Responder": "responder",
+    "Reply": "_envelopes",
+    "Request": "_envelopes",
     "Connection": "connection",
     "connect": "connection",
     "Group": "group",

@@ -27,6 +27,7 @@ from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
 from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
 from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Notice, Refused, Waiting
+from luxrelay._model.requests import PREFIX_BYTES_MAX
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap
@@ -193,6 +194,12 @@ class Subscribe:
     """
     displaced: bool = False
     """Also yield `Displaced` when a delivered message loses its slot. Older relays send none."""
+    payload_prefix: bytes = b""
+    """Deliver only messages whose payload starts with these bytes, 256 at most.
+
+    With ``blobs="later"``, one whose payload is late comes only then, with `Message.completes`. An
+    older relay sends all messages, and the client drops the others; it cannot with ``"none"``.
+    """
 
     def __post_init__(self) -> None:
         """Refuse what no relay takes."""
@@ -202,13 +209,22 @@ class Subscribe:
             not isinstance(self.after, int) or not 0 <= self.after <= c.MAX_U64
         ):
             raise ClientArgumentError('a sequence or "latest"', where="after")
+        if len(self.payload_prefix) > PREFIX_BYTES_MAX:
+            raise ClientArgumentError(f"{PREFIX_BYTES_MAX} bytes at most", where="payload_prefix")
 
     def wants(self, message: Message) -> bool:
-        """Return True if the message is from one of the requested senders."""
+        """Return True if the message is from one of the requested senders, and has the prefix."""
+        if self._lacks_prefix(message):
+            return False
         header = message.header
         return not self.senders or any(
             each in {header.sender_address, header.sender_pub_key} for each in self.senders
         )
+
+    def _lacks_prefix(self, message: Message) -> bool:
+        if message.blob is None:
+            return bool(self.payload_prefix) and self.blobs != "none"
+        return not message.blob.startswith(self.payload_prefix)
 
     def message(
         self,
@@ -241,6 +257,8 @@ class Subscribe:
             value["blobs"] = self.blobs
         if self.displaced:
             value["displaced"] = True
+        if self.payload_prefix:
+            value["payloadPrefix"] = self.payload_prefix.hex()
         return json.dumps(value)
 
 

@@ -47,7 +47,7 @@ SILENCE_S: Final = 30.0
 ``timeout_s`` when that is longer. Nodes ping every 20 s (``gateway.ping_ms``)."""
 _SUBSCRIPTION: Final = "the response to the subscription"
 _FRAME: Final = "a complete frame of the stream"
-_OPTIONAL: Final = frozenset({"displaced", "timestamps"})
+_OPTIONAL: Final = frozenset({"displaced", "payloadPrefix", "timestamps"})
 """Members of ``subscribe`` that are left out for a relay that does not know them."""
 
 
@@ -81,9 +81,10 @@ Lost = Callable[[ClientUnreachableError | ClientRefusedError], None]
 """Is told why a subscription is tried again."""
 
 
-def _taken(event: Incoming, place: Place) -> TypeGuard[Event]:
+def _taken(event: Incoming, place: Place, wanted: Subscribe) -> TypeGuard[Event]:
     """Move the place; return whether the subscriber is to see the event."""
-    return not isinstance(event, Receipts) and place.take(event)
+    unwanted = isinstance(event, Message) and wanted._lacks_prefix(event)  # noqa: SLF001
+    return not isinstance(event, Receipts) and place.take(event) and not unwanted
 
 
 def _may_lack(event: Event, *, away: bool) -> bool:
@@ -143,6 +144,8 @@ class _FirstContact:
         timestamps = None if "timestamps" in self.refused else place._named_timestamps()  # noqa: SLF001
         if "displaced" in self.refused:
             wanted = replace(wanted, displaced=False)
+        if "payloadPrefix" in self.refused:
+            wanted = replace(wanted, payload_prefix=b"")
         session.subscribe(wanted, place.named(wanted.namespaces), timestamps)
 
     def downgraded(self, error: Fault) -> bool:
@@ -235,7 +238,7 @@ def subscribe(
                 away = bool(place.gaps.ranges)
                 for event in stream.events():
                     again.received(relay, event, wanted)
-                    if _taken(event, place):
+                    if _taken(event, place, wanted):
                         yield event  # no call in between, at which Ctrl-C could skip it
                         yield from _fill(relay, wanted, place, event, away=away)
         except FAULTS as fault:
@@ -271,7 +274,7 @@ async def subscribe_async(
                     while True:
                         for event in await stream.next_events():
                             again.received(relay, event, wanted)
-                            if not _taken(event, place):
+                            if not _taken(event, place, wanted):
                                 continue
                             yield event
                             async for late in _fill_async(relay, wanted, place, event, away=away):

@@ -6,7 +6,14 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from luxrelay._api.http.messages import hex_bytes
-from luxrelay._model.requests import BLOBS, GAP_WAIT_MS_MAX, RATE_MAX, SENDERS_MAX, SubscribeRequest
+from luxrelay._model.requests import (
+    BLOBS,
+    GAP_WAIT_MS_MAX,
+    PREFIX_BYTES_MAX,
+    RATE_MAX,
+    SENDERS_MAX,
+    SubscribeRequest,
+)
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.subscriptions.values import sender_of_any
 from luxrelay.bus import NamespaceId, topic_namespace
@@ -16,7 +23,7 @@ from luxrelay.errors import BusArgumentError, GatewayError
 
 _MEMBERS: Final = {
     "type", "namespaces", "after", "positions", "lanes", "format", "gapWaitMs", "ordered",
-    "senders", "maxRate", "blobs", "timestamps", "displaced",
+    "senders", "maxRate", "blobs", "timestamps", "displaced", "payloadPrefix",
 }  # fmt: skip
 
 
@@ -71,6 +78,7 @@ def decode_subscribe(value: dict[str, Any], config: GatewayConfig) -> SubscribeR
         max_rate=rate,
         blobs=blobs,
         displaced=value.get("displaced", False),
+        payload_prefix=_prefix(value.get("payloadPrefix", "")),
     )
 
 
@@ -122,6 +130,14 @@ def _senders(value: Any) -> list[bytes]:
         return [sender_of_any(hex_bytes(each, "subscribe.senders")) for each in value]
     except BusArgumentError as error:
         raise GatewayError(error.what, where="subscribe.senders") from error
+
+
+def _prefix(value: Any) -> bytes:
+    found = hex_bytes(value, "subscribe.payloadPrefix")
+    if len(found) > PREFIX_BYTES_MAX:
+        what = f"expected {PREFIX_BYTES_MAX} bytes at most"
+        raise GatewayError(what, where="subscribe.payloadPrefix")
+    return found
 
 
 def _namespace(value: Any, where: str) -> NamespaceId:

@@ -57,7 +57,7 @@ class Outbox:
         self.events: list[Event | RunEvent] = []
         self.recent = RecentSlots()
         self._late = late
-        self._senders = wanted.senders
+        self._senders, self._prefix = wanted.senders, wanted.payload_prefix
         self._no_blobs, self.later_blobs = wanted.blobs == "none", wanted.blobs == "later"
         self._rate = wanted.max_rate
         self._tokens = float(wanted.max_rate)
@@ -69,6 +69,10 @@ class Outbox:
         """Add a message if the filter matches it, with or without its blob."""
         senders = self._senders
         if senders and message.header.sender_address not in senders:
+            return
+        if not self._has_prefix(message):
+            if self.later_blobs and message.blob is None:  # it may match once that has arrived
+                self._late.await_blob(message.header.content_id)
             return
         self._tokens -= 1.0
         if self._no_blobs:
@@ -83,8 +87,12 @@ class Outbox:
             return
         if not lacks_something(message):
             self._late.complete(message.header.content_id)
-        self._tokens -= 1.0
-        self.events.append(MessageEvent(message, parent, completes=True))
+        if self._has_prefix(message):
+            self._tokens -= 1.0
+            self.events.append(MessageEvent(message, parent, completes=True))
+
+    def _has_prefix(self, message: StoredMessage) -> bool:
+        return not self._prefix or (message.blob or b"").startswith(self._prefix)
 
     def must_wait(self, now: float) -> bool:
         """Refill the bucket; return whether the rate allows no message now."""

@@ -33,18 +33,24 @@ def sender_of_any(value: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Filter:
-    """The senders, rate and blob mode that a subscriber has chosen (LP-6420 §8.1)."""
+    """The senders, payloads, rate and blob mode that a subscriber has chosen (LP-6420 §8.1)."""
 
     senders: frozenset[bytes] = frozenset()
     """Addresses, 20 bytes each; empty for all."""
     max_rate: int = 0
     blobs: str = "held"
+    payload_prefix: bytes = b""
 
     @classmethod
     def of(cls, request: SubscribeRequest) -> Filter:
         """Return the filter of a request; raises what `sender_of_any` raises."""
         senders = frozenset(map(sender_of_any, request.senders))
-        return cls(senders=senders, max_rate=request.max_rate, blobs=request.blobs)
+        return cls(
+            senders=senders,
+            max_rate=request.max_rate,
+            blobs=request.blobs,
+            payload_prefix=request.payload_prefix,
+        )
 
 
 EVERYTHING: Final = Filter()

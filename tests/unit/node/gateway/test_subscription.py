@@ -715,6 +715,23 @@ def test_a_blob_that_comes_later_is_told() -> None:
     assert seqs(shelf.serve(place, 0.0, 0)) == []
 
 
+def test_a_prefix_is_matched_once_the_blob_has_come() -> None:
+    """Neither a header alone nor another payload is sent."""
+    shelf, place = Shelf(), wishing(blobs="later", payload_prefix=b"to me")
+    headers = [shelf.put(header) for header in LINE[:2]]
+    for row in shelf.rows:
+        row.blob = None
+    assert seqs(shelf.serve(place, 0.0, 0)) == []
+    for index, blob in enumerate((b"to you", b"to me too")):
+        shelf.rows[index] = replace(shelf.rows[index], blob=blob)
+        place.blob_came(headers[index].content_id)
+
+    sent = [t for t in shelf.serve(place, 0.0, 0) if isinstance(t, MessageEvent)]
+
+    assert [(t.message.blob, t.completes) for t in sent] == [(b"to me too", True)]
+    assert not place._late.awaited
+
+
 def test_a_blob_that_comes_while_its_message_is_read_is_told() -> None:
     """The page was read before, and is told after."""
     shelf, place = Shelf(), wishing(blobs="later")
