@@ -19,6 +19,7 @@ from typing import Any
 FOLDER = Path(__file__).resolve().parent
 PARTS = {
     "defaults": ("defaults",),
+    "group": ("group",),
     "crowd": ("crowd",),
     "bus": ("bus",),
     "gossip": ("gossip",),

@@ -183,6 +183,33 @@ class WebAttack:
             value = odd_json(rng, value)
         return json_text(rng, value)
 
+    def _member(self, rng: random.Random) -> list[bytes]:
+        """A join and reports, most of them valid, so that they reach the group."""
+        ids = [MsgHeader.decode(x.header).content_id.hex() for x in rng.sample(self._messages, 3)]
+        join = {
+            "type": "join",
+            "topic": "/chat/1/room",
+            "group": "hostile",
+            "start": rng.choice(("earliest", "latest")),
+            "memberSince": rng.choice((0, 1)),
+            "format": rng.choice(("json", "binary")),
+            "ordered": rng.random() < 0.2,
+            "ackWaitMs": rng.choice((100, 30_000)),
+            "maxAttempts": rng.choice((0, 1, 5)),
+            "deadLetters": rng.choice(("/chat/1/room/dead-letters",) * 4 + ("/other",)),
+        }
+        report = {
+            "type": "report",
+            "id": rng.randrange(9),
+            "sync": rng.random() < 0.5,
+            "ack": ids[:1],
+            "nak": {ids[1]: rng.choice((0, 86_400_000))},
+            "release": {ids[2]: 0},
+            "window": rng.choice((0, 1, 256)),
+        }
+        values = [odd_json(rng, x) if rng.random() < 0.3 else x for x in (join, report, report)]
+        return [self._frame(rng, 0x1, json_text(rng, each)) for each in values]
+
     def _frame(self, rng: random.Random, code: int, data: bytes, *, last: bool = True) -> bytes:
         first = (0x80 if last else 0) | code
         odd = rng.random()
@@ -224,6 +251,8 @@ class WebAttack:
             return frames
         if kind < 0.22:
             return [self._frame(rng, rng.randrange(16), rng.randbytes(rng.randrange(40)))]
+        if kind < 0.32:
+            return self._member(rng)
         said, code = self._said(rng), 1
         if rng.random() < 0.2:
             code, said = 2, b"".join(m.encode() for m in rng.choices(self._messages, k=2))

@@ -13,6 +13,7 @@ from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
+from luxrelay import Subscriber, connect
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Message, Outgoing, RelayClient, Retry, Subscribe, subscribe
 from luxrelay.sync import PublishItem, RelaySyncClient
@@ -61,8 +62,8 @@ class Honest:
         self.waits: list[float] = []
         """Seconds that each publication took."""
         self.published = 0
-        self.read: dict[str, set[int]] = {"websocket": set()}
-        readers = [self._read_socket]
+        self.read: dict[str, set[int]] = {"websocket": set(), "group": set()}
+        readers = [self._read_socket, self._read_group]
         if sync:
             self.read["grpc"] = set()
             readers.append(self._read_rpc)
@@ -109,6 +110,14 @@ class Honest:
             for event in events:
                 if isinstance(event, Message):
                     self._note("websocket", event.header.namespace_id, event.header.seq)
+                if self._read_all.is_set():
+                    return
+
+    def _read_group(self) -> None:
+        relay = connect(self._gateway, self._token, connect_s=PATIENCE_S)
+        with Subscriber(TOPIC, group="honest", relay=relay) as member:
+            for message in member:
+                self._note("group", message.header.namespace_id, message.header.seq)
                 if self._read_all.is_set():
                     return
 

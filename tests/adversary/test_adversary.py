@@ -97,7 +97,9 @@ class Stand:
             "grpc_listen": "127.0.0.1:0",
             "grpc_admin_listen": "127.0.0.1:0",
             "idle_ms": 5000,
+            "groups_max": 3,  # each keeps four tasks, which must fit into SLACK
         }
+        node.topics.append("/chat/1/room/dead-letters")
         secret = node.folder.with_name("jwt.secret")
         secret.touch(0o600)
         secret.write_text(JWT_SECRET)

@@ -12,7 +12,7 @@ from pathlib import Path
 from forked import ForkedCommand
 from ports import held_port
 
-from luxrelay.node.folder import read_runtime
+from luxrelay.node.folder import RUNTIME_FILE, read_runtime
 
 
 class Cluster:
@@ -42,11 +42,16 @@ class Cluster:
                 assert time.monotonic() < deadline
                 time.sleep(0.02)
 
-    def destroy(self, number: int) -> None:
-        """Kill a relay and delete its data folder."""
+    def kill(self, number: int) -> None:
+        """Kill a relay, and remove the addresses by which `start` would take it for running."""
         process = self._running.pop(number)
         process.kill()
         process.wait()
+        (self.folder / f"relay-{number}" / "data" / RUNTIME_FILE).unlink()
+
+    def destroy(self, number: int) -> None:
+        """Kill a relay and delete its data folder."""
+        self.kill(number)
         shutil.rmtree(self.folder / f"relay-{number}" / "data")
 
     def close(self) -> None:

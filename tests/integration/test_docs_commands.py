@@ -443,34 +443,32 @@ def test_two_terminals(terminal: Terminal, eventually: Callable[..., Any]) -> No
 
 
 def test_how_to_share_work(terminal: Terminal, eventually: Callable[..., Any]) -> None:
-    """Each job reaches one worker, a bad one is set aside, and a killed worker loses none."""
-    page = "docs/how-to/share-work.md"
-    for name, program in zip(("submit.py", "worker.py"), blocks(page, "python"), strict=True):
+    """Each job reaches one worker, a bad one is a dead letter, and a killed worker loses none."""
+    page, names = "docs/how-to/share-work.md", ("submit.py", "worker.py", "failed.py")
+    for name, program in zip(names, blocks(page, "python"), strict=True):
         (terminal.folder / name).write_text(program)
     (script,) = blocks(page, "sh")
-    first, second, *submissions = (line.split()[1:] for line in script.splitlines())
-    bad_job, read_failed = typed(page)
+    *workers, submission = (line.split()[1:] for line in script.splitlines())
+    (bad_job,) = typed(page)
     terminal.begin("luxrelay dev --port 0")
     eventually(lambda: "ready" in (terminal.folder / "log").read_text())
 
-    def shipped(worker: str) -> list[str]:
-        return re.findall(r"shipping (\w+) to \w+\n", (terminal.folder / worker).read_text())
+    def shipped() -> list[str]:
+        return sorted(re.findall(r"shipping (\w+)\n", (terminal.folder / "shipped").read_text()))
 
-    terminal.python(*first, output="0")
-    worker = terminal.python(*second, output="1")
-    for arguments in submissions:
-        assert terminal.python(*arguments, output="log").wait(120) == 0
-    eventually(lambda: shipped("0") == ["plums"] and shipped("1") == ["apples", "pears"])
+    first, _ = (terminal.python(*each, output="shipped") for each in workers)
+    assert terminal.python(*submission, output="log").wait(120) == 0
     terminal.type(bad_job)
-    assert terminal.type(read_failed) == "not a job\n"
-    assert terminal.python(*second, output="log").wait(120) == 1, "the position file is in use"
+    assert terminal.python("failed.py", output="failed").wait(120) == 0
+    assert (terminal.folder / "failed").read_text() == "b'not a job' failed 5 times\n"
+    eventually(lambda: shipped() == ["apples", "pears", "plums"])
 
-    worker.kill()
-    worker.wait()
-    assert terminal.python("submit.py", "alice", "figs", output="log").wait(120) == 0
-    terminal.python(*second, output="restarted")
-    eventually(lambda: "figs" in shipped("restarted"))
-    assert shipped("restarted") in (["figs"], ["pears", "figs"])
+    first.kill()
+    terminal.type("""luxrelay pub /jobs/1/shipping '{"item": "figs"}'""")
+    eventually(lambda: "figs" in shipped())
+    audit = "luxrelay sub /jobs/1/shipping --group audit --ordered --count"
+    printed = terminal.type(f"{audit} 2") + terminal.type(f"{audit} 3")
+    assert len(set(printed.splitlines())) == 5
 
 
 def test_how_to_request_and_reply(terminal: Terminal, eventually: Callable[..., Any]) -> None:

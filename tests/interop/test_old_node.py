@@ -23,6 +23,7 @@ from typing import Any
 
 import pytest
 
+from luxrelay import Subscriber, connect
 from luxrelay._relay.tokens import TokenFile
 from luxrelay.bus import (
     CiphertextType,
@@ -192,6 +193,16 @@ def test_a_relay_of_a_release_refuses_replicas_and_is_not_counted(
     eventually(shortfall)
     eventually(lambda: messages(there) == 1)
     assert meshed(there)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_relay_of_a_release_refuses_a_group(release: str, new_node: Callable[[str], Any]) -> None:
+    """The member never becomes a plain subscriber."""
+    old = configured(new_node, "old", source_of(release))
+    old.sections["gateway"] = {"listen": "127.0.0.1:0"}
+    relay = connect(old.start().gateway, "")
+    with pytest.raises(ClientRefusedError, match="of a release without consumer groups"):
+        Subscriber("/chat/1/room", group="billing", relay=relay)
 
 
 def meshed(runtime: Runtime) -> bool:

@@ -1,0 +1,150 @@
+"""A consumer group of three processes, beside three processes on one pull consumer of JetStream.
+
+The messages have 100 bytes and are stored before the clock starts. In `group`, workers do not wait
+for their acknowledgements; in `group, confirmed` they wait for each. Both servers run with a sync
+for each write. Only LuxRelay verifies signatures.
+A figure is the median of `ROUNDS` rounds, each with new servers.
+
+Prints one JSON line a result. Usage: ``python bench/group.py``
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import multiprocessing
+import os
+import statistics
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import nats
+from peers_nats import nats_server, publish_all, with_stream
+from relays import default_relay
+
+from luxrelay import Publisher, Subscriber, connect
+
+ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))
+MESSAGES = int(os.environ.get("LUXRELAY_BENCH_MESSAGES", "30000"))
+WORKERS = 3
+PAYLOAD = bytes(100)
+FETCH_MAX = 256
+"""A member's largest window."""
+POLL_S = 0.2
+WAIT_S = 600
+CASES = {"group": ("b.bulk", MESSAGES, 0.4), "group, confirmed": ("b.each", MESSAGES // 10, None)}
+"""Topic, messages and the ratio aimed at."""
+
+
+@dataclass(frozen=True)
+class Worker:
+    """What one process is given; it counts its messages in ``handled[number]``."""
+
+    address: tuple[str, ...]
+    topic: str
+    number: int
+    handled: Any
+    start: Any
+    stop: Any
+
+    @property
+    def confirms(self) -> bool:
+        """Whether it waits for each acknowledgement."""
+        return self.topic == "b.each"
+
+
+def member(worker: Worker) -> None:
+    """Handle messages of a group until told to stop."""
+    url, token = worker.address
+    with Subscriber(worker.topic, group="bench", relay=connect(url, token)) as jobs:
+        worker.start.wait(WAIT_S)
+        while True:
+            if jobs.receive(POLL_S) is not None:
+                if worker.confirms:
+                    jobs.ack()
+                worker.handled[worker.number] += 1
+            elif worker.stop.is_set():
+                return
+
+
+def puller(worker: Worker) -> None:
+    """Do the same with a pull consumer."""
+
+    async def run() -> None:
+        async with await nats.connect(worker.address[0]) as connection:
+            durable = worker.topic.replace(".", "-")
+            consumer = await connection.jetstream().pull_subscribe(worker.topic, durable)
+            worker.start.wait(WAIT_S)
+            while not worker.stop.is_set():
+                with suppress(TimeoutError):
+                    for message in await consumer.fetch(FETCH_MAX, timeout=5 * POLL_S):
+                        await (message.ack_sync(WAIT_S) if worker.confirms else message.ack())
+                        worker.handled[worker.number] += 1
+
+    asyncio.run(run())
+
+
+def rate(work: Callable[[Worker], None], address: tuple[str, ...], topic: str, count: int) -> float:
+    """Return the messages a second that `WORKERS` processes handle together."""
+    context = multiprocessing.get_context("spawn")
+    shared = context.RawArray("q", WORKERS), context.Barrier(WORKERS + 1), context.Event()
+    handled, start, stop = shared
+    workers = [Worker(address, topic, number, *shared) for number in range(WORKERS)]
+    processes = [context.Process(target=work, args=[each], daemon=True) for each in workers]
+    for process in processes:
+        process.start()
+    start.wait(WAIT_S)
+    began = time.perf_counter()
+    while sum(handled) < count:
+        if time.perf_counter() - began > WAIT_S or not all(x.is_alive() for x in processes):
+            raise RuntimeError(f"{sum(handled)} of {count} messages were handled")
+        time.sleep(0.005)
+    took_s = time.perf_counter() - began
+    stop.set()
+    for process in processes:
+        process.join(WAIT_S)
+    if sum(handled) != count:
+        raise RuntimeError(f"{count} messages were handled {sum(handled)} times")
+    return count / took_s
+
+
+def measure(folder: Path, topic: str, count: int) -> tuple[float, float]:
+    """Return our rate and JetStream's."""
+    os.environ["XDG_STATE_HOME"] = str(folder / "state")
+    with default_relay(folder / "relay", (topic, f"{topic}/dead-letters")) as (runtime, token):
+        with Publisher(topic, relay=connect(runtime.gateway, token)) as publisher:
+            for _ in range(count):
+                publisher.send(PAYLOAD)
+        ours = rate(member, (runtime.gateway, token), topic, count)
+    with nats_server(folder / "server", sync_always=True) as url:
+        with_stream(url, lambda stream: publish_all(stream, [(topic, PAYLOAD)] * count))
+        return ours, rate(puller, (url,), topic, count)
+
+
+def main() -> None:
+    """Measure and print."""
+    for name, (topic, count, aim) in CASES.items():
+        rounds = []
+        for _ in range(ROUNDS):
+            with tempfile.TemporaryDirectory() as folder:
+                rounds.append(measure(Path(folder), topic, count))
+        peer = statistics.median(theirs for _, theirs in rounds)
+        row = {
+            "part": "group",
+            "name": name,
+            "value": statistics.median(ours for ours, _ in rounds),
+            "unit": "messages/s",
+            "against": f"nats-py and JetStream, three pull consumers: {peer:,.0f}/s",
+            "ratio": statistics.median(ours / theirs for ours, theirs in rounds),
+            "aim": aim,
+        }
+        print(json.dumps(row), flush=True)
+
+
+if __name__ == "__main__":
+    main()
