@@ -32,7 +32,7 @@ class DeadLetter:
     header: MsgHeader
     """The original header, as its sender signed it."""
     payload: bytes | None
-    """The original payload; None if it did not fit into the dead letter."""
+    """The original payload; None if it did not fit, or if the relay had only the header."""
 
     def encode(self) -> bytes:
         """Return the payload of the dead letter."""

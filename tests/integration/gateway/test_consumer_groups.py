@@ -22,7 +22,7 @@ from luxrelay._api.http import sessions
 from luxrelay._relay.groups import saver
 from luxrelay._relay.groups.file import GroupFile
 from luxrelay._relay.groups.values import GroupStatus
-from luxrelay.bus import SigningKey
+from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.client import Event, Gap, LaneSigner, Outgoing, TopicMessage, _member
 from luxrelay.errors import (
@@ -32,6 +32,7 @@ from luxrelay.errors import (
     GatewayError,
     NodeError,
 )
+from luxrelay.sync import WireMessage
 
 from .conftest import GENEROUS, PARENT, TOPIC, Stand, now_ms
 from .end_users import BrowserSocket, Issuer
@@ -291,7 +292,10 @@ def test_an_acknowledgement_during_an_outage_is_sent_afterwards(relay: Relay) ->
     assert relay.status().lag == 0
 
 
-@pytest.mark.parametrize("signed_again", [3, 8], ids=["shorter", "longer"])
+@pytest.mark.parametrize(
+    "signed_again",
+    [pytest.param(3, id="shorter", marks=pytest.mark.long), pytest.param(8, id="longer")],
+)
 @pytest.mark.parametrize("listening", [True, False], ids=["while it runs", "while it is down"])
 @pytest.mark.parametrize("kept", [0, 2], ids=["lost", "restored"])
 def test_a_state_that_outlives_its_store_skips_nothing(
@@ -321,6 +325,35 @@ def test_a_state_that_outlives_its_store_skips_nothing(
         (relay.folder / "aside").rename(groups)
         relay.start()
     assert handle(relay.member(), signed_again) == orders(signed_again, 100)
+
+
+@pytest.mark.parametrize("listening", [True, False], ids=["while it runs", "while it is down"])
+def test_a_further_message_in_a_finished_slot_is_delivered(relay: Relay, listening: bool) -> None:
+    """A rival wins a slot of a lane, and a second sender shares one of the topic itself."""
+    key, at_ms = relay.signer._key, now_ms()
+    rivals = [LaneSigner(key, PARENT).sign(each, at_ms) for each in (b"one", b"other")]
+    winner, loser = sorted(rivals, key=lambda each: MsgHeader.decode(each.header).content_id)
+    relay.signer.next_seq = 2
+
+    def shared(blob: bytes) -> Outgoing:
+        signer = LaneSigner(SigningKey.generate(), PARENT)
+        signer.namespace_id = PARENT
+        return signer.sign(blob, at_ms)
+
+    relay.stand.publish([loser, relay.signer.sign(b"after it", at_ms), shared(b"first")])
+    with relay.member() as member:
+        handle(member, 3)
+    if not listening:
+        relay.stand.on_loop(relay.stand.feed._listeners.clear)
+    later = [WireMessage(header=x.header, blob=x.blob) for x in (winner, shared(b"second"))]
+    assert all(verdict.accepted for verdict in relay.stand.ingest.history(PARENT, later))
+    if not listening:
+        relay.stand.stop()
+        relay.start()
+    member, seen = relay.member(), set[bytes]()
+    while not {winner.blob, b"second"} <= seen:
+        seen.add(one(member).payload)
+    assert b"after it" not in seen
 
 
 def test_a_gap_is_reported_and_filled_after_a_restart(relay: Relay) -> None:

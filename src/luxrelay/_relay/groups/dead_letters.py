@@ -11,9 +11,11 @@ from luxrelay._model.dead_letter import DeadLetter
 from luxrelay._relay.groups.dispatch import Job
 from luxrelay._relay.groups.values import GroupRecord
 from luxrelay._relay.parts import RelayParts
-from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus import MsgHeader, NamespaceId, lane, sha3_commitment, topic_namespace
+from luxrelay.bus.bound import sign_header_bound
 from luxrelay.bus.constants import MAX_BLOB_BYTES
-from luxrelay.client.lane import LaneSigner
+from luxrelay.bus.hlc import HybridClock, pack_stamp
+from luxrelay.bus.policy import default_policy_hash
 from luxrelay.sync import PublishItem
 
 _BATCH_MAX: Final = 64
@@ -38,23 +40,36 @@ class DeadLetters:
             payloads.append(self._wrap(group, job))
             if sum(map(len, payloads)) >= _BATCH_BYTES:
                 break
-        network = str(parts.info["network"]) if parts.info.get("signing") == "bound" else ""
-        signer = LaneSigner(parts.identity, parent, policy_hash=policy_hash, bound_network=network)
+        own, now_ms = lane(parent, parts.identity.public_field), parts.clock_ms()
         with self._lock:
-            parts.ingest.barrier.before_head(signer.namespace_id)
-            head = parts.store.head(signer.namespace_id)
-            signer.follow(max(head.latest_seq, head.floor), head.latest_timestamp)
-            signed = [signer.sign(each, parts.clock_ms()) for each in payloads]
-            items = [PublishItem(header=x.header, blob=x.blob, parent_id=parent) for x in signed]
+            parts.ingest.barrier.before_head(own)
+            head, items = parts.store.head(own), []
+            clock = HybridClock(pack_stamp(head.latest_timestamp, 0))
+            for seq, payload in enumerate(payloads, max(head.latest_seq, head.floor) + 1):
+                header = MsgHeader(
+                    namespace_id=own,
+                    seq=seq,
+                    timestamp=clock.for_message(now_ms),
+                    blob_commitment=sha3_commitment(payload),
+                    blob_len=len(payload),
+                    policy_hash=policy_hash,
+                )
+                items.append(PublishItem(header=self._sign(header), blob=payload, parent_id=parent))
             # Other tokens must not get the operator's rates through the relay's key.
             receipts = parts.ingest.publish(items, trusted=not group.owner)
         return ["" if each.stored else each.reason or "it was refused" for each in receipts]
+
+    def _sign(self, header: MsgHeader) -> bytes:
+        key, info = self._parts.identity, self._parts.info
+        if info.get("signing") == "bound":
+            return sign_header_bound(key, header, info["network"]).encode()
+        return key.sign_header(header).encode()
 
     def _policy_hash(self, parent: NamespaceId) -> bytes:
         parts = self._parts
         for record in parts.registry.in_force(parent, None, parts.clock_ms()):
             return record.policy_hash
-        return min(parts.ingest.policy_hashes(parent), default=b"")
+        return min(parts.ingest.policy_hashes(parent), default=default_policy_hash(parent))
 
     def _wrap(self, group: GroupRecord, job: Job) -> bytes:
         header, payload = job.message.header, job.message.blob

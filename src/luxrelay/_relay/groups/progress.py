@@ -41,9 +41,7 @@ class LaneProgress:
 
     def reopen(self, ranges: Iterable[tuple[int, int]]) -> None:
         """Have sequences read again; those above the position will be read anyway."""
-        unread = _within(merged(sorted((*self.unread, *ranges))), 1, self.position)
-        # One range over all of them may repeat messages, but it loses none.
-        self.unread = unread if len(unread) <= RANGES_MAX else [(unread[0][0], unread[-1][1])]
+        self.unread = _bounded((*self.unread, *_within(list(ranges), 1, self.position)))
 
     def rewind(self, checkpoint: Checkpoint) -> None:
         """Have everything above an earlier checkpoint read again."""
@@ -105,16 +103,21 @@ class LaneProgress:
             return
         self.unread = _without(self.unread, first, last)
         missing = [(gap.first, gap.last) for gap in gaps if not gap.expired]
-        # The oldest are forgotten. They were reported, and a late arrival still reopens them.
-        self.missing = merged(sorted((*_without(self.missing, first, last), *missing)))[
-            -RANGES_MAX:
-        ]
+        self.missing = _bounded((*_without(self.missing, first, last), *missing))
         seq, content_id, newest_ms = self.checkpoint
         if last >= seq:
             at_end = bool(taken) and taken[-1].seq == last
             seq, content_id = last, taken[-1].header.content_id if at_end else b""
         newest_ms = max(newest_ms, taken[-1].timestamp) if taken else newest_ms
         self.checkpoint = Checkpoint(seq, content_id, newest_ms)
+
+
+def _bounded(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return `RANGES_MAX` ranges at most; joining the lowest repeats messages and loses none."""
+    found = merged(sorted(ranges))
+    if len(found) > RANGES_MAX:
+        found[: 1 - RANGES_MAX] = [(found[0][0], found[-RANGES_MAX][1])]
+    return found
 
 
 def _within(ranges: SeqRanges, low: int, high: int) -> list[tuple[int, int]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha3_256
 
@@ -12,7 +12,7 @@ from luxrelay._relay.subscriptions.resume import unchanged_up_to
 from luxrelay._relay.subscriptions.values import Read
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.store import NamespaceHead, RelayStore
+from luxrelay.store import NamespaceHead, NamespaceQuery, RelayStore
 
 
 def store_id(store: RelayStore) -> str:
@@ -51,6 +51,7 @@ def compare(
     *,
     same_store: bool,
     since_ms: int,
+    now_ms: int,
 ) -> Comparison:
     """Return what a group has to read again after a time without notices.
 
@@ -60,6 +61,7 @@ def compare(
         checkpoints: Of its lanes.
         same_store: The checkpoints were taken in this store, or in a later state of it.
         since_ms: When that time began, Unix milliseconds.
+        now_ms: The wall clock.
 
     """
     rewound = {}
@@ -74,7 +76,26 @@ def compare(
         rewound[name] = _checkpoint(store, head, same)
     _, displaced = store.displacements_since(0)
     recent = (x for x in displaced if x.parent == topic and x.displaced_at >= since_ms)
-    return Comparison(rewound, [(each.namespace_id, each.seq) for each in recent])
+    slots = [(each.namespace_id, each.seq) for each in recent]
+    if position := checkpoints.get(topic, Checkpoint()).seq:
+        slots += [(topic, seq) for seq in _contended(store, topic, position, since_ms, now_ms)]
+    return Comparison(rewound, slots)
+
+
+def _contended(
+    store: RelayStore, topic: NamespaceId, to_seq: int, since_ms: int, now_ms: int
+) -> Iterator[int]:
+    """Yield the slots of the topic's own namespace to which another sender has added since."""
+    query, before = NamespaceQuery(namespace_id=topic, to_seq=to_seq), (0, 0)
+    while True:
+        page = store.query(query, now_ms)
+        for message in page.messages:
+            if message.seq == before[0] and max(message.received_at, before[1]) >= since_ms:
+                yield message.seq
+            before = message.seq, message.received_at
+        if not page.has_more:
+            return
+        query = replace(query, cursor=page.next_cursor)
 
 
 def pages(store: RelayStore, reads: Sequence[Read], rows: int, now_ms: int) -> list[Page]:

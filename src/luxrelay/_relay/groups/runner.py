@@ -205,6 +205,7 @@ class GroupRunner:
             self._state.checkpoints(),
             same_store=self._store_id == reading.store_id(store),
             since_ms=since_ms - _CHECK_MARGIN_MS,
+            now_ms=self._parts.clock_ms(),
         )
         comparison = await self._work.wait_and_run(compare)
         self._state.compared(comparison)

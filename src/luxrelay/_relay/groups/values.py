@@ -108,4 +108,4 @@ class Comparison(NamedTuple):
     rewound: Mapping[NamespaceId, Checkpoint]
     """The lanes that are the same only up to an earlier checkpoint."""
     replaced: Sequence[tuple[NamespaceId, int]]
-    """The slots in which one message has displaced another."""
+    """The slots in which a message has displaced or joined another."""

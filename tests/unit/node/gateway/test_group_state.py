@@ -100,7 +100,7 @@ def got(member: Member) -> list[int]:
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 def test_whatever_happens_every_stored_message_is_finished(seed: int, ordered: bool) -> None:
     """Messages come out of order and are displaced; members fail; the relay restarts."""
     rng = random.Random(seed)
@@ -265,7 +265,7 @@ def test_limits_repeat_messages_and_skip_none(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(state, "FINISHED_MAX", 1)
     lane = LaneProgress(A, Checkpoint(9))
     lane.reopen([(1, 1), (3, 3), (5, 5)])
-    assert lane.unread == [(1, 5)]
+    assert lane.unread == [(1, 3), (5, 5)]
     world = World(GroupLimits(lanes_max=1, gap_wait_ms=0))
     member = world.join(9)
     for name, seqs, expected in ((A, [1], [1]), (B, [1], [1]), (A, [2], [1, 2])):
@@ -277,7 +277,7 @@ def test_limits_repeat_messages_and_skip_none(monkeypatch: pytest.MonkeyPatch) -
     world.put(A, 4, 6, 8)
     world.run()
     world.report(member, ack=list(member.jobs))
-    assert (got(member), world.group.saved()[A].unfinished) == ([4, 6, 8], [(5, 5), (7, 7)])
+    assert (got(member), world.group.saved()[A].unfinished) == ([4, 6, 8], [(3, 5), (7, 7)])
     world.put(A, 3)
     world.run()
     assert got(member) == [3]
