@@ -36,8 +36,8 @@ from luxrelay.client import LaneSigner, RelayClient
 FOLDER = Path(__file__).resolve().parents[1] / "build" / "soak-stream"
 ARCHIVE = FOLDER / "archive"
 WAIT_S = 1_200
-GROWTH_MAX = {"memory_mib": (1.1, 0), "descriptors": (1.0, 10), "threads": (1.0, 10)}
-"""Factor and addend by which the last third's median may lie above the second's."""
+GROWTH_MAX = {"memory_mib": (1.1, 0), "descriptors": (1.0, 10), "threads": (1.25, 0)}
+"""Factor and addend by which the last third's ninth decile may lie above the second's."""
 
 
 def command(action: str, *words: str) -> subprocess.Popen[bytes]:
@@ -96,7 +96,9 @@ def findings(samples: Sequence[dict[str, float]], kept: LaneSigner) -> Iterator[
     yield len(jvms) == 1 and not errors, f"{len(jvms)} JVM, {errors} errors or warnings"
     for kind, (factor, addend) in GROWTH_MAX.items():
         values = [sample[kind] for sample in samples]
-        second, last = map(statistics.median, (values[third:-third], values[-third:]))
+        # Not the median: Spark's Python workers end while another command has its turn.
+        thirds = values[third:-third], values[-third:]
+        second, last = (statistics.quantiles(each, n=10)[-1] for each in thirds)
         yield last <= second * factor + addend, f"{kind}: {second:.0f}, then {last:.0f}"
     sent = [(bytes(kept.namespace_id), seq) for seq in range(1, kept.next_seq)]
     for table, column in ((MESSAGES, "namespace_id"), (SERVED, "namespace")):

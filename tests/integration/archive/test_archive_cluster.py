@@ -25,6 +25,7 @@ import pyspark
 import pytest
 from object_store import ObjectStore
 
+from luxrelay.archive._spark_home import unzipped_home
 from luxrelay.archive.jars import find_jars, jar_folders
 from luxrelay.archive.query.names import add_names
 from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES, RUNS, Table
@@ -340,15 +341,17 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
         "spark.ui.enabled": "false",
     }
-    started = Daemon(
-        tmp_path_factory.mktemp("server") / "server.log",
-        r"Spark Connect server started at: \S*:(\d+)",
-        "org.apache.spark.deploy.SparkSubmit",
-        "--class", "org.apache.spark.sql.connect.service.SparkConnectServer",
-        "--master", "local[2]", "--jars", jars,
-        *(word for key, value in settings.items() for word in ("--conf", f"{key}={value}")),
-        "spark-internal", memory="1g",
-    )  # fmt: skip
+    # Its Python has ten seconds to start, which compiling a zipped PySpark may use up.
+    with unzipped_home(tmp_path_factory.mktemp("spark")):
+        started = Daemon(
+            tmp_path_factory.mktemp("server") / "server.log",
+            r"Spark Connect server started at: \S*:(\d+)",
+            "org.apache.spark.deploy.SparkSubmit",
+            "--class", "org.apache.spark.sql.connect.service.SparkConnectServer",
+            "--master", "local[2]", "--jars", jars,
+            *(word for key, value in settings.items() for word in ("--conf", f"{key}={value}")),
+            "spark-internal", memory="1g",
+        )  # fmt: skip
     try:
         started.wait()
         yield f"sc://127.0.0.1:{started.found}"
