@@ -808,6 +808,8 @@ class ClientUnreachableError(ResourceError):
     default_code = "client.unreachable"
     came: bytes = b""
     """The part of the response body that had arrived."""
+    unsent: bool = False
+    """The call failed for want of a connection."""
 
 
 class ClientRemoteError(RemoteError):
@@ -824,6 +826,8 @@ class ClientRefusedError(RemoteError):
     problem: Mapping[str, object] = MappingProxyType({})
     retry_after: float | None = None
     """Seconds to wait before retrying; None if the relay did not say."""
+    unsent: bool = False
+    """The call failed for want of a connection, which a proxy refused."""
 
 
 class PublishError(RemoteError):

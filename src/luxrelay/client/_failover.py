@@ -16,7 +16,7 @@ from luxrelay.client.exchange import Endpoint
 from luxrelay.client.http import AsyncRelayClient, RelayClient
 from luxrelay.client.transport import AsyncLine, Line
 from luxrelay.client.values import Checks, Message, Outgoing
-from luxrelay.errors import ClientRefusedError, ClientUnreachableError
+from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 
 Result = TypeVar("Result")
 
@@ -64,19 +64,23 @@ class _Attempts(Generic[Client]):
         self._round: Round[Client] = Round(relays)
         self._posts = posts
         self._relay: Client = relays.current
-        self._counts = (0, 0)
+        self._repeated = 0
         self._doubt: ClientUnreachableError | None = None
 
     def next_relay(self) -> Client:
         relay = self._relay = self._relays.current
-        self._counts = relay.posts_unsent, relay.posts_repeated
+        self._repeated = relay.posts_repeated
         return relay
 
     def failed(self, fault: Fault) -> None:
         """Return if there is another relay to try."""
-        relay, (unsent, repeated) = self._relay, self._counts
-        refused = isinstance(fault, ClientRefusedError) and fault.status < 500
-        certain = (refused or relay.posts_unsent > unsent) and relay.posts_repeated == repeated
+        relay = self._relay
+        refused = (
+            isinstance(fault, ClientRefusedError) and fault.status < 500 and fault.status != 408
+        )
+        # By the error, not by a count of the client: another call may have failed to connect.
+        unsent = not isinstance(fault, ClientRemoteError) and fault.unsent
+        certain = (refused or unsent) and relay.posts_repeated == self._repeated
         if self._posts and not certain and self._doubt is None:
             self._doubt = ClientUnreachableError(
                 f"the messages may have been stored: {fault.what}",

@@ -88,8 +88,6 @@ class RelayClient:
         self._stall: StallLimit | None = None
         self._locks: dict[int, threading.RLock] = {}
         self._idle: list[tuple[Line, Exchanges]] = []
-        self.posts_unsent = 0
-        """POST calls that failed for want of a connection."""
         self.posts_repeated = 0
         """POST requests that were sent again because a kept connection ended without an answer."""
 
@@ -136,7 +134,7 @@ class RelayClient:
         with self._lock():
             while True:
                 fresh = not self._idle
-                line, exchanges = self._dial(call) if fresh else self._idle.pop()
+                line, exchanges = self._dial() if fresh else self._idle.pop()
                 if not fresh and line.stale:
                     line.close()
                     continue
@@ -277,13 +275,13 @@ class RelayClient:
         """Return the relay's ``/v1/status``, ``/v1/limits`` or ``/v1/peers`` as parsed JSON."""
         return self.call(calls.described(path))
 
-    def _dial(self, call: Call[Result]) -> tuple[Line, Exchanges]:
+    def _dial(self) -> tuple[Line, Exchanges]:
         try:
             line = Line.open(
                 self.endpoint, self._timeout_s, self._tls, for_calls=True, stall=self._stall
             )
-        except (ClientUnreachableError, ClientRefusedError):
-            self.posts_unsent += call.method == "POST"
+        except (ClientUnreachableError, ClientRefusedError) as error:
+            error.unsent = True
             raise
         return line, Exchanges(self.endpoint)
 
@@ -379,7 +377,8 @@ class AsyncRelayClient:
             line = await AsyncLine.open(
                 self.endpoint, self._timeout_s, self._tls, for_calls=True, stall=self._stall
             )
-        except (ClientUnreachableError, ClientRefusedError):
+        except (ClientUnreachableError, ClientRefusedError) as error:
+            error.unsent = True
             self.posts_unsent += call.method == "POST"
             raise
         return line, Exchanges(self.endpoint)

@@ -75,6 +75,10 @@ class Link:
             with suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)
 
+    def refuse_new(self) -> None:
+        """Refuse further connections and keep the open ones, as a relay does that is stopping."""
+        self._listener.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         """Stop listening."""
         self._sockets.append(self._listener)
@@ -460,6 +464,32 @@ def test_a_single_call_passes_on_no_refusal_after_a_lost_answer(pair: Pair) -> N
         with pytest.raises(ClientUnreachableError, match="may have been stored"):
             client.publish([old])
         assert client.endpoint.place == pair.b.url
+
+
+def test_another_call_s_failed_connection_does_not_hide_a_lost_answer(pair: Pair) -> None:
+    """The lanes of a channel publish through one client at the same time."""
+    signer = LaneSigner(SigningKey.generate(), topic_namespace(pair.topic))
+    old = signer.sign(b"old", now_ms() - 60_000)
+    pair.a.at_post = "stalled"
+
+    async def other_call(client: Any) -> None:
+        with anyio.fail_after(PATIENCE_S):
+            while not pair.a.swallowed:  # noqa: ASYNC110  a thread sets it
+                await anyio.sleep(0.01)
+        pair.a.refuse_new()
+        assert (await client.publish(pair.signed(1)))[0].stored
+        pair.a.cut()
+
+    async def both() -> None:
+        async with pair.connect().async_client() as client, anyio.create_task_group() as tasks:
+            tasks.start_soon(other_call, client)
+            with pytest.raises(ClientUnreachableError, match="may have been stored"):
+                await client.publish([old])
+            # A message that has reached no relay is in no doubt.
+            async with pair.connect().async_client() as later:
+                assert not (await later.publish([old]))[0].stored
+
+    anyio.run(both)
 
 
 def test_a_channel_goes_on(pair: Pair) -> None:
