@@ -207,8 +207,8 @@ class Relay:
         authorize(caller, Scope.PUBLISH, topics=())  # `publish` checks those of the messages
         publish = partial(self.publish, caller, size_bytes=size_bytes, prepaid=prepaid)
         # End users count as one caller, or two of them could leave the operator no slot.
-        owner = caller.key if caller.trusted else b"end users"
-        return await self.parts.replicas.publish(request, decode, publish, owner)
+        owner, user = (caller.key, b"") if caller.trusted else (b"end users", caller.key)
+        return await self.parts.replicas.publish(request, decode, publish, owner, user=user)
 
     async def _publish_short(
         self, caller: Caller, decode: Callable[[], Sequence[PublishItem]]

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import count
 from typing import Final
 
 import trio
@@ -33,12 +34,16 @@ from luxrelay.errors import GatewayError, NetError
 from luxrelay.gossip import peer_id_of
 from luxrelay.net._storage_links import StorageLinks
 from luxrelay.net._storage_wire import Copy, Holding, copies
+from luxrelay.pause import doubled
 from luxrelay.sync import PublishItem, PublishReceipt, WireMessage
 
 REQUESTS_MAX: Final = 1024
 """Requests that wait for replicas; one caller has half of them at most."""
+USER_REQUESTS_MAX: Final = 32
+"""Of one end user, or of one address without a token."""
 _PAUSE_S: Final = 0.1
-"""Least time between two questions to one peer about one request."""
+"""Least time between two questions to one peer about one request; it doubles with each."""
+_PAUSE_MAX_S: Final = 1.0
 
 Decode = Callable[[], Sequence[PublishItem]]
 Publish = Callable[[Decode], Awaitable[Sequence[PublishReceipt]]]
@@ -142,9 +147,17 @@ class Replicas:
         self._total = 0
 
     async def publish(
-        self, request: ReplicaRequest, decode: Decode, publish: Publish, caller: Hashable
+        self,
+        request: ReplicaRequest,
+        decode: Decode,
+        publish: Publish,
+        caller: Hashable,
+        *,
+        user: bytes = b"",
     ) -> ReplicatedAnswer:
         """Publish messages, and answer when enough relays have signed or the time is over.
+
+        If ``caller`` stands for many untrusted ones, ``user`` says which of them this is.
 
         Raises:
             GatewayError: this relay names too few peers, too many requests wait, or ``publish``
@@ -168,7 +181,7 @@ class Replicas:
                 raise GatewayError(what, where="messages", code="gateway.size")
             return collection.items
 
-        with self._slot(caller):
+        with self._slot(caller, user):
             receipts = await publish(items)
             collection.list_stored(receipts)
             if collection.ids:
@@ -185,20 +198,26 @@ class Replicas:
         )
 
     @contextmanager
-    def _slot(self, caller: Hashable) -> Iterator[None]:
-        if self._total >= REQUESTS_MAX or self._waiting[caller] >= REQUESTS_MAX // 2:
+    def _slot(self, caller: Hashable, user: bytes) -> Iterator[None]:
+        own = caller, user
+        if (
+            self._total >= REQUESTS_MAX
+            or self._waiting[caller] >= REQUESTS_MAX // 2
+            or (user and self._waiting[own] >= USER_REQUESTS_MAX)
+        ):
             raise GatewayError(
                 "too many requests wait for replicas", where="replicas", code="gateway.busy"
             )
         self._total += 1
-        self._waiting[caller] += 1
+        self._waiting.update((caller, own))
         try:
             yield
         finally:
             self._total -= 1
-            self._waiting[caller] -= 1
-            if not self._waiting[caller]:
-                del self._waiting[caller]
+            for each in (caller, own):
+                self._waiting[each] -= 1
+                if not self._waiting[each]:
+                    del self._waiting[each]
 
     async def _collect(self, collection: _Collection) -> None:
         collection.wait.deadline = trio.current_time() + collection.request.timeout_ms / 1000
@@ -223,8 +242,9 @@ class Replicas:
         peer, nonce, ids = peer_id_of(peer_key(relay)), collection.request.nonce, collection.ids
         wanted: list[int] = []
         sent: set[int] = set()
-        while True:
-            again_at = trio.current_time() + _PAUSE_S
+        for attempt in count(1):
+            # A client may name relays that never sign, and nobody pays for these turns of the loop.
+            again_at = trio.current_time() + doubled(_PAUSE_S, attempt, _PAUSE_MAX_S)
             try:
                 answer = await self.links.ask(
                     peer, nonce, collection.parents, ids, collection.copies_of(wanted)

@@ -127,10 +127,11 @@ def test_users_wait_for_replicas_as_one_caller(
     stand_with: Maker, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One caller has half of the requests that may wait, so the rest is left for the operator."""
-    stand, owners = stand_with(**issuer.settings), []
+    stand, owners, users = stand_with(**issuer.settings), [], []
 
-    async def busy(*arguments: Any) -> None:
+    async def busy(*arguments: Any, user: bytes) -> None:
         owners.append(arguments[-1])
+        users.append(user)
         raise GatewayError("too many wait", code="gateway.busy")
 
     monkeypatch.setattr(stand.relay.parts.replicas, "publish", busy)
@@ -138,6 +139,8 @@ def test_users_wait_for_replicas_as_one_caller(
         headers = {"Authorization": f"Bearer {token}", "Content_Type": "application/json"}
         stand.fetch("/v1/messages?replicas=1", method="POST", body=b"{}", admin=False, **headers)
     assert owners[0] == owners[1] != owners[2]
+    assert len(set(users)) == 3
+    assert not users[2]
 
 
 def test_a_user_has_few_streams_and_yields_them_to_the_operator(

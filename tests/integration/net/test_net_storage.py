@@ -86,7 +86,9 @@ class Relay:
         links, parents = self.replicas.links, [NAMESPACE] * len(ids)
         return list((await links.ask(peer.host.peer_id, NONCE, parents, ids)).holdings)
 
-    async def publish(self, timeout_ms: int = 20_000, caller: str = "") -> ReplicatedAnswer:
+    async def publish(
+        self, timeout_ms: int = 20_000, caller: str = "", user: bytes = b""
+    ) -> ReplicatedAnswer:
         """Store `MESSAGES` and collect two receipts."""
         items = [PublishItem(header=each.header.encode(), blob=each.blob) for each in MESSAGES]
 
@@ -96,7 +98,7 @@ class Relay:
             return [Receipt(verdict=0, stored=True)] * len(items)
 
         request = ReplicaRequest(replicas=2, nonce=NONCE, timeout_ms=timeout_ms)
-        return await self.replicas.publish(request, lambda: items, store, caller)
+        return await self.replicas.publish(request, lambda: items, store, caller, user=user)
 
 
 @asynccontextmanager
@@ -322,3 +324,37 @@ async def test_so_many_requests_wait_for_replicas(
                     await asker.publish(1, refused)
             waiting.cancel_scope.cancel()
         assert (await asker.publish(1, "one")).copies == 1
+
+
+async def test_one_end_user_leaves_room_for_the_others(
+    world: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They share one caller's half, and anybody can name a relay that never answers."""
+    monkeypatch.setattr(collecting, "USER_REQUESTS_MAX", 1)
+    async with pair(world, tmp_path) as (asker, peer, _):
+        peer.host.unhandle(STORAGE)
+        async with trio.open_nursery() as waiting:
+            waiting.start_soon(asker.publish, 30_000, "users", b"alice")
+            await trio.testing.wait_all_tasks_blocked()
+            with pytest.raises(GatewayError, match="too many requests wait"):
+                await asker.publish(1, "users", b"alice")
+            assert (await asker.publish(1, "users", b"bob")).copies == 1
+            waiting.cancel_scope.cancel()
+        assert (await asker.publish(1, "users", b"alice")).copies == 1
+
+
+async def test_a_relay_that_does_not_sign_is_asked_less_and_less_often(
+    world: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each question costs the event loop a turn, for which nobody pays."""
+    monkeypatch.setattr(collecting, "_PAUSE_S", 0.001)
+    questions = []
+
+    async def not_connected(*arguments: Any) -> Answer:
+        questions.append(arguments)
+        raise NetError("is not connected")
+
+    async with pair(world, tmp_path) as (asker, _, _):
+        monkeypatch.setattr(asker.replicas.links, "ask", not_connected)
+        assert (await asker.publish(200)).copies == 1
+    assert len(questions) <= 9  # at 0, 1, 3, 7, ... 127 ms, and one as the time ends
