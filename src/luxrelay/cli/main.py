@@ -26,7 +26,7 @@ from luxrelay.signals import early_signals
 _COMMANDS: Final = {
     "dev": ("dev", "run a local development relay and make it the current context"),
     "pub": ("pubsub", "publish messages and wait until they are stored"),
-    "sub": ("pubsub", "print the messages of a topic, stored ones first"),
+    "sub": ("pubsub", "print the messages of topics, stored ones first"),
     "context": ("context", "save relay addresses under names and choose the current one"),
     "demo": (
         "demo",
