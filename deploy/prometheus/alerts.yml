@@ -119,6 +119,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot catch up from a peer"
           action: "the log names the peer; take it from sync.peers if it is gone for good"
+      - alert: GroupLosesMessages
+        expr: increase(luxrelay_group_expired_total[15m]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "messages expired at {{ $labels.instance }} before the group {{ $labels.group }} had handled them"
+          action: "luxrelay group list; add members, raise store.ttl_ms, or delete the group if nobody uses it at this relay"
       - alert: ArchiveFallsBehind
         expr: increase(luxrelay_store_unread_evicted_total[15m]) > 0
         labels: {severity: page}

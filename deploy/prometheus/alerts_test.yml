@@ -26,6 +26,7 @@ tests:
       - {series: 'relay_invalid_ratio{job="luxrelay", instance="a"}', values: "0.01x90"}
       - {series: 'relay_messages_received_total{job="luxrelay", instance="a"}', values: "0+1000x90"}
       - {series: 'luxrelay_catch_up_failures_total{job="luxrelay", instance="a"}', values: "3x90"}
+      - {series: 'luxrelay_group_expired_total{job="luxrelay", instance="a", topic="/t", group="g"}', values: "3x90"}
       - {series: 'luxrelay_store_unread_evicted_total{job="luxrelay", instance="a"}', values: "0x90"}
     alert_rule_test:
       - {eval_time: 80m, alertname: RelayLatencyHigh}
@@ -44,6 +45,7 @@ tests:
       - {eval_time: 80m, alertname: RelayBusy}
       - {eval_time: 80m, alertname: RelayInvalidMessages}
       - {eval_time: 80m, alertname: RelayCatchUpFails}
+      - {eval_time: 80m, alertname: GroupLosesMessages}
       - {eval_time: 80m, alertname: ArchiveFallsBehind}
   - name: a relay in trouble
     interval: 1m
@@ -69,8 +71,9 @@ tests:
       - {series: 'relay_invalid_ratio{job="luxrelay", instance="b"}', values: "0.5x90"}
       - {series: 'relay_messages_received_total{job="luxrelay", instance="b"}', values: "0+1000x90"}
       - {series: 'luxrelay_catch_up_failures_total{job="luxrelay", instance="b"}', values: "0+1x90"}
+      - {series: 'luxrelay_group_expired_total{job="luxrelay", instance="b", topic="/t", group="g"}', values: "0+1x90"}
       - {series: 'luxrelay_store_unread_evicted_total{job="luxrelay", instance="b"}', values: "0+1x90"}
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing", instance="b"})
         eval_time: 80m
-        exp_samples: [{labels: "{}", value: 17}]
+        exp_samples: [{labels: "{}", value: 18}]

@@ -21,7 +21,8 @@ PATHS = (
     "/v1/namespaces/{ns}/policy", "/v1/messages/{id}", "/v1/receipts/{id}", "/v1/blobs/{id}",
     "/admin/v1/tokens", "/admin/v1/bans", "/", "/dashboard/script.js", "/dashboard/live",
     "/v1/stream", "/healthz", "/metrics", "/v1/events", "/v1/events?namespace={ns}",
-    "/v1/events?topic=/chat/1/room&format=sse&follow=false",
+    "/v1/events?topic=/chat/1/room&format=sse&follow=false", "/v1/groups", "/admin/v1/groups",
+    "/admin/v1/groups/reset", "/admin/v1/groups/delete",
 )  # fmt: skip
 METHODS = ("GET",) * 6 + ("POST", "HEAD", "OPTIONS", "DELETE", "PUT", "PRI", "get", "G\x00T", "")
 ODD_HEADERS = (

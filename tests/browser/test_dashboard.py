@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from ports import held_port  # in tests/doors
 
+from luxrelay import Subscriber, connect
 from luxrelay._relay.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
@@ -114,6 +115,24 @@ def test_a_published_message_shows_within_a_second(node: Any, browser: Browser) 
     assert hosts == {runtime.gateway}
     assert browser.errors == []
     assert browser.network_errors == []
+
+
+def test_a_group_shows_its_lag(node: Any, browser: Browser) -> None:
+    """And that it has no member; a topic's name stays text."""
+    node.topics.append(topic := "/jobs/1/<b>new</b>")
+    runtime = node.start()
+    token = token_of(node, "read", "publish")
+    browser.open(f"http://{runtime.gateway}/")
+    browser.until(READY)
+    assert browser.evaluate("at('groups').hidden")
+
+    Subscriber(topic, relay=connect(runtime.gateway, token), group="billing").close()
+    publish(node, runtime, b"job", token, LaneSigner(SigningKey.generate(), topic_namespace(topic)))
+    browser.until("at('alarm-list').textContent.includes('billing has messages and no member')")
+
+    assert browser.evaluate(texts("#group-rows td")) == [topic, "billing", "0", "1", *"0000"]
+    assert browser.evaluate("at('groups').offsetHeight > 0")
+    assert browser.errors == []
 
 
 def test_it_survives_a_restart_of_the_node(node: Any, browser: Browser) -> None:

@@ -6,6 +6,7 @@ Source: docs/reference/http.md; LP-6490.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from luxrelay._api.http.app import RoutedApp
 from luxrelay._api.http.bodies import Bodies
 from luxrelay._api.http.connection import ServerCounters
 from luxrelay._api.http.dashboard.live import Dashboard
+from luxrelay._api.http.group_routes import GroupRoutes
 from luxrelay._api.http.handlers import Handlers
 from luxrelay._api.http.openapi import document_route
 from luxrelay._api.http.routes import public_routes
@@ -28,6 +30,7 @@ from luxrelay._api.ports import named
 from luxrelay._metrics import counter
 from luxrelay._relay.archive_fallback import OlderMessages
 from luxrelay._relay.auth import Scope
+from luxrelay._relay.groups.values import GroupStatus
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.store_and_archive import OlderStats
 from luxrelay.net.scopes import ReadyReport
@@ -54,6 +57,7 @@ class GatewayStats:
     """Failures that ended one connection, by kind."""
     older: OlderStats = field(default_factory=OlderStats)
     """What an archive was asked."""
+    groups: Sequence[GroupStatus] = ()
 
     @classmethod
     def none(cls) -> GatewayStats:
@@ -98,9 +102,11 @@ class GatewayService:
         bodies = Bodies(config.bodies_bytes_max)
         self._streams = Streams(relay, bodies)
         version = str(relay.parts.info.get("version", ""))
-        public = [*public_routes(Handlers(relay), self._streams), *dashboard.routes()]
+        groups = GroupRoutes(relay)
+        public = [*public_routes(Handlers(relay), self._streams), *groups.public()]
+        public += dashboard.routes()
         public.append(document_route(public, "LuxRelay gateway", version))
-        admin = admin_routes(AdminHandlers(relay.admin))
+        admin = [*admin_routes(AdminHandlers(relay.admin)), *groups.admin()]
         admin.append(document_route(admin, "LuxRelay admin calls", version))
         reading = frozenset({Scope.READ} if config.anonymous_read else ())
         self._public_app = RoutedApp(public, relay, anonymous=reading, listen=config.listen)
@@ -133,7 +139,7 @@ class GatewayService:
             task_status.started(Addresses(public, admin, *rpc))
 
     def stats(self) -> GatewayStats:
-        """Return the counters as they stand."""
+        """Return the counters as they stand; blocks, for the lag of groups."""
         return GatewayStats(
             public=self.public.counters,
             admin=self.admin.counters,
@@ -144,4 +150,5 @@ class GatewayService:
                 Counter(self.public.faults.counts()) + Counter(self.admin.faults.counts())
             ),
             older=self._relay.history.stats(),
+            groups=self._relay.recent_groups(),
         )

@@ -1,4 +1,4 @@
-"""The administrative calls of `Relay`: tokens, bans, connections and hosted namespaces."""
+"""The administrative calls of `Relay`: tokens, bans, connections, namespaces and groups."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
+from luxrelay._relay.groups.registry import Groups
 from luxrelay._relay.hosted import DOCUMENTS_MAX, HostedNamespace
 from luxrelay._relay.parts import BannedPeer, RelayParts
 from luxrelay._relay.tokens import Token
@@ -41,9 +42,10 @@ class Admin:
     every transport returns the same `GatewayError` for them.
     """
 
-    def __init__(self, parts: RelayParts, work: Work) -> None:
+    def __init__(self, parts: RelayParts, work: Work, groups: Groups) -> None:
         self._parts = parts
         self._work = work
+        self._groups = groups
 
     async def tokens(self) -> list[Token]:
         """Return every token."""
@@ -158,6 +160,20 @@ class Admin:
                 hint="GET /admin/v1/namespaces shows what it follows",
                 code="gateway.absent",
             )
+
+    async def reset_group(self, topic: object, name: object, to: object) -> None:
+        """Have a consumer group go on from the ``earliest`` or ``latest`` stored messages."""
+        await self._groups.reset(_text(topic, "topic"), _text(name, "group"), to)
+
+    async def delete_group(self, topic: object, name: object) -> None:
+        """Delete a consumer group that has no members."""
+        await self._groups.delete(_text(topic, "topic"), _text(name, "group"))
+
+
+def _text(value: object, where: str) -> str:
+    if not isinstance(value, str):
+        raise GatewayError("expected text", where=where)
+    return value
 
 
 def _topic_limit(given: Mapping[str, object]) -> TopicLimit | None:

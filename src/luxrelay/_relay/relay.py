@@ -19,7 +19,9 @@ from luxrelay._relay.admin import Admin
 from luxrelay._relay.auth import Caller, Scope, authorize
 from luxrelay._relay.batch import Batch, Commit, Origin
 from luxrelay._relay.client_rates import Rates
+from luxrelay._relay.groups.recent import RecentStatuses
 from luxrelay._relay.groups.registry import Groups
+from luxrelay._relay.groups.values import GroupStatus
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.queries import Queries
 from luxrelay._relay.refusals import revoked
@@ -59,7 +61,8 @@ class Relay:
         )
         self._jwts = _jwt_verifier(parts)
         self.groups = Groups(parts, self.work, self.with_topics)
-        self.admin = Admin(parts, self.work)
+        self.admin = Admin(parts, self.work, self.groups)
+        self.recent_groups = RecentStatuses(self.groups.statuses)
         self._subscriptions = Subscriptions(
             store=parts.store,
             feed=parts.feed,
@@ -123,6 +126,11 @@ class Relay:
     def queries(self, caller: Caller) -> Queries:
         """Return the read-only calls, which answer within a caller's topics."""
         return Queries(self.parts, self.history, self.work, caller)
+
+    async def list_groups(self, caller: Caller) -> list[GroupStatus]:
+        """Return every consumer group; raises `GatewayError` unless the caller may see them all."""
+        authorize(caller, Scope.ADMIN if Scope.ADMIN in caller.scopes else Scope.READ)
+        return await self.work.run(self.groups.statuses)
 
     def knows_token(self, token: str) -> bool:
         """Return whether a token is valid, without counting a request."""

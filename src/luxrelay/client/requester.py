@@ -18,7 +18,7 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import anyio
 
@@ -261,14 +261,14 @@ def _spare_keys(pid: int, urls: tuple[str, ...]) -> deque[SigningKey]:
     return deque(maxlen=64)
 
 
-def _checked(timeout_s: float) -> float:
+def _checked(timeout_s: object) -> float:
     if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= _TIMEOUT_S_MAX:
         what = f"seconds above 0 and up to {_TIMEOUT_S_MAX:,} are expected"
         raise ClientArgumentError(what, where="timeout_s")
     return timeout_s
 
 
-def _addresses(given: Iterable[bytes | str]) -> list[bytes]:
+def _addresses(given: Any) -> list[bytes]:
     """Return the responders; an empty list is refused, not taken for anyone."""
     try:
         listed = [given] if isinstance(given, bytes | str) else list(given)

@@ -1,4 +1,4 @@
-"""The metrics of the gateway. They restart from zero when the gateway is restarted."""
+"""The metrics of the gateway. Those not of groups restart from zero with the gateway."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ from luxrelay.node._families import (
     declared_by,
     histogram_family,
 )
+from luxrelay.node._group_metrics import group_metrics
 
 _FAILURE_KINDS: Final = ("accept", "dashboard", "http call", "http connection", "websocket")
 
 
 def gateway_metrics(stats: GatewayStats) -> Families:
-    """Yield the metrics of both listeners, of subscriptions and of queries to the archive."""
+    """Yield the metrics of both listeners, of subscriptions, groups and queries to the archive."""
     listeners = {"public": stats.public, "admin": stats.admin}
     yield from declared(stats, stats.streams, stats.older)
+    yield from group_metrics(stats.groups)
     yield from declared_by("listener", ServerCounters, listeners)
     yield histogram_family(
         "luxrelay_gateway_request_ms",

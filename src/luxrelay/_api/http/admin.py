@@ -42,7 +42,7 @@ class AdminHandlers:
     async def new_token(self, request: Request) -> Response:
         """Create a token; its text is in this response only."""
         optional = ("days", "requestsPerS", "publishBytesPerS", "topics", "topicPrefixes")
-        body = _members(request, ("name", "scopes"), optional)
+        body = members_of(request, ("name", "scopes"), optional)
         text, token = await self._admin.new_token(
             body["name"],
             body["scopes"],
@@ -72,7 +72,7 @@ class AdminHandlers:
 
     async def new_ban(self, request: Request) -> Response:
         """Ban a peer."""
-        body = _members(request, ("peerId", "seconds", "reason"))
+        body = members_of(request, ("peerId", "seconds", "reason"))
         await self._admin.ban(body["peerId"], body["seconds"], body["reason"])
         return Response(status=204)
 
@@ -89,7 +89,7 @@ class AdminHandlers:
 
     async def follow(self, request: Request) -> Response:
         """Host a namespace."""
-        body = _members(request, (), ("namespaceId", "contentTopic", "documents"))
+        body = members_of(request, (), ("namespaceId", "contentTopic", "documents"))
         name, documents = body.get("namespaceId"), body.get("documents", [])
         if not isinstance(documents, list) or len(documents) > DOCUMENTS_MAX:
             raise GatewayError(f"expected a list of {DOCUMENTS_MAX} at most", where="documents")
@@ -121,7 +121,7 @@ def _hex(value: Any, where: str) -> bytes:
     return hex_bytes(value, where)
 
 
-def _members(request: Request, needed: Sequence[str], more: Sequence[str] = ()) -> dict[str, Any]:
+def members_of(request: Request, needed: Sequence[str], more: Sequence[str] = ()) -> dict[str, Any]:
     """Return the body, which must be an object with all ``needed`` members and some of ``more``."""
     value = parsed_json(request.body)
     if not isinstance(value, dict):

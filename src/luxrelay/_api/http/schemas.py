@@ -308,6 +308,27 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     "Bans": _object(
         {"bans": list_of(_object({"peerId": _TEXT, "untilMs": _U64, "reason": _TEXT}))}
     ),
+    "Groups": _object({"groups": list_of(ref("Group"))}),
+    "Group": _object(
+        {
+            "topic": _TEXT,
+            "group": _TEXT,
+            "members": _COUNT,
+            "lag": _COUNT,
+            "unacknowledged": _COUNT,
+            "redelivered": _COUNT,
+            "deadLettered": _COUNT,
+            "expired": _COUNT,
+            "ordered": _FLAG,
+            "ackWaitMs": _COUNT,
+            "maxAttempts": _COUNT,
+            "deadLetters": _TEXT,
+            "owner": _TEXT,
+        },
+        "owner",
+    ),
+    "GroupName": _object({"topic": _TEXT, "group": _TEXT}),
+    "GroupReset": _object({"topic": _TEXT, "group": _TEXT, "to": {"enum": ["earliest", "latest"]}}),
     "NewBan": _object(
         {
             "peerId": {"type": "string", "minLength": 1},

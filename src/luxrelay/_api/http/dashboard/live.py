@@ -30,6 +30,7 @@ from luxrelay._api.http.dashboard.state import (
 )
 from luxrelay._api.http.event_json import json_text
 from luxrelay._api.http.exchange import HttpAnswer, Request, Response, Route, Stream
+from luxrelay._api.http.group_routes import group_json
 from luxrelay._api.http.heartbeat import Heartbeat
 from luxrelay._api.http.routes import problem_answers
 from luxrelay._api.http.websocket import (
@@ -48,6 +49,9 @@ WATCHERS_MAX: Final = 32
 """Dashboards open at once."""
 LOOK_MS: Final = 200
 """Milliseconds between two looks at the feed for a watcher."""
+GROUPS_MAX: Final = 100
+"""Consumer groups shown, those with the largest lag."""
+_TOPIC_CHARS_MAX: Final = 200
 PAGE_FILES: Final = {
     "/": ("page.html", "text/html; charset=utf-8"),
     "/dashboard/style.css": ("style.css", "text/css; charset=utf-8"),
@@ -71,6 +75,7 @@ class Dashboard:
         self._feed = relay.parts.feed
         self._work = relay.work
         self._config = relay.config
+        self._groups = relay.recent_groups
         self._samples = Samples(sources)
         self._senders = LaneSenders(sources.store)
         self._tick = trio.Event()
@@ -84,11 +89,20 @@ class Dashboard:
             sample = self._samples.take()
             if self.watchers:
                 with suppress(LuxRelayError):  # busy, or the store is closing: the next second
-                    held = await self._work.run(lambda: held_state(self._sources, self._senders))
+                    held = await self._work.run(self._read_state)
                     self._state = {**held, "net": network_state(self._sources), "sample": sample}
             tick, self._tick = self._tick, trio.Event()
             tick.set()
             await trio.sleep(SAMPLE_MS / 1000)
+
+    def _read_state(self) -> dict[str, Any]:
+        statuses = sorted(self._groups(), key=lambda each: -each.lag)
+        groups = [
+            {name: _cut(value) for name, value in group_json(each).items()}
+            for each in statuses[:GROUPS_MAX]
+        ]
+        held = held_state(self._sources, self._senders)
+        return held | {"groups": groups, "groupsTotal": len(statuses)}
 
     def routes(self) -> list[Route]:
         """Return the routes of the page and its WebSocket."""
@@ -166,6 +180,11 @@ class Dashboard:
                 told = total
                 await socket.send([json_text(said)])
             await trio.sleep(LOOK_MS / 1000)
+
+
+def _cut(value: object) -> object:
+    """Shorten a topic: the state is sent to every watcher each second."""
+    return value[:_TOPIC_CHARS_MAX] if isinstance(value, str) else value
 
 
 @cache

@@ -219,6 +219,7 @@ function showState(state) {
   showAlarm();
   showCare(state);
   showSpaces(state);
+  showGroups(state);
   showPeers(net);
 }
 
@@ -235,6 +236,8 @@ function concerns(state) {
   for (const each of state.reasons) found.push([`${whole.format(each.count)} refused at ${each.door} in the last minute:`, each.last + "."]);
   if (!net.connected && state.uptimeS > LONELY_S) found.push(["No peer is connected.", "No messages are exchanged with other relays."]);
   for (const each of state.namespaces) if (each.missing) found.push([`${whole.format(each.missing)} ${each.missing === 1 ? "message is" : "messages are"} missing in ${each.topic || short(each.id)}.`, "No peer has brought them yet; its lanes below say where."]);
+  const idle = state.groups.filter((each) => each.lag && !each.members);
+  if (idle.length) found.push([idle.length === 1 ? `The group ${idle[0].group} has messages and no member.` : `${whole.format(idle.length)} groups have messages and no member.`, "The messages expire unless a member joins. Delete a group that is no longer used."]);
   if (catchUp.runs && catchUp.complete === false) found.push(["Catch-up is behind.", "A relay of sync.peers is unreachable, or lacks the missing messages."]);
   if (late !== null && late > LATE_MS) found.push([late === Infinity ? "Messages arrive late: 1 in 100 takes more than 30 s." : `Messages arrive late: 99 % within ${within(late)}.`, "Below 500 ms is healthy; the relay, a peer or a sender's clock is slow."]);
   if (refused) found.push([`${whole.format(refused)} ${refused === 1 ? "message was" : "messages were"} rejected in the last minute.`, "The column Refused of the peer table shows who sent them."]);
@@ -352,6 +355,17 @@ function lanesTable(space, now) {
   table.append(caption, head, body);
   wide.append(table);
   return wide;
+}
+
+function showGroups({ groups, groupsTotal }) {
+  const count = (value, warn) => make("td", warn ? "n warn" : "n", whole.format(value));
+  at("groups").hidden = !groups.length;
+  say("groups-note", "Lag is the number of stored messages that are not acknowledged yet." + (groupsTotal > groups.length ? ` These are the ${groups.length} of ${whole.format(groupsTotal)} groups with the most.` : ""));
+  at("group-rows").replaceChildren(...groups.map((each) => {
+    const line = make("tr");
+    line.append(make("td", "", each.topic), make("td", "", each.group), count(each.members, each.lag && !each.members), count(each.lag), count(each.unacknowledged), count(each.redelivered), count(each.deadLettered, each.deadLettered), count(each.expired, each.expired));
+    return line;
+  }));
 }
 
 const TERMS = [["credit", "credit", 1], ["topic_penalty", "penalties", -1], ["application", "application", 1], ["colocation", "same address", -1], ["behaviour", "behaviour", -1]];

@@ -1,0 +1,90 @@
+"""The HTTP routes that list, reset and delete consumer groups.
+
+A topic may be longer than a request's head allows, so the admin calls name it in a body.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from luxrelay._api.http.admin import members_of
+from luxrelay._api.http.exchange import JSON_TYPE, HttpAnswer, Request, Response, Route, as_json
+from luxrelay._api.http.routes import problem_answers, read
+from luxrelay._api.http.schemas import ref
+from luxrelay._relay.auth import Scope
+from luxrelay._relay.groups.values import GroupStatus
+from luxrelay._relay.relay import Relay
+
+
+def group_json(status: GroupStatus) -> dict[str, Any]:
+    """Return a group as any reader of the whole relay may see it."""
+    return {
+        "topic": status.topic,
+        "group": status.name,
+        "members": status.members,
+        "lag": status.lag,
+        "unacknowledged": status.unacknowledged,
+        "redelivered": status.redelivered,
+        "deadLettered": status.dead_lettered,
+        "expired": status.expired,
+        "ordered": status.ordered,
+        "ackWaitMs": status.ack_wait_ms,
+        "maxAttempts": status.max_attempts,
+        "deadLetters": status.dead_letters,
+    }
+
+
+class GroupRoutes:
+    """The routes of both listeners, and their handlers."""
+
+    def __init__(self, relay: Relay) -> None:
+        self._relay = relay
+
+    def public(self) -> list[Route]:
+        """Return the route of the public listener."""
+        sentence = "With the scope admin, each names its owner."
+        return [read("/v1/groups", self._list, "Every consumer group", "Groups", sentence=sentence)]
+
+    def admin(self) -> list[Route]:
+        """Return the routes of the admin listener."""
+        path = "/admin/v1/groups"
+        return [
+            read(path, self._list, "Every consumer group", "Groups", scope=Scope.ADMIN),
+            Route(
+                method="POST",
+                path=f"{path}/reset",
+                scope=Scope.ADMIN,
+                summary="Reset a consumer group",
+                sentence="earliest delivers every stored message again; latest skips them all.",
+                bodies={JSON_TYPE: ref("GroupReset")},
+                answers={204: HttpAnswer("It is reset.")} | problem_answers(404, 415),
+                handler=self._reset,
+            ),
+            Route(
+                method="POST",
+                path=f"{path}/delete",
+                scope=Scope.ADMIN,
+                summary="Delete a consumer group",
+                sentence="It must have no members. The topic's messages stay.",
+                bodies={JSON_TYPE: ref("GroupName")},
+                answers={204: HttpAnswer("It is deleted.")} | problem_answers(404, 409, 415),
+                handler=self._delete,
+            ),
+        ]
+
+    async def _list(self, request: Request) -> Response:
+        statuses = await self._relay.list_groups(request.caller)
+        # An owner is the name of a token or of an end user.
+        named = Scope.ADMIN in request.caller.scopes
+        groups = [group_json(x) | ({"owner": x.owner} if named else {}) for x in statuses]
+        return as_json({"groups": groups})
+
+    async def _reset(self, request: Request) -> Response:
+        body = members_of(request, ("topic", "group", "to"))
+        await self._relay.admin.reset_group(body["topic"], body["group"], body["to"])
+        return Response(status=204)
+
+    async def _delete(self, request: Request) -> Response:
+        body = members_of(request, ("topic", "group"))
+        await self._relay.admin.delete_group(body["topic"], body["group"])
+        return Response(status=204)

@@ -1,0 +1,147 @@
+"""group: list the consumer groups of relays with their lag; reset and delete them."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from dataclasses import replace
+from typing import Any, Final
+
+from luxrelay.cli.arguments import SubParsers, add_command
+from luxrelay.cli.gateway import DEFAULT_ADMIN, add_gateway, chosen_relays
+from luxrelay.cli.output import print_json, printable, table
+from luxrelay.client.calls import JSON_TYPE, Answer, Call
+from luxrelay.client.connection import Connection
+from luxrelay.errors import ClientRefusedError, LuxRelayError, UsageError
+
+_COUNTS: Final = {
+    "members": "members",
+    "lag": "lag",
+    "unacknowledged": "unacknowledged",
+    "redelivered": "redelivered",
+    "deadLettered": "dead letters",
+    "expired": "expired",
+}
+"""The numbers of a group, with their headings."""
+
+
+def register(commands: SubParsers) -> None:
+    """Add the commands."""
+    group = commands.add_parser(
+        "group", help="list consumer groups with their lag; reset and delete them"
+    )
+    actions = group.add_subparsers(dest="action", metavar="ACTION", required=True)
+    listing = add_command(
+        actions,
+        "list",
+        "list the consumer groups of each relay, with their lag",
+        "luxrelay group list /orders/1/new",
+        _list,
+    )
+    add_gateway(listing)
+    listing.add_argument("topic", nargs="?", metavar="TOPIC", help="only the groups of this topic")
+    listing.add_argument("--json", action="store_true", help="print JSON, with their settings")
+    reset = add_command(
+        actions,
+        "reset",
+        "make a group handle all stored messages again, or skip them",
+        "luxrelay group reset /orders/1/new billing --to earliest",
+        _reset,
+    )
+    reset.add_argument(
+        "--to",
+        required=True,
+        choices=("earliest", "latest"),
+        help="earliest delivers every stored message again; latest skips them all",
+    )
+    delete = add_command(
+        actions,
+        "delete",
+        "delete a group that has no members; the topic's messages stay",
+        "luxrelay group delete /orders/1/new billing",
+        _delete,
+    )
+    for command in (reset, delete):
+        command.add_argument("topic", metavar="TOPIC", help="its content topic")
+        command.add_argument("name", metavar="GROUP", help="its name")
+        add_gateway(command, default=DEFAULT_ADMIN)
+        command.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _list(arguments: argparse.Namespace) -> int:
+    """Ask every relay, since each keeps the groups that it serves."""
+    relays, rows, failures = chosen_relays(arguments), list[dict[str, Any]](), 0
+    for url in relays.urls:
+        try:
+            found = _call(
+                replace(relays, url=url, fallbacks=()), Call(target="/v1/groups", read=_read)
+            )
+        except LuxRelayError as error:
+            if not relays.fallbacks:
+                raise
+            failures += 1
+            print(f"luxrelay: {printable(f'{url}: {error}')}", file=sys.stderr)
+        else:
+            rows += [{**x, "relay": url} for x in found if arguments.topic in {None, x["topic"]}]
+    if arguments.json:
+        print_json(rows)
+    elif rows:
+        texts = ["topic", "group", *(["relay"] if relays.fallbacks else [])]
+        texts += ["owner"] if any(row.get("owner") for row in rows) else []
+        shown = [
+            [*(printable(str(row.get(name, ""))) for name in texts), *(row[x] for x in _COUNTS)]
+            for row in rows
+        ]
+        print(table([*texts, *_COUNTS.values()], shown))
+    elif not failures:
+        print("no consumer groups")
+    return 1 if failures else 0
+
+
+def _read(answer: Answer) -> list[dict[str, Any]]:
+    return [
+        {**each, "topic": str(each["topic"]), **{name: int(each[name]) for name in _COUNTS}}
+        for each in json.loads(answer.body)["groups"]
+    ]
+
+
+def _reset(arguments: argparse.Namespace) -> int:
+    result = "delivers again" if arguments.to == "earliest" else "skips"
+    return _change(arguments, "reset", f"{result} all stored messages", to=arguments.to)
+
+
+def _delete(arguments: argparse.Namespace) -> int:
+    return _change(arguments, "delete", "is deleted")
+
+
+def _change(arguments: argparse.Namespace, action: str, result: str, **more: str) -> int:
+    body = {"topic": arguments.topic, "group": arguments.name, **more}
+    call = Call(
+        method="POST",
+        target=f"/admin/v1/groups/{action}",
+        read=lambda _: None,
+        headers={"Content-Type": JSON_TYPE},
+        body=json.dumps(body).encode(),
+        taken=frozenset({204}),
+    )
+    if (relay := chosen_relays(arguments)).fallbacks:
+        hint = "each relay keeps its own state of a group: run the command for each"
+        raise UsageError("give one relay", where="--gateway", hint=hint)
+    _call(relay, call)
+    if arguments.json:
+        print_json(body)
+    else:
+        print(printable(f"the group {arguments.name} of {arguments.topic} {result}"))
+    return 0
+
+
+def _call(relay: Connection, call: Call[Any]) -> Any:
+    try:
+        with relay.client() as client:
+            return client.call(call)
+    except ClientRefusedError as error:
+        if error.status == 404 and "no such group" not in error.what:
+            listener = "admin listener" if call.method == "POST" else "gateway"
+            error.hint = f"give the {listener} of a relay that is new enough for consumer groups"
+        raise
