@@ -60,7 +60,6 @@ TYPED = {
     "docs/how-to/end-user-tokens.md": "test_end_user_tokens.py",
     "docs/how-to/prepaid.md": "test_docs_commands.py",
     "docs/how-to/share-work.md": "test_docs_commands.py",
-    "docs/how-to/request-and-reply.md": "test_docs_commands.py",
     "docs/how-to/web-chat.md": "test_docs_commands.py",
     "docs/how-to/simulate.md": "test_docs_commands.py",
     "docs/how-to/survive-a-lost-relay.md": "test_cluster.py",

@@ -13,7 +13,9 @@ class Topics:
     """One or more content topics, each once, in the order given."""
 
     def __init__(self, given: object) -> None:
-        names = list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
+        names = (
+            list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
+        )
         if not names or not all(isinstance(each, str) for each in names):
             raise ClientArgumentError(
                 "one topic or a list of topics is expected",

@@ -43,7 +43,7 @@ FILES = (relay_sync_pb2, relay_node_pb2, relay_gateway_pb2)
 WHOLE_RELAY = {
     "GET /v1/peers", "GET /v1/status", "GET /dashboard/live", "RelaySync/GetMessages",
     "RelaySync/Reconcile", "RelayNode/SetWatermarks", "RelayGateway/ListPeers",
-    "RelayGateway/DescribeNode",
+    "RelayGateway/DescribeNode", "GET /v1/groups",
 }  # fmt: skip
 """Public calls that a limited token may not make, even for its own topic."""
 
