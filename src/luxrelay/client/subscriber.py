@@ -604,8 +604,10 @@ class AsyncSubscriber(TopicUser):
                     relays.remove(relay)
                 elif isinstance(fault, ClientRemoteError):
                     raise
+        if len(floors) < len(self._relays.clients):
+            return  # a relay that has not answered may keep messages for longer
         for (first, last), *each_floor in zip(gaps, *floors, strict=True):
-            if first <= (floor := min(each_floor, default=0)):
+            if first <= (floor := min(each_floor)):
                 await self._put(Gap(lane, first, min(last, floor), "expired"))
 
     async def _refill_from(

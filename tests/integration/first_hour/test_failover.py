@@ -7,6 +7,7 @@ import json
 import shutil
 import socket
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -62,6 +63,7 @@ class Link:
         self.at_post = ""
         """The state that begins with the next POST, which does not reach the relay."""
         self.swallowed = b""
+        self.accepted = 0
         self.forges = (b"", b"")
         self._sockets: list[socket.socket] = []
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -91,6 +93,7 @@ class Link:
         with suppress(OSError):
             while True:
                 client = self._listener.accept()[0]
+                self.accepted += 1
                 relay = socket.create_connection((host, int(port)))
                 self._sockets += [client, relay]
                 for pair in ((client, relay), (relay, client)):
@@ -377,6 +380,24 @@ def test_a_gap_is_filled_from_any_relay(pair: Pair) -> None:
     config = SubscriberConfig(refill_s=0.05)
     with Subscriber(pair.topic, relay=pair.connect(), config=config) as subscriber:
         assert sorted(received(subscriber, 6)) == numbered(6)
+
+
+def test_a_gap_has_not_expired_while_a_relay_that_may_have_it_is_away(pair: Pair) -> None:
+    """The relay that answers keeps messages for a shorter time."""
+    messages = pair.signed(6)
+    pair.a.put([*messages[:2], *messages[4:]])
+    pair.a.forges = (b'"floorSeq":0', b'"floorSeq":4')
+    pair.b.put(messages[2:4])
+    pair.b.cut()
+    config = SubscriberConfig(refill_s=0.05)
+    with Subscriber(pair.topic, relay=pair.connect(), config=config) as subscriber:
+        got, before = received(subscriber, 4), pair.b.accepted
+        deadline = time.monotonic() + PATIENCE_S
+        while pair.b.accepted < before + 2:  # so one whole round of asking has ended
+            assert time.monotonic() < deadline, "the gap was given up"
+            assert subscriber.receive(0.01) is None
+        pair.b.state = "open"
+        assert sorted(got + received(subscriber, 2)) == numbered(6)
 
 
 @pytest.mark.parametrize("fault", ["behind", "stalled"])
