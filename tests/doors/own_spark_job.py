@@ -56,11 +56,10 @@ running.explain(extended=True)
 running.stop()
 messages = spark.readStream.format("luxrelay").options(**source).load()
 total = messages.groupBy().count().selectExpr("CAST(count AS STRING) AS payload").writeStream
-for mode in ("complete", "update"):
-    writing = total.format("luxrelay").options(**sink, topic=f"/{mode}", checkpointLocation=mode)
-    writing.outputMode(mode).trigger(availableNow=True).start().awaitTermination()
+total = total.format("luxrelay").options(**sink, topic="/complete", checkpointLocation="complete")
+total.outputMode("complete").trigger(availableNow=True).start().awaitTermination()
 each = messages.writeStream.foreachBatch(lambda rows, _: write(rows, "/each"))
-query = each.trigger(availableNow=True).start()
+query = each.outputMode("update").trigger(availableNow=True).start()
 query.awaitTermination()
 seen["query"] = query.id
 spark.sql(f"CREATE TABLE raw USING luxrelay OPTIONS (relays '{relays}', topics '/in')")

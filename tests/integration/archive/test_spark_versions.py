@@ -86,7 +86,7 @@ def test_source_and_sink(version, new_node, tmp_path):
     assert (seen["times"], seen["table"]) == ("timestamp", 8)
     assert relay.payloads("/in") == relay.payloads("/checkpoint") == numbers
     assert len(relay.lanes("/checkpoint")) <= 2  # three micro-batches in two runs
-    assert relay.payloads("/complete") == relay.payloads("/update") == [b"8"]
+    assert relay.payloads("/complete") == [b"8"]
     of_query = {task_key(relay.key, seen["query"], n).public_field for n in range(2)}
     assert (relay.lanes("/each").keys(), relay.payloads("/each")) == (of_query, numbers)
     assert "a topic cannot be overwritten" in seen["overwrite"]

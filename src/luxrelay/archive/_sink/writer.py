@@ -96,4 +96,4 @@ class RelayWriter(_Writer, DataSourceWriter):
 
 
 class RelayStreamWriter(_Writer, DataSourceStreamWriter):
-    """Publishes the rows of each micro-batch, in any output mode."""
+    """Publishes the rows of each micro-batch; Spark allows the modes append and complete."""
