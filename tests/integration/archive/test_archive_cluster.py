@@ -253,8 +253,9 @@ class Relays:
         with subprocess.Popen([sys.executable, "-m", "luxrelay", *words]) as service:
             try:
                 for seq in (1, 2):
+                    row, _ = self.corpus._valid(lane, seq, key)
                     for store in self.corpus.stores:
-                        store.add(self.corpus._valid(lane, seq, key)[0])
+                        store.add(row)
                         store.close()
                     eventually(lambda seq=seq: seq in rows(MESSAGES, "seq"), WAIT_S, every_s=1)
                     add_names(out, topics=[f"/chat/1/{seq}"])
