@@ -49,6 +49,8 @@ LINGER_S: Final = 0.005
 """How long an acknowledgement waits for others to be sent with."""
 HOLD_S: Final = 0.5
 """How long messages wait behind the one that the application has."""
+_PACE_MESSAGES: Final = 256
+"""Messages over which the time for one is averaged, so that one pause does not close the window."""
 _FETCH_RETRY_MS: Final = 2000
 _CLOSE_S: Final = 5.0
 _INTERRUPTED_CLOSE_S: Final = 1.0
@@ -111,7 +113,9 @@ class Member:
         """The application is not asking for messages, so the window is 0."""
         self._window = 0
         """As last sent."""
-        self._pace_s, self._taken_at, self._ack_wait_s = AHEAD_S, 0.0, WAIT_S
+        self._pace_s, self._timed = AHEAD_S, 0
+        """The application's mean time for a message, and of how many it is the mean."""
+        self._taken_at, self._ack_wait_s = 0.0, WAIT_S
         self._changed, self._due = _Signal(), _Signal()
         self._wake_from_thread: Callable[[], object] | None = None
 
@@ -196,7 +200,9 @@ class Member:
         in_hand, self._in_hand = self._in_hand, None
         if in_hand is None:
             return None
-        self._pace_s += (time.monotonic() - self._taken_at - self._pace_s) / 4
+        self._timed = min(self._timed + 1, _PACE_MESSAGES)
+        took_s = min(time.monotonic() - self._taken_at, HOLD_S)
+        self._pace_s += (took_s - self._pace_s) / self._timed
         return in_hand[0].message.header.content_id
 
     async def ack(self) -> None:
@@ -260,10 +266,15 @@ class Member:
 
     def _pause(self) -> None:
         self._paused = True
+        self._release_queue()
+
+    def _release_queue(self) -> None:
         self._releases |= {each.message.header.content_id: 0 for each in _drain(self._queue)}
 
     def _wanted_window(self) -> int:
-        return 0 if self._paused else int(max(1, min(WINDOW_MAX, AHEAD_S / (self._pace_s + 1e-9))))
+        # It grows with the number of messages timed: one fast job says little about the next.
+        window = min(WINDOW_MAX, self._timed, AHEAD_S / (self._pace_s + 1e-9))
+        return 0 if self._paused else max(1, int(window))
 
     # The connection.
 
@@ -344,6 +355,8 @@ class Member:
         while True:
             now = time.monotonic()
             self._pause_if_idle()
+            if len(self._queue) > 2 * self._wanted_window() + HOLD_S / (self._pace_s + 1e-9):
+                self._release_queue()  # the jobs have become slower since these were asked for
             linger_until = min(linger_until, now + LINGER_S) if self._acks else math.inf
             if self._is_due() or linger_until <= now:
                 self._report(link)

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import anyio
@@ -223,6 +224,23 @@ def test_messages_do_not_wait_behind_a_slow_one(
     other = relay.member()
     rest = [one(other) for _ in range(50)]
     assert sorted((x.payload, x.attempt) for x in rest) == [(x, 1) for x in orders(50, 50)]
+
+
+def test_a_member_gives_back_what_it_fetched_once_its_jobs_are_slow(
+    relay: Relay, monkeypatch: pytest.MonkeyPatch, eventually: Eventually
+) -> None:
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(_member, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    relay.publish(*orders(300))
+    member = relay.member()
+    handle(member, 100)
+    eventually(lambda: relay.status().unacknowledged >= 50)
+    for _ in range(20):
+        one(member)
+        clock.now += 0.4
+    member.ack()
+    eventually(lambda: relay.status().unacknowledged <= 1)
+    assert relay.status().redelivered == 0
 
 
 @pytest.mark.parametrize("size", [6, 100_000, MAX_BLOB_BYTES])
