@@ -182,10 +182,10 @@ def test_closing_returns_messages_and_only_an_exception_counts_an_attempt(relay:
     assert [one(member).payload for _ in range(40)] == orders(40)
     member.close()
     with pytest.raises(ZeroDivisionError), relay.member() as member:
-        _ = 1 / (one(member).attempt - 1)
+        _ = 1 / ((failed := one(member)).attempt - 1)
     member = relay.member()
     attempts = {each.payload: each.attempt for each in (one(member) for _ in range(21))}
-    assert attempts == dict.fromkeys(orders(21, 39), 1) | {b"order 39": 2}
+    assert attempts == dict.fromkeys(orders(21, 39), 1) | {failed.payload: 2}
 
 
 def test_a_lost_connection_passes_messages_to_another_member(relay: Relay) -> None:
