@@ -161,7 +161,8 @@ def test_every_command_that_takes_an_address_is_tried() -> None:
     for path, parser in leaves(build_parser()):
         for each in parser._actions:
             named = {"relay", "gateway", "address", "host", "url", "peer_address"} & {each.dest}
-            if named and path != ("store", "export"):
+            # cluster init writes its hosts into files and dials none of them.
+            if named and path not in {("store", "export"), ("cluster", "init")}:
                 assert each.metavar in ADDRESS_WORDS, (path, each.dest)
 
 

@@ -83,7 +83,8 @@ def register(commands: SubParsers) -> None:
     )
     init.add_argument(
         "--data-dir",
-        default="data",
+        type=local_path,
+        default=Path("data"),
         metavar="FOLDER",
         help="each relay's data folder; a relative one is beside its file (default %(default)s)",
     )
@@ -115,7 +116,7 @@ def _init(arguments: argparse.Namespace) -> int:
         relays=relays,
         topics=list(dict.fromkeys(arguments.topic)),
         network=arguments.network,
-        data_dir=arguments.data_dir,
+        data_dir=str(arguments.data_dir),
         tls=arguments.tls or not relays[0].is_local,
     )
     _report(plan, _write_whole(plan, arguments.out), arguments)
