@@ -122,7 +122,7 @@ def test_a_group_shows_its_lag(node: Any, browser: Browser) -> None:
     node.topics.append(topic := "/jobs/1/<b>new</b>")
     runtime = node.start()
     token = token_of(node, "read", "publish")
-    browser.open(f"http://{runtime.gateway}/")
+    browser.open(f"http://{runtime.gateway}/", dark=False)
     browser.until(READY)
     assert browser.evaluate("at('groups').hidden")
 
