@@ -22,6 +22,7 @@ ELSEWHERE = {
     "dev": ("tests/integration/first_hour/test_get_started.py", '"dev"'),
     "pub": ("tests/integration/first_hour/test_get_started.py", '"pub"'),
     "sub": ("tests/integration/first_hour/test_get_started.py", '"sub"'),
+    "group": ("tests/integration/gateway/test_group_admin.py", '"group", action'),
     "context": ("tests/integration/first_hour/test_get_started.py", '"context"'),
     "cluster": ("tests/integration/test_cluster.py", "cluster init"),
     "demo": ("tests/integration/test_demo.py", '"demo"'),
