@@ -433,7 +433,8 @@ def test_a_cursor_of_an_archive_holds_for_its_question_alone(
 def json_names(value: Any, frame: Any, *frame_only: str) -> set[str]:
     """Return protobuf's JSON names of a value's fields, which are those of its frame."""
     found = {f.name: f.json_name for f in frame.DESCRIPTOR.fields if f.name not in frame_only}
-    assert set(found) == {each.name for each in fields(value)}
+    # The client derives `stored_by` from the storage receipts that it has verified.
+    assert set(found) == {each.name for each in fields(value)} - {"stored_by"}
     return set(found.values())
 
 
