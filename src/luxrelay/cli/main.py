@@ -180,7 +180,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _topics(arguments: argparse.Namespace) -> Sequence[str]:
-    given = getattr(arguments, "topic", None) or getattr(arguments, "topics", None) or ()
+    given = getattr(arguments, "topic", None) or ()
     return [given] if isinstance(given, str) else given
 
 

@@ -52,7 +52,7 @@ def register(commands: SubParsers) -> None:
     )
     pub.add_argument("topic", metavar="TOPIC", help="content topic, such as /chat/1/room")
     sub.add_argument(
-        "topics",
+        "topic",
         nargs="+",
         metavar="TOPIC",
         help="content topic, such as /chat/1/room; with several, each line starts with the "
@@ -262,7 +262,7 @@ def _unsent(read: int, before: PublisherStats, after: PublisherStats) -> str:
 
 
 def _sub(arguments: argparse.Namespace) -> int:
-    topics = ", ".join(arguments.topics)
+    topics = ", ".join(arguments.topic)
 
     def tell(event: Event) -> None:
         log_event(event, topics)
@@ -272,7 +272,7 @@ def _sub(arguments: argparse.Namespace) -> int:
     with (
         _relay(arguments) as relay,
         Subscriber(
-            arguments.topics,
+            arguments.topic,
             relay=relay,
             position=arguments.position,
             start="latest" if arguments.latest else "earliest",
@@ -299,7 +299,7 @@ def _write(message: TopicMessage, arguments: argparse.Namespace) -> None:
     elif arguments.json:
         print(_as_json(message), flush=True)
     else:
-        topic = f"{payload_line(message.topic.encode())}\t" if len(arguments.topics) > 1 else ""
+        topic = f"{payload_line(message.topic.encode())}\t" if len(arguments.topic) > 1 else ""
         print(topic + payload_line(message.payload), flush=True)
 
 
