@@ -39,6 +39,7 @@ ODD_HEADERS = (
     "Authorization: Bearer e30.e30.", "Authorization: Bearer eyJhbGciOiJub25lIn0.e30.",
     "Authorization: Bearer " + "." * 3000, "Authorization: Bearer " + "W1tb" * 1500 + ".e30.AA",
     "Luxrelay-Topic: %2Fchat%2F1%2Froom", "Luxrelay-Topic: %ff%ed%a0%80,,%", "Luxrelay-Topic: \xff",
+    "Luxrelay-Publisher: \xff", "Luxrelay-Publisher: " + "a" * 4000,
     "Luxrelay-Topic: " + "/chat/," * 600, "Sec-WebSocket-Protocol: luxrelay.token.a.b.c",
     "Sec-WebSocket-Protocol: luxrelay.topic.\xff, luxrelay.topic.A, luxrelay.topic._w",
     "Content-Type: application/json; charset=utf-16", "Accept-Encoding: identity;q=0",

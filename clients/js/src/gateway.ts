@@ -1,5 +1,6 @@
 /** The HTTP calls of one relay for one topic. */
 
+import { toHex } from "./bytes.js";
 import type { Header } from "./header.js";
 import { type Http, jsonOf, parsing } from "./http.js";
 import { array, hex, integer, type JsonObject, object, string } from "./json.js";
@@ -71,6 +72,10 @@ function verdictOf(value: JsonObject, storedBy: string[]): Verdict {
 }
 
 export class Gateway {
+  /** By this name the relay knows a request that the browser or a proxy has repeated by itself. */
+  readonly #publisher = toHex(crypto.getRandomValues(new Uint8Array(16)));
+  #namesPublisher = false;
+
   constructor(
     readonly http: Http,
     readonly namespace: string,
@@ -78,8 +83,9 @@ export class Gateway {
 
   limits(): Promise<Limits> {
     return this.#json("/v1/limits", (value) => {
-      // Only then, because older relays refuse the header in a browser's preflight.
+      // Only then, because older relays refuse these headers in a browser's preflight.
       this.http.namesTopic = "topicPrefixes" in value;
+      this.#namesPublisher = "rememberedRequestsMax" in value;
       const network = string(value["network"] ?? "");
       return {
         network,
@@ -145,7 +151,9 @@ export class Gateway {
     const nonce = crypto.getRandomValues(new Uint8Array(16));
     const waitMs = Math.min(REPLICAS_MS_MAX, this.http.timeoutMs / 2);
     const path = `/v1/messages${replication ? replicationQuery(replication, nonce, waitMs) : ""}`;
-    const answer = await this.http.send(path, { headers: { "Content-Type": MESSAGES_TYPE }, body });
+    const headers: Record<string, string> = { "Content-Type": MESSAGES_TYPE };
+    if (this.#namesPublisher) headers["Luxrelay-Publisher"] = this.#publisher;
+    const answer = await this.http.send(path, { headers, body });
     const { receipts, storageReceipts, relays } = jsonOf(answer);
     if (!receipts) throw this.http.refusal(answer);
     return parsing(this.http.url, () => {

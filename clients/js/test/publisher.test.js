@@ -44,6 +44,14 @@ test("a lost answer, a lost request and a proxy's pages store a message once", a
   assert.equal(publisher.warnings.length, 1);
 });
 
+test("a request that the browser repeats by itself stores a message once", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]), key: keyNumber(1) });
+  network.onPublish.push(async (forward) => (await (await forward()).text(), forward()));
+  await publisher.publish("once");
+  assert.deepEqual(await storedIn(a, publisher.lane), [[1, "once"]]);
+});
+
 test("a message that aged during an outage is signed again in its slot", async (t) => {
   const network = new Network();
   const publisher = await openPublisher(t, { relay: network.connect([a]), clock: longOutage(network, loseRequest) });

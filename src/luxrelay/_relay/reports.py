@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, fields
 from typing import Any
 
+from luxrelay._relay import repeats
 from luxrelay._relay.auth import Caller
 from luxrelay._relay.capacity import Capacity
 from luxrelay._relay.config import GatewayConfig
@@ -29,6 +30,7 @@ def limits_report(config: GatewayConfig) -> dict[str, Any]:
         if each.name not in hidden
     } | {
         "blobBytesMax": c.MAX_BLOB_BYTES,
+        "rememberedRequestsMax": repeats.REQUESTS_MAX,
         "connectionsMax": capacity.connections,
         "subscribersMax": capacity.subscribers,
         "anonymousSubscribersMax": capacity.anonymous_subscribers,

@@ -40,6 +40,8 @@ class Credentials:
         self._has_token = bool(token)
         self._timeout_s = timeout_s
         self._topics: tuple[str, ...] = ()
+        self.publisher = ""
+        """A publisher's random name, by which the relay knows a request that a proxy repeats."""
 
     def name_topic(self, topic: str) -> None:
         """Name a topic in later requests; without a token the relay has no use for it."""
@@ -51,6 +53,8 @@ class Credentials:
 
     def _headers(self) -> list[tuple[str, str]]:
         found = [("Luxrelay-Topic", ",".join(self._topics))] if self._topics else []
+        if self.publisher:
+            found.append(("Luxrelay-Publisher", self.publisher))
         if self._renewed is not None and self._renewed.current:
             found.append(("Authorization", f"Bearer {self._renewed.current}"))
         return found

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 import math
+import secrets
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
@@ -244,6 +245,8 @@ class AsyncPublisher(TopicUser):
         self._key = sender_key(key)
         self._key_is_new = key is None
         self._relays = relays_of(self._client)
+        for client in self._relays.clients:
+            client._credentials.publisher = secrets.token_hex(16)  # noqa: SLF001
         self._attempts = Round(self._relays)
         self._reviewed: AsyncRelayClient | None = None
         """The relay whose limits, policy and head are known."""

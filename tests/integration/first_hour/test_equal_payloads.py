@@ -52,11 +52,26 @@ def test_publishers_of_one_process_lose_their_answers(relay, topic, stopped, mon
     assert held(relay, publishers[0].lane) == [b"same"] * 3
 
 
-def test_a_proxy_that_repeats_every_request_ends_in_an_error(relay, topic, monkeypatch):
+def test_a_proxy_that_repeats_every_request_stores_each_message_once(relay, topic, monkeypatch):
     real = AsyncRelayClient.publish
 
     async def publish(client, messages):
         await real(client, messages)
+        return await real(client, messages)
+
+    monkeypatch.setattr(AsyncRelayClient, "publish", publish)
+    with Publisher(topic, relay=relay) as publisher:
+        for _ in range(5):
+            publisher.send("x")
+    assert held(relay, publisher.lane) == [b"x"] * 5
+
+
+def test_repeats_that_the_relay_cannot_recognise_end_in_an_error(relay, topic, monkeypatch):
+    real = AsyncRelayClient.publish
+
+    async def publish(client, messages):
+        async with relay.async_client() as unnamed:
+            await real(unnamed, messages)
         return await real(client, messages)
 
     monkeypatch.setattr(AsyncRelayClient, "publish", publish)

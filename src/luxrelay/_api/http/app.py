@@ -42,7 +42,7 @@ _HINTS: Final = {
 }
 _REQUEST_HEADERS: Final = (
     "Authorization, Content-Type, Range, Last-Event-ID, Cache-Control, If-None-Match, If-Range, "
-    "Luxrelay-Topic"
+    "Luxrelay-Topic, Luxrelay-Publisher"
 )
 """What a page of an allowed origin may send."""
 _TOKEN_TEXT: Final = re.compile(

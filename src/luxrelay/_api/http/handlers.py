@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from luxrelay._api.http.exchange import (
@@ -29,6 +30,7 @@ from luxrelay._api.http.problem import failure
 from luxrelay._api.http.replicas import answer_json, request_of_query
 from luxrelay._relay.queries import MessagePage, Policies, Queries, WithParent
 from luxrelay._relay.relay import Relay
+from luxrelay._relay.repeats import Repeats
 from luxrelay._relay.replicas import shortfall_error
 from luxrelay._relay.store_and_archive import Found
 from luxrelay.bus import Code, topic_namespace
@@ -61,6 +63,7 @@ class Handlers:
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
+        self._repeats = Repeats()
 
     def _queries(self, request: Request) -> Queries:
         return self._relay.queries(request.caller)
@@ -76,14 +79,16 @@ class Handlers:
 
         caller, size_bytes = request.caller, len(request.body)
         wanted = request_of_query(request.values)
-        if wanted is None:
-            receipts = await self._relay.publish(caller, decode, size_bytes)
-            members: dict[str, Any] = {"receipts": [each.to_json() for each in receipts]}
-            error = _refusal(receipts)
-        else:
-            answer = await self._relay.publish_replicated(caller, decode, size_bytes, wanted)
-            members = answer_json(answer)
-            error = _refusal(answer.receipts) or shortfall_error(answer, wanted)
+        publisher = request.headers.get("luxrelay-publisher", "")
+        with self._repeats.attempt(caller.key, publisher, request.body) as corrected:
+            if wanted is None:
+                receipts = corrected(await self._relay.publish(caller, decode, size_bytes))
+                members: dict[str, Any] = {"receipts": [each.to_json() for each in receipts]}
+                error = _refusal(receipts)
+            else:
+                answer = await self._relay.publish_replicated(caller, decode, size_bytes, wanted)
+                members = answer_json(replace(answer, receipts=corrected(answer.receipts)))
+                error = _refusal(answer.receipts) or shortfall_error(answer, wanted)
         return as_json(members) if error is None else failure(error, **members)
 
     async def receipt(self, request: Request) -> Response:
