@@ -23,17 +23,22 @@ from typing import Any
 import psutil
 import pyspark
 import pytest
+from archives import derived_differences
 from object_store import ObjectStore
+from pyarrow import fs
 
 from luxrelay.archive._spark_home import unzipped_home
 from luxrelay.archive.jars import find_jars, jar_folders
 from luxrelay.archive.query.names import add_names
+from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES, RUNS, Table
 from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import open_folder, writing
 from luxrelay.bus import NamespaceId, SignatureScheme, SigningKey
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
+
+from .test_archive_of_releases import folder, serving  # noqa: F401  a fixture
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "archive.md"
@@ -181,6 +186,24 @@ def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
         yield start
 
 
+def standalone(daemon: Callable[..., Daemon]) -> tuple[str, list[Daemon]]:
+    """Start a master and two workers; return its address, and them."""
+    host = ("--host", "127.0.0.1", "--port", "0", "--webui-port", "0")
+    master = daemon(
+        "master", r"Starting Spark master at (spark://\S+)",
+        "org.apache.spark.deploy.master.Master", *host,
+    ).found  # fmt: skip
+    workers = [
+        daemon(
+            f"worker-{number}", r"(Successfully registered)",
+            "org.apache.spark.deploy.worker.Worker", *host, "--cores", "1", "--memory", "600m",
+            master,
+        )
+        for number in range(2)
+    ]  # fmt: skip
+    return master, workers
+
+
 class Relays:
     """Three relays with a corpus in which everything goes wrong."""
 
@@ -298,19 +321,7 @@ def test_a_cluster_archives_what_one_process_would(
 ) -> None:
     """Two workers share a bucket and no folder; one executor is killed in the middle (21-52)."""
     out = s3.root()
-    host = ("--host", "127.0.0.1", "--port", "0", "--webui-port", "0")
-    master = daemon(
-        "master", r"Starting Spark master at (spark://\S+)",
-        "org.apache.spark.deploy.master.Master", *host,
-    ).found  # fmt: skip
-    workers = [
-        daemon(
-            f"worker-{number}", r"(Successfully registered)",
-            "org.apache.spark.deploy.worker.Worker", *host, "--cores", "1", "--memory", "600m",
-            master,
-        )
-        for number in range(2)
-    ]  # fmt: skip
+    master, workers = standalone(daemon)
     killed = []
 
     def told(line: str) -> None:
@@ -328,6 +339,41 @@ def test_a_cluster_archives_what_one_process_would(
 
     assert (again["batches"], again["messages"]) == (0, 0)
     relays.followed_by(master, out, eventually, "--spark", "spark.executor.memory=512m")
+
+
+def test_a_standing_query_on_a_cluster_continues_the_archive_of_a_release(
+    daemon,
+    s3,
+    folder,  # noqa: F811
+    eventually,
+):
+    """The archive is copied into a bucket with its checkpoint."""
+    out, (master, _) = s3.root(), standalone(daemon)
+    bucket = fs.S3FileSystem(endpoint_override=s3.environ["AWS_ENDPOINT_URL"], region="us-east-1")
+    for file in filter(Path.is_file, (folder / "archive").rglob("*")):
+        key = f"{out.removeprefix('s3://')}/{file.relative_to(folder / 'archive')}"
+        with bucket.open_output_stream(key) as stream:
+            stream.write(file.read_bytes())
+
+    def headers():
+        return sorted(ArchiveReader(out).rows(["header"]).column(0).to_pylist())
+
+    old = headers()
+    words = ["archive", "ingest", "--master", master, "--out", out, "--every", "1"]
+    words += ["--heads", "latest", "--spark", "spark.executor.memory=512m", "--relay"]
+    with (
+        serving(folder) as (address, new),
+        subprocess.Popen([sys.executable, "-m", "luxrelay", *words, address]) as service,
+    ):
+        try:
+            eventually(lambda: service.poll() is not None or headers() != old, WAIT_S, every_s=2)
+            service.terminate()
+            assert service.wait(WAIT_S) == 0
+        finally:
+            service.kill()
+
+    assert (len(old), headers()) == (14, sorted([*old, new.encode()]))
+    assert derived_differences(s3.on_disk(out)) == []
 
 
 @pytest.fixture(scope="module")

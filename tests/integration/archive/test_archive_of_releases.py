@@ -2,7 +2,7 @@
 
 import json
 import tarfile
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -35,7 +35,14 @@ def folder(request, tmp_path):
 
 @pytest.fixture
 def relay(spark, folder):  # noqa: ARG001  Spark forks, so it starts before gRPC
-    """The release's store with one message more, served an hour after it was written."""
+    """The address of the release's store, and its new message."""
+    with serving(folder) as served:
+        yield served
+
+
+@contextmanager
+def serving(folder):
+    """Serve the release's store with one message more, an hour after it was written."""
     now_ms = json.loads((folder / "expected.json").read_text())["writtenMs"] + 3_600_000
     signer = LaneSigner(read_key_file(folder / "keys/ed25519.pem"), PARENT)
     signer.next_seq = 11

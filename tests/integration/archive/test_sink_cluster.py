@@ -11,7 +11,7 @@ from sink_relay import SinkRelay
 
 from luxrelay.archive import task_key
 
-from .test_archive_cluster import WAIT_S, daemon  # noqa: F401  a fixture
+from .test_archive_cluster import WAIT_S, daemon, standalone  # noqa: F401  a fixture
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 ROWS = 2_000
@@ -57,19 +57,7 @@ with ArchiveSession(SessionConfig(master=master, options=options)) as session:
 
 def test_an_executor_that_dies_loses_no_row(daemon, s3, new_node, tmp_path):  # noqa: F811
     """The repeated task publishes its rows in a lane of its own."""
-    host = ("--host", "127.0.0.1", "--port", "0", "--webui-port", "0")
-    started = r"Starting Spark master at (spark://\S+)"
-    master = daemon("master", started, "org.apache.spark.deploy.master.Master", *host).found
-    for number in range(2):
-        worker = (
-            "org.apache.spark.deploy.worker.Worker",
-            *host,
-            "--cores",
-            "1",
-            "--memory",
-            "600m",
-        )
-        daemon(f"worker-{number}", "(Successfully registered)", *worker, master)
+    master, _ = standalone(daemon)
     relay, checkpoint = SinkRelay(new_node("relay")), s3.root()
     arguments = (master, "s3a" + checkpoint[2:], relay.sync, json.dumps(relay.options), str(ROWS))
 
