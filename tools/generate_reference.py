@@ -146,7 +146,11 @@ def command_page() -> str:
     """Return command.md: every subcommand with its options and its example."""
     lines = [
         "# The command\n",
-        "Exit codes: 0 success, 1 a clear error on standard error, 2 wrong usage.",
+        "Exit codes: 0 success, 1 a clear error on standard error, 2 wrong usage, 130 Ctrl-C,",
+        "143 SIGTERM.\n",
+        "Start with `pub` and `sub`. `publish` and `subscribe` are their low-level forms, for",
+        "namespace ids, prepaid quotas, sidecars and filters. `--gateway` names a relay's port for",
+        "applications (9643), and `--relay` its sync port (9641).",
     ]
     for words, parser in _subcommands(build_parser(), []):
         lines += [f"\n## luxrelay {' '.join(words)}\n", f"{_sentence(parser.description)}\n"]
@@ -169,9 +173,18 @@ def _subcommands(
 
 def _argument(action: argparse.Action) -> str:
     names = ", ".join(f"`{name}`" for name in action.option_strings) or f"`{action.metavar}`"
-    value = f" `{action.metavar}`" if action.option_strings and action.metavar else ""
+    value = f" `{_value(action)}`" if _value(action) else ""
     fields = {"default": action.default}
     return f"| {names}{value} | {_sentence((action.help or '') % fields)} |"
+
+
+def _value(action: argparse.Action) -> str:
+    """Return what stands for an option's value, as in ``--help``."""
+    if not action.option_strings or action.nargs == 0:
+        return ""
+    if action.choices and not action.metavar:
+        return "{" + ",".join(map(str, action.choices)) + "}"
+    return str(action.metavar or action.dest.upper())
 
 
 def _sentence(text: str | None) -> str:
@@ -198,7 +211,7 @@ def manual_page() -> str:
             if action.dest == "help":
                 continue
             names = ", ".join(action.option_strings) or str(action.metavar)
-            value = f" {action.metavar}" if action.option_strings and action.metavar else ""
+            value = f" {_value(action)}".rstrip()
             meaning = _sentence((action.help or "") % {"default": action.default})
             lines += [".TP", f".B {_roff(names + value)}", _roff(meaning)]
         lines += [".PP", "Example:", _roff((parser.epilog or "").removeprefix("example: "))]
@@ -226,9 +239,9 @@ def metrics_page() -> str:
         lines.append(f"| `{name}` | {metric.type} | {labels} | {metric.documentation} |")
     lines.append(
         "\nNames that begin with `relay_` are those of LP-6420 and LP-6421, `luxda_` those of "
-        "LP-6491. Those that the retention\ndocument has under `p2pmes_` stand under `luxrelay_`, "
-        "with namespaces where it has chats.\nLabels come from closed sets; `topic` is one of a "
-        "configured namespace."
+        "LP-6491. The retention specification's\n`p2pmes_` metrics have the prefix `luxrelay_`, "
+        "and count namespaces instead of chats.\nEvery label has a bounded set of values; `topic` "
+        "names only configured topics."
     )
     return "\n".join(lines) + "\n"
 
@@ -286,7 +299,7 @@ def tables_page() -> str:
         if table.cluster_by:
             lines.append(f"Clustered by {', '.join(table.cluster_by)} when compacted.\n")
         if table.key:
-            lines.append(f"A row is named by {', '.join(table.key)}.\n")
+            lines.append(f"Key: {', '.join(table.key)}.\n")
         lines += ["| column | type | meaning |", "|---|---|---|"]
         lines += [f"| `{c.name}` | {c.kind.ddl} | {c.meaning} |" for c in table.columns]
     return "\n".join(lines) + "\n"

@@ -55,15 +55,15 @@ class GatewayConfig:
     """Sync port of an archive (`luxrelay archive serve`) to query for messages and blobs that this
     node no longer has; empty for none. Uses the same TLS settings as sync.peers."""
     archive_calls_max: int = setting(
-        4, key="gateway.archive_calls_max", unit="questions", low=1, high=8
+        4, key="gateway.archive_calls_max", unit="queries", low=1, high=8
     )
     """Maximum concurrent archive queries, not counting subscriptions."""
     archive_waiting_max: int = setting(
-        12, key="gateway.archive_waiting_max", unit="questions", low=1, high=12
+        12, key="gateway.archive_waiting_max", unit="queries", low=1, high=12
     )
     """Maximum queries waiting for the archive; further ones are refused."""
     archive_replays_max: int = setting(
-        2, key="gateway.archive_replays_max", unit="questions", low=1, high=8
+        2, key="gateway.archive_replays_max", unit="queries", low=1, high=8
     )
     """Maximum concurrent archive queries for subscriptions that start before this node's window;
     further subscriptions wait."""

@@ -43,7 +43,11 @@ def register(commands: SubParsers) -> None:
         actions, "report", "write an HTML report on the archive", " --to a.html", _report
     )
     report.add_argument(
-        "--to", type=local_path, default=Path("archive.html"), metavar="FILE", help="the page"
+        "--to",
+        type=local_path,
+        default=Path("archive.html"),
+        metavar="FILE",
+        help="HTML file to write (default %(default)s)",
     )
     add_relays(report, required=False)
     add_tls(report)

@@ -49,7 +49,8 @@ def register_ingest(actions: SubParsers) -> None:
         "--namespaces",
         default="all",
         metavar="TEXT",
-        help="all, or a comma-separated list of hex ids or of parent:HEX and topic:NAME (default "
+        help="what to archive: all, or a comma-separated list of hex ids or of parent:HEX and "
+        "topic:NAME (default "
         "%(default)s)",
     )
     ingest.add_argument(

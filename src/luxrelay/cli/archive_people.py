@@ -49,7 +49,9 @@ def register_people(actions: SubParsers) -> None:
         _erase,
     )
     what = erase.add_mutually_exclusive_group(required=True)
-    what.add_argument("--namespace", metavar="HEX", help="40 hex digits")
+    what.add_argument(
+        "--namespace", metavar="HEX", help="id of one namespace or lane, 40 hex digits"
+    )
     what.add_argument(
         "--sender",
         action="append",

@@ -56,7 +56,9 @@ def register_query(actions: SubParsers) -> None:
     )
     add_out(query)
     query.add_argument("--sql", metavar="TEXT", help="a SELECT over the tables and the view chat")
-    query.add_argument("--namespace", metavar="HEX", help="40 hex digits")
+    query.add_argument(
+        "--namespace", metavar="HEX", help="id of one namespace or lane, 40 hex digits"
+    )
     query.add_argument("--topic", metavar="TEXT", help="a content topic, with all its lanes")
     query.add_argument(
         "--sender",
@@ -73,7 +75,9 @@ def register_query(actions: SubParsers) -> None:
         "--to-seq", type=sequence, default=2**63 - 1, metavar="N", help="last sequence number"
     )
     begin, end = query.add_mutually_exclusive_group(), query.add_mutually_exclusive_group()
-    begin.add_argument("--from-ms", type=sequence, metavar="MS", help="earliest time")
+    begin.add_argument(
+        "--from-ms", type=sequence, metavar="MS", help="earliest time, Unix milliseconds"
+    )
     begin.add_argument(
         "--since",
         type=_moment_ms,
@@ -84,7 +88,7 @@ def register_query(actions: SubParsers) -> None:
             "default"
         ),
     )
-    end.add_argument("--to-ms", type=sequence, metavar="MS", help="latest time")
+    end.add_argument("--to-ms", type=sequence, metavar="MS", help="latest time, Unix milliseconds")
     end.add_argument(
         "--until",
         type=lambda text: _moment_ms(text) - 1,
@@ -93,11 +97,18 @@ def register_query(actions: SubParsers) -> None:
         help="before this time, in the format of --since",
     )
     query.add_argument(
-        "--limit", type=whole_number(1, 10_000), default=100, metavar="N", help="messages"
+        "--limit",
+        type=whole_number(1, 10_000),
+        default=100,
+        metavar="N",
+        help="messages per page (default %(default)s)",
     )
     query.add_argument("--descending", action="store_true", help="newest first")
     query.add_argument(
-        "--cursor", default="", metavar="HEX", help="nextCursor of the previous page"
+        "--cursor",
+        default="",
+        metavar="HEX",
+        help="continue at the nextCursor of the previous page",
     )
     query.add_argument("--proof", action="store_true", help="include a proof for each message")
     query.add_argument("--json", action="store_true", help="print JSON")
@@ -112,7 +123,11 @@ def _register_prove(actions: SubParsers) -> None:
         "luxrelay archive prove --out archive HEX > proof.json",
         _prove,
     )
-    prove.add_argument("content_id", metavar="CONTENT_ID", help="64 hex digits")
+    prove.add_argument(
+        "content_id",
+        metavar="CONTENT_ID",
+        help="the message's contentId, from `archive query --json`",
+    )
     add_out(prove)
     prove.add_argument(
         "--without-payload",

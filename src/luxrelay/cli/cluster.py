@@ -43,8 +43,8 @@ def register(commands: SubParsers) -> None:
     init = add_command(
         cluster.add_subparsers(dest="action", metavar="ACTION", required=True),
         "init",
-        "write the configurations and keys of relays that name each other, and a token that all "
-        "of them accept",
+        "write the configurations and keys of relays that replicate each other, and a token that "
+        "all of them accept",
         "luxrelay cluster init --relays 3 --topic /chat/1/room",
         _init,
     )
@@ -60,7 +60,7 @@ def register(commands: SubParsers) -> None:
         "--relays",
         type=whole_number(2, RELAYS_MAX),
         metavar="N",
-        help=f"so many relays on this machine's loopback (default {_RELAYS})",
+        help=f"number of relays on this machine's loopback (default {_RELAYS})",
     )
     where.add_argument(
         "--host",

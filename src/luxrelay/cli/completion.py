@@ -21,7 +21,9 @@ def register(commands: SubParsers) -> None:
         "luxrelay completion bash > ~/.local/share/bash-completion/completions/luxrelay",
         _run,
     )
-    parser.add_argument("shell", choices=SHELLS, metavar="SHELL", help=", ".join(SHELLS))
+    parser.add_argument(
+        "shell", choices=SHELLS, metavar="SHELL", help=f"one of {', '.join(SHELLS)}"
+    )
 
 
 def completion_of(parser: argparse.ArgumentParser, shell: str) -> str:

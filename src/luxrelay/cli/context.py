@@ -47,7 +47,9 @@ def register(commands: SubParsers) -> None:
     token = add_command(
         actions, "token", "print a context's token, for curl", "luxrelay context token", _token
     )
-    token.add_argument("name", nargs="?", metavar="NAME", help="default: the current context")
+    token.add_argument(
+        "name", nargs="?", metavar="NAME", help="name of the context (default: the current one)"
+    )
 
 
 def _list(arguments: argparse.Namespace) -> int:

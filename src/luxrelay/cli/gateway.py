@@ -144,7 +144,7 @@ def add_first_contact(parser: argparse.ArgumentParser, default_s: int = 60) -> N
         default=int(FAILOVER_S),
         metavar="N",
         help=(
-            "with several relays, seconds after which one that is silent or behind is left "
+            "with several relays, seconds before moving on from one that is silent or behind "
             "(default %(default)s)"
         ),
     )

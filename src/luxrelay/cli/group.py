@@ -53,7 +53,7 @@ def register(commands: SubParsers) -> None:
         "--to",
         required=True,
         choices=("earliest", "latest"),
-        help="earliest delivers every stored message again; latest skips them all",
+        help="new position: earliest delivers every stored message again; latest skips them all",
     )
     delete = add_command(
         actions,
@@ -63,8 +63,8 @@ def register(commands: SubParsers) -> None:
         _delete,
     )
     for command in (reset, delete):
-        command.add_argument("topic", metavar="TOPIC", help="its content topic")
-        command.add_argument("name", metavar="GROUP", help="its name")
+        command.add_argument("topic", metavar="TOPIC", help="the group's content topic")
+        command.add_argument("name", metavar="GROUP", help="the group's name")
         add_gateway(command, default=DEFAULT_ADMIN)
         command.add_argument("--json", action="store_true", help="print JSON")
 

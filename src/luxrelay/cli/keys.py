@@ -37,7 +37,10 @@ def register(commands: SubParsers) -> None:
     summary = "write a new key to FILE; an existing file is never replaced"
     new = add_command(actions, "new", summary, "luxrelay keys new alice.pem --passphrase", _new)
     new.add_argument(
-        "--scheme", choices=list(SCHEMES), default="ed25519", help="default %(default)s"
+        "--scheme",
+        choices=list(SCHEMES),
+        default="ed25519",
+        help="signature scheme (default %(default)s)",
     )
     group = new.add_mutually_exclusive_group()
     group.add_argument(

@@ -61,7 +61,11 @@ def register(commands: SubParsers) -> None:
         help="content topic to carry; repeatable",
     )
     init.add_argument(
-        "--out", type=local_path, default=Path(_FILE), metavar="FILE", help="default %(default)s"
+        "--out",
+        type=local_path,
+        default=Path(_FILE),
+        metavar="FILE",
+        help="file to write (default %(default)s)",
     )
     show = add_command(
         actions,

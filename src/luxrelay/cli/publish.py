@@ -92,7 +92,7 @@ def register(commands: SubParsers) -> None:
     parser = add_command(
         commands,
         "publish",
-        "sign messages and publish them in the sender's lane of a namespace",
+        "low-level pub: by namespace id, with quotas or sidecars, or over gRPC",
         "echo hello | luxrelay publish --key alice.pem --topic /chat/1/room",
         _run,
     )

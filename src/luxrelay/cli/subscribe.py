@@ -60,7 +60,7 @@ def register(commands: SubParsers) -> None:
     parser = add_command(
         commands,
         "subscribe",
-        "follow a namespace live, starting at any sequence number",
+        "low-level sub: by namespace id, from any sequence, with filters",
         "luxrelay subscribe --topic /chat/1/room --after latest",
         _run,
     )

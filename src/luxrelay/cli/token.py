@@ -87,7 +87,7 @@ def register(actions: SubParsers) -> None:
     revoke = add_command(
         commands,
         "revoke",
-        "end a token",
+        "revoke a token; a running relay refuses it within a second",
         "luxrelay node token revoke --config relay.toml 5f3a90c1",
         _revoke,
     )

@@ -429,7 +429,7 @@ class NetConfig:
     dht_dials_max: int = setting(4, key="gossip.dht_dials_max", unit="peers", low=1, high=256)
     """Maximum peers that one lookup dials only to query them."""
     dht_requests_per_s: float = setting(
-        10.0, key="gossip.dht_requests_per_s", unit="questions/s", low=1, high=10_000
+        10.0, key="gossip.dht_requests_per_s", unit="queries/s", low=1, high=10_000
     )
     """DHT queries answered per second for one peer, with bursts of three seconds' worth."""
 

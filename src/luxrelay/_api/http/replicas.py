@@ -29,7 +29,7 @@ REPLICA_PARAMS: Final = (
     Param(
         name="replicas",
         kind=whole(1, REPLICAS_MAX),
-        sentence="Answer when so many relays have signed a storage receipt for every message.",
+        sentence="Answer when this many relays have signed a storage receipt for every message.",
     ),
     Param(
         name="nonce",
