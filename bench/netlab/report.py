@@ -30,8 +30,8 @@ COLUMNS: Final = (
     "wire / useful MB",
     "recovery s",
     "of ideal",
-    "told twice",
-    "what did not hold",
+    "duplicates",
+    "limits missed",
     "simulated",
 )
 

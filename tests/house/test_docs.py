@@ -64,8 +64,9 @@ TYPED = {
     "docs/how-to/simulate.md": "test_docs_commands.py",
     "docs/how-to/survive-a-lost-relay.md": "test_cluster.py",
     "docs/how-to/troubleshoot.md": "test_doctor.py",
+    "docs/how-to/upgrade.md": "../interop/test_old_node.py",
     "docs/how-to/use-a-channel.md": "test_docs_commands.py",
-    "docs/how-to/write-a-client.md": "gateway/test_http_examples.py",
+    "docs/how-to/write-a-client.md": "test_docs_commands.py",
     "docs/how-to/write-a-policy.md": "test_docs_commands.py",
     "docs/reference/command.md": "test_reference_commands.py",
     "docs/reference/fees-and-policies.md": "test_sidecars.py",
@@ -95,6 +96,15 @@ def test_the_readme_is_short_and_shows_the_measured_program() -> None:
     assert len(text.splitlines()) < 120
     assert len(example.splitlines()) <= 20
     assert (ROOT / "bench/first_programs/restart_luxrelay.py").read_text().endswith(example)
+
+
+def test_pages_name_no_commit_but_the_releases() -> None:
+    """Pages describe the present; what was measured or done at another commit is in git."""
+    allowed = {"482efbd", "ba98f2a9", "ed25519", "5f3a90c1"}  # the last is an example's token id
+    commit = re.compile(r"\b(?=[0-9a-f]{7,8}\b)(?=\d*[a-f])[a-f]*\d\w*")
+    found = {page.name: set(commit.findall(page.read_text())) - allowed for page in PAGES}
+
+    assert not {name: commits for name, commits in found.items() if commits}
 
 
 def test_keys_and_metrics_that_pages_name_exist():

@@ -25,14 +25,23 @@ from typing import Any
 import pytest
 from ports import held_port  # in tests/doors
 
-from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
+from luxrelay.bus import (
+    MsgHeader,
+    NamespaceId,
+    SignatureScheme,
+    SigningKey,
+    sha3_commitment,
+    topic_namespace,
+)
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
+from luxrelay.client import RelayClient
 from luxrelay.errors import SyncUnreachableError
-from luxrelay.keyfile import read_shared_key
-from luxrelay.node.folder import read_runtime
+from luxrelay.keyfile import read_or_create, read_shared_key
+from luxrelay.node.folder import peer_id_of, read_runtime
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.sync import RelaySyncServer, SyncServerConfig
 from luxrelay.sync.rpc.client import RelaySyncClient
+from luxrelay.testing import signing_key
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
@@ -45,9 +54,7 @@ ASKING = ("publish", "query", "head")
 def typed(page: str) -> list[str]:
     """Return the lines of a page's indented blocks, without their remarks."""
     text = (ROOT / page).read_text().replace("\\\n", " ")
-    lines = re.findall(
-        r"^ {4}((?:LUXRELAY_.*)?luxrelay .*|echo .*|curl .*|openssl .*)$", text, re.MULTILINE
-    )
+    lines = re.findall(r"^ {4}(luxrelay .*|echo .*|curl .*|openssl .*)$", text, re.MULTILINE)
     return [re.sub(r"\s+#.*", "", line) for line in lines]
 
 
@@ -174,14 +181,18 @@ def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Termin
 def test_the_tutorial(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """A message reaches the other relays by gossip, and a killed relay by catching up."""
     page = "docs/tutorial/three-relays.md"
-    check, *runs, key, token, hello, read, morning, again, both, peers, status, scrape = typed(page)
+    *setup, key, token, hello, read, morning, again, both, peers, status, scrape = typed(page)
+    identify, (check, *runs) = setup[:3], setup[3:]
+    files = [terminal.folder / name / "relay.toml" for name in ("one", "two", "three")]
     ids: dict[str, str] = {}
-    for name, config, run in zip(("one", "two", "three"), blocks(page, "toml"), runs, strict=True):
-        folder = terminal.folder / name
-        folder.mkdir()
-        text = re.sub(r"ID_OF_(\w+)", lambda found: ids[found[1]], config)
-        (folder / "relay.toml").write_text(terminal.moved(text))
-        ids[name.upper()] = terminal.run_node(run, folder, eventually).peer_id
+    for file, config, line in zip(files, blocks(page, "toml"), identify, strict=True):
+        file.parent.mkdir()
+        file.write_text(terminal.moved(config))
+        ids[file.parent.name.upper()] = terminal.type(line).strip()
+    for file, run in zip(files, runs, strict=True):
+        text = file.read_text().replace("# peers", "peers")
+        file.write_text(re.sub(r"ID_OF_(\w+)", lambda found: ids[found[1]], text))
+        terminal.run_node(run, file.parent, eventually)
 
     for line in (check, key, token, hello):
         terminal.type(line)
@@ -195,6 +206,13 @@ def test_the_tutorial(terminal: Terminal, eventually: Callable[..., Any]) -> Non
     terminal.type(peers)
     assert json.loads(terminal.type(status))["name"] == "one"
     assert "relay_store_messages 2.0" in terminal.type(scrape)
+
+    (by_hand,) = re.findall(r"(?m)^luxrelay sync .*", (ROOT / "docs/how-to/operate.md").read_text())
+    (terminal.folder / "relay.toml").write_text(files[2].read_text())  # with an empty data folder
+    terminal.type(
+        by_hand.replace("192.0.2.7", "127.0.0.1").replace("192.0.2.8:964", "127.0.0.1:966")
+    )
+    assert terminal.type("luxrelay store export data").count("\n") == 2
 
 
 def test_how_to_deploy(
@@ -216,13 +234,13 @@ def test_how_to_deploy(
     check, token, context, publish, read = map(local, typed(page))
     monkeypatch.setenv("SSL_CERT_FILE", str(terminal.folder / "ca.pem"))
     free = {"LUXRELAY_HTTP_LISTEN": "127.0.0.1:0", "LUXRELAY_GATEWAY_ADMIN_LISTEN": "127.0.0.1:0"}
-    peer_id = ""
+    peer_id, absent = "", peer_id_of(signing_key(SignatureScheme.ED25519, 3))
     for name, config in (("1", first), ("2", second)):
         folder = terminal.folder / name
         folder.mkdir()
         for file in ("ca.pem", "relay.pem", "relay.key"):
             shutil.copy(terminal.folder / file, folder)
-        text = local(config).replace("ID_OF_RELAY_1", peer_id)
+        text = local(config).replace("ID_OF_RELAY_1", peer_id).replace("ID_OF_RELAY_3", absent)
         (folder / "relay.toml").write_text(terminal.moved(text))
         run = f"luxrelay node run --config {name}/relay.toml"
         peer_id = terminal.run_node(run, folder, eventually, free).peer_id
@@ -288,12 +306,16 @@ def test_how_to_operate(terminal: Terminal, eventually: Callable[..., Any]) -> N
             terminal.type(f"{line} --gateway 127.0.0.1:9644")
         else:
             terminal.type(line)
-    terminal.type(
-        "luxrelay node token new --config relay.toml --scope publish --scope read --out t a"
-    )
+    (new_token,) = typed("docs/how-to/write-a-client.md")
+    terminal.type(f"{new_token} --out t")
     terminal.type("luxrelay pub /chat/1/room hello --gateway 127.0.0.1:9643 --token-file t")
+    (events,) = blocks("docs/how-to/write-a-client.md", "sh")
+    stored = events.replace("?", "?follow=false&")
+    assert '"aGVsbG8="' in terminal.type(f"GATEWAY=127.0.0.1:9643 TOKEN=$(cat t); {stored}")
     for page in ("monitor", "sizing", "backup"):
         for line in typed(f"docs/how-to/{page}.md"):
+            if " keys new " in line:
+                (terminal.folder / line.split()[-1]).unlink()
             terminal.type(line)
     assert terminal.type("luxrelay store export repaired").count("\n") == 1
 
@@ -359,6 +381,22 @@ def test_how_to_take_prepaid_quotas(terminal: Terminal, eventually: Callable[...
     (shown,) = json.loads(terminal.type(left))
     assert shown["node"]["honoured"]
     assert shown["node"]["messagesLeft"] == shown["messagesLimit"] - 2
+
+    (program,) = blocks(page, "python")
+    terminal.type(
+        "luxrelay node token new --config relay.toml --scope publish --scope read --out t a"
+    )
+    token = (terminal.folder / "t").read_text().strip()
+    with RelayClient(terminal.moved("127.0.0.1:9643"), token=token) as client:
+        names: dict[str, Any] = {
+            "client": client,
+            "key": read_or_create(terminal.folder / "alice.pem"),
+            "text": (terminal.folder / "alice.quota").read_text().strip(),
+            "namespace": topic_namespace("/chat/1/room"),
+            "now_ms": time.time_ns() // 1_000_000,
+        }
+        exec(program, names)  # noqa: S102  our own page
+        assert client.publish([names["message"]])[0].stored
 
 
 def test_how_to_secure(terminal: Terminal, eventually: Callable[..., Any]) -> None:
@@ -470,6 +508,17 @@ def test_how_to_share_work(terminal: Terminal, eventually: Callable[..., Any]) -
     printed = terminal.type(f"{audit} 2") + terminal.type(f"{audit} 3")
     assert len(set(printed.splitlines())) == 5
 
+    relay = terminal.folder / "XDG_DATA_HOME/luxrelay/relays/dev"
+    terminal.type(f"luxrelay node token new --config {relay}/relay.toml --scope admin --out a a")
+    admin = f"/jobs/1/shipping audit --gateway {read_runtime(relay / 'data').admin} --token-file a"
+    table = re.findall(r"\| `(luxrelay group .*?)`", (ROOT / "docs/how-to/monitor.md").read_text())
+    earliest, latest, delete = (line.replace("TOPIC GROUP", admin) for line in table)
+    terminal.type(earliest)
+    assert terminal.type(f"{audit} 1") in printed
+    terminal.type(latest)
+    terminal.type(delete)
+    assert "audit" not in terminal.type("luxrelay group list")
+
 
 def test_how_to_request_and_reply(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """A price, a refusal, and two requests at once."""
@@ -487,9 +536,7 @@ def test_how_to_request_and_reply(terminal: Terminal, eventually: Callable[..., 
     assert (terminal.folder / "answers").read_text() == "1.20\nrefused: not for sale\n1.20 1.50\n"
 
 
-def test_how_to_build_a_web_chat(
-    terminal: Terminal, eventually: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_how_to_build_a_web_chat(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """What a page posts to the server, a page of that origin may read from the relay."""
     page = "docs/how-to/web-chat.md"
     dev, publish = typed(page)
@@ -498,8 +545,6 @@ def test_how_to_build_a_web_chat(
     assert program == "examples/web_chat.py"
     port = terminal.port("8000")
     origin = f"http://127.0.0.1:{port}"
-    variable, dev = dev.replace("8000", port).split(" ", 1)
-    monkeypatch.setenv(*variable.split("="))
     terminal.begin(f"{dev} --port 0")
     eventually(lambda: "ready" in (terminal.folder / "log").read_text())
     (gateway,) = re.findall(r"(?m)^gateway +(\S+)", (terminal.folder / "log").read_text())
@@ -608,7 +653,11 @@ def test_how_to_archive(terminal: Terminal, eventually: Callable[..., Any]) -> N
         assert len(json.loads(terminal.type(f"{window} --json"))["messages"]) == 6
         assert "6" in terminal.type(sql)
         terminal.type(restore)
-        serving = terminal.begin(serve.replace("9651", terminal.port("9651")))
+        ingest, over_http, _ = map(terminal.moved, blocks("docs/how-to/archive.md", "python"))
+        assert terminal.python("-c", ingest, output="ingested").wait(600) == 0
+        assert "0 messages, 0 rejected\ncomplete\n" in (terminal.folder / "ingested").read_text()
+        ports = f"{terminal.port('9651')} --query-port {terminal.port('9652')}"
+        serving = terminal.begin(serve.replace("9651", ports))
         address = f"127.0.0.1:{terminal.port('9651')}"
 
         def served() -> bool:
@@ -619,6 +668,9 @@ def test_how_to_archive(terminal: Terminal, eventually: Callable[..., Any]) -> N
                 return False
 
         eventually(served)
+        eventually(lambda: terminal.python("-c", over_http, output="roots").wait(120) == 0)
+        roots = (terminal.folder / "roots").read_text()
+        assert re.findall(r"(\d) \w{64}", roots) == ["1", "2", "3"]
         following = terminal.begin(follow.replace("9464", terminal.port("9464")))
         page = f"http://127.0.0.1:{terminal.port('9464')}/metrics"
         eventually(lambda: _shows(page, "luxrelay_archive_runs_total"), 400)

@@ -7,7 +7,9 @@ of today's environment. A shallow clone has no history: then these tests are ski
 from __future__ import annotations
 
 import json
+import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -305,6 +307,44 @@ def test_either_catches_up_from_the_other(
         assert b"INVALID_ARGUMENT" not in answer.read(), "sealed cursors come back as they went"
     assert node.stop() == 0
     assert holder.stop() == 0
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_how_to_upgrade_and_roll_back(
+    release: str, new_node: Callable[[str], Any], eventually: Callable[..., Any]
+) -> None:
+    """The page's commands, at one of two relays of a release; it misses no message."""
+    page = (ROOT / "docs/how-to/upgrade.md").read_text()
+    check, copy, run, health, doctor = re.findall(r"^ {4}(\S.*)", page, re.MULTILINE)
+    assert run == "luxrelay node run --config relay.toml"  # which is what start() runs
+    other = configured(new_node, "other", source_of(release)).start()
+    node = configured(new_node, "relay", source_of(release))
+    node.sections["gossip"]["peers"] = list(other.gossip)
+    node.sections["sync"]["peers"] = [other.sync]
+    node.sections["gateway"] = {"listen": "127.0.0.1:0"}
+    path = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+
+    def succeeds(line: str) -> bool:
+        shell = ["/bin/sh", "-c", line]
+        return not subprocess.call(shell, cwd=node.folder, env=os.environ | path, timeout=120)
+
+    publish(before := node.start())
+    assert succeeds(check)
+    assert node.stop() == 0
+    assert succeeds(copy)
+    publish(other)
+    node.source = None
+    upgraded = node.start()
+    eventually(lambda: succeeds(health.replace("127.0.0.1:9642", upgraded.http)), every_s=0.5)
+    eventually(lambda: succeeds(doctor), every_s=0.5)
+    publish(upgraded)
+    eventually(lambda: messages(upgraded) == 3 * COUNT)
+    assert node.stop() == 0
+
+    node.source = source_of(release)
+    node.sections["gossip"]["peers"] = node.sections["sync"]["peers"] = []  # its own store only
+    back = node.start()
+    assert (back.peer_id, messages(back)) == (before.peer_id, 3 * COUNT)
 
 
 @pytest.mark.parametrize("opener", ["old", "new"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -13,7 +14,6 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 
-from luxrelay.archive.jars import find_jars, jar_folders
 from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
@@ -21,15 +21,10 @@ from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 NS = NamespaceId(b"\x0a" * 20)
 KEY = SigningKey.from_seed(SignatureScheme.ED25519, b"\x21" * 32)
-JOB = """
-from luxrelay.cli.main import main
-
-raise SystemExit(main())
-"""
-DELTA = (
-    "spark.sql.extensions=io.delta.sql.DeltaSparkSessionExtension",
-    "spark.sql.catalog.spark_catalog=org.apache.spark.sql.delta.catalog.DeltaCatalog",
-)
+PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/archive.md").read_text()
+(JOB,) = re.findall(r"job\.py and .*?```python\n(.*?)```", PAGE, re.DOTALL)
+(FIND_JARS,) = re.findall(r"^ {4}(JARS=.*)", PAGE, re.MULTILINE)
+DELTA = tuple(re.findall(r"--conf (\S+) \\", PAGE))
 
 
 def _submit(folder: Path, *words: str, settings: tuple[str, ...]) -> tuple[int, str, str]:
@@ -45,7 +40,9 @@ def _submit(folder: Path, *words: str, settings: tuple[str, ...]) -> tuple[int, 
         "PATH": f"{bin_folder}{os.pathsep}{os.environ.get('PATH', '')}",
     }
     more = [part for setting in settings for part in ("--conf", setting)]
-    jars = ",".join(map(str, find_jars(jar_folders())))
+    jars = subprocess.check_output(
+        ["/bin/sh", "-c", f'{FIND_JARS}; printf %s "$JARS"'], env=environ, text=True, timeout=60
+    )
     done = subprocess.run(
         [str(bin_folder / "spark-submit"), "--master", "local[1]", "--jars", jars, *more,
          str(job), *words],

@@ -76,7 +76,7 @@ def test_the_page(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Every command and program in order, with a kill of the relay in the middle."""
-    dev, hello, sub, ask, first, second, add, use, other, shown = (
+    dev, hello, sub, ask, first, second, add, use, other, shown, back = (
         shlex.split(line)[1:] for line in typed(PAGE)
     )
     monkeypatch.setenv("LUXRELAY_GATEWAY_LISTEN", Terminal(Path()).moved("127.0.0.1:9643"))
@@ -108,6 +108,8 @@ def test_the_page(
     run(*use)
     assert run(*other).endswith("is at 3\n")
     assert re.search(r"staging +yes +https://relay.example.org +yes", run(*shown))
+    run(*back)
+    assert connect() == before
     relay.send_signal(signal.SIGTERM)
     assert relay.wait(PATIENCE_S) == 0
     config = Path("XDG_DATA_HOME/luxrelay/relays/dev/relay.toml")
