@@ -44,8 +44,10 @@ from luxrelay.net.hello import HELLO, Hello
 from luxrelay.net.host import RelayHost
 from luxrelay.net.reconcile import RECONCILE
 from luxrelay.net.streams import RelayStream, encode_frame
-from luxrelay.sync import WireMessage
+from luxrelay.sync import WireMessage, _policy_exchange
+from luxrelay.sync._policy_exchange import POLICIES
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, REQUESTS, StreamKind
+from luxrelay.testing.cases._policy_sync import offer, version
 from luxrelay.testing.messages import signing_key
 
 IDENTIFY, IDENTIFY_PUSH, PING = "/ipfs/id/1.0.0", "/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0"
@@ -239,6 +241,13 @@ class PeerAttack:
         data = rng.choice((ask, ask, ask, ask, answer, copy)).encode()
         return spoiled(rng, data) if rng.random() < 0.2 else data
 
+    def _policies(self, rng: random.Random) -> bytes:
+        """Versions of the node's signed policy, by its owner or not, in order or not."""
+        numbers = rng.choices((1, 2, 3, 65_535), k=rng.choice((1, 2, 9)))
+        state = offer([version(each, by=rng.choice((1, 3))) for each in numbers])
+        data = _policy_exchange.encode([state] * rng.choice((0, 1, 1, 1, 2)))
+        return spoiled(rng, data) if rng.random() < 0.3 else data
+
     def frames(self, rng: random.Random, protocol: str) -> list[bytes]:
         """Frames for a stream of the protocol, lengths before them."""
         make: Callable[[random.Random], bytes] = {
@@ -247,6 +256,7 @@ class PeerAttack:
             BLOBS: self._blob,
             BLOB_RANGES: self._range,
             STORAGE: self._storage,
+            POLICIES: self._policies,
         }.get(protocol, self.gossip if protocol in MESHSUB else lambda rng: rng.randbytes(32))
         made = [make(rng) for _ in range(rng.choice((1, 3, 8)))]
         if rng.random() < 0.03:
@@ -267,7 +277,17 @@ class PeerAttack:
             with suppress(*LOST):
                 await self._lie(lying, stream)
 
-        for protocol in (*MESHSUB, HELLO, IDENTIFY, BLOBS, BLOB_RANGES, PEERS, RECONCILE, STORAGE):
+        for protocol in (
+            *MESHSUB,
+            HELLO,
+            IDENTIFY,
+            BLOBS,
+            BLOB_RANGES,
+            PEERS,
+            RECONCILE,
+            STORAGE,
+            POLICIES,
+        ):
             host.handle(protocol, lie)
         async with trio.open_nursery() as nursery:
             await nursery.start(host.run)
@@ -284,7 +304,7 @@ class PeerAttack:
     ) -> None:
         choice = (RECONCILE,) if door == "reconcile" else (
             *MESHSUB, *MESHSUB, *MESHSUB, HELLO, IDENTIFY, IDENTIFY_PUSH, PING, BLOBS, BLOB_RANGES,
-            PEERS, STORAGE,
+            PEERS, STORAGE, POLICIES,
         )  # fmt: skip
         sent = 0
         if door == "reconcile":

@@ -24,6 +24,8 @@ from hostile_web import WebAttack
 from siege import FAULT, PATIENCE_S, Held, Honest, Watch, now_ms, valid_messages
 
 from luxrelay._relay.tokens import TokenFile
+from luxrelay.client import RelayClient
+from luxrelay.testing.cases._policy_sync import version
 
 pytestmark = pytest.mark.slow
 SEED = int(os.environ.get("LUXRELAY_ADVERSARY_SEED", "15"))
@@ -128,6 +130,9 @@ class Stand:
             limit = {"exp": now_ms() // 1000 + 80_000, "topic_prefixes": ["/chat/"]}
             self.token = jwt.encode(claims | limit, JWT_SECRET, "HS256")
         honest, _ = tokens.new("honest", ("read", "publish"), now_ms())
+        operator, _ = tokens.new("operator", ("admin",), now_ms())
+        with RelayClient(runtime.admin, token=operator) as admin:  # for the policy exchange
+            admin.follow(version(1).namespace_id, documents=[version(1).encode()])
         self.watch = Watch(runtime.pid, runtime.http, eventually)
         self.honest = Honest(
             runtime.gateway, "" if strict else runtime.sync, neighbour.sync, honest

@@ -12,6 +12,7 @@ from luxrelay.bus import MsgHeader, NamespacePolicy, validate_structure
 from luxrelay.bus.fee import FeeProof
 from luxrelay.bus.policy_json import policy_from_json, policy_to_json
 from luxrelay.bus.sidecar import TFHESidecar
+from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.bus.structure import Spans, check_structure
 from luxrelay.channel.params import SegmentationConfig, SegmentRevision
 from luxrelay.channel.segments import Segment
@@ -34,6 +35,7 @@ from luxrelay.gossip import (
     relay_message_id,
 )
 from luxrelay.gossip._batch import HeaderBatch, is_batch, message_count
+from luxrelay.sync import _policy_exchange
 from luxrelay.sync.idset import SortedIds
 from luxrelay.sync.negentropy import Initiator, Responder
 
@@ -63,6 +65,18 @@ def policy(data: bytes) -> bool:
         return False
     assert decoded.encode() == data
     assert policy_from_json(policy_to_json(decoded)) == decoded
+    return True
+
+
+def policy_exchange(data: bytes) -> bool:
+    """A frame comes back from its encoding, and each document in it is its one encoding."""
+    try:
+        states = _policy_exchange.decode(data)
+        for document in (each for state in states for each in state.documents):
+            assert SignedPolicy.decode(document).encode() == document
+    except PolicyError:
+        return False
+    assert _policy_exchange.decode(_policy_exchange.encode(states)) == states
     return True
 
 
@@ -146,6 +160,7 @@ TARGETS: dict[str, Callable[[bytes], bool]] = {
     "header": header,
     "negentropy": negentropy,
     "policy": policy,
+    "policy_exchange": policy_exchange,
     "sds": sds,
     "segment": segment,
     "sidecar": sidecar,

@@ -13,6 +13,7 @@ TARGETS = (
     "header",
     "negentropy",
     "policy",
+    "policy_exchange",
     "sds",
     "segment",
     "sidecar",

@@ -325,7 +325,7 @@ def test_how_to_write_a_policy(terminal: Terminal, eventually: Callable[..., Any
     page = "docs/how-to/write-a-policy.md"
     (form,) = blocks(page, "json")
     lines = typed(page)
-    keys, (encode, sign, name, check, run, publish, query, update, recheck) = lines[:3], lines[3:]
+    keys, (encode, sign, name, check, run, publish, query, *change) = lines[:3], lines[3:]
     for line in keys:
         terminal.type(line)
     fields = {
@@ -342,7 +342,11 @@ def test_how_to_write_a_policy(terminal: Terminal, eventually: Callable[..., Any
 
     for line in (encode, sign, name, check):
         terminal.type(line)
-    terminal.run_node(run, terminal.folder, eventually)
+    gateway = {
+        "LUXRELAY_GATEWAY_LISTEN": terminal.moved("127.0.0.1:9643"),
+        "LUXRELAY_GATEWAY_ADMIN_LISTEN": "127.0.0.1:0",
+    }
+    terminal.run_node(run, terminal.folder, eventually, gateway)
     terminal.type(publish)
     assert "hello" in terminal.type(query)
     terminal.type("luxrelay keys new stranger.pem")
@@ -353,8 +357,8 @@ def test_how_to_write_a_policy(terminal: Terminal, eventually: Callable[..., Any
     )  # fmt: skip
     assert done.returncode == 1
     assert "write" in done.stdout + done.stderr
-    terminal.type(update)
-    terminal.type(recheck)
+    *_, shown = map(terminal.type, change)
+    assert re.search(r"^ *2 +in force .* received", shown, re.MULTILINE)
 
 
 def test_how_to_take_prepaid_quotas(terminal: Terminal, eventually: Callable[..., Any]) -> None:

@@ -37,6 +37,7 @@ from luxrelay.client import (
 from luxrelay.errors import ClientRemoteError, ClientUnreachableError, LuxRelayError
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.following import SubscribeWanted
+from luxrelay.testing.cases._policy_sync import version
 from luxrelay.testing.certificates import TestAuthority
 
 TOPIC = "/chat/1/room"
@@ -104,6 +105,8 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
         ("namespace", "follow"): [*gateway, *of_topic],
         ("namespace", "followed"): gateway,
         ("namespace", "unfollow"): [*gateway, *of_topic],
+        ("policy", "publish"): ["0x" + version(2).encode().hex(), *gateway],
+        ("policy", "show"): [*gateway, *of_topic],
         ("fees", "show"): [*gateway, str(folder / "quota")],
         ("channel", "chat"): [
             "room", *gateway, *of_topic, "--key", str(key), *once, "--no-state"

@@ -19,7 +19,7 @@ from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay._relay.startup import HELD_MAX
 from luxrelay._relay.tokens import TokenFile
-from luxrelay.archive._handoff import announce
+from luxrelay.archive._handoff import announce, hand_off
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
@@ -461,6 +461,33 @@ def test_a_handoff_keeps_the_lane_of_a_new_sender(
             b"unknown"
         ]
     assert announce(options).told == {at.sync: 0}
+
+
+def test_only_a_relay_that_allows_the_handoff_waits_for_the_archive(
+    new_node: NewNode, eventually: Callable[..., Any]
+) -> None:
+    """One with the default refuses and deletes on time; the other once the archive has read."""
+    nodes = new_node("allows"), new_node("default")
+    nodes[0].sections["sync"]["allow_handoff"] = True
+    for node in nodes:
+        node.sections["store"] |= {"ttl_ms": 2_000, "expire_interval_ms": 200}
+    allows, default = (node.start() for node in nodes)
+    options = SourceOptions.parse(
+        {"relays": f"{allows.sync},{default.sync}", "namespaces": f"parent:{PARENT.hex()}"}
+    )
+    report = announce(options)
+    assert list(report.told) == [allows.sync]
+    assert "keeps nothing for an archive" in report.refused[default.sync]
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    items, lane = signed(signer, [b"read", b"unread"]), signer.namespace_id
+    for at in (allows, default):
+        publish(at, items)
+    eventually(lambda: not held(default))
+    with RelaySyncClient(allows.sync) as client:
+        assert len(client.sync_page(lane, held=True).messages) == 2
+        hand_off(options, {lane.hex(): 1})
+        eventually(lambda: held(allows) == 1)
+        assert [each.blob for each in client.sync_page(lane, held=True).messages] == [b"unread"]
 
 
 def test_a_node_starts_on_what_an_archive_restores(

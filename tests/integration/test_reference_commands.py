@@ -39,6 +39,8 @@ ELSEWHERE = {
     "namespace follow": ("tests/integration/test_carried.py", 'command("follow"'),
     "namespace followed": ("tests/integration/test_carried.py", '"followed"'),
     "namespace unfollow": ("tests/integration/test_carried.py", 'command("unfollow"'),
+    "policy publish": ("docs/how-to/write-a-policy.md", "luxrelay policy publish"),
+    "policy show": ("docs/how-to/write-a-policy.md", "luxrelay policy show"),
     "namespace derive": ("tests/integration/test_producers.py", '"namespace", "derive"'),
 }
 """Commands that want Spark, peers, a recording or another program, and where they run."""

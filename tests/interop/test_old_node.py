@@ -57,6 +57,7 @@ from luxrelay.keyfile import create_key_file
 from luxrelay.node.folder import Runtime
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
+from luxrelay.testing.cases._policy_sync import version
 
 ROOT = Path(__file__).resolve().parents[2]
 OLD = "482efbd"
@@ -606,3 +607,22 @@ def test_an_earlier_node_is_told_to_know_no_descending_order(
             client.page(Query(namespace_id=PARENT, descending=True))
         for heads in (rpc.list_heads(PARENT), client.heads(PARENT)):
             assert max(head.contiguous_seq for head in heads) == 3
+
+
+def test_an_earlier_node_declines_the_policy_exchange_and_is_caught_up_from(
+    old_source: Path, new_node: Callable[[str], Any], eventually: Callable[..., Any]
+) -> None:
+    """It stays a peer on both links, without a penalty."""
+    old, new, first = configured(new_node, "old", old_source), new_node("new"), version(1)
+    for node in (old, new):
+        node.topics, node.policy = ["/testing/1/line"], first.encode().hex()
+    there, parent = old.start(), first.namespace_id
+    signer = LaneSigner(SigningKey.generate(), parent, policy_hash=first.policy.policy_hash)
+    made = signer.sign(b"hello", time.time_ns() // 1_000_000)
+    with RelaySyncClient(there.sync) as client:
+        client.publish([PublishItem(header=made.header, blob=made.blob, parent_id=parent)])
+    new.sections["gossip"]["peers"], new.sections["sync"]["peers"] = [there.gossip[0]], [there.sync]
+    here = new.start()
+    eventually(lambda: messages(here) and any(status(here)["mesh"].values()))
+    assert not status(here)["catch_up"]["penalties"]
+    assert not status(there)["departed"]

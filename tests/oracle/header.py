@@ -357,12 +357,42 @@ def storage(given: dict) -> Answer:
     return {"wellFormed": False}
 
 
+def protobuf_fields(data: bytes) -> dict[int, list]:
+    """Return the numbers and byte strings of a message by field; IndexError if it is cut."""
+    rest, found = list(data), {number: [] for number in range(1, 5)}
+
+    def number() -> int:
+        byte = rest.pop(0)
+        return byte if byte < 128 else byte - 128 + 128 * number()
+
+    while rest:
+        tag, value = number(), number()
+        found[tag >> 3].append(bytes(rest.pop(0) for _ in range(value)) if tag & 7 else value)
+    return found
+
+
+def policy_sync(given: dict) -> Answer:
+    """Read a frame of the policy exchange; which versions are taken depends on signatures."""
+    try:
+        frame = protobuf_fields(raw(given["frame"]))
+        states = [protobuf_fields(each) for each in frame[2]]
+    except IndexError:
+        return {"wellFormed": False}
+    return {
+        "wellFormed": frame[1] == [1]
+        and len({each[1][0] for each in states if len(each[1][0]) == 20}) == len(states) <= 256
+        and all(len(each[3]) <= 8 and {*map(len, each[3])} == {32} for each in states)
+        and sum(len(each[4]) for each in states) <= 256
+    }
+
+
 ANSWERS = {
     "envelope": envelope,
     "fee": fee,
     "header": header,
     "namespace": namespace,
     "policy": policy,
+    "policy-sync": policy_sync,
     "sidecar": sidecar,
     "storage": storage,
 }

@@ -44,6 +44,11 @@ class RelayGatewayStub:
                 request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.ListPoliciesRequest.SerializeToString,
                 response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.ListPoliciesResponse.FromString,
                 _registered_method=True)
+        self.PublishPolicy = channel.unary_unary(
+                '/lux.relay.v1.RelayGateway/PublishPolicy',
+                request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.PublishPolicyRequest.SerializeToString,
+                response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.CarriedPolicies.FromString,
+                _registered_method=True)
         self.SearchMessages = channel.unary_unary(
                 '/lux.relay.v1.RelayGateway/SearchMessages',
                 request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.SearchRequest.SerializeToString,
@@ -78,6 +83,13 @@ class RelayGatewayServicer:
 
     def ListPolicies(self, request, context):
         """The policies in force in the namespaces that the node carries.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PublishPolicy(self, request, context):
+        """Takes later versions of a policy, signed by its owner, and passes them on to other relays.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -123,6 +135,11 @@ def add_RelayGatewayServicer_to_server(servicer, server):
                     servicer.ListPolicies,
                     request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.ListPoliciesRequest.FromString,
                     response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.ListPoliciesResponse.SerializeToString,
+            ),
+            'PublishPolicy': grpc.unary_unary_rpc_method_handler(
+                    servicer.PublishPolicy,
+                    request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.PublishPolicyRequest.FromString,
+                    response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.CarriedPolicies.SerializeToString,
             ),
             'SearchMessages': grpc.unary_unary_rpc_method_handler(
                     servicer.SearchMessages,
@@ -199,6 +216,33 @@ class RelayGateway:
             '/lux.relay.v1.RelayGateway/ListPolicies',
             luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.ListPoliciesRequest.SerializeToString,
             luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.ListPoliciesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PublishPolicy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/lux.relay.v1.RelayGateway/PublishPolicy',
+            luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.PublishPolicyRequest.SerializeToString,
+            luxrelay_dot_sync_dot_rpc_dot_relay__gateway__pb2.CarriedPolicies.FromString,
             options,
             channel_credentials,
             insecure,

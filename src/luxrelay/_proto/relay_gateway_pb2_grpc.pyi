@@ -40,6 +40,8 @@ class RelayGatewayStub:
     """Connected peers with what each brought, and its score term by term."""
     ListPolicies: _grpc.UnaryUnaryMultiCallable[_relay_gateway_pb2.ListPoliciesRequest, _relay_gateway_pb2.ListPoliciesResponse]
     """The policies in force in the namespaces that the node carries."""
+    PublishPolicy: _grpc.UnaryUnaryMultiCallable[_relay_gateway_pb2.PublishPolicyRequest, _relay_gateway_pb2.CarriedPolicies]
+    """Takes later versions of a policy, signed by its owner, and passes them on to other relays."""
     SearchMessages: _grpc.UnaryUnaryMultiCallable[_relay_gateway_pb2.SearchRequest, _relay_gateway_pb2.SearchResponse]
     """Messages of all namespaces, by time or by sender; one page a call."""
     ListGaps: _grpc.UnaryUnaryMultiCallable[_relay_gateway_pb2.GapsRequest, _relay_gateway_pb2.GapsResponse]
@@ -56,6 +58,8 @@ class RelayGatewayAsyncStub(RelayGatewayStub):
     """Connected peers with what each brought, and its score term by term."""
     ListPolicies: _aio.UnaryUnaryMultiCallable[_relay_gateway_pb2.ListPoliciesRequest, _relay_gateway_pb2.ListPoliciesResponse]  # type: ignore[assignment]
     """The policies in force in the namespaces that the node carries."""
+    PublishPolicy: _aio.UnaryUnaryMultiCallable[_relay_gateway_pb2.PublishPolicyRequest, _relay_gateway_pb2.CarriedPolicies]  # type: ignore[assignment]
+    """Takes later versions of a policy, signed by its owner, and passes them on to other relays."""
     SearchMessages: _aio.UnaryUnaryMultiCallable[_relay_gateway_pb2.SearchRequest, _relay_gateway_pb2.SearchResponse]  # type: ignore[assignment]
     """Messages of all namespaces, by time or by sender; one page a call."""
     ListGaps: _aio.UnaryUnaryMultiCallable[_relay_gateway_pb2.GapsRequest, _relay_gateway_pb2.GapsResponse]  # type: ignore[assignment]
@@ -81,6 +85,14 @@ class RelayGatewayServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_relay_gateway_pb2.ListPoliciesResponse, _abc.Awaitable[_relay_gateway_pb2.ListPoliciesResponse]]:
         """The policies in force in the namespaces that the node carries."""
+
+    @_abc_1.abstractmethod
+    def PublishPolicy(
+        self,
+        request: _relay_gateway_pb2.PublishPolicyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_relay_gateway_pb2.CarriedPolicies, _abc.Awaitable[_relay_gateway_pb2.CarriedPolicies]]:
+        """Takes later versions of a policy, signed by its owner, and passes them on to other relays."""
 
     @_abc_1.abstractmethod
     def SearchMessages(

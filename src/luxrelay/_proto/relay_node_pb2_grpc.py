@@ -64,6 +64,11 @@ class RelayNodeStub:
                 request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.WatermarksRequest.SerializeToString,
                 response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.WatermarksResponse.FromString,
                 _registered_method=True)
+        self.ExchangePolicies = channel.unary_unary(
+                '/lux.relay.v1.RelayNode/ExchangePolicies',
+                request_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PolicyExchange.SerializeToString,
+                response_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PolicyExchange.FromString,
+                _registered_method=True)
 
 
 class RelayNodeServicer:
@@ -112,6 +117,13 @@ class RelayNodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExchangePolicies(self, request, context):
+        """Both sides learn the policy versions that they lack; on the sync port only.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RelayNodeServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -144,6 +156,11 @@ def add_RelayNodeServicer_to_server(servicer, server):
                     servicer.SetWatermarks,
                     request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.WatermarksRequest.FromString,
                     response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.WatermarksResponse.SerializeToString,
+            ),
+            'ExchangePolicies': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExchangePolicies,
+                    request_deserializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PolicyExchange.FromString,
+                    response_serializer=luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PolicyExchange.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -308,6 +325,33 @@ class RelayNode:
             '/lux.relay.v1.RelayNode/SetWatermarks',
             luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.WatermarksRequest.SerializeToString,
             luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.WatermarksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExchangePolicies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/lux.relay.v1.RelayNode/ExchangePolicies',
+            luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PolicyExchange.SerializeToString,
+            luxrelay_dot_sync_dot_rpc_dot_relay__node__pb2.PolicyExchange.FromString,
             options,
             channel_credentials,
             insecure,

@@ -48,6 +48,8 @@ class RelayNodeStub:
     """What the node has counted of prepaid quotas."""
     SetWatermarks: _grpc.UnaryUnaryMultiCallable[_relay_node_pb2.WatermarksRequest, _relay_node_pb2.WatermarksResponse]
     """An archive says how far it has read (J8); what it has not read waits for it."""
+    ExchangePolicies: _grpc.UnaryUnaryMultiCallable[_relay_node_pb2.PolicyExchange, _relay_node_pb2.PolicyExchange]
+    """Both sides learn the policy versions that they lack; on the sync port only."""
 
 @_typing.type_check_only
 class RelayNodeAsyncStub(RelayNodeStub):
@@ -66,6 +68,8 @@ class RelayNodeAsyncStub(RelayNodeStub):
     """What the node has counted of prepaid quotas."""
     SetWatermarks: _aio.UnaryUnaryMultiCallable[_relay_node_pb2.WatermarksRequest, _relay_node_pb2.WatermarksResponse]  # type: ignore[assignment]
     """An archive says how far it has read (J8); what it has not read waits for it."""
+    ExchangePolicies: _aio.UnaryUnaryMultiCallable[_relay_node_pb2.PolicyExchange, _relay_node_pb2.PolicyExchange]  # type: ignore[assignment]
+    """Both sides learn the policy versions that they lack; on the sync port only."""
 
 class RelayNodeServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -117,5 +121,13 @@ class RelayNodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_relay_node_pb2.WatermarksResponse, _abc.Awaitable[_relay_node_pb2.WatermarksResponse]]:
         """An archive says how far it has read (J8); what it has not read waits for it."""
+
+    @_abc_1.abstractmethod
+    def ExchangePolicies(
+        self,
+        request: _relay_node_pb2.PolicyExchange,
+        context: _ServicerContext,
+    ) -> _typing.Union[_relay_node_pb2.PolicyExchange, _abc.Awaitable[_relay_node_pb2.PolicyExchange]]:
+        """Both sides learn the policy versions that they lack; on the sync port only."""
 
 def add_RelayNodeServicer_to_server(servicer: RelayNodeServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

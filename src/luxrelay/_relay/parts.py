@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,6 +13,7 @@ from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.feed import Feed
 from luxrelay._relay.hosted import HostedNamespaces
 from luxrelay._relay.ingest import Ingest
+from luxrelay._relay.policy_store import PolicyStore
 from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.tokens import TokenFile
@@ -78,6 +79,7 @@ class RelayParts:
     """Name, version, network and peer id of the relay."""
     message_rates: Callable[[], Mapping[str, Any]] = dict
     """Returns the current limits on live messages, as ``/v1/limits`` names them."""
+    policies: PolicyStore = field(default_factory=PolicyStore)
     meter: SharedMeter | None = None
     """The CPU budgets of callers, shared with the sync port; None charges nothing."""
     older: OlderMessages | None = None

@@ -25,6 +25,7 @@ from luxrelay.bus import Digest, MessageId, NamespaceId
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.policy import NamespacePolicy
+from luxrelay.bus.registry import PolicyRecord
 from luxrelay.bus.seq_ranges import begins_too_early
 from luxrelay.errors import GatewayError, SyncArgumentError
 from luxrelay.store import (
@@ -58,6 +59,9 @@ class MessagePage:
     """Nothing in the requested range is missing from it."""
 
 
+_RECEIVED_SHOWN: Final = 16
+
+
 class Policies(NamedTuple):
     """The policies in force in one namespace."""
 
@@ -65,6 +69,24 @@ class Policies(NamedTuple):
     content_topic: str
     hashes: list[bytes]
     policies: list[NamespacePolicy]
+    configured: Sequence[PolicyRecord]
+    """The versions that the operator gave."""
+    received: Sequence[PolicyRecord]
+    """The newest of those that came from the owner or a peer."""
+
+    @classmethod
+    def of(cls, parts: RelayParts, hosted: HostedNamespace) -> Policies:
+        """Return those of a hosted namespace now."""
+        records = parts.registry.in_force(hosted.namespace_id, None, parts.clock_ms())
+        chain = parts.policies.chains.get(hosted.namespace_id)
+        return cls(
+            hosted.namespace_id,
+            hosted.content_topic,
+            [record.policy_hash for record in records] or [hosted.policy_hash],
+            [record.policy for record in records],
+            chain.records[: chain.given] if chain else (),
+            chain.records[chain.given :][-_RECEIVED_SHOWN:] if chain else (),
+        )
 
 
 class Queries:
@@ -337,29 +359,24 @@ class Queries:
     def policies(self) -> list[Policies]:
         """Return the policies of all hosted namespaces."""
         limit, hosted = self._caller.topics, self._parts.hosted.entries()
-        return [self._policies(x) for x in hosted if limit is None or limit.covers(x.namespace_id)]
+        return [
+            Policies.of(self._parts, x)
+            for x in hosted
+            if limit is None or limit.covers(x.namespace_id)
+        ]
 
     def policy(self, namespace_id: NamespaceId) -> Policies:
         """Return the policies of one namespace."""
         authorize(self._caller, Scope.READ, topics=[namespace_id])
         for each in self._parts.hosted.entries():
             if each.namespace_id == namespace_id:
-                return self._policies(each)
+                return Policies.of(self._parts, each)
         # An open relay accepts a new topic, whose first sender asks here before it signs.
         for default in self._parts.hosted.default_hashes(namespace_id):
             new = HostedNamespace(namespace_id=namespace_id, content_topic="", policy_hash=default)
-            return self._policies(new)
+            return Policies.of(self._parts, new)
         hint = "GET /v1/policies lists those that it carries"
         raise _absent("this node does not carry the namespace", namespace_id, hint)
-
-    def _policies(self, hosted: HostedNamespace) -> Policies:
-        records = self._parts.registry.in_force(hosted.namespace_id, None, self._parts.clock_ms())
-        return Policies(
-            hosted.namespace_id,
-            hosted.content_topic,
-            [record.policy_hash for record in records] or [hosted.policy_hash],
-            [record.policy for record in records],
-        )
 
     def peers(self) -> dict[str, Any]:
         """Return the connected peers with their counters and scores."""

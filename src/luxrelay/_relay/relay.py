@@ -22,8 +22,9 @@ from luxrelay._relay.client_rates import Rates
 from luxrelay._relay.groups.recent import RecentStatuses
 from luxrelay._relay.groups.registry import Groups
 from luxrelay._relay.groups.values import GroupStatus
+from luxrelay._relay.hosted import DOCUMENTS_MAX, HostedNamespace
 from luxrelay._relay.parts import RelayParts
-from luxrelay._relay.queries import Queries
+from luxrelay._relay.queries import Policies, Queries
 from luxrelay._relay.refusals import revoked
 from luxrelay._relay.store_and_archive import StoreAndArchive
 from luxrelay._relay.subscriptions.sink import Sink
@@ -244,6 +245,27 @@ class Relay:
             with trio.CancelScope(shield=True):
                 return await self.work.wait_and_run(partial(ingest.finish_publish, result))
         raise AssertionError  # nobody cancels that scope
+
+    async def publish_policy(
+        self, caller: Caller, name: NamespaceId, documents: Sequence[bytes], *, backdate: bool
+    ) -> Policies:
+        """Take later versions of a policy durably; the owner's signature is the authority.
+
+        Raises:
+            GatewayError: the caller may not publish there, or a document is refused.
+
+        """
+        authorize(caller, Scope.PUBLISH, topics=[name])
+        if not 1 <= len(documents) <= DOCUMENTS_MAX:
+            raise GatewayError(f"expected 1 to {DOCUMENTS_MAX} documents", where="documents")
+        self.rates.publish(caller, sum(map(len, documents)), trio.current_time())
+        parts = self.parts
+        await self.work.run(
+            lambda: parts.policies.publish(name, documents, parts.clock_ms(), backdate=backdate)
+        )
+        topic = parts.hosted.topics().get(name, "")
+        hosted = HostedNamespace(namespace_id=name, content_topic=topic, policy_hash=b"")
+        return Policies.of(parts, hosted)
 
     async def host_requested(self, caller: Caller, request: SubscribeRequest) -> None:
         """Have an open relay host the namespaces of a subscription now; raises as `subscribe` does.

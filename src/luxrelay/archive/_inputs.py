@@ -113,6 +113,7 @@ class RelayInput:
             numbered=True,
             several=len(self._checked.relays) > 1,
             rules=rules,
+            relays=self._checked,
         )
 
     def renew(self, folder: ArchiveFolder) -> None:

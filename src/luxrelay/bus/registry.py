@@ -20,6 +20,7 @@ Source: LP-6410 §2, LP-6411 §2.6; decisions H19, H20, H21, S2.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from struct import Struct
 from typing import Final, Protocol
@@ -278,6 +279,14 @@ class PolicyRegistry:
         record = record_of(policy)
         self._hold(namespace_id, (record,))
         return record
+
+    def _with_histories(
+        self, histories: Mapping[NamespaceId, tuple[PolicyRecord, ...]]
+    ) -> PolicyRegistry:
+        """Return a copy in which these verified histories replace the known ones."""
+        other = copy(self)
+        other._held = {**self._held, **histories}  # noqa: SLF001
+        return other
 
     def _check_network(self, document: SignedPolicy) -> None:
         if document.network != self._config.network:

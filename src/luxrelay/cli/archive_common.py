@@ -131,7 +131,8 @@ def add_rules(parser: argparse.ArgumentParser) -> None:
     """Add the options that say by which rules messages are checked."""
     parser.add_argument(
         "--policies", type=local_path, action="append", default=[], metavar="FILE",
-        help="signed policies from `luxrelay policy sign`; repeatable",
+        help="signed policies from `luxrelay policy sign`; ingest fetches later versions from "
+        "the relays; repeatable",
     )  # fmt: skip
     parser.add_argument(
         "--network", metavar="NAME", help="network of the policies and the statements"

@@ -174,6 +174,8 @@ def of_topic(
     status: Said,
     policies: Sequence[Said],
     expected: bytes | None,
+    *,
+    configured: bool = False,
 ) -> Iterator[Finding]:
     """Yield whether node and peers carry a topic, and whether its policy hash is ``expected``."""
     entry = next((each for each in policies if each["namespaceId"][2:] == namespace.hex()), None)
@@ -205,7 +207,11 @@ def of_topic(
         )
         yield Finding("topic", "fail", found, _REMEDIES["invalid_namespace"])
         return
-    other = f", not {expected.hex()}" if expected and expected.hex() not in hashes else ""
+    versions = (entry or {}).get("versions", ())
+    # The owner may have published successors of the version in the operator's file.
+    succeeded = any(x["origin"] == "received" and x["policyHash"][2:] in hashes for x in versions)
+    known = hashes + [x["policyHash"][2:] for x in versions if succeeded and configured]
+    other = f", not {expected.hex()}" if expected and expected.hex() not in known else ""
     remedy = "sign with the relay's policy hash, or give it the policy_file and send SIGHUP"
     yield _unless("policy", f"{name} has {' or '.join(hashes)}{other}", remedy, wrong=other)
 

@@ -110,7 +110,9 @@ def _of_topics(
     if not topics and status.get("carry") != "open":
         yield Finding("topic", "fail", "the relay carries none", "list one as a [[namespace]]")
     for namespace, (name, expected) in list(topics.items())[: arguments.topics_max]:
-        yield from diagnosis.of_topic(name, namespace, status, policies, expected)
+        yield from diagnosis.of_topic(
+            name, namespace, status, policies, expected, configured=not arguments.policy_hash
+        )
         heads = list(client.heads(namespace))
         yield diagnosis.of_heads(name, heads)
         if arguments.position:

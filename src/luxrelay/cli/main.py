@@ -37,7 +37,7 @@ _COMMANDS: Final = {
     "cluster": ("cluster", "set up several relays that replicate each other"),
     "keys": ("keys", "create and show signing keys"),
     "header": ("header", "encode, decode, sign and verify message headers"),
-    "policy": ("policy", "encode, decode and sign namespace policies"),
+    "policy": ("policy", "write, sign, publish and show namespace policies"),
     "namespace": ("namespace", "derive namespace ids; make a relay follow namespaces"),
     "fees": ("fees", "issue, attach and show prepaid quotas"),
     "finality": ("finality", "sign finality statements"),

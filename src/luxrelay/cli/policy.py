@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
 from typing import Final
 
 from luxrelay.bus import NamespacePolicy
@@ -11,6 +12,7 @@ from luxrelay.bus.authorization import Access, identity_access
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.policy_json import policy_from_json, policy_to_json
 from luxrelay.bus.signed_policy import SignedPolicy
+from luxrelay.cli import _policy_relay
 from luxrelay.cli._input import input_name, read_input
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -32,7 +34,7 @@ _INPUT_MAX: Final = 512 * 1024
 
 def register(commands: SubParsers) -> None:
     """Add the command."""
-    policy = commands.add_parser("policy", help="encode, decode and sign namespace policies")
+    policy = commands.add_parser("policy", help="write, sign, publish and show namespace policies")
     actions = policy.add_subparsers(dest="action", metavar="ACTION", required=True)
     encode = add_command(
         actions,
@@ -58,7 +60,7 @@ def register(commands: SubParsers) -> None:
     sign = add_command(
         actions,
         "sign",
-        "sign a policy given as JSON and print the document, to append to a policy_file",
+        "sign a policy given as JSON and print the document, for a policy_file or `policy publish`",
         "luxrelay policy sign policy.json --key owner.pem --network devnet --topic /chat/1/room",
         _sign,
     )
@@ -74,17 +76,26 @@ def register(commands: SubParsers) -> None:
     add_passphrase_file(sign)
     sign.add_argument("--hand-over", action="store_true", help="this version names a new owner")
     sign.add_argument("--network", required=True, metavar="NAME", help="name of the network")
-    for name, what in (
-        ("--activation-seq", "first sequence number that it applies to"),
-        ("--activation-ms", "first header timestamp that it applies to, Unix milliseconds"),
-    ):
-        sign.add_argument(
-            name,
-            type=whole_number(0, MAX_U64),
-            default=0,
-            metavar="N",
-            help=f"{what} (default %(default)s)",
-        )
+    sign.add_argument(
+        "--activation-seq",
+        type=whole_number(0, MAX_U64),
+        default=0,
+        metavar="N",
+        help="first sequence number that it applies to (default %(default)s)",
+    )
+    sign.add_argument(
+        "--activation-ms",
+        type=_start_ms,
+        default=0,
+        metavar="N",
+        help="first header timestamp that it applies to: Unix milliseconds, or `now` (default "
+        "%(default)s)",
+    )
+    _policy_relay.register(actions)
+
+
+def _start_ms(text: str) -> int:
+    return time.time_ns() // 1_000_000 if text == "now" else whole_number(0, MAX_U64)(text)
 
 
 def _add_input(parser: argparse.ArgumentParser, what: str) -> None:
@@ -129,7 +140,7 @@ def _sign(arguments: argparse.Namespace) -> int:
             "a later version that applies from the beginning would invalidate every message under "
             "the first",
             where="policy sign",
-            hint="set its start with --activation-ms",
+            hint="set its start with --activation-ms, such as `--activation-ms now`",
         )
     key = open_key(arguments.key, arguments.passphrase_file)
     _check_owner(document.policy, key.public_field, arguments)

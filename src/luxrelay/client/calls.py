@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlencode
 
@@ -393,6 +393,22 @@ def follow(
         headers={"Content-Type": JSON_TYPE},
         body=json.dumps(body).encode(),
         taken=frozenset({200, 201}),
+    )
+
+
+def _policy(namespace_id: NamespaceId) -> Call[dict[str, Any]]:
+    return described(f"/v1/namespaces/{_hex(namespace_id, c.NAMESPACE_BYTES)}/policy")
+
+
+def _publish_policy(
+    namespace_id: NamespaceId, documents: Sequence[bytes], *, backdate: bool
+) -> Call[dict[str, Any]]:
+    body = {"documents": [each.hex() for each in documents], "backdate": backdate}
+    return replace(
+        _policy(namespace_id),
+        method="POST",
+        headers={"Content-Type": JSON_TYPE},
+        body=json.dumps(body).encode(),
     )
 
 

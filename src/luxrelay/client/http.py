@@ -24,7 +24,7 @@ from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import _replicas, calls
 from luxrelay.client._credentials import Credentials, TokenCallback
-from luxrelay.client.calls import Call, Query, Search
+from luxrelay.client.calls import Call, Query, Search, _policy, _publish_policy
 from luxrelay.client.exchange import Endpoint, Exchanges
 from luxrelay.client.transport import AsyncLine, Line
 from luxrelay.client.values import (
@@ -233,6 +233,25 @@ class RelayClient:
                 return reading.whole(self.call(reading.call()))
             except ClientUnreachableError as error:
                 reading.broke(error)
+
+    def policy(self, namespace_id: NamespaceId) -> dict[str, Any]:
+        """Return a namespace's policies in force and its versions, as parsed JSON."""
+        return self.call(_policy(namespace_id))
+
+    def publish_policy(
+        self, namespace_id: NamespaceId, documents: Sequence[bytes], *, backdate: bool = False
+    ) -> dict[str, Any]:
+        """Publish later versions of a policy to all relays; return what `policy` does then.
+
+        Args:
+            namespace_id: The namespace.
+            documents: Encoded `SignedPolicy` documents, oldest first.
+            backdate: Allow a start more than 30 s ago, which invalidates messages sent since.
+
+        Raises:
+            ClientRefusedError: a document is refused, and none was taken.
+        """
+        return self.call(_publish_policy(namespace_id, documents, backdate=backdate))
 
     def followed(self) -> list[FollowedNamespace]:
         """Return the namespaces that the relay follows; needs the admin listener."""
@@ -445,6 +464,16 @@ class AsyncRelayClient:
                 return reading.whole(await self.call(reading.call()))
             except ClientUnreachableError as error:
                 reading.broke(error)
+
+    async def policy(self, namespace_id: NamespaceId) -> dict[str, Any]:
+        """Return a namespace's policies in force and its versions, as parsed JSON."""
+        return await self.call(_policy(namespace_id))
+
+    async def publish_policy(
+        self, namespace_id: NamespaceId, documents: Sequence[bytes], *, backdate: bool = False
+    ) -> dict[str, Any]:
+        """Publish later versions of a policy, as `RelayClient.publish_policy` does."""
+        return await self.call(_publish_policy(namespace_id, documents, backdate=backdate))
 
     async def followed(self) -> list[FollowedNamespace]:
         """Return the namespaces that the relay follows; needs the admin listener."""

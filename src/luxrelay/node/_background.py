@@ -69,6 +69,7 @@ class Background:
                     ("reconcile loop", self._keep_reconciled),
                     ("blobs loop", self._keep_fetching_blobs),
                     ("catch-up loop", self._keep_catching_up),
+                    ("policies loop", parts.policy_streams.keep),
                     ("finality loop", self._keep_finality),
                 ):
                     nursery.start_soon(keep, kind, work)
@@ -132,6 +133,7 @@ class Background:
             # Not all nodes at once: half the time, and up to as much again.
             among = await self._parts.first.next_comparison(pause * (0.5 + self._rng.random()))
             async with self._parts.streams.clients(self._rng, among) as others:
+                await self._parts.policy_streams.before_comparison(others)
 
                 def cut(others: Sequence[RelaySyncClient] = others) -> None:
                     for client in others:

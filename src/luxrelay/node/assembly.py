@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -23,6 +24,7 @@ from luxrelay._relay.feed import Feed
 from luxrelay._relay.groups.reading import store_id
 from luxrelay._relay.hosted import HostedNamespace, HostedNamespaces
 from luxrelay._relay.ingest import Ingest
+from luxrelay._relay.policy_store import PolicyStore
 from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.subscriptions.subscriber import SubscriptionLimits, Subscriptions
 from luxrelay._relay.tracing import Traces
@@ -42,6 +44,7 @@ from luxrelay.node._gossip_blame import GossipBlame
 from luxrelay.node._health import Health
 from luxrelay.node._known_peers import KnownPeers
 from luxrelay.node._peer_heads import PeerHeads
+from luxrelay.node._policy_sync import PolicyStreams, exchange_over_grpc, policy_problems
 from luxrelay.node._replicas import replicas_of
 from luxrelay.node._throttling import Throttling
 from luxrelay.node.blob_side import BlobSide, blob_side_of
@@ -89,6 +92,7 @@ class Parts:
     blobs: BlobSide
     feed: Feed
     policies: CurrentPolicies
+    policy_streams: PolicyStreams
     hosted: HostedNamespaces
     network: NetworkHealth
     health: Health
@@ -185,6 +189,7 @@ def assemble(
         ingest,
         followed,
         replicas=replicas,
+        policies=policies.store,
         hosted=hosted,
         meters=meters,
         blobs=blobs,
@@ -229,6 +234,9 @@ def assemble(
         blobs=blobs,
         feed=feed,
         policies=policies,
+        policy_streams=_policy_sync(
+            config, policies.store, host, catch_up, meters=meters, health=health
+        ),
         hosted=hosted,
         network=_network(config, net_config, ingest, driver, clock_ms),
         health=health,
@@ -237,6 +245,22 @@ def assemble(
         peer_heads=peer_heads,
         clock_ms=clock_ms,
     )
+
+
+def _policy_sync(
+    config: NodeConfig,
+    store: PolicyStore,
+    host: RelayHost,
+    catch_up: CatchUpLoop,
+    *,
+    meters: Meters,
+    health: Health,
+) -> PolicyStreams:
+    catch_up.exchange_policies = partial(exchange_over_grpc, store)
+    health.add(partial(policy_problems, store, config))
+    # A relay that asks readers for a certificate does not show its writer lists to any peer.
+    private = config.sync_limits.tls_client_ca is not None
+    return PolicyStreams(store, host, meters.peers, named_only=private)
 
 
 def _network(
@@ -393,6 +417,7 @@ def _server(
     followed: GrpcSubscriptions,
     *,
     replicas: Replicas,
+    policies: PolicyStore,
     hosted: HostedNamespaces,
     meters: Meters,
     blobs: BlobSide,
@@ -411,6 +436,7 @@ def _server(
         meter=meters.clients,
         peers=meters.peers,
         uplink=blobs.uplink,
+        policies=policies.answer,
         tls=server_tls_of(config.sync_limits),
     )
 

@@ -176,6 +176,7 @@ class StoreSink:
         self, peer: str, parent: NamespaceId, messages: Sequence[WireMessage]
     ) -> AcceptResult:
         """Validate and store one page; return what became of each message."""
+        hashes = self._ingest.policy_hashes(parent)
         verdicts = self._ingest.history(parent, messages)  # the serving peer is not stored
         for message, verdict in zip(messages, verdicts, strict=True):
             if verdict is ACCEPTED:
@@ -183,7 +184,9 @@ class StoreSink:
             if verdict.kind is VerdictKind.IGNORE and verdict.code in _DECLINED:
                 with self._noting:
                     self.declined += 1
-                    self._declined.note(peer, message.namespace_id, parent, message.seq)
+                    # A version that arrived meanwhile may admit it.
+                    if hashes == self._ingest.policy_hashes(parent):
+                        self._declined.note(peer, message.namespace_id, parent, message.seq)
             elif verdict.code is Code.CONTENTION:
                 with self._noting:
                     self.losers.note(MsgHeader.decode(message.header))
@@ -321,6 +324,8 @@ class CatchUpLoop:
         self.compared: Callable[[str, bool], None] = lambda _peer, _whole: None
         """Called with the peer of a finished comparison, and whether all missing messages were
         fetched."""
+        self.exchange_policies: Callable[[Sequence[RelaySyncClient]], bool] = lambda _: False
+        """Exchanges policy versions with these peers; returns whether ours have changed."""
         self._others = others
         self._fetching_config = fetching
         self._kept = kept
@@ -370,6 +375,8 @@ class CatchUpLoop:
             self._began_ms, self._pages_before = self._steady_ms(), self._sink.pages
         self.handover.begin(level=self._complete)
         complete = answered = True
+        away = set(self._away)
+        self.exchange_policies([x for x in self._best_first() if x.address not in away])
         postponed = self._sink.postponed(self._clock_ms())
         for parent in self._parents():
             if self._stopping.is_set():
@@ -388,6 +395,8 @@ class CatchUpLoop:
         self._ends_due_ms = {each: self._ends_due_ms.get(each, 0) for each in self._parents()}
         self._ends = {each: self._ends.get(each, ()) for each in self._parents()}
         self._lacking([end for ends in self._ends.values() for end in ends])
+        if self.exchange_policies([x for x in self._clients if x.address in away - self._away]):
+            complete = answered = False  # a returned peer's messages came before their policy
         if answered:
             self._ingest.barrier.open()
         with self._lock:

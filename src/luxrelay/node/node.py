@@ -427,6 +427,7 @@ class Node:
             driver=parts.driver,
             host=parts.host,
             registry=parts.policies,
+            policies=parts.policies.store,
             feed=parts.feed,
             status=views.status,
             healthy=views.healthy,

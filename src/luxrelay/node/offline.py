@@ -16,6 +16,7 @@ from luxrelay._relay.clock import wall_ms
 from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.missing_blobs import WantedBlobs
 from luxrelay.bus import NamespaceId
+from luxrelay.node._policy_sync import exchange_over_grpc
 from luxrelay.node._store_config import store_config_of
 from luxrelay.node.assembly import validator_of
 from luxrelay.node.blobs import MissingBlobs
@@ -116,6 +117,7 @@ def offline_node(config: NodeConfig, clients: Sequence[RelaySyncClient]) -> Iter
         store = RelayStore.open(folder.store, store_config_of(config), now_ms=wall_ms())
         stack.callback(store.close)
         policies.attach(hosted_of(config))
+        exchange_over_grpc(policies.store, clients)
         guards = make_guards(config, store)
         validator = validator_of(config, store, policies, guards, wall_ms)
         stack.callback(validator.close)

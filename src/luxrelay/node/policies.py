@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from luxrelay._relay.hosted import (
-    DOCUMENTS_MAX,
     FOLLOWED_FILE,
     HostedNamespace,
     HostedNamespaces,
@@ -21,15 +20,17 @@ from luxrelay._relay.hosted import (
 )
 from luxrelay._textfile import read_text
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._policy_chain import CHAINS_FOLDER
+from luxrelay.bus._policy_file import DOCUMENTS_MAX as DOCUMENTS_MAX  # noqa: PLC0414  public here
+from luxrelay.bus._policy_file import TEXT_BYTES_MAX, parse_policy_file
 from luxrelay.bus.registry import PoliciesInForce, PolicyRegistry, RegistryConfig
-from luxrelay.bus.signed_policy import MAX_DOCUMENT_BYTES, SignedPolicy
+from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import ConfigError, PolicyError
-from luxrelay.wire import from_hex
 
 if TYPE_CHECKING:  # the configuration loads gRPC, which the archive commands start without
     from luxrelay.node.config import NodeConfig
 
-FILE_BYTES_MAX: Final = DOCUMENTS_MAX * (2 * MAX_DOCUMENT_BYTES + 4)
+FILE_BYTES_MAX: Final = TEXT_BYTES_MAX
 """Largest policy file that is read, bytes."""
 
 
@@ -41,31 +42,14 @@ def read_policy_file(path: Path) -> list[SignedPolicy]:
 
     """
     try:
-        lines = read_text(path, FILE_BYTES_MAX).split("\n")
+        content = read_text(path, FILE_BYTES_MAX)
     except OSError as error:
         raise ConfigError(
             f"cannot read the policy file: {error.strerror}",
             where=str(path),
             hint="give the path of a file that `luxrelay policy sign` made",
         ) from error
-    documents = []
-    for number, line in enumerate(lines, start=1):
-        text = line.strip()
-        if not text or text.startswith("#"):
-            continue
-        if not text.isascii():
-            raise ConfigError("the line is not ASCII", where=f"{path}:{number}")
-        try:
-            documents.append(SignedPolicy.decode(from_hex(text)))
-        except ValueError as error:
-            raise ConfigError("not hex digits in pairs", where=f"{path}:{number}") from error
-        except PolicyError as error:
-            raise ConfigError(error.what, where=f"{path}:{number}", hint=error.where) from error
-        if len(documents) > DOCUMENTS_MAX:
-            raise ConfigError(f"more than {DOCUMENTS_MAX} documents", where=f"{path}:{number}")
-    if not documents:
-        raise ConfigError("the policy file holds no document", where=str(path))
-    return documents
+    return parse_policy_file(content, str(path))
 
 
 def read_policies(config: NodeConfig) -> dict[NamespaceId, list[SignedPolicy]]:
@@ -155,7 +139,7 @@ def hosted_of(
 
 
 class CurrentPolicies(PoliciesInForce):
-    """The policies in force, which a reload replaces whole; any thread may ask."""
+    """The policies in force, the operator's and their later versions; any thread may ask."""
 
     def __init__(self, config: NodeConfig) -> None:
         """Read the policies that a configuration names.
@@ -164,13 +148,25 @@ class CurrentPolicies(PoliciesInForce):
             ConfigError: a policy file cannot be read, or a document in it does not check.
 
         """
+        # Not at the top: it loads gRPC, which the archive commands start without.
+        from luxrelay._relay.policy_store import PolicyStore  # noqa: PLC0415
+
         self._documents = read_policies(config)
-        super().__init__(*_policies_of(config, self._documents))
+        self._given = _policies_of(config, self._documents)
+        super().__init__(*self._given)
+        self.store = PolicyStore()
+        self.store.on_change.append(self._apply)
         self._config = config
         self._hosted = HostedNamespaces()
 
     def attach(self, hosted: HostedNamespaces) -> None:
-        """Also cover what the node follows at run time, and all others when it is open."""
+        """Also cover saved versions, what is followed at run time, and all else in an open node.
+
+        Raises:
+            NodeError: the saved versions cannot be read.
+
+        """
+        self.store.open(self._config.data_dir / CHAINS_FOLDER)
         self._hosted = hosted
         self.derived = hosted.default_hashes if hosted.everything else None
         self.followed()
@@ -180,7 +176,8 @@ class CurrentPolicies(PoliciesInForce):
 
         The files are not read: a change of theirs counts from the next reload on, as ever.
         """
-        self.replace(*_policies_of(self._config, self._documents, self._hosted))
+        with self.store.lock:
+            self._trust(self._config, self._documents)
 
     def reload(self, config: NodeConfig) -> None:
         """Read them again; nothing changes when one cannot be read.
@@ -189,9 +186,18 @@ class CurrentPolicies(PoliciesInForce):
             ConfigError: a policy file cannot be read, or a document in it does not check.
 
         """
-        documents = read_policies(config)
-        self.replace(*_policies_of(config, documents, self._hosted))
-        self._config, self._documents = config, documents
+        self._trust(config, read_policies(config))
+
+    def _trust(self, config: NodeConfig, documents: dict[NamespaceId, list[SignedPolicy]]) -> None:
+        with self.store.lock:
+            hashes, registry = self._given = _policies_of(config, documents, self._hosted)
+            self._config, self._documents = config, documents
+            self.store.trust({name: found for name in hashes if (found := registry.history(name))})
+
+    def _apply(self) -> None:
+        hashes, registry = self._given
+        histories = {name: chain.records for name, chain in self.store.chains.items()}
+        self.replace(hashes, registry._with_histories(histories))  # noqa: SLF001
 
 
 def _policies_of(

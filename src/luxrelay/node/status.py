@@ -96,6 +96,7 @@ def views_of(
                 put_off=lambda: parts.blobs.uplink.put_off,
                 hosted=parts.hosted.numbers,
                 channels=channels,
+                policies=parts.policies.store.metrics,
                 fetch_latency=parts.catch_up.blob_latency.snapshot,
                 blobs=None if parts.blobs.exchange is None else parts.blobs.exchange.counters,
             ),

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from luxrelay._relay.latency import LatencyHistogram
+from luxrelay._relay.policy_store import PolicyMetrics
 from luxrelay.net._stats import BlobCounters
 from luxrelay.node._families import (
     Families,
@@ -40,6 +41,7 @@ class TopicSources:
     """Numbers of `HostedNamespaces`."""
     channels: Callable[[], Mapping[str, int]] = dict
     """Totals of `MessagingPool`; nothing when no channel was opened."""
+    policies: PolicyMetrics | None = None
 
 
 def topic_metrics(sources: TopicSources) -> Families:
@@ -60,6 +62,7 @@ def topic_metrics(sources: TopicSources) -> Families:
     yield gauge_family(
         "luxrelay_block_height", "Highest finalized height announced.", blocks["height"]
     )
+    yield from declared(sources.policies or PolicyMetrics())
     yield from declared(sources.blobs or BlobCounters())
     yield counter_family(
         "luxrelay_blob_hints", "Blob availability hints accepted.", sources.hints()

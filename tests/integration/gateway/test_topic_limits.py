@@ -43,7 +43,7 @@ FILES = (relay_sync_pb2, relay_node_pb2, relay_gateway_pb2)
 WHOLE_RELAY = {
     "GET /v1/peers", "GET /v1/status", "GET /dashboard/live", "RelaySync/GetMessages",
     "RelaySync/Reconcile", "RelayNode/SetWatermarks", "RelayGateway/ListPeers",
-    "RelayGateway/DescribeNode", "GET /v1/groups",
+    "RelayGateway/DescribeNode", "GET /v1/groups", "RelayNode/ExchangePolicies",
 }  # fmt: skip
 """Public calls that a limited token may not make, even for its own topic."""
 
@@ -177,6 +177,7 @@ def http_call(stand: Stand, method: str, path: str, operation: Any, *, admin: bo
                 {"messages": [entry(topic.unsent)]},
                 {"messages": [entry(topic.large)]},
             ],
+            "/v1/namespaces/{namespace}/policy": [{"documents": ["00"]}],
             "/v1/events": [{"namespaces": [each.hex()]} for each in topic.ids["namespace"]],
         }[path]
 
@@ -241,6 +242,8 @@ def requests_of(kind: Any, topic: Topic) -> Iterator[Any]:
             for x in (topic.unsent, topic.large)
         ],
     }
+    if kind.name == "PolicyExchange":
+        values["namespaces"] = values["lanes"]
     no_ids = {"cursor", "payload", "documents", "senders", "positions", "without", "nonce"}
     more = {name: 1 for name in ("blocks", "replicas") if name in kind.fields_by_name}
     yield make()

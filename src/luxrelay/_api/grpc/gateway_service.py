@@ -66,6 +66,16 @@ class GatewayServicer(RelayGatewayServicer):
                 found = self._loop.call(self._queries.policies)
             return pb.ListPoliciesResponse(namespaces=map(_policies_frame, found))
 
+    def PublishPolicy(
+        self, request: pb.PublishPolicyRequest, context: grpc.ServicerContext
+    ) -> pb.CarriedPolicies:
+        """Take later versions of a policy."""
+        with self._call("PublishPolicy", context):
+            check_length("PublishPolicyRequest.namespace_id", request.namespace_id)
+            publish = partial(self._relay.publish_policy, backdate=request.backdate)
+            caller, documents = call_credentials().caller, list(request.documents)
+            return _policies_frame(self._loop.run(publish, caller, request.namespace_id, documents))
+
     def SearchMessages(
         self, request: pb.SearchRequest, context: grpc.ServicerContext
     ) -> pb.SearchResponse:

@@ -40,6 +40,7 @@ _WATCH: Final = "/grpc.health.v1.Health/Watch"
 _SCOPES: Final = {
     "RelaySync": "read",
     "RelayGateway": "read",
+    "RelayGateway/PublishPolicy": "publish",
     "RelayNode/Subscribe": "read",
     "RelayNode/Publish": "publish",
     "RelayNode/PublishReplicated": "publish",

@@ -17,7 +17,7 @@ from luxrelay._proto import relay_node_pb2 as pb
 from luxrelay._proto.relay_node_pb2_grpc import RelayNodeServicer
 from luxrelay.bus import constants as c
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
-from luxrelay.errors import GatewayError, SyncArgumentError
+from luxrelay.errors import GatewayError, PolicyError, SyncArgumentError
 from luxrelay.sync.following import Followed, FollowEvent
 from luxrelay.sync.messages import PublishItem, PublishReceipt, Watermark
 from luxrelay.sync.rpc._replica_frames import from_replicated, to_replica_request
@@ -68,6 +68,8 @@ class NodeServicer(RelayNodeServicer):
         self._calls = calls
         self._followed = followed
         self._following = following or calls
+        self.policies: Callable[[bytes, str], bytes] | None = None
+        """Answers a caller's frame of the policy exchange."""
 
     def Publish(  # noqa: N802 - the name in relay_node.proto
         self, request_iterator: Iterator[pb.PublishRequest], context: grpc.ServicerContext
@@ -206,6 +208,21 @@ class NodeServicer(RelayNodeServicer):
                     for each in asked
                 ]
             )
+        raise AssertionError  # the call above returns or aborts
+
+    def ExchangePolicies(  # noqa: N802 - the name in relay_node.proto
+        self, request: pb.PolicyExchange, context: grpc.ServicerContext
+    ) -> pb.PolicyExchange:
+        """Take the caller's newer policy versions, and return those that it lacks."""
+        with self._calls.call("ExchangePolicies", context) as call, call.turn() as turn:
+            if self.policies is None:
+                call.refuse(grpc.StatusCode.UNIMPLEMENTED, "ask the sync port of a relay")
+            try:
+                answer = self.policies(request.SerializeToString(), call.caller.host)
+            except PolicyError as error:
+                raise SyncArgumentError(error.what, where=error.where) from error
+            turn.read(len(answer))
+            return pb.PolicyExchange.FromString(answer)
         raise AssertionError  # the call above returns or aborts
 
     def _publish(

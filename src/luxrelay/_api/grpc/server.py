@@ -122,6 +122,7 @@ class RelaySyncServer:
         meter: The CPU budget of clients, shared by all ports of a node; None sets no limit.
         peers: The CPU budget of callers that prove a peer id; None treats them as clients.
         uplink: Limits the blob bytes sent; may be shared by all ports of a node.
+        policies: Answers a frame of ExchangePolicies from an address; None for UNIMPLEMENTED.
 
     """
 
@@ -152,6 +153,7 @@ class RelaySyncServer:
         meter: SharedMeter | None = None,
         peers: PeerMeter | None = None,
         uplink: BlobUplink | None = None,
+        policies: Callable[[bytes, str], bytes] | None = None,
     ) -> None:
         self.config = config or SyncServerConfig()
         self.meter = meter
@@ -188,6 +190,7 @@ class RelaySyncServer:
             followed=followed,
             following=book(self._counters, self._subscribers, self._turns),
         )
+        self._node.policies = policies
         self._tls = tls
         self._waiting, self._looks = _bounds_of(self.config)
         self._guard = guard

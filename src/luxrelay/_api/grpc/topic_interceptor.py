@@ -37,6 +37,7 @@ _CHECKED_BY_RELAY: Final = frozenset(
         "RelayNode/GetReceipts",
         "RelayNode/GetQuotas",
         "RelayGateway/ListPolicies",
+        "RelayGateway/PublishPolicy",
         "RelayGateway/SearchMessages",
         "RelayGateway/ListGaps",
         "RelayGateway/ReadBlob",

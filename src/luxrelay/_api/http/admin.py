@@ -5,7 +5,6 @@ Source: docs/reference/http.md.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from luxrelay._api.http.exchange import (
@@ -15,7 +14,7 @@ from luxrelay._api.http.exchange import (
     Response,
     Route,
     as_json,
-    parsed_json,
+    members_of,
 )
 from luxrelay._api.http.messages import hex_bytes
 from luxrelay._api.http.parameters import Param, text_of
@@ -25,7 +24,6 @@ from luxrelay._relay.admin import Admin
 from luxrelay._relay.auth import Scope
 from luxrelay._relay.hosted import DOCUMENTS_MAX, HostedNamespace
 from luxrelay.errors import GatewayError
-from luxrelay.text import clean
 from luxrelay.wire import to_hex
 
 
@@ -119,25 +117,6 @@ def _hex(value: Any, where: str) -> bytes:
     if not isinstance(value, str):
         raise GatewayError("expected hex digits", where=where)
     return hex_bytes(value, where)
-
-
-def members_of(request: Request, needed: Sequence[str], more: Sequence[str] = ()) -> dict[str, Any]:
-    """Return the body, which must be an object with all ``needed`` members and some of ``more``."""
-    value = parsed_json(request.body)
-    if not isinstance(value, dict):
-        raise GatewayError(f"expected an object with {' and '.join(needed or more)}", where="body")
-    known = (*needed, *more)
-    for name in value:
-        if name not in known:
-            raise GatewayError(
-                f"there is no member {clean(name, 40)!r}",
-                where="body",
-                hint=f"the members are {', '.join(known)}",
-            )
-    for name in needed:
-        if name not in value:
-            raise GatewayError(f"the member {name!r} is missing", where="body")
-    return value
 
 
 def admin_routes(admin: AdminHandlers) -> list[Route]:

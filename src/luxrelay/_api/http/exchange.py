@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
@@ -17,7 +17,7 @@ import trio
 from luxrelay._api.http.parameters import Param
 from luxrelay._relay.auth import Caller, Scope
 from luxrelay.errors import GatewayError
-from luxrelay.text import parse_json
+from luxrelay.text import clean, parse_json
 
 JSON_TYPE: Final = "application/json"
 MESSAGES_TYPE: Final = "application/vnd.luxrelay.messages"
@@ -156,3 +156,22 @@ def parsed_json(body: bytes) -> Any:
         return parse_json(body)
     except ValueError as error:
         raise GatewayError(f"the body is not JSON: {error}"[:200], where="body") from error
+
+
+def members_of(request: Request, needed: Sequence[str], more: Sequence[str] = ()) -> dict[str, Any]:
+    """Return the body, which must be an object with all ``needed`` members and some of ``more``."""
+    value = parsed_json(request.body)
+    if not isinstance(value, dict):
+        raise GatewayError(f"expected an object with {' and '.join(needed or more)}", where="body")
+    known = (*needed, *more)
+    for name in value:
+        if name not in known:
+            raise GatewayError(
+                f"there is no member {clean(name, 40)!r}",
+                where="body",
+                hint=f"the members are {', '.join(known)}",
+            )
+    for name in needed:
+        if name not in value:
+            raise GatewayError(f"the member {name!r} is missing", where="body")
+    return value

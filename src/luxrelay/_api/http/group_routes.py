@@ -7,8 +7,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from luxrelay._api.http.admin import members_of
-from luxrelay._api.http.exchange import JSON_TYPE, HttpAnswer, Request, Response, Route, as_json
+from luxrelay._api.http.exchange import (
+    JSON_TYPE,
+    HttpAnswer,
+    Request,
+    Response,
+    Route,
+    as_json,
+    members_of,
+)
 from luxrelay._api.http.routes import problem_answers, read
 from luxrelay._api.http.schemas import ref
 from luxrelay._relay.auth import Scope

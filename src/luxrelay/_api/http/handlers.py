@@ -17,9 +17,11 @@ from luxrelay._api.http.exchange import (
     Request,
     Response,
     as_json,
+    members_of,
     parsed_json,
 )
 from luxrelay._api.http.messages import (
+    hex_bytes,
     items_of_bytes,
     items_of_json,
     message_json,
@@ -28,6 +30,7 @@ from luxrelay._api.http.messages import (
 )
 from luxrelay._api.http.problem import failure
 from luxrelay._api.http.replicas import answer_json, request_of_query
+from luxrelay._relay.hosted import DOCUMENTS_MAX
 from luxrelay._relay.queries import MessagePage, Policies, Queries, WithParent
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.repeats import Repeats
@@ -243,6 +246,22 @@ class Handlers:
         """Return the policies of one namespace."""
         return as_json(_policies_json(self._queries(request).policy(request.values["namespace"])))
 
+    async def publish_policy(self, request: Request) -> Response:
+        """Take later versions of a namespace's policy."""
+        body = members_of(request, ("documents",), ("backdate",))
+        texts, backdate = body["documents"], body.get("backdate", False)
+        if not isinstance(texts, list) or len(texts) > DOCUMENTS_MAX:
+            raise GatewayError(f"expected a list of {DOCUMENTS_MAX} at most", where="documents")
+        if not all(isinstance(each, str) for each in texts):
+            raise GatewayError("expected hex digits", where="documents")
+        if not isinstance(backdate, bool):
+            raise GatewayError("expected true or false", where="backdate")
+        documents = [hex_bytes(each, f"documents[{index}]") for index, each in enumerate(texts)]
+        found = await self._relay.publish_policy(
+            request.caller, request.values["namespace"], documents, backdate=backdate
+        )
+        return as_json(_policies_json(found))
+
     async def topic(self, request: Request) -> Response:
         """Return the namespace of a content topic."""
         topic: str = request.values["content_topic"]
@@ -277,6 +296,16 @@ def _policies_json(found: Policies) -> dict[str, Any]:
         "contentTopic": found.content_topic,
         "policyHashes": [to_hex(each) for each in found.hashes],
         "policies": [policy_to_json(each) for each in found.policies],
+        "versions": [
+            {
+                "version": each.policy.version,
+                "policyHash": to_hex(each.policy_hash),
+                "activationMs": each.activation_ms,
+                "origin": origin,
+            }
+            for origin, records in (("configured", found.configured), ("received", found.received))
+            for each in records
+        ],
     }
 
 

@@ -130,6 +130,7 @@ def public_routes(handlers: Handlers, streams: Streams) -> list[Route]:
         _publish(handlers),
         *_messages(handlers),
         *_namespaces(handlers),
+        _publish_policy(handlers),
         _blob(handlers),
         *_displaced(handlers),
         read(
@@ -338,6 +339,28 @@ def _namespaces(handlers: Handlers) -> list[Route]:
             by_topic=True,
         ),
     ]
+
+
+def _publish_policy(handlers: Handlers) -> Route:
+    problem = {CONTENT_TYPE: ref("Problem")}
+    return Route(
+        method="POST",
+        path="/v1/namespaces/{namespace}/policy",
+        scope=Scope.PUBLISH,
+        by_topic=True,
+        summary="Publish later versions of a policy",
+        sentence="Signed by the owner, in hex, oldest first. The relay saves all or none, and "
+        "passes them on. A start more than 30 s ago needs backdate. Repeating a call is harmless.",
+        params=(NAMESPACE,),
+        bodies={JSON_TYPE: ref("NewPolicy")},
+        answers=ok("The relay has these versions.", "Policy")
+        | problem_answers(415)
+        | {
+            404: HttpAnswer("The relay has no signed policy for the namespace.", problem),
+            409: HttpAnswer("Another document with this version takes precedence.", problem),
+        },
+        handler=handlers.publish_policy,
+    )
 
 
 def _blob(handlers: Handlers) -> Route:

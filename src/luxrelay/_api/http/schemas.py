@@ -281,7 +281,24 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "contentTopic": _TEXT,
             "policyHashes": list_of(bytes_in_hex(32)),
             "policies": list_of({"type": "object"}),
+            "versions": list_of(
+                _object(
+                    {
+                        "version": _COUNT,
+                        "policyHash": bytes_in_hex(32),
+                        "activationMs": _U64,
+                        "origin": {"type": "string", "enum": ["configured", "received"]},
+                    }
+                )
+            ),
         }
+    ),
+    "NewPolicy": _object(
+        {
+            "documents": {**list_of({"type": "string"}), "minItems": 1, "maxItems": 64},
+            "backdate": {"type": "boolean"},
+        },
+        "backdate",
     ),
     "Policies": _object({"policies": list_of(ref("Policy"))}),
     "Namespace": _object({"namespaceId": bytes_in_hex(20), "contentTopic": _TEXT}),

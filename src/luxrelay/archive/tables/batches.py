@@ -28,6 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from luxrelay.archive._policies import current_rules
 from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.decode import checker
@@ -49,6 +50,7 @@ from luxrelay.archive.rows.schema import (
     SERVED,
     Table,
 )
+from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.task_source import Check, ReadingCheck, delivers_tasks
 from luxrelay.archive.tables.commits import (
     Txn,
@@ -157,6 +159,8 @@ class BatchWriter:
     """As of `BatchTables`."""
     rules: ArchiveRules = field(default_factory=ArchiveRules)
     """What rows are checked by."""
+    relays: SourceOptions | None = None
+    """As of `BatchTables`."""
 
     @property
     def tables(self) -> BatchTables:
@@ -168,6 +172,7 @@ class BatchWriter:
             again=self.again,
             several=self.several,
             numbered=self.numbered,
+            relays=self.relays,
         )
 
     def write(self, raw: DataFrame, batch: int) -> None:
@@ -207,6 +212,8 @@ class BatchTables:
     """Several relays are read. Rows of a lost executor are read again, and may have copies then."""
     numbered: bool = False
     """Batches are those of the archive's checkpoint: some table records the number of each."""
+    relays: SourceOptions | None = None
+    """Asked before each batch for later versions of the policies in ``rules``."""
 
     @property
     def check(self) -> Check:
@@ -232,7 +239,9 @@ class BatchTables:
                 spark_errors("a batch"),
                 configured(raw.sparkSession, _WRITING),
             ):
-                groups, messages = self._write(raw, batch)
+                # The batch's range is fixed by now, so its relays have every version that it needs.
+                rules = current_rules(self.rules, self.folder, self.relays)
+                groups, messages = replace(self, rules=rules)._write(raw, batch)  # noqa: SLF001
         except LuxRelayError as error:
             raise carry(error) from None  # Spark has called, and hands on a text
         bad: Counter[str] = Counter()

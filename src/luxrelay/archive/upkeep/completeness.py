@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
+from luxrelay.archive._policies import current_rules
 from luxrelay.archive.rows.gaps import above, beside, reached, rejected_heads
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import GAPS, MESSAGES, REJECTS
@@ -177,7 +178,7 @@ def audit(
         by_relays = _by_relays(session.spark, folder)
         rejected = _rejected(session.spark, folder)
     absent = _absences(folder, namespaces, found)
-    behind = _behind(namespaces, heads, retired(folder), rules or ArchiveRules(), absent.read)
+    behind = _behind(namespaces, heads, retired(folder), current_rules(rules, folder), absent.read)
     gaps = _located(absent.gaps, heads)
     by_copies: dict[int, int] = {}
     by_relay: dict[str, int] = {}

@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 import pyarrow as pa
 
+from luxrelay.archive._policies import current_rules
 from luxrelay.archive.query.answers import ArchivedMessage
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.decode import check_batch
@@ -91,11 +92,12 @@ def restore(
     """
     counts = dict.fromkeys(PutOutcome, 0)
     tree = MerkleTree()
+    rules = current_rules(rules, reader._folder)  # noqa: SLF001
     read = refused = 0
     for name in reader.namespaces() if namespaces is None else namespaces:
         for page in _pages(reader, name):
             read += len(page)
-            good = checked_messages(page, rules or ArchiveRules())
+            good = checked_messages(page, rules)
             refused += len(page) - len(good)
             for outcome in target.put_many(good, now_ms):
                 counts[outcome] += 1

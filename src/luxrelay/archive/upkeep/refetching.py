@@ -86,7 +86,12 @@ def refetch(
         folder = run.folder
         missing = _missing(gap_rows(folder), also)
         writer = BatchWriter(
-            folder, None, barred=erased(folder), again=True, rules=rules or ArchiveRules()
+            folder,
+            None,
+            barred=erased(folder),
+            again=True,
+            rules=rules or ArchiveRules(),
+            relays=options,
         )
         _read(session.spark, options, missing, writer)
         run.details |= {"relays": options.relays, "rows": writer.rows_by_relay}

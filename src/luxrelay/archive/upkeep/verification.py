@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from luxrelay.archive._policies import current_rules
 from luxrelay.archive.query.answers import ArchivedMessage, NamespaceReach
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.rules import ArchiveRules
@@ -89,9 +90,10 @@ def verify(
 
     """
     report = VerifyReport()
+    rules = current_rules(rules, reader._folder)  # noqa: SLF001
     reaches = reader.reaches()
     for message in _sampled(reader, reaches, min(sample, SAMPLE_MAX), rng):
-        _check(reader, message, rules or ArchiveRules(), report)
+        _check(reader, message, rules, report)
     if not relays:
         return report
     options = SourceOptions.parse({"relays": ",".join(relays)} | dict(tls or {}))
@@ -99,7 +101,7 @@ def verify(
         reader=reader,
         reaches={reach.namespace_id: reach for reach in reaches},
         retired=reader.retired(),
-        rules=replace(rules or ArchiveRules(), erased=reader.erased_senders()),
+        rules=replace(rules, erased=reader.erased_senders()),
         now_ms=int(time.time() * 1000) if now_ms is None else now_ms,
     )
     chosen = [reach.namespace_id for reach in rng.sample(reaches, min(sample, len(reaches)))]

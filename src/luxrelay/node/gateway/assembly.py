@@ -20,6 +20,7 @@ from luxrelay._relay.groups.file import GROUPS_FOLDER
 from luxrelay._relay.hosted import HostedNamespaces
 from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.parts import BannedPeer, PeerControl, RelayParts
+from luxrelay._relay.policy_store import PolicyStore
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.subscriptions.values import InOrder
@@ -52,6 +53,7 @@ class NodeParts:
     driver: GossipDriver
     host: RelayHost
     registry: PolicySource
+    policies: PolicyStore
     feed: Feed
     status: Callable[[], dict[str, Any]]
     healthy: Callable[[], tuple[bool, dict[str, Any]]]
@@ -92,6 +94,7 @@ def gateway_of(node: NodeParts) -> GatewayService:
         status=node.status,
         hosted=node.hosted,
         registry=node.registry,
+        policies=node.policies,
         meter=node.meter,
         config=config.gateway,
         clock_ms=node.clock_ms,

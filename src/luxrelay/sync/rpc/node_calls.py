@@ -6,7 +6,7 @@ Source: user-05, user-07; decisions P37, J8, H17.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 
 import grpc
 
@@ -15,6 +15,7 @@ from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import constants as c
 from luxrelay.bus._storage_receipt import TIMEOUT_MS, ReplicaRequest, replica_request
 from luxrelay.errors import ReplicationError, SyncArgumentError, SyncRemoteError
+from luxrelay.sync._policy_exchange import ROUNDS_MAX
 from luxrelay.sync.following import FollowEvent, SubscribeWanted
 from luxrelay.sync.messages import PublishItem, PublishReceipt, QuotaUse, Watermark
 from luxrelay.sync.rpc._deadlines import beating
@@ -210,6 +211,19 @@ class NodeCalls(RelayConnection):
         if [each.account for each in answer.quotas] != list(accounts):
             raise self._bad("the use of other quotas")
         return [to_quota(each) for each in answer.quotas]
+
+    def _exchange_policies(self, opening: bytes, answer: Callable[[bytes], bytes]) -> None:
+        """Send a frame, then the ``answer`` to each reply, until neither side has more to say."""
+        request = node_pb.PolicyExchange.FromString(opening)
+
+        def call(channel: grpc.Channel) -> node_pb.PolicyExchange:
+            return RelayNodeStub(channel).ExchangePolicies(request, timeout=self.config.call_s)
+
+        for _ in range(ROUNDS_MAX):
+            frame = answer(self._unary(call).SerializeToString())
+            sent, request = request, node_pb.PolicyExchange.FromString(frame)
+            if request == sent or not request.namespaces:
+                return
 
     def set_watermarks(self, watermarks: Sequence[Watermark]) -> list[Watermark]:
         """Return the watermarks as they stand, durably, after the relay has taken these.

@@ -3,6 +3,7 @@
 from typing import Final
 
 from luxrelay.testing.cases import (
+    _policy_sync,
     _storage,
     envelopes,
     fees,
@@ -19,6 +20,7 @@ KINDS: Final[dict[str, VectorKind]] = {
     "header": headers,
     "namespace": namespaces,
     "policy": policies,
+    "policy-sync": _policy_sync,
     "sidecar": sidecars,
     "storage": _storage,
 }

@@ -127,6 +127,7 @@ def test_golden_service_names() -> None:
         "GetReceipts",
         "GetQuotas",
         "SetWatermarks",
+        "ExchangePolicies",
     ]
 
 

@@ -1,0 +1,214 @@
+"""`PolicyStore`: the policy versions that a relay has from its operator, owners and peers.
+
+A version is on disk before it is in force or passed on. The files lie beside the message store, so
+that neither retention nor the loss of that store lets a removed writer in again.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from luxrelay._metrics import counter, gauge
+from luxrelay._relay.log import field_log
+from luxrelay.bus import NamespaceId
+from luxrelay.bus._policy_chain import CHAIN_BYTES_MAX, PolicyChain, Version, read_saved
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.registry import PolicyRecord, RegistryConfig
+from luxrelay.errors import GatewayError, NodeError, PolicyError
+from luxrelay.files import make_folder, read_bounded, sync_folder, write_whole
+from luxrelay.sync._policy_exchange import Chains, PolicyState, decode, encode, reply
+
+log = field_log(logging.getLogger("luxrelay.node.policies"))
+
+_LATE_MS: Final = RegistryConfig().grace_ms - LIVE_TOLERANCE_MS
+"""Until this long after a version's start, every message accepted so far is within its grace."""
+_TROUBLE_S: Final = 120.0
+"""How long a trouble is reported after it was last seen; every exchange renews one that lasts."""
+
+
+@dataclass(slots=True, kw_only=True)
+class PolicyMetrics:
+    """What a relay exports about signed policies."""
+
+    versions: dict[str, int] = gauge(
+        "luxrelay_policy_latest_version",
+        "Newest version of each signed policy that the relay has, in force or scheduled.",
+        labels=("namespace",),
+    )
+    refused: int = counter(
+        "luxrelay_policy_offers_refused", "Offers of policy versions by peers that were invalid."
+    )
+
+
+class PolicyStore:
+    """The chains of the namespaces with a signed policy; thread-safe, and changes block."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.chains: Chains = {}
+        """Replaced whole at each change, so that readers need no lock."""
+        self.on_change: list[Callable[[], None]] = []
+        self.lock = threading.RLock()
+        """Held during a change and its callbacks."""
+        self.metrics = PolicyMetrics()
+        self._clock = clock
+        self._folder: Path | None = None
+        self._saved: dict[str, Sequence[Version]] = {}
+        self._troubles: dict[NamespaceId, tuple[float, str, str]] = {}
+
+    def open(self, folder: Path) -> None:
+        """Read the saved versions for the next `trust`, and save new ones there.
+
+        Raises:
+            NodeError: a file is unreadable, damaged or of a later release.
+
+        """
+        error = partial(NodeError, code="store.io")
+        try:
+            for path in folder.glob("[0-9a-f]" * 40 + ".json"):
+                data = read_bounded(path, 3 * CHAIN_BYTES_MAX)
+                self._saved[path.stem] = read_saved(data, path, error)
+        except OSError as cause:
+            what = f"cannot read the received policies: {cause.strerror}"
+            raise error(what, where=str(cause.filename or folder)) from cause
+        self._folder, self.chains = folder, {}
+
+    def trust(self, given: Mapping[NamespaceId, tuple[PolicyRecord, ...]]) -> None:
+        """Begin each chain with the operator's documents; saved versions stay if they follow."""
+        with self.lock:
+            self._replace({name: self._begun(name, records) for name, records in given.items()})
+
+    def _begun(self, name: NamespaceId, records: tuple[PolicyRecord, ...]) -> PolicyChain:
+        chain = self.chains.get(name)
+        if chain is not None and chain.records[: chain.given] == records:
+            return chain
+        chain = PolicyChain.trusting(records)
+        self._troubles.pop(name, None)
+        try:
+            return chain.merged(self._saved.get(name.hex(), ()))
+        except PolicyError as error:
+            words = "received policy versions do not follow the configured ones and are not used"
+            log(logging.WARNING, words, namespace=name.hex(), what=f"{error.where}: {error.what}")
+            return chain
+
+    def publish(
+        self, name: NamespaceId, documents: Sequence[bytes], now_ms: int, *, backdate: bool
+    ) -> None:
+        """Take all of an owner's documents, or raise `GatewayError` and take none."""
+        try:
+            offered = [Version.decode(each) for each in documents]
+            with self.lock:
+                if (held := self.chains.get(name)) is None:
+                    raise GatewayError(
+                        "this relay has no signed policy for the namespace, so it trusts no owner",
+                        where=name.hex(),
+                        hint="its operator gives the first version, as policy_file or with "
+                        "`luxrelay namespace follow --policy-file`",
+                        code="gateway.absent",
+                    )
+                merged = held.merged(offered)
+                # An owner's file may begin before the operator's.
+                for each in [x for x in offered if x.number >= held.versions[0].number] or offered:
+                    if not merged.has(each):
+                        raise _superseded(each, held)
+                    if not (backdate or held.has(each)):
+                        _require_timely(each, now_ms)
+                self._keep(name, merged, "client")
+        except PolicyError as error:
+            raise GatewayError(error.what, where=error.where, hint=error.hint) from error
+        except OSError as error:
+            raise GatewayError(
+                f"the policy cannot be saved: {error.strerror}",
+                where="data_dir",
+                hint="check the relay's disk; nothing has changed",
+                code="gateway.fault",
+            ) from error
+
+    def answer(self, frame: bytes, peer: str) -> bytes:
+        """Take what is valid of a peer's frame and answer it; raises `PolicyError` if malformed."""
+        states = decode(frame)
+        for each in states:
+            if each.documents and each.namespace_id in self.chains:
+                self._take(each, peer)
+        return encode(reply(self.chains, states))
+
+    def _take(self, state: PolicyState, peer: str) -> None:
+        name = state.namespace_id
+        try:
+            offered = [Version.decode(each) for each in state.documents]
+            with self.lock:
+                if (held := self.chains.get(name)) is None:
+                    return
+                if held.is_disputed_by(offered[0]):
+                    self._troubles[name] = (
+                        self._clock(),
+                        f"{peer} has another version {offered[0].number}, also signed by the owner",
+                        "put the right versions into the policy file of the relay that lacks them",
+                    )
+                self._keep(name, held.merged(offered), peer)
+        except PolicyError as error:
+            # No penalty: the operator of an honest peer may trust another owner.
+            self.metrics.refused += 1
+            log(logging.DEBUG, "policy refused", namespace=name.hex(), peer=peer, what=error.what)
+        except OSError as error:
+            what = f"a new version cannot be saved: {error.strerror}"
+            self._troubles[name] = self._clock(), what, "check the relay's disk"
+
+    def troubles(self) -> list[tuple[NamespaceId, str, str]]:
+        """Return why a chain lately stayed different from a peer's, each with a remedy."""
+        since, found = self._clock() - _TROUBLE_S, self._troubles.copy()
+        return [(name, what, remedy) for name, (at, what, remedy) in found.items() if at > since]
+
+    def _keep(self, name: NamespaceId, chain: PolicyChain, source: str) -> None:
+        before = self.chains[name]
+        if chain is before:
+            return
+        if self._folder is not None:
+            make_folder(self._folder)
+            sync_folder(self._folder.parent)
+            write_whole(self._folder / f"{name.hex()}.json", chain.saved().encode())
+        self._saved[name.hex()] = chain.versions
+        self._replace({**self.chains, name: chain})
+        replaced = [each.number for each in before.tail if not chain.has(each)]
+        log(
+            logging.INFO,
+            "accepted a policy version",
+            namespace=name.hex(),
+            version=chain.versions[-1].number,
+            activation_ms=chain.records[-1].activation_ms,
+            source=source,
+            replaced=replaced,
+        )
+
+    def _replace(self, chains: Chains) -> None:
+        if chains != self.chains:  # another object would start an exchange with every peer
+            self.chains = chains
+            self.metrics.versions = {k.hex(): v.versions[-1].number for k, v in chains.items()}
+        for callback in self.on_change:
+            callback()
+
+
+def _superseded(version: Version, held: PolicyChain) -> GatewayError:
+    return GatewayError(
+        "the relay has another document that takes precedence",
+        where=f"version {version.number}",
+        hint=f"the current owner can publish it as version {held.versions[-1].number + 1}",
+        code="gateway.conflict",
+    )
+
+
+def _require_timely(version: Version, now_ms: int) -> None:
+    late_ms = now_ms - version.document.activation_ms
+    if late_ms > _LATE_MS:
+        raise GatewayError(
+            f"its start was {late_ms / 1000:,.0f} s ago, so catch-up and the archive would refuse "
+            "messages that were accepted since",
+            where=f"version {version.number}",
+            hint="sign it again with a later --activation-ms, or publish it with --backdate",
+        )

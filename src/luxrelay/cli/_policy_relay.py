@@ -1,0 +1,106 @@
+"""policy publish, show: the versions of a policy on a running relay."""
+
+from __future__ import annotations
+
+import argparse
+from datetime import UTC, datetime
+from typing import Any
+
+from luxrelay.bus._policy_file import TEXT_BYTES_MAX, parse_policy_file
+from luxrelay.cli._input import input_name, read_input
+from luxrelay.cli.arguments import SubParsers, add_command, add_namespace, chosen_namespace
+from luxrelay.cli.gateway import add_gateway, chosen_relays
+from luxrelay.cli.output import print_json, printable, table
+from luxrelay.errors import ClientRemoteError, ConfigError, InputError
+
+
+def register(actions: SubParsers) -> None:
+    """Add the actions."""
+    publish = add_command(
+        actions,
+        "publish",
+        "give later versions of a policy to one relay, which passes them on to the others",
+        "luxrelay policy publish room-2.policy",
+        _publish,
+    )
+    publish.add_argument(
+        "file",
+        nargs="?",
+        default="-",
+        metavar="FILE",
+        help="documents from `luxrelay policy sign`, oldest first, or - for standard input",
+    )
+    publish.add_argument(
+        "--backdate",
+        action="store_true",
+        help="allow a start more than 30 s ago; messages sent since may become invalid",
+    )
+    show = add_command(
+        actions,
+        "show",
+        "list the versions of a policy that a relay has, and which is in force",
+        "luxrelay policy show --topic /chat/1/room",
+        _show,
+    )
+    add_namespace(show)
+    for command in (publish, show):
+        add_gateway(command)
+        command.add_argument("--json", action="store_true", help="print JSON, with the rules")
+
+
+def _publish(arguments: argparse.Namespace) -> int:
+    given = arguments.file
+    content = given if given.startswith("0x") else read_input(given, TEXT_BYTES_MAX)
+    try:
+        documents = parse_policy_file(content, input_name(given))
+    except ConfigError as error:
+        hint = "give what `luxrelay policy sign` printed"
+        raise InputError(error.what, where=error.where, hint=hint) from error
+    name, encoded = documents[0].namespace_id, [each.encode() for each in documents]
+    with chosen_relays(arguments).client() as client:
+        _print(arguments, client.publish_policy(name, encoded, backdate=arguments.backdate))
+    return 0
+
+
+def _show(arguments: argparse.Namespace) -> int:
+    name = chosen_namespace(arguments)
+    with chosen_relays(arguments).client() as client:
+        _print(arguments, client.policy(name))
+    return 0
+
+
+def _print(arguments: argparse.Namespace, answer: dict[str, Any]) -> None:
+    if arguments.json:
+        print_json(answer)
+        return
+    try:
+        rows = [[printable(str(cell)) for cell in row] for row in _rows(answer)]
+    except (LookupError, TypeError) as error:
+        raise ClientRemoteError("the answer is not a policy", where=arguments.gateway) from error
+    print(table(("version", "state", "start", "origin", "hash"), rows))
+
+
+def _rows(answer: dict[str, Any]) -> list[tuple[object, ...]]:
+    accepted = [each["version"] for each in answer["policies"]]
+    if not answer.get("versions"):  # no signed policy, or a relay of an earlier release
+        version, origin = (accepted[0], "configured") if accepted else ("-", "unsigned")
+        return [(version, "in force", "-", origin, answer["policyHashes"][0])]
+    states = dict(zip(accepted, ("in force", "in grace"), strict=False))
+    newest = max(accepted, default=0)
+    return [
+        (
+            each["version"],
+            states.get(each["version"], "scheduled" if each["version"] > newest else "replaced"),
+            _start(each["activationMs"]),
+            each["origin"],
+            each["policyHash"],
+        )
+        for each in answer["versions"]
+    ]
+
+
+def _start(unix_ms: int) -> str:
+    try:
+        return f"{datetime.fromtimestamp(unix_ms // 1000, UTC):%FT%TZ}" if unix_ms else "-"
+    except (ValueError, OverflowError, OSError):
+        return f"{unix_ms} ms"
