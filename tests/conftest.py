@@ -110,6 +110,8 @@ class NodeProcess:
         self.topics = ["/chat/1/room"]
         self.policy = ""
         """What `policy sign` printed; the topics have it when it is not empty."""
+        self.policies: dict[str, str] = {}
+        """The same for single topics."""
         self.source: Path | None = None
         """Folder of another package to run than the installed one, such as an older commit's."""
         self.variables: dict[str, str] = {}
@@ -139,7 +141,11 @@ class NodeProcess:
             lines += [f"{name} = {json.dumps(value)}" for name, value in values.items()]
         for topic in self.topics:
             lines += ["[[namespace]]", f"content_topic = {json.dumps(topic)}"]
-            if self.policy:
+            if topic in self.policies:
+                name = f"{self.topics.index(topic)}.policy"
+                (self.folder / name).write_text(self.policies[topic] + "\n")
+                lines.append(f'policy_file = "{name}"')
+            elif self.policy:
                 (self.folder / "signed.policy").write_text(self.policy + "\n")
                 lines.append('policy_file = "signed.policy"')
         self.config.write_text("\n".join(lines) + "\n")
@@ -216,7 +222,7 @@ def eventually(
         time.sleep(every_s)
 
 
-@pytest.fixture(name="eventually")
+@pytest.fixture(name="eventually", scope="session")
 def eventually_fixture() -> Callable[..., object]:
     """The bounded poll for what another process does."""
     return eventually

@@ -138,6 +138,7 @@ def verdicts_page() -> str:
         "view's rules and before the last table. Rules on policies, fees, finality, slots and\n"
         "rates apply where the relay has the data for them. An [ordered](http.md) subscription\n"
         "uses the validator's view, without the clock, rate and fee rules that applied on arrival."
+        "\nA relay asks its [provider](fees-and-policies.md#providers) last; a no is an IGNORE."
     )
     return "\n".join(lines) + "\n"
 

@@ -14,6 +14,7 @@ from luxrelay.bus.policy_json import policy_from_json, policy_to_json
 from luxrelay.bus.sidecar import TFHESidecar
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.bus.structure import Spans, check_structure
+from luxrelay.channel._proof_frame import attach_proof, detach_proof
 from luxrelay.channel.params import SegmentationConfig, SegmentRevision
 from luxrelay.channel.segments import Segment
 from luxrelay.channel.wire import SdsMessage
@@ -131,6 +132,14 @@ def envelope(data: bytes) -> bool:
     return True
 
 
+def rateproof(data: bytes) -> bool:
+    """A blob with a proof has one encoding, and any payload comes back as it was sent."""
+    payload, proof = detach_proof(data)
+    assert not proof or attach_proof(payload, proof) == data
+    assert detach_proof(attach_proof(data, b"")) == (data, b"")
+    return bool(proof)
+
+
 def sds(data: bytes) -> bool:
     """A channel's message comes back from its own encoding."""
     try:
@@ -161,6 +170,7 @@ TARGETS: dict[str, Callable[[bytes], bool]] = {
     "negentropy": negentropy,
     "policy": policy,
     "policy_exchange": policy_exchange,
+    "rateproof": rateproof,
     "sds": sds,
     "segment": segment,
     "sidecar": sidecar,

@@ -14,6 +14,7 @@ TARGETS = (
     "negentropy",
     "policy",
     "policy_exchange",
+    "rateproof",
     "sds",
     "segment",
     "sidecar",

@@ -24,8 +24,6 @@ REASONS = {
     "archive/pipeline.py:ingest_segments": "public: `archive ingest --segments` for Python",
     "archive/query/names.py:create_views": "public: a job of docs/how-to/ask-the-archive.md",
     "bus/fee_verifiers.py:OnChainVerifier": "a chain's receipts: for who has the chain (S7)",
-    "bus/fee_verifiers.py:StakeVerifier": "a chain's stake: for who has the chain (S7)",
-    "bus/fee_verifiers.py:StateChannelVerifier": "channels with a relay: for who settles them (S7)",
     "bus/fee_verifiers.py:stake_allowance": "what a stake buys: of `StakeVerifier`'s user",
     "bus/kzg.py:kzg_commit": "public: docs/reference/keys.md tells applications to call it",
     "bus/kzg.py:load_kzg_setup": "public: docs/reference/keys.md tells applications to call it",

@@ -58,6 +58,7 @@ TYPED = {
     "docs/how-to/sizing.md": "test_docs_commands.py",
     "docs/how-to/secure.md": "test_docs_commands.py",
     "docs/how-to/end-user-tokens.md": "test_end_user_tokens.py",
+    "docs/how-to/providers.md": "test_docs_commands.py",
     "docs/how-to/prepaid.md": "test_docs_commands.py",
     "docs/how-to/share-work.md": "test_docs_commands.py",
     "docs/how-to/web-chat.md": "test_docs_commands.py",

@@ -361,6 +361,28 @@ def test_how_to_write_a_policy(terminal: Terminal, eventually: Callable[..., Any
     assert re.search(r"^ *2 +in force .* received", shown, re.MULTILINE)
 
 
+def test_how_to_connect_a_provider(
+    terminal: Terminal, eventually: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With examples/file_provider.py, the page's voucher pays for two messages."""
+    page = "docs/how-to/providers.md"
+    facts, config = blocks(page, "toml")
+    new, show, check, run, publish = typed(page)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "examples"), prepend=os.pathsep)
+    terminal.type("luxrelay node init --profile messenger --topic /chat/1/room")
+    terminal.move_listeners()
+    terminal.type(new)
+    (address,) = re.findall(r"\b0x[0-9a-fA-F]{40}\b", terminal.type(show))
+    (terminal.folder / "facts.toml").write_text(facts.replace("ADDRESS", address))
+    (terminal.folder / "voucher.json").write_text(*blocks(page, "json"))
+    path = terminal.folder / "relay.toml"
+    path.write_text(path.read_text().replace("[provider]\n", "").replace("[fees]\n", config))
+    terminal.type(check)
+    terminal.run_node(run, terminal.folder, eventually)
+    terminal.type(publish)
+    assert "the voucher is used up" in terminal.type(f"! {publish}")
+
+
 def test_how_to_take_prepaid_quotas(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """The page's quota pays its owner's messages, and the node tells what is left."""
     page = "docs/how-to/prepaid.md"

@@ -21,6 +21,7 @@ from contextlib import closing
 from functools import cache, partial
 from io import BytesIO
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -40,6 +41,7 @@ from luxrelay.bus import (
     topic_namespace,
 )
 from luxrelay.bus.policy import EncryptionMode
+from luxrelay.channel import Channel, Counting, RateLimitConfig
 from luxrelay.cli.main import main
 from luxrelay.client import (
     NO_RETRY,
@@ -54,7 +56,7 @@ from luxrelay.client import (
 from luxrelay.errors import ClientRefusedError, ReplicationError, SyncRemoteError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.keyfile import create_key_file
-from luxrelay.node.folder import Runtime
+from luxrelay.node.folder import DataFolder, Runtime
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 from luxrelay.testing.cases._policy_sync import version
@@ -206,6 +208,52 @@ def test_a_relay_of_a_release_refuses_a_group(release: str, new_node: Callable[[
     relay = connect(old.start().gateway, "")
     with pytest.raises(ClientRefusedError, match="of a release without consumer groups"):
         Subscriber("/chat/1/room", group="billing", relay=relay)
+
+
+OLD_READER = """
+import sys, anyio
+from luxrelay.bus import SigningKey
+from luxrelay.channel import MessageReceived, create_reliable_channel
+from luxrelay.channel.runtime.remote import RemoteMessaging
+from luxrelay.client import AsyncRelayClient
+
+async def main():
+    async with AsyncRelayClient(sys.argv[1], token=sys.argv[2]) as client:
+        transport = RemoteMessaging(client, SigningKey.generate(), payload_bytes_max=262144)
+        async with create_reliable_channel(transport, "main", "/chat/1/room", "old") as channel:
+            print("ready", flush=True)
+            with anyio.fail_after(60):
+                async for event in channel.events():
+                    if isinstance(event, MessageReceived):
+                        return print(event.message.decode())
+anyio.run(main)
+"""
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_participant_of_a_release_reads_messages_with_rate_proofs(
+    release: str, new_node: Callable[[str], Any]
+) -> None:
+    """Its decoder skips the proof as unknown fields."""
+    node = new_node("relay")
+    node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
+    DataFolder(node.folder / "data").identity()
+    token, _ = TokenFile(node.folder / "data", 8).new("t", ["read", "publish"], 0)
+    gateway = node.start().gateway
+    proofs = SimpleNamespace(prove=lambda *_: bytes(300), verify=lambda *_: True)
+    pace = RateLimitConfig(enabled=True, counting=Counting.EVERY_SEGMENT, proof_provider=proofs)
+    with subprocess.Popen(
+        [sys.executable, "-c", OLD_READER, gateway, token],
+        env={"PYTHONPATH": str(source_of(release))},
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as reader:
+        assert reader.stdout.readline() == "ready\n"
+        with Channel(
+            "/chat/1/room", "new", relay=connect(gateway, token), rate_limit_config=pace
+        ) as new:
+            new.send("hello")
+        assert reader.stdout.read() == "hello\n"
 
 
 def meshed(runtime: Runtime) -> bool:

@@ -332,6 +332,18 @@ def sidecar(given: Answer) -> Answer:
     }
 
 
+def rateproof(given: dict) -> Answer:
+    """Split a channel's blob by trying each length that a proof may have."""
+    blob = bytes.fromhex(given["blob"][2:])
+    for size in range(4097):
+        length = bytes([size] if size < 128 else [size % 128 + 128, size // 128])
+        head = b"\xfa\x7f\x10lux.rateproof.v1\xfa\x7f" + length
+        if blob.startswith(head) and len(rest := blob[len(head) :]) > size:
+            proof, payload = "0x" + rest[:size].hex(), "0x" + rest[size:].hex()
+            return {"wellFormed": True, "payload": payload, "proof": proof}
+    return {"wellFormed": False}
+
+
 def storage(given: dict) -> Answer:
     """Read a frame of the storage protocol; of receipts, only the content ids need no signature."""
     if "frame" not in given:
@@ -393,6 +405,7 @@ ANSWERS = {
     "namespace": namespace,
     "policy": policy,
     "policy-sync": policy_sync,
+    "rateproof": rateproof,
     "sidecar": sidecar,
     "storage": storage,
 }

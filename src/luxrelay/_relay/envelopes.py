@@ -16,6 +16,8 @@ from luxrelay._relay.batch import Batch, Origin
 from luxrelay._relay.copies import IngestBatch, SecondCopies
 from luxrelay._relay.global_topics import CLAIMS, OTHER_TOPIC, GlobalTopics, keys_of
 from luxrelay._relay.latency import LatencyHistogram
+from luxrelay._relay.provider.checks import Waiting
+from luxrelay._relay.provider.held import HeldGossip
 from luxrelay._relay.validate import Validator
 from luxrelay._relay.verdict_counts import PeerVerdicts, VerdictCounts
 from luxrelay.bus import Code, MsgHeader, NamespaceId, Verdict, VerdictKind
@@ -50,11 +52,13 @@ class EnvelopeReader:
         clock_ms: Callable[[], int],
         globals_: GlobalTopics | None,
         peers_max: int,
+        held: HeldGossip,
         announced: Callable[[bytes, int], None],
     ) -> None:
         self._copies = SecondCopies(ingest, validator.check_envelope)
         self._validator = validator
         self._counts = counts
+        self._held = held
         self._inline_blob_max = inline_blob_max
         self._clock_ms = clock_ms
         self._globals = globals_
@@ -66,7 +70,15 @@ class EnvelopeReader:
 
     def read(self, items: Sequence[Validate]) -> list[VerdictKind]:
         """Return the kind of verdict on each message, in order; accepted ones are durable."""
-        admitted, batch, topics = self._admitted(items), Batch(), list[str]()
+        return [verdict.kind for verdict in self._read(items, again=False)]
+
+    def release_held(self) -> None:
+        """Ingest and forward the envelopes for which the provider has answered."""
+        self._held.release(lambda items: self._read(items, again=True))
+
+    def _read(self, items: Sequence[Validate], *, again: bool) -> list[Verdict]:
+        admitted = {item.peer for item in items} if again else self._admitted(items)
+        batch, topics = Batch(), list[str]()
         stamps: list[tuple[bytes, int]] = []
         for item in items:
             if item.batch is None:
@@ -77,10 +89,13 @@ class EnvelopeReader:
                     stamps.append((item.peer, item.batch.timestamp_ms))
             topics += [item.topic] * (len(batch) - len(topics))
         by_row = self._copies.ingest(batch, topics)
-        self._observe(batch, by_row, stamps)
+        if not again:  # the wait would look like an error of the peer's clock
+            self._observe(batch, by_row, stamps)
         verdicts = batch.in_input_order(by_row)
         self._count(items, verdicts)
-        return [verdict.kind for verdict in verdicts]
+        if Waiting in map(type, by_row):
+            self._held.add(items, verdicts)
+        return verdicts
 
     def _admitted(self, items: Sequence[Validate]) -> set[bytes]:
         """Charge each peer once for all that it sent; return those whose rate allowed that."""
@@ -206,6 +221,8 @@ class EnvelopeReader:
         messages: list[Verdict] = []
         carriers = (item for item in items for _ in range(item.count))
         for item, verdict in zip(carriers, verdicts, strict=True):
+            if isinstance(verdict, Waiting):
+                continue  # it is counted once it is decided
             (claims if item.message.type in CLAIMS else messages).append(verdict)
             if not verdict.accepted:
                 self.refused.add(item.peer, verdict)

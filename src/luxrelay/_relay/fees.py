@@ -17,12 +17,13 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from struct import Struct
 from struct import error as WrongLength  # noqa: N812  it is a class
 from typing import Final
 
 from luxrelay.bus import MsgHeader, Verdict
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.fee import FeeKind
 from luxrelay.bus.fee_verifiers import FeeVerifier, FeeVerifiers, PrepaidVerifier
 from luxrelay.bus.quota import AccountRow, Charge, LedgerConfig, QuotaLedger, ReserveOutcome
@@ -98,6 +99,9 @@ _FORGOTTEN: Final = b"fee.forgotten"
 """The document that says how late an account ended that was forgotten; no account's, which have
 the prefix."""
 _ROW: Final = Struct(">QQQQQ")
+_WIDE_ROW: Final = Struct(">B32s32s32s32s32s")
+"""A version and the same numbers as u256, for an account whose amounts exceed 64 bits."""
+_WIDE_VERSION: Final = 2
 _END: Final = Struct(">Q")
 
 
@@ -105,7 +109,7 @@ def is_fee_document(key: bytes, value: bytes) -> bool:
     """Return whether a document has the form in which a `FeeCollector` keeps its accounts."""
     if key == _FORGOTTEN:
         return len(value) == _END.size
-    return key.startswith(_PREFIX) and len(value) == _ROW.size
+    return key.startswith(_PREFIX) and (len(value) == _ROW.size or _is_wide(value))
 
 
 class FeeCollector:
@@ -117,11 +121,16 @@ class FeeCollector:
         documents: MutableMapping[bytes, bytes],
         *,
         issuers: Sequence[bytes] = (),
+        verifiers: Mapping[FeeKind, FeeVerifier] | None = None,
+        history_ms: int = 0,
         free_tier: bool = True,
         accounts_max: int = ACCOUNTS_MAX,
         steady_ms: Callable[[], int] = lambda: time.monotonic_ns() // 1_000_000,
     ) -> None:
         """Honour the quotas of ``issuers``, key fields; take over what was used up before.
+
+        ``verifiers`` check the other kinds. An account that has ended still pays for history during
+        at least ``history_ms``.
 
         Raises:
             NodeError: an account in the store cannot be read (``store.corrupt``).
@@ -129,20 +138,22 @@ class FeeCollector:
         """
         self._documents = documents
         self._issuers, self._free_tier = tuple(issuers), free_tier
-        limits = LedgerConfig(accounts_max=accounts_max)
+        limits = LedgerConfig(
+            accounts_max=accounts_max, keep_ms=max(LedgerConfig().keep_ms, history_ms)
+        )
         self._ledger = SharedQuotaLedger(limits, steady_ms=steady_ms)
         self._ledger.restore(_rows(documents), _forgotten(documents))
-        kinds: dict[FeeKind, FeeVerifier] = {}
+        kinds = self._kinds = dict(verifiers or {})
         if issuers:
             kinds[FeeKind.PREPAID] = PrepaidVerifier(network, issuers)
         self.verifiers = FeeVerifiers(network, kinds, book=self._ledger, free_tier=free_tier)
         """What the rules ask about a fee proof."""
-        self.charges = bool(issuers) or not free_tier
+        self.charges = bool(kinds) or not free_tier
         """Whether a message can cost anything here, or be refused for want of a fee."""
 
-    def reserve(self, header: MsgHeader, now_ms: int) -> Verdict:
+    def reserve(self, header: MsgHeader, now_ms: int, expires_ms: int | None = None) -> Verdict:
         """Take what a proven message costs until `settle`; an IGNORE when the quota is used up."""
-        return self.verifiers.reserve(header, now_ms)
+        return self.verifiers.reserve(header, now_ms, expires_ms)
 
     def settle(self, messages: Iterable[tuple[MsgHeader, bool]]) -> None:
         """Make the charges of stored messages final, give the others back, keep the accounts.
@@ -160,7 +171,7 @@ class FeeCollector:
         for account in sorted(changed):
             row = self._ledger.row(account)
             if row is not None:
-                self._documents[_PREFIX + account] = _ROW.pack(*row[1:])
+                self._documents[_PREFIX + account] = _pack(row[1:])
 
     def remaining(self, account: bytes) -> tuple[int, int] | None:
         """Return the messages and bytes a quota still holds, None for one never charged."""
@@ -178,9 +189,9 @@ class FeeCollector:
                 QuotaUse(
                     account=account,
                     messages_limit=row.messages_limit,
-                    bytes_limit=row.units_limit,
+                    bytes_limit=min(row.units_limit, MAX_U64),
                     messages_used=row.messages_used,
-                    bytes_used=row.units_used,
+                    bytes_used=min(row.units_used, MAX_U64),
                     expires_ms=row.expires_ms,
                 )
             )
@@ -190,6 +201,7 @@ class FeeCollector:
         """Return what a message needs here, as `/v1/limits` names it."""
         return {
             "freeTier": self._free_tier,
+            "feeKinds": sorted(map(int, self._kinds)),
             "prepaidIssuers": ["0x" + each.hex() for each in self._issuers],
         }
 
@@ -204,6 +216,22 @@ class FeeCollector:
         for key in gone:
             del self._documents[key]
         return len(gone)
+
+
+def _pack(numbers: Sequence[int]) -> bytes:
+    if max(numbers) <= MAX_U64:
+        return _ROW.pack(*numbers)
+    return _WIDE_ROW.pack(_WIDE_VERSION, *(each.to_bytes(32, "big") for each in numbers))
+
+
+def _is_wide(data: bytes) -> bool:
+    return len(data) == _WIDE_ROW.size and data[0] == _WIDE_VERSION
+
+
+def _unpack(data: bytes) -> Sequence[int]:
+    if _is_wide(data):
+        return [int.from_bytes(each, "big") for each in _WIDE_ROW.unpack(data)[1:]]
+    return _ROW.unpack(data)
 
 
 def _forgotten(documents: MutableMapping[bytes, bytes]) -> int:
@@ -228,7 +256,7 @@ def _rows(documents: MutableMapping[bytes, bytes]) -> list[AccountRow]:
     rows = []
     for key in _keys(documents):
         try:
-            rows.append(AccountRow(key[len(_PREFIX) :], *_ROW.unpack(documents[key])))
+            rows.append(AccountRow(key[len(_PREFIX) :], *_unpack(documents[key])))
         except WrongLength as error:
             raise NodeError(
                 "a quota's account in the store cannot be read",

@@ -24,6 +24,7 @@ from luxrelay._relay.global_topics import GlobalTopics
 from luxrelay._relay.hosted import HostedNamespaces
 from luxrelay._relay.log import field_log
 from luxrelay._relay.missing_blobs import WantedBlobs
+from luxrelay._relay.provider.held import HeldGossip
 from luxrelay._relay.receipts import FindDisplaced, Receipts, ReceiptStore
 from luxrelay._relay.slot_guard import SlotGuard
 from luxrelay._relay.startup import StartupBarrier
@@ -143,6 +144,7 @@ class Ingest:
         self._fault_logged_ms = 0
         self.counts = VerdictCounts()
         """Verdicts by origin, kind and code."""
+        self.held = HeldGossip(identity, spread, clock_ms)
         self._envelopes = EnvelopeReader(
             lambda batch: self.ingest(batch, Origin.GOSSIP).verdicts,
             validator,
@@ -151,8 +153,10 @@ class Ingest:
             clock_ms=clock_ms,
             globals_=globals_,
             peers_max=peers_max,
+            held=self.held,
             announced=announced,
         )
+        self.release_held = self._envelopes.release_held
         self.refused = self._envelopes.refused
         self.latency = self._envelopes.latency
         self.receipt_cache = self._receipts.cache

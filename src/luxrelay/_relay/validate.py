@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, Protocol
 
 from luxrelay._relay.batch import Batch, Origin
 from luxrelay._relay.fees import FeeCollector
+from luxrelay._relay.provider.checks import Confirm, ProviderChecks
 from luxrelay._relay.rates import NodeRates, policy_rate, size_of
 from luxrelay.bus import (
     ACCEPTED,
@@ -176,6 +177,7 @@ class Validator:
         registry: PolicySource | None = None,
         rates: NodeRates | None = None,
         fees: FeeCollector | None = None,
+        provider: ProviderChecks | None = None,
         finality: FinalityOracle | None = None,
     ) -> None:
         """Take the store to ask, the policies in force, the bounds and the wall clock.
@@ -188,6 +190,7 @@ class Validator:
             registry: Full policies; a namespace it knows is checked by them.
             rates: Limits of live messages; None limits nothing.
             fees: What messages cost; None takes free ones only.
+            provider: Confirms token gates, named writers and fee kinds 2 to 4.
             finality: What consensus says; None leaves every message pending.
 
         """
@@ -198,6 +201,7 @@ class Validator:
         self._registry = registry
         self._rates = rates
         self._fees = fees
+        self._provider = provider
         self._finality = finality
         _ed25519.backend()  # a relay imports nothing once it is ready
         self._pool = ThreadPoolExecutor(config.threads, thread_name_prefix="verify")
@@ -313,6 +317,7 @@ class Validator:
         the lane gets no gap.
         """
         rates = None if origin is Origin.SYNC else self._rates
+        confirm = self._provider.for_batch(origin, self._clock_ms()) if self._provider else None
         waiting: dict[NamespaceId, tuple[int, Verdict]] = {}
         for run, row in [(each, index) for each in runs for index in each.rows]:
             header = batch.headers[row]
@@ -322,7 +327,7 @@ class Validator:
                 if (over_limit := run.context.over_limit) is not None:
                     over_limit(header)  # counts it for the limit that was reached
             elif verdict.accepted:
-                verdict = self._proven(batch, row, run, rates, reserved)
+                verdict = self._proven(batch, row, run, rates, reserved, confirm=confirm)
             own_lane = origin is Origin.CLIENT and header.namespace_id != batch.parents[row]
             if own_lane and verdict.retry_after_ms and not self._known.has(header.content_id):
                 waiting.setdefault(header.namespace_id, (header.seq, verdict))
@@ -390,6 +395,8 @@ class Validator:
             over_limit=terms.over_limit,
             rate_answer=terms.rate_answer,
             fees=FREE_ONLY if self._fees is None else self._fees.verifiers,
+            balances=self._provider.balances if self._provider else None,
+            identities=self._provider.identities if self._provider else None,
         )
 
     def _lane_ahead_max(self, origin: Origin, reached: int, before_seq: int) -> int:
@@ -531,26 +538,32 @@ class Validator:
         run: _Run,
         rates: NodeRates | None,
         reserved: list[int],
+        *,
+        confirm: Confirm | None,
     ) -> Verdict:
         """Return the verdict on a row whose signature is verified, and charge for it."""
         header, context, trusted = batch.headers[row], run.context, run.trusted
         if self._is_swapped(header):
             return SWAPPED_SIDECAR
         verdict = check_context(header, context, PROVEN_RULES)
-        if not verdict.accepted:
+        if not verdict.accepted or row in batch.charged:
             if rates is not None and verdict.kind is VerdictKind.REJECT:
                 rates.record(header.sender_pub_key, good=False)
             return verdict
-        if row in batch.charged:
-            return verdict
         policy = context.policies.get(header.policy_hash)
+        credit_ends_ms = None
+        # Before the rates, or a sender that may not write could use up the namespace's.
+        if confirm is not None and (run.new or not self._known.has(header.content_id)):
+            verdict, credit_ends_ms = confirm(header, policy)
+        if not verdict.accepted:
+            return verdict
         if rates is not None and not rates.charge(header, context.parent, policy, trusted=trusted):
             return rates.answer(header, context.parent, policy, trusted=trusted)
         # What is stored was paid for when it came: its blob, or sidecar, comes at no further cost,
         # also when the quota is used up by now.
         fees = self._fees
         if fees is not None and fees.charges and not self._known.has(header.content_id):
-            verdict = fees.reserve(header, context.now_ms)
+            verdict = fees.reserve(header, context.now_ms, credit_ends_ms)
             if verdict.accepted:
                 reserved.append(row)
         if rates is not None and verdict.accepted:

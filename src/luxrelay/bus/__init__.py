@@ -3,8 +3,9 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from luxrelay.bus._fee_payer import FeePayer
 from luxrelay.bus._signatures import verify_headers
-from luxrelay.bus.fee import FeeKind, FeeProof
+from luxrelay.bus.fee import FeeKind, FeeProof, OnChain, Stake, StateChannel
 from luxrelay.bus.header import (
     ContentId,
     Digest,
@@ -47,8 +48,9 @@ from luxrelay.bus.structure import validate_structure
 from luxrelay.bus.verdict import ACCEPTED, Code, Verdict, VerdictKind
 
 if TYPE_CHECKING:
+    from luxrelay.bus._provider import Provider
     from luxrelay.bus.authorization import Access, authorize_write
-    from luxrelay.bus.fee_verifiers import FeeVerifiers
+    from luxrelay.bus.fee_verifiers import ChannelTerms, FeeVerifiers
     from luxrelay.bus.finality import FinalityOracle, FinalityState
     from luxrelay.bus.limits import LimitConfig, RateLimiter
     from luxrelay.bus.registry import PolicyRegistry, RegistryConfig
@@ -65,6 +67,8 @@ else:
 _HOMES = {
     "Access": "authorization",
     "authorize_write": "authorization",
+    "ChannelTerms": "fee_verifiers",
+    "Provider": "_provider",
     "FeeVerifiers": "fee_verifiers",
     "FinalityOracle": "finality",
     "FinalityState": "finality",
@@ -79,11 +83,13 @@ _HOMES = {
 __all__ = [
     "ACCEPTED",
     "Access",
+    "ChannelTerms",
     "CiphertextType",
     "Code",
     "ContentId",
     "Digest",
     "FeeKind",
+    "FeePayer",
     "FeeProof",
     "FeeVerifiers",
     "FinalityOracle",
@@ -98,13 +104,17 @@ __all__ = [
     "NamespaceId",
     "NamespacePolicy",
     "Naming",
+    "OnChain",
     "PolicyRegistry",
+    "Provider",
     "QuotaLedger",
     "RateLimiter",
     "RegistryConfig",
     "SignatureScheme",
     "SignedPolicy",
     "SigningKey",
+    "Stake",
+    "StateChannel",
     "TFHECiphertext",
     "TFHESidecar",
     "TFHESidecarRef",

@@ -13,6 +13,7 @@ Source: LP-6411 §2.9, LP-6422 §4; decisions S6, S7 and the verdict table; 11-3
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from luxrelay.bus.authorization import Access, identity_access
@@ -102,18 +103,21 @@ class FeeVerifiers:
             return _invalid("the fee proof is not signed for this header")
         return verifier.prove(proof, header)
 
-    def reserve(self, header: MsgHeader, now_ms: int) -> Verdict:
+    def reserve(self, header: MsgHeader, now_ms: int, expires_ms: int | None = None) -> Verdict:
         """Reserve the message's cost; after an ACCEPT, call `settle` once its outcome is known.
 
         Settle only after an ACCEPT: a second copy of a message is refused while the first is being
-        charged, and settling the second would release the first one's reservation.
+        charged, and settling the second would release the first one's reservation. ``expires_ms``
+        is when the account ends, if the caller has looked that up.
         """
         charge = self._charge(header)
         if charge is None or self._book is None:
             return ACCEPTED
+        if expires_ms is not None:
+            charge = replace(charge, expires_ms=expires_ms)
         outcome = self._book.reserve(charge, now_ms)
         if outcome is ReserveOutcome.EXHAUSTED:
-            return _used_up(charge, self._book.remaining(charge.account))
+            return _used_up(header.fee_proof[0], charge, self._book.remaining(charge.account))
         if outcome is ReserveOutcome.EXPIRED:
             return _ended(charge, now_ms)
         return _OUTCOMES[outcome]
@@ -384,8 +388,14 @@ _OUTCOMES: Final = {
 }
 
 
-def _used_up(charge: Charge, left: tuple[int, int] | None) -> Verdict:
+def _used_up(kind: int, charge: Charge, left: tuple[int, int] | None) -> Verdict:
     messages, units = left or (charge.messages_limit, charge.units_limit)
+    if kind != FeeKind.PREPAID:
+        return ignore(
+            Code.FEE_TOO_LOW,
+            f"the {'payment' if kind == FeeKind.ON_CHAIN else 'voucher'} is used up: {units:,} of "
+            f"{charge.units_limit:,} are left, and a message costs {charge.units:,}",
+        )
     return ignore(
         Code.FEE_TOO_LOW,
         f"the quota is used up: {messages:,} of {charge.messages_limit:,} messages and {units:,} "

@@ -16,10 +16,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
+from luxrelay.bus._fee_payer import with_fee
 from luxrelay.bus.authorization import Access, identity_access
 from luxrelay.bus.fee import (
     FeeKind,
@@ -33,7 +34,6 @@ from luxrelay.bus.fee import (
 from luxrelay.bus.header import Digest, MsgHeader, NamespaceId
 from luxrelay.bus.keys import SigningKey
 from luxrelay.bus.namespace import lane
-from luxrelay.bus.schemes import SCHEMES, SIGNATURE_FLAGS
 from luxrelay.bus.signed_policy import NETWORK_PATTERN
 from luxrelay.errors import BusArgumentError, FeeError, QuotaError
 from luxrelay.wire import ByteReader
@@ -197,13 +197,11 @@ class PrepaidPayer:
 
         """
         chosen = self.check(header.namespace_id, sender, header.blob_len, header.timestamp)
-        flags = (header.flags & ~SIGNATURE_FLAGS) | SCHEMES[sender[0]].flags
-        ready = replace(header, flags=flags, sender_pub_key=sender)
-        proof = FeeProof.signed(chosen.quota, ready, self._key, self.network)
+        paid = with_fee(header, sender, chosen.quota, self._key, self.network)
         use = self._used[chosen.account]
         use.messages += 1
         use.size_bytes += header.blob_len
-        return replace(ready, fee_proof=proof.encode())
+        return paid
 
     def sent(self, header: MsgHeader) -> None:
         """Remember a signed header that `pay` has paid, until `settle`."""

@@ -224,6 +224,7 @@ class ChannelSession:
         now_ms: int,
         *,
         fetched: bool = False,
+        store_checked: bool = True,
     ) -> None:
         """Handle a payload from the transport; malformed input never raises.
 
@@ -234,6 +235,7 @@ class ChannelSession:
             now: Monotonic seconds.
             now_ms: Unix milliseconds.
             fetched: It came from a store.
+            store_checked: That store accepts only payloads with a valid proof.
         """
         self.stats.received += 1
         if self.paused:
@@ -242,7 +244,8 @@ class ChannelSession:
         if hash(payload) in self._echoes:
             self.stats.echoes += 1
             return
-        if self._proofs is not None and not fetched and not self._proven(payload, proof, now_ms):
+        exempt = fetched and store_checked
+        if self.requires_proofs and not exempt and not self._proven(payload, proof, now_ms):
             self.stats.unproven += 1
             return
         data = self._decrypt(self._outer, payload)
@@ -338,6 +341,11 @@ class ChannelSession:
         return self._journal.drain()
 
     # Queries
+
+    @property
+    def requires_proofs(self) -> bool:
+        """Whether a payload without a valid rate limit proof is dropped."""
+        return self._proofs is not None
 
     @property
     def paused(self) -> bool:
@@ -492,7 +500,10 @@ class ChannelSession:
 
     def _proven(self, payload: bytes, proof: bytes, now_ms: int) -> bool:
         assert self._proofs is not None
-        return bool(proof) and self._proofs.verify(payload, proof, now_ms)
+        try:
+            return bool(proof) and self._proofs.verify(payload, proof, now_ms)
+        except Exception:  # noqa: BLE001 - anybody can send bytes that the hook cannot parse
+            return False
 
     def _encrypt_inner(self, content: bytes) -> bytes:
         """Encrypt content with the inner hook, if there is one.

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from luxrelay.bus import (
+    FeePayer,
     MsgHeader,
     NamespaceId,
     SigningKey,
@@ -170,7 +171,7 @@ def _run(arguments: argparse.Namespace) -> int:
             publisher.follow(relay.get_head(publisher.namespace_id))
             mark = LaneMark(publisher.namespace_id, relay.network() or bound)
             mark.resume(publisher.next_seq - 1)
-            if fee is not None:
+            if isinstance(fee, PrepaidPayer):
                 _follow_quotas(relay, fee)
             for batch in (each for blobs in arrivals for each in _batches(blobs, _BATCH)):
                 pace.resume()
@@ -429,7 +430,7 @@ class LanePublisher:
         bound_network: str = "",
         ciphertext: TFHECiphertext | None = None,
         *,
-        fee: PrepaidPayer | None = None,
+        fee: PrepaidPayer | FeePayer | None = None,
     ) -> None:
         """Begin at sequence 1; `follow` the relay's head to go on.
 
@@ -473,7 +474,7 @@ class LanePublisher:
             signed = sign_header_bound(self._key, header, self._bound_network)
         else:
             signed = self._key.sign_header(header)
-        if self._fee is not None:
+        if isinstance(self._fee, PrepaidPayer):
             self._fee.sent(signed)
         return signed
 
@@ -531,7 +532,7 @@ class LanePublisher:
 
     def _paid(self, header: MsgHeader, *, stored: bool) -> None:
         """Say what became of a message that a quota may have paid."""
-        if self._fee is not None:
+        if isinstance(self._fee, PrepaidPayer):
             self._fee.settle(header.digest, stored=stored)
 
     def _refresh(self, waiting: dict[int, tuple[MsgHeader, bytes]], places: list[int]) -> None:

@@ -24,6 +24,7 @@ from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_nu
 from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json, printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.quotas import add_fee, chosen_fee
 from luxrelay.client.connection import CONNECT_S, Connection, config_folder, file_errors
 from luxrelay.client.group import Group
 from luxrelay.client.publisher import Publisher, PublisherConfig, PublisherStats, sender_key
@@ -87,6 +88,7 @@ def register(commands: SubParsers) -> None:
     ):
         parser.add_argument(name, type=local_path, metavar="FILE", help=words)
     add_passphrase_file(pub)
+    add_fee(pub)
     pub.add_argument(
         "--wait-max-s",
         type=whole_number(1, 86_400),
@@ -220,6 +222,7 @@ def _pub(arguments: argparse.Namespace) -> int:
             key,
             relay=relay,
             state=arguments.state,
+            fee=chosen_fee(arguments, key),
             config=config,
             replicas=arguments.replicas,
             trusted_relays=arguments.trust,

@@ -1,4 +1,4 @@
-"""Quotas of a command line: the options that name them, and who pays from them."""
+"""Fees of a command line: the options that name them, and who pays from them."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay._textfile import read_utf8
-from luxrelay.bus import SigningKey
+from luxrelay.bus import FeePayer, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer, SignedQuota
+from luxrelay.cli._fee_file import read_fee
 from luxrelay.cli.arguments import local_path
 from luxrelay.cli.passphrase import open_key
 from luxrelay.errors import BusArgumentError, FeeError, InputError, UsageError
@@ -19,7 +20,7 @@ FILE_BYTES_MAX: Final = 1024 * 1024
 
 
 def add_quota(parser: argparse.ArgumentParser) -> None:
-    """Add --quota, --payer and --payer-passphrase-file to a command that signs messages."""
+    """Add --quota and the options of `add_fee` to a command that signs messages."""
     parser.add_argument(
         "--quota",
         type=local_path,
@@ -27,11 +28,22 @@ def add_quota(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="pay from the prepaid quotas in this file, in hex, one per line; repeatable",
     )
+    add_fee(parser)
+
+
+def add_fee(parser: argparse.ArgumentParser) -> None:
+    """Add --fee, --payer and --payer-passphrase-file."""
+    parser.add_argument(
+        "--fee",
+        type=local_path,
+        metavar="FILE",
+        help="pay with the on-chain payment, voucher or stake in this JSON file",
+    )
     parser.add_argument(
         "--payer",
         type=local_path,
         metavar="FILE",
-        help="key file of the quotas' owner (default: the sender's key)",
+        help="key file of the payer (default: the sender's key)",
     )
     parser.add_argument(
         "--payer-passphrase-file",
@@ -41,8 +53,10 @@ def add_quota(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def chosen_payer(arguments: argparse.Namespace, sender: SigningKey) -> PrepaidPayer | None:
-    """Return who pays from --quota; None without it.
+def chosen_payer(
+    arguments: argparse.Namespace, sender: SigningKey
+) -> PrepaidPayer | FeePayer | None:
+    """Return who pays from --quota or --fee; None without them.
 
     Raises:
         UsageError: a payer without a quota, or a key that cannot pay.
@@ -51,13 +65,27 @@ def chosen_payer(arguments: argparse.Namespace, sender: SigningKey) -> PrepaidPa
 
     """
     if not arguments.quota:
-        if arguments.payer is not None:
-            raise UsageError("there is no quota to pay from", where="--payer", hint="give --quota")
-        return None
-    key = sender
-    if arguments.payer is not None:
-        key = open_key(arguments.payer, arguments.payer_passphrase_file)
+        return chosen_fee(arguments, sender)
+    if arguments.fee is not None:
+        raise UsageError("a message has one fee proof", where="--fee", hint="leave out --quota")
+    key = _payer_key(arguments, sender)
     return payer_of(key, [quota for path in arguments.quota for quota in read_quotas(path)])
+
+
+def chosen_fee(arguments: argparse.Namespace, sender: SigningKey) -> FeePayer | None:
+    """Return who pays with --fee; the errors are those of `chosen_payer`."""
+    if arguments.fee is not None:
+        return read_fee(arguments.fee, _payer_key(arguments, sender))
+    if arguments.payer is not None:
+        hint = "give --quota or --fee" if "quota" in arguments else "give --fee"
+        raise UsageError("there is no fee and no quota to pay from", where="--payer", hint=hint)
+    return None
+
+
+def _payer_key(arguments: argparse.Namespace, sender: SigningKey) -> SigningKey:
+    if arguments.payer is None:
+        return sender
+    return open_key(arguments.payer, arguments.payer_passphrase_file)
 
 
 def read_quotas(path: Path) -> list[SignedQuota]:

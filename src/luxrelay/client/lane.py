@@ -6,6 +6,7 @@ Source: J6, H17; user-07.
 from __future__ import annotations
 
 from luxrelay.bus import (
+    FeePayer,
     MsgHeader,
     NamespaceId,
     SigningKey,
@@ -38,7 +39,7 @@ class LaneSigner:
         bound_network: str = "",
         next_seq: int = 1,
         after_ms: int = 0,
-        fee: PrepaidPayer | None = None,
+        fee: PrepaidPayer | FeePayer | None = None,
     ) -> None:
         """Sign for the lane of ``key`` in ``parent``.
 
@@ -49,7 +50,7 @@ class LaneSigner:
             bound_network: Name of the network if it uses bound signatures; otherwise empty.
             next_seq: Sequence of the next message: the head's latest sequence plus one.
             after_ms: Timestamp of the lane's latest message, Unix milliseconds.
-            fee: Pays for each message from prepaid quotas; None signs without a fee.
+            fee: Pays for each message; None signs without a fee.
         """
         self._key = key
         self.policy_hash = policy_hash or default_policy(parent).policy_hash
@@ -109,7 +110,7 @@ class LaneSigner:
             signed = sign_header_bound(self._key, header, self._bound_network)
         else:
             signed = self._key.sign_header(header)
-        if self._fee is not None:
+        if isinstance(self._fee, PrepaidPayer):
             self._fee.sent(signed)
         return signed, sidecar
 
@@ -119,7 +120,7 @@ class LaneSigner:
         ``next_seq`` is then the sequence that the relay expects. A message that was not stored is
         not charged to the quota.
         """
-        if self._fee is not None:
+        if isinstance(self._fee, PrepaidPayer):
             self._fee.settle(receipt.digest, stored=receipt.stored)
         if receipt.stored or not receipt.expected_seq:
             return False

@@ -27,7 +27,7 @@ from typing import Final
 import anyio
 import anyio.lowlevel
 
-from luxrelay.bus import Code, MsgHeader, NamespaceId, SigningKey
+from luxrelay.bus import Code, FeePayer, MsgHeader, NamespaceId, SigningKey
 from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.verdict import Receipt
@@ -209,6 +209,7 @@ class AsyncPublisher(TopicUser):
         state: File in which messages are recorded before they are sent. A later run sends any that
             remain, and never reuses a sequence, even if the relay has lost its store.
         config: Queue limits and timeouts.
+        fee: Attaches a fee proof to each message.
         replicas: A message counts as stored when so many relays, 16 at most, have synced it with
             its blob and signed for that. One that has too few is sent again; after ``wait_s``,
             `luxrelay.errors.ReplicationError` says how many have it.
@@ -230,6 +231,7 @@ class AsyncPublisher(TopicUser):
         relay: Connection | None = None,
         state: Path | str | None = None,
         config: PublisherConfig | None = None,
+        fee: FeePayer | None = None,
         replicas: int = 1,
         trusted_relays: Sequence[str] = (),
     ) -> None:
@@ -243,6 +245,7 @@ class AsyncPublisher(TopicUser):
         """Of the last answer."""
         self._mark: LaneMark | None = None
         self._key = sender_key(key)
+        self._fee = fee
         self._key_is_new = key is None
         self._relays = relays_of(self._client)
         for client in self._relays.clients:
@@ -434,7 +437,9 @@ class AsyncPublisher(TopicUser):
     async def _open(self) -> None:
         await self._first(self._limits)
         network = self._client.checks.bound_network
-        self._backlog.signer = LaneSigner(self._key, self._parent, bound_network=network)
+        self._backlog.signer = LaneSigner(
+            self._key, self._parent, bound_network=network, fee=self._fee
+        )
         self._stack.enter_context(self._file.held(self._backlog.restore))
         await self._first(self._review_any)
         if self._relays.several and not self._key_is_new:
@@ -724,10 +729,11 @@ class Publisher(BlockingForm[AsyncPublisher]):
         relay: Connection | None = None,
         state: Path | str | None = None,
         config: PublisherConfig | None = None,
+        fee: FeePayer | None = None,
         replicas: int = 1,
         trusted_relays: Sequence[str] = (),
     ) -> None:
-        make = partial(AsyncPublisher, replicas=replicas, trusted_relays=trusted_relays)
+        make = partial(AsyncPublisher, fee=fee, replicas=replicas, trusted_relays=trusted_relays)
         super().__init__(make(topic, key, relay=relay, state=state, config=config))
         self._again = partial(
             make,

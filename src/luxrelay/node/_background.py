@@ -13,13 +13,14 @@ from typing import Final
 import trio
 
 from luxrelay._relay.log import field_log
+from luxrelay._relay.provider.lookups import RETRY_S
 from luxrelay._relay.startup import StartupBarrier
 from luxrelay._relay.tokens import RELOAD_S, TokenFile
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.node._process import trim_heap
 from luxrelay.node.assembly import Parts
 from luxrelay.node.config import NodeConfig
-from luxrelay.node.rounds import Rounds, abandoned_on_cancel
+from luxrelay.node.rounds import Rounds, Wakeup, abandoned_on_cancel
 from luxrelay.store import CycleStats
 from luxrelay.sync import RelaySyncClient
 
@@ -31,6 +32,8 @@ _BLOBS_PAUSE_S: Final = 0.05
 """Seconds in which headers without blob are gathered before peers are asked."""
 _BLOBS_FEW: Final = 64
 """Missing blobs up to which they are looked at that often; ten times less often beyond."""
+_HELD_PAUSE_S: Final = 0.0001
+"""Pause for each message that still waits for the provider, since a release looks at them all."""
 _CLOSE_S: Final = 2.0
 """Seconds that the connections of catching up have to close when the node stops."""
 _RETENTION_S: Final = 1_800.0
@@ -71,6 +74,7 @@ class Background:
                     ("catch-up loop", self._keep_catching_up),
                     ("policies loop", parts.policy_streams.keep),
                     ("finality loop", self._keep_finality),
+                    ("provider loop", self._keep_releasing),
                 ):
                     nursery.start_soon(keep, kind, work)
                 nursery.start_soon(keep, "blame", parts.blame.keep)
@@ -104,6 +108,19 @@ class Background:
             await trio.sleep(self._rounds.pause_s("finality", pause_s))
             await self._rounds.run("finality", self._parts.guards.learn_finality)
         await trio.sleep_forever()
+
+    async def _keep_releasing(self) -> None:
+        """Ingest held gossip as the provider answers."""
+        ingest, provider, due = self._parts.ingest, self._parts.guards.provider, Wakeup()
+        if provider is None:
+            await trio.sleep_forever()
+            return
+        provider.on_answer = ingest.held.on_hold = due.tell
+        while True:
+            await due.wait(RETRY_S)
+            if ingest.held.count:
+                await trio.to_thread.run_sync(ingest.release_held)
+                await trio.sleep(_HELD_PAUSE_S * ingest.held.count)
 
     async def _keep_fetching_blobs(self) -> None:
         """Ask for each blob that a stored header lacks when its time has come."""

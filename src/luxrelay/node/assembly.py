@@ -25,6 +25,7 @@ from luxrelay._relay.groups.reading import store_id
 from luxrelay._relay.hosted import HostedNamespace, HostedNamespaces
 from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.policy_store import PolicyStore
+from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.replicas import Replicas
 from luxrelay._relay.subscriptions.subscriber import SubscriptionLimits, Subscriptions
 from luxrelay._relay.tracing import Traces
@@ -45,6 +46,7 @@ from luxrelay.node._health import Health
 from luxrelay.node._known_peers import KnownPeers
 from luxrelay.node._peer_heads import PeerHeads
 from luxrelay.node._policy_sync import PolicyStreams, exchange_over_grpc, policy_problems
+from luxrelay.node._provider_status import provider_problems
 from luxrelay.node._replicas import replicas_of
 from luxrelay.node._throttling import Throttling
 from luxrelay.node.blob_side import BlobSide, blob_side_of
@@ -112,6 +114,7 @@ def assemble(
     stopping: threading.Event,
     traces: Traces,
     store_is_new: bool = False,
+    provider: ProviderChecks | None = None,
     clock_ms: Callable[[], int] = wall_ms,
 ) -> Parts:
     """Return the parts of a relay on an open store; nothing listens yet.
@@ -122,7 +125,7 @@ def assemble(
         LuxRelayError: a file that the configuration names cannot be read.
 
     """
-    hosted, guards = _hosted(config, store, policies), make_guards(config, store)
+    hosted, guards = _hosted(config, store, policies), make_guards(config, store, provider)
     validator = validator_of(config, store, policies, guards, clock_ms)
     net_config, meters, spread = net_config_of(config), Meters.of(config), LoopSpread()
     guards.rates.trusts = meters.peers.is_named
@@ -212,6 +215,7 @@ def assemble(
     catch_up.compared, validator.refilling = first.answered, catch_up.refills
     health = Health()
     health.add(first.problems)
+    health.add(lambda: provider_problems(provider) if provider else ())
     health.add(catch_up.behind.problems)
     health.add(Throttling(meters.peers.peers, guards.rates.take_limited_peers).problems)
     displacements, ingest.displaced = Displacements(store, hosted, clock_ms), store.displaced
@@ -522,6 +526,7 @@ def validator_of(
         registry=policies,
         rates=guards.rates,
         fees=guards.fees if guards.fees.charges else None,
+        provider=guards.provider,
         finality=guards.finality,
     )
 

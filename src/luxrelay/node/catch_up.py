@@ -186,7 +186,9 @@ class StoreSink:
                     self.declined += 1
                     # A version that arrived meanwhile may admit it.
                     if hashes == self._ingest.policy_hashes(parent):
-                        self._declined.note(peer, message.namespace_id, parent, message.seq)
+                        self._declined.note(
+                            peer, message.namespace_id, parent, message.seq, verdict.retry_after_ms
+                        )
             elif verdict.code is Code.CONTENTION:
                 with self._noting:
                     self.losers.note(MsgHeader.decode(message.header))

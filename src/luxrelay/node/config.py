@@ -17,6 +17,7 @@ from luxrelay.node._config.namespaces import NAMESPACES_MAX as NAMESPACES_MAX  #
 from luxrelay.node._config.namespaces import NamespaceEntry as NamespaceEntry  # noqa: PLC0414
 from luxrelay.node._config.node import NodeConfig as NodeConfig  # noqa: PLC0414
 from luxrelay.node._config.sync import SyncLimits as SyncLimits  # noqa: PLC0414
+from luxrelay.node._provider_loading import load_provider
 from luxrelay.node.certificates import certificate_problems
 from luxrelay.node.settings import KEYS, PROFILES
 
@@ -49,6 +50,7 @@ def problems_of(path: Path, environ: Mapping[str, str] | None = None) -> list[Co
         *_of_addresses(config, str(path)),
         *certificate_problems(config),
         *_of_channels(config, document),
+        *_of_provider(config, document),
     ]
 
 
@@ -113,6 +115,14 @@ def _of_addresses(config: NodeConfig, where: str) -> list[ConfigError]:
             except AddressError as error:
                 found.append(ConfigError(str(error), where=where, hint=error.hint))
     return found
+
+
+def _of_provider(config: NodeConfig, lines: Document) -> list[ConfigError]:
+    try:
+        load_provider(config.provider, lines.where("provider", "entry_point"))
+    except ConfigError as error:
+        return [error]
+    return []
 
 
 def _of_channels(config: NodeConfig, lines: Document) -> list[ConfigError]:

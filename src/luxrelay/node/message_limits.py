@@ -7,7 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from luxrelay._relay.fees import FeeCollector
+from luxrelay._relay.provider.checks import ProviderChecks
+from luxrelay._relay.provider.verifiers import verifiers_of
 from luxrelay._relay.rates import NodeRates
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.finality import FinalityFile
 from luxrelay.store import RelayStore
@@ -22,6 +25,7 @@ class MessageLimits:
     finality: FinalityFile | None
     """None leaves every message pending (J9)."""
     store: RelayStore
+    provider: ProviderChecks | None = None
 
     def public(self) -> dict[str, Any]:
         """Return what is taken of live messages now, as `/v1/limits` names it."""
@@ -51,7 +55,9 @@ class MessageLimits:
         self.fees.forget(now_ms)
 
 
-def make_guards(config: NodeConfig, store: RelayStore) -> MessageLimits:
+def make_guards(
+    config: NodeConfig, store: RelayStore, provider: ProviderChecks | None = None
+) -> MessageLimits:
     """Return the guards that a configuration asks for.
 
     Raises:
@@ -64,14 +70,18 @@ def make_guards(config: NodeConfig, store: RelayStore) -> MessageLimits:
     if config.finality_file is not None:
         finality = FinalityFile(config.finality_file, config.network, config.finality_signers)
         finality.hand_over(store.apply_finality)
+    verifiers = verifiers_of(config.network, config.provider, provider.lookups if provider else ())
     return MessageLimits(
         rates=NodeRates(config.limits, time.monotonic),
         fees=FeeCollector(
             config.network,
             store.documents,
             issuers=config.prepaid_issuers,
+            verifiers=verifiers,
+            history_ms=config.ttl_ms + 2 * LIVE_TOLERANCE_MS if verifiers else 0,
             free_tier=config.free_tier,
         ),
         finality=finality,
         store=store,
+        provider=provider,
     )

@@ -29,7 +29,8 @@ from luxrelay.bus import (
     topic_namespace,
 )
 from luxrelay.channel import ChannelDefaults, ChannelReceipt, Envelope, Subscription
-from luxrelay.channel.runtime.messaging import PAYLOAD_BYTES_MAX
+from luxrelay.channel._proof_frame import OVERHEAD_BYTES_MAX, attach_proof
+from luxrelay.channel.runtime.messaging import PAYLOAD_BYTES_MAX, envelope_of
 from luxrelay.client import LaneSigner
 from luxrelay.errors import GatewayError, LuxRelayError, MessagingError
 from luxrelay.store import NamespaceQuery, RelayStore, StoredMessage
@@ -95,8 +96,10 @@ class NodeMessaging:
         self.dropped = 0
         """Notices dropped because a subscriber's queue was full."""
 
-    carries_proofs = False
-    """Headers have no place for a rate limit proof beside the fee."""
+    carries_proofs = True
+    """A rate limit proof travels in the blob, before the payload."""
+    proof_overhead_bytes = OVERHEAD_BYTES_MAX
+    """The most that a proof takes of `payload_bytes_max`."""
 
     @property
     def payload_bytes_max(self) -> int:
@@ -172,7 +175,7 @@ class NodeMessaging:
     def _told(self, message: StoredMessage) -> Envelope:
         assert message.blob is not None
         self.received += 1
-        return Envelope(payload=message.blob, hint=message.header.blob_commitment)
+        return envelope_of(message.blob, message.header.blob_commitment)
 
     def _history(self, parent: NamespaceId, since_ms: int) -> list[StoredMessage]:
         """Return the newest page of each lane since then, oldest first; a worker thread."""
@@ -199,15 +202,15 @@ class NodeMessaging:
     ) -> ChannelReceipt:
         """Publish a payload; returns when it is on disk and was sent on.
 
-        The store keeps every message for its time to live, so ``ephemeral`` changes nothing, and
-        ``proof`` is not carried.
+        The store keeps every message for its time to live, so ``ephemeral`` changes nothing.
 
         Raises:
             MessagingError: ``channel.messaging`` when trying again may help, ``channel.refused``
                 when it cannot.
 
         """
-        del ephemeral, proof
+        del ephemeral
+        payload = attach_proof(payload, proof)
         if not 0 < len(payload) <= self.payload_bytes_max:
             raise MessagingError(
                 f"a payload of {len(payload)} bytes",
@@ -266,11 +269,17 @@ class NodeMessaging:
             MessagingError: the store cannot be read.
 
         """
+        found = await self.fetch_envelope(content_topic, hint)
+        return None if found is None else found.payload
+
+    async def fetch_envelope(self, content_topic: str, hint: bytes) -> Envelope | None:
+        """As `fetch`, with the payload's rate limit proof."""
         del content_topic
         try:
-            return await trio.to_thread.run_sync(self._parts.blob, hint)
+            blob = await trio.to_thread.run_sync(self._parts.blob, hint)
         except LuxRelayError as error:
             raise MessagingError(error.what, where=error.where) from error
+        return None if blob is None else envelope_of(blob, hint)
 
 
 class MessagingPool:

@@ -18,6 +18,7 @@ from prometheus_client.registry import Collector
 
 from luxrelay._api.service import GatewayStats
 from luxrelay._relay.ingest import Ingest
+from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.replicas import ReplicaCounters
 from luxrelay._relay.storage_signer import SignerCounters
 from luxrelay.bus import Code, NamespaceId, VerdictKind
@@ -32,6 +33,7 @@ from luxrelay.node._families import (
     histogram_family,
 )
 from luxrelay.node._network_metrics import network_metrics
+from luxrelay.node._provider_status import provider_metrics
 from luxrelay.node.catch_up import CatchUpTotals
 from luxrelay.node.gateway_metrics import gateway_metrics
 from luxrelay.node.network_health import MostRefused
@@ -69,6 +71,8 @@ class Sources:
     )
     refused: Callable[[], Iterable[MostRefused]] = tuple
     """The reasons for which most input from peers was recently refused."""
+    provider: ProviderChecks | None = None
+    provider_held: Callable[[], int] = lambda: 0
     tasks: Callable[[], int] = lambda: 0
     """Tasks of the event loop."""
 
@@ -98,6 +102,7 @@ class NodeCollector(Collector):
         sources = self._sources
         yield from _process(sources)
         yield from _messages(sources)
+        yield from provider_metrics(sources.provider, sources.provider_held())
         yield from network_metrics(sources.net(), sources.refused())
         yield from _store(sources.store(), sources.clock_ms())
         yield from _sync_port(sources.sync())

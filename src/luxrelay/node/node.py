@@ -47,6 +47,7 @@ from luxrelay.net.scopes import ReadyReport
 from luxrelay.node._background import Background, watch_tokens
 from luxrelay.node._config.node import RELOADABLE
 from luxrelay.node._process import be_prompt, collector_switch
+from luxrelay.node._provider_loading import load_provider
 from luxrelay.node._reload import changes_between
 from luxrelay.node._shutdown import ShutdownDeadline, hurry, in_main_thread, received_signals
 from luxrelay.node._store_config import declared_rates, require_ephemeral, store_config_of
@@ -253,6 +254,7 @@ class Node:
         channel_key = None if key_file is None else read_shared_key(key_file)
         if self._config.gateway.listen:
             self._tokens.check()
+        provider = await abandoned_on_cancel(lambda: load_provider(self._config.provider))
         with ExitStack() as stack:
             store_config = store_config_of(self._config)
             store_is_new = not (folder.store / MARKER).exists()
@@ -280,6 +282,7 @@ class Node:
                 stopping=self._readiness.stopping,
                 traces=traces,
                 store_is_new=store_is_new,
+                provider=provider,
                 clock_ms=self._clock_ms,
             )
             stack.callback(parts.validator.close)

@@ -17,6 +17,7 @@ from luxrelay._relay.ingest import Ingest
 from luxrelay._relay.missing_blobs import WantedBlobs
 from luxrelay.bus import NamespaceId
 from luxrelay.node._policy_sync import exchange_over_grpc
+from luxrelay.node._provider_loading import load_provider
 from luxrelay.node._store_config import store_config_of
 from luxrelay.node.assembly import validator_of
 from luxrelay.node.blobs import MissingBlobs
@@ -118,7 +119,9 @@ def offline_node(config: NodeConfig, clients: Sequence[RelaySyncClient]) -> Iter
         stack.callback(store.close)
         policies.attach(hosted_of(config))
         exchange_over_grpc(policies.store, clients)
-        guards = make_guards(config, store)
+        if (provider := load_provider(config.provider)) is not None:
+            provider.wait_s = config.provider.timeout_s  # nobody else waits, and no round follows
+        guards = make_guards(config, store, provider)
         validator = validator_of(config, store, policies, guards, wall_ms)
         stack.callback(validator.close)
         limits = config.store_limits

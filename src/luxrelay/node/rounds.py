@@ -24,7 +24,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import trio
 
@@ -259,10 +259,13 @@ class Rounds:
             await abandoned_on_cancel(cut, self._limiter)
 
 
+_T = TypeVar("_T")
+
+
 async def abandoned_on_cancel(
-    work: Callable[[], object], limiter: trio.CapacityLimiter | None = None
-) -> None:
+    work: Callable[[], _T], limiter: trio.CapacityLimiter | None = None
+) -> _T:
     """Do the work in a thread; when this is cancelled, the thread is left to itself."""
-    await trio.to_thread.run_sync(  # type: ignore[call-arg]  # the installed stubs are older
+    return await trio.to_thread.run_sync(  # type: ignore[call-arg]  # the installed stubs are older
         work, abandon_on_cancel=True, limiter=limiter
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from luxrelay._relay.config import GatewayConfig
+from luxrelay._relay.provider.config import ProviderConfig
 from luxrelay._settings.field import settings_of
 from luxrelay._settings.units import DAY_MS, MIB, MINUTE_MS
 from luxrelay.channel.params import RateLimitConfig, SdsConfig, SegmentationConfig
@@ -18,13 +19,14 @@ from luxrelay.node._config.store import StoreLimits
 from luxrelay.node._config.sync import SyncLimits
 
 SECTIONS: Final = (
-    "node", "gossip", "store", "sync", "http", "limits", "fees", "finality", "validators",
-    "gateway", "channel",
+    "node", "gossip", "store", "sync", "http", "limits", "fees", "provider", "finality",
+    "validators", "gateway", "channel",
 )  # fmt: skip
 """The tables that occur once; ``[[namespace]]`` repeats."""
 _OWNERS: Final = (
     NodeConfig, Peering, NetConfig, Following, Tuning, StoreLimits, SyncLimits, RateLimits,
     GatewayConfig, SdsConfig, RateLimitConfig, SegmentationConfig, ChannelSection, NamespaceTable,
+    ProviderConfig,
 )  # fmt: skip
 """The dataclasses that the loader fills."""
 

@@ -80,6 +80,8 @@ def views_of(
             streams=lambda: asdict(parts.streams.counters),
             catch_up_lag=parts.catch_up.lag,
             rates=parts.guards.rates.refused,
+            provider=parts.guards.provider,
+            provider_held=lambda: parts.ingest.held.count,
             modules=modules.status,
             rounds=rounds.view,
             round_ages=rounds.ages_s,

@@ -6,7 +6,7 @@ network whose clock is ahead of ours thus costs one fetch per peer and message.
 
 `DeclinedMessages` were not stored for lack of space, age or policy. They are requested again when
 their namespace's policies change, space becomes free or the clock is set back, and otherwise after
-``declined_ms``.
+``declined_ms``, or sooner if the verdict names a time.
 
 Each table has at most ``entries_max`` entries; the oldest is forgotten and fetched once more.
 
@@ -108,12 +108,21 @@ class DeclinedMessages:
         self._ranges = 0
         self._now_ms = 0
 
-    def note(self, peer: str, namespace_id: NamespaceId, parent: NamespaceId, seq: int) -> None:
+    def note(
+        self,
+        peer: str,
+        namespace_id: NamespaceId,
+        parent: NamespaceId,
+        seq: int,
+        retry_after_ms: int = 0,
+    ) -> None:
         """Stop asking the peer for a message; the expiry counts from the last call of `spans`."""
         lane = self._lanes.get((peer, namespace_id))
         if lane is None:
             terms, until_ms = self._terms(namespace_id, parent), self._now_ms + self._declined_ms
             lane = self._lanes[peer, namespace_id] = _Declined(parent, terms, until_ms, [])
+        if retry_after_ms:
+            lane.until_ms = min(lane.until_ms, self._now_ms + retry_after_ms)
         if lane.ranges and lane.ranges[-1][1] == seq - 1:
             lane.ranges[-1] = lane.ranges[-1][0], seq
             return

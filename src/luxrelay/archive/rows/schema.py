@@ -197,7 +197,9 @@ _HEADER_COLUMNS: Final = (
     Column("namespace_key", ColumnKind.LONG, "first 8 bytes of namespace_id as a signed integer"),
     Column("sender_key", ColumnKind.LONG, "first 8 bytes of sender_address as a signed integer"),
     Column(
-        "verdict", ColumnKind.INT, "0 accepted under its policy, 1214 when the policy is unknown"
+        "verdict",
+        ColumnKind.INT,
+        "0 accepted under its policy, 1214 when the policy is unknown or needs a provider",
     ),
     Column("policy_version", ColumnKind.INT, "version of the policy it binds to, or null"),
     Column("retention", ColumnKind.INT, "1 standard, 2 archive, 3 permanent, null when unknown"),

@@ -18,6 +18,7 @@ from typing import Self
 import anyio
 
 from luxrelay.bus import SigningKey, sha3_commitment
+from luxrelay.channel._proof_frame import attach_proof
 from luxrelay.channel.encryption import Encryption
 from luxrelay.channel.events import (
     ChannelEvent,
@@ -28,7 +29,7 @@ from luxrelay.channel.events import (
     MessageSent,
     ReliableSendId,
 )
-from luxrelay.channel.params import SdsConfig
+from luxrelay.channel.params import RateLimitConfig, SdsConfig
 from luxrelay.channel.runtime.channel import ReliableChannel
 from luxrelay.channel.runtime.messaging import ChannelReceipt, Subscription
 from luxrelay.channel.runtime.opening import create_reliable_channel
@@ -73,7 +74,8 @@ class _Below(RemoteMessaging):
     async def send(
         self, content_topic: str, payload: bytes, *, ephemeral: bool = False, proof: bytes = b""
     ) -> ChannelReceipt:
-        del ephemeral, proof
+        del ephemeral
+        payload = attach_proof(payload, proof)
         try:
             await self.publisher.publish(payload)
         except PublishError as error:
@@ -99,6 +101,7 @@ class AsyncChannel(TopicUser):
         channel_id: Distinguishes channels on one topic.
         encryption: The encryption to use; None sends plaintext.
         sds_config: Timeouts and limits of acknowledgement.
+        rate_limit_config: Messages per epoch, and the provider of their proofs.
         wait_s: Seconds that `flush` waits without progress.
 
     Raises:
@@ -118,6 +121,7 @@ class AsyncChannel(TopicUser):
         channel_id: str = "main",
         encryption: Encryption | None = None,
         sds_config: SdsConfig | None = None,
+        rate_limit_config: RateLimitConfig | None = None,
         wait_s: float = WAIT_S,
     ) -> None:
         super().__init__(topic, relay)
@@ -128,7 +132,14 @@ class AsyncChannel(TopicUser):
             topic, signing, relay=self._relay, config=config
         )
         self._opening = create_reliable_channel(
-            below, channel_id, topic, name, encryption, sds_config=sds_config, folder=state
+            below,
+            channel_id,
+            topic,
+            name,
+            encryption,
+            sds_config=sds_config,
+            rate_limit_config=rate_limit_config,
+            folder=state,
         )
         self._channel: ReliableChannel
         self._wait_s = wait_s
@@ -297,6 +308,7 @@ class Channel(BlockingForm[AsyncChannel]):
         channel_id: str = "main",
         encryption: Encryption | None = None,
         sds_config: SdsConfig | None = None,
+        rate_limit_config: RateLimitConfig | None = None,
         wait_s: float = WAIT_S,
     ) -> None:
         super().__init__(
@@ -309,6 +321,7 @@ class Channel(BlockingForm[AsyncChannel]):
                 channel_id=channel_id,
                 encryption=encryption,
                 sds_config=sds_config,
+                rate_limit_config=rate_limit_config,
                 wait_s=wait_s,
             )
         )

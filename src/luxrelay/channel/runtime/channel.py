@@ -358,12 +358,20 @@ class ReliableChannel:
         entry = fetch.entry
         hint = entry.retrieval_hint or b""
         payload: bytes | None = None
+        proof, with_proof = b"", getattr(self._messaging, "fetch_envelope", None)
+        # Otherwise one proven message could name any number of unproven ones as its history.
+        check = with_proof is not None and self._session.requires_proofs
         with suppress(Exception):  # a store that cannot be asked is one that does not have it
-            payload = await self._messaging.fetch(self._topic, hint)
+            if with_proof is None or not check:
+                payload = await self._messaging.fetch(self._topic, hint)
+            elif (found := await with_proof(self._topic, hint)) is not None:
+                payload, proof = found.payload, found.proof
 
         def act(now: float, now_ms: int) -> None:
             if payload is not None and not self._closing:
-                self._session.receive(payload, hint, b"", now, now_ms, fetched=True)
+                self._session.receive(
+                    payload, hint, proof, now, now_ms, fetched=True, store_checked=not check
+                )
             self._session.fetched(entry.message_id, now)
 
         self._post(act)

@@ -21,7 +21,7 @@ from typing import Final
 
 import anyio
 
-from luxrelay.bus import MsgHeader, VerdictKind, sha3_commitment
+from luxrelay.bus import FeePayer, MsgHeader, VerdictKind, sha3_commitment
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.channel.runtime.messaging import ChannelReceipt
 from luxrelay.client import AsyncRelayClient, LaneSigner, Outgoing, Receipt
@@ -74,15 +74,15 @@ class SendingLane:
         client: AsyncRelayClient,
         signer: LaneSigner,
         clock_ms: Callable[[], int],
-        fee: PrepaidPayer | None = None,
+        fee: PrepaidPayer | FeePayer | None = None,
         *,
         remember: bool = False,
     ) -> None:
         self._remember = remember
         self._mark: LaneMark | None = None
         self._acknowledged = 0
-        self._uncounted = () if fee is None else tuple(each.account for each in fee.quotas)
-        self._fee = fee
+        self._fee = fee if isinstance(fee, PrepaidPayer) else None
+        self._uncounted = tuple(each.account for each in self._fee.quotas) if self._fee else ()
         self._client = client
         self._signer = signer
         self._clock_ms = clock_ms

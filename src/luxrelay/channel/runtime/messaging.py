@@ -8,8 +8,10 @@ The events of the transport, as its specification names them, are the outcomes o
 *propagated* is the return of `Messaging.send`, *sent* is the same return with ``stored`` set,
 *error* is `MessagingError`, and *received* is what a `Subscription` yields.
 
-Two attributes are optional: ``carries_proofs``, False for a layer that drops `Envelope.proof`, and
-a coroutine method ``channel_defaults`` that returns `ChannelDefaults`.
+These attributes are optional: ``carries_proofs``, False for a layer that drops `Envelope.proof`;
+``proof_overhead_bytes``, the most that a proof takes of ``payload_bytes_max``; a coroutine method
+``fetch_envelope``, which is `Messaging.fetch` with the proof, for stores that do not check proofs;
+and a coroutine method ``channel_defaults`` that returns `ChannelDefaults`.
 
 Adapters: `luxrelay.testing.wire` in one process; others stand beside the parts they speak through.
 
@@ -22,6 +24,8 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Final, Protocol, runtime_checkable
+
+from luxrelay.channel._proof_frame import detach_proof
 
 PAYLOAD_BYTES_MAX: Final = 256 * 1024
 """Largest payload of a transport over a relay: a default segment with all its framing.
@@ -40,6 +44,12 @@ class Envelope:
     """The name under which `Messaging.fetch` finds it again, 64 bytes at most; may be empty."""
     proof: bytes = b""
     """A rate limit proof that came with it; may be empty."""
+
+
+def envelope_of(blob: bytes, hint: bytes) -> Envelope:
+    """Return what a blob of the bus carries."""
+    payload, proof = detach_proof(blob)
+    return Envelope(payload, hint, proof)
 
 
 @dataclass(frozen=True, slots=True)

@@ -214,7 +214,10 @@ async def _made(asked: _Asked) -> _Made:
     if encryption is None and defaults.encryption_key is not None:
         context = asked.scope.channel_id.encode()
         encryption = SharedKeyEncryption(defaults.encryption_key, context)
-    _check(messaging, asked.scope, asked.topic, encryption, sds, segmentation)
+    payload_bytes_max = messaging.payload_bytes_max
+    if pace.proof_provider is not None:
+        payload_bytes_max -= getattr(messaging, "proof_overhead_bytes", 0)
+    _check(payload_bytes_max, asked.scope, asked.topic, encryption, sds, segmentation)
     if pace.proof_provider is not None and not getattr(messaging, "carries_proofs", True):
         # Its receivers would refuse every message, and it would find out by silence.
         raise ChannelArgumentError(
@@ -234,7 +237,7 @@ async def _made(asked: _Asked) -> _Made:
             rate_limit=pace,
             config=asked.bounds,
             encryption=encryption,
-            payload_bytes_max=messaging.payload_bytes_max,
+            payload_bytes_max=payload_bytes_max,
             rng=asked.rng,
             now=now,
             now_ms=now_ms,
@@ -318,7 +321,7 @@ async def _run_alone(channel: ReliableChannel, since_ms: int | None) -> None:
 
 
 def _check(  # noqa: PLR0917 - the arguments of its only caller
-    messaging: Messaging,
+    payload_bytes_max: int,
     scope: ChannelScope,
     content_topic: str,
     encryption: Encryption | None,
@@ -346,7 +349,7 @@ def _check(  # noqa: PLR0917 - the arguments of its only caller
         channel_id=scope.channel_id,
         sender_id=scope.sender_id,
         cipher_bytes=0 if encryption is None else overhead,
-        payload_bytes_max=messaging.payload_bytes_max,
+        payload_bytes_max=payload_bytes_max,
     )
 
 

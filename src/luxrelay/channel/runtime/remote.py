@@ -18,14 +18,16 @@ from typing import Final
 
 import anyio
 
-from luxrelay.bus import NamespaceId, SigningKey, sha3_commitment, topic_namespace
+from luxrelay.bus import FeePayer, NamespaceId, SigningKey, sha3_commitment, topic_namespace
 from luxrelay.bus.prepaid import PrepaidPayer
+from luxrelay.channel._proof_frame import OVERHEAD_BYTES_MAX, attach_proof
 from luxrelay.channel.runtime.lanes import SendingLane, failed
 from luxrelay.channel.runtime.messaging import (
     PAYLOAD_BYTES_MAX,
     ChannelReceipt,
     Envelope,
     Subscription,
+    envelope_of,
 )
 from luxrelay.client import (
     LATEST,
@@ -72,7 +74,7 @@ class RemoteMessaging:
         policy_hash: Of the policy of every topic; the open one when empty.
         retry: How a subscription tries again.
         clock_ms: Unix milliseconds; for tests.
-        fee: Pays every payload from prepaid quotas; what none pays is refused.
+        fee: Pays for every payload; what it does not cover is refused.
         remember: Keep the last acknowledged sequence of each lane in the user's state folder, as
             `Publisher` does for a key file.
     """
@@ -86,7 +88,7 @@ class RemoteMessaging:
         policy_hash: bytes = b"",
         retry: Retry | None = None,
         clock_ms: Callable[[], int] = wall_clock_ms,
-        fee: PrepaidPayer | None = None,
+        fee: PrepaidPayer | FeePayer | None = None,
         remember: bool = False,
     ) -> None:
         """Keep the parts; nothing is sent before the first call."""
@@ -100,8 +102,10 @@ class RemoteMessaging:
         self._remember = remember
         self._lanes: dict[str, SendingLane] = {}
 
-    carries_proofs = False
-    """Headers have no place for a rate limit proof beside the fee."""
+    carries_proofs = True
+    """A rate limit proof travels in the blob, before the payload."""
+    proof_overhead_bytes = OVERHEAD_BYTES_MAX
+    """The most that a proof takes of `payload_bytes_max`."""
 
     @property
     def payload_bytes_max(self) -> int:
@@ -155,12 +159,12 @@ class RemoteMessaging:
             fetches = FETCHES_MAX
             async with aclosing(self._history(parent, since_ms)) as held:
                 async for message in held:
-                    payload = message.blob
-                    if not payload and message.header.blob_len and fetches:
+                    found = _envelope(message) if message.blob else None
+                    if found is None and message.header.blob_len and fetches:
                         fetches -= 1  # each may take as long as the node looks for it
-                        payload = await self._fetched(message)
-                    if payload:
-                        yield Envelope(payload=payload, hint=message.header.blob_commitment)
+                        found = await self._fetched(message)
+                    if found is not None:
+                        yield found
         for message in early:
             if message.blob:
                 yield _envelope(message)
@@ -171,10 +175,10 @@ class RemoteMessaging:
         except (ClientRefusedError, ClientRemoteError, ClientUnreachableError) as error:
             raise failed(error) from error  # such as a revoked token
 
-    async def _fetched(self, message: Message) -> bytes | None:
+    async def _fetched(self, message: Message) -> Envelope | None:
         """Return the payload of an old message that came without it, if the node gets it now."""
         try:
-            return await self.fetch("", message.header.blob_commitment)
+            return await self.fetch_envelope("", message.header.blob_commitment)
         except MessagingError:
             return None  # the channel has it repaired
 
@@ -204,15 +208,15 @@ class RemoteMessaging:
     ) -> ChannelReceipt:
         """Publish a payload; returns when the node has it on disk and has sent it on.
 
-        Relays keep every message for their time to live, so ``ephemeral`` changes nothing here, and
-        ``proof`` is not carried.
+        Relays keep every message for their time to live, so ``ephemeral`` changes nothing here.
 
         Raises:
             MessagingError: ``channel.messaging`` when trying again may help, ``channel.refused``
                 when it cannot.
 
         """
-        del ephemeral, proof
+        del ephemeral
+        payload = attach_proof(payload, proof)
         if not 0 < len(payload) <= self._payload_bytes_max:
             raise MessagingError(
                 f"a payload of {len(payload)} bytes",
@@ -251,6 +255,11 @@ class RemoteMessaging:
             MessagingError: the node cannot be asked.
 
         """
+        found = await self.fetch_envelope(content_topic, hint)
+        return None if found is None else found.payload
+
+    async def fetch_envelope(self, content_topic: str, hint: bytes) -> Envelope | None:
+        """As `fetch`, with the payload's rate limit proof."""
         if content_topic:
             self._client.name_topic(content_topic)
         try:
@@ -261,7 +270,7 @@ class RemoteMessaging:
             raise failed(error) from error
         except (ClientRemoteError, ClientUnreachableError) as error:
             raise failed(error) from error
-        return payload if payload and sha3_commitment(payload) == hint else None
+        return envelope_of(payload, hint) if payload and sha3_commitment(payload) == hint else None
 
 
 async def _push(
@@ -286,4 +295,4 @@ async def _until_live(events: AsyncGenerator[Event, None]) -> list[Message]:
 
 def _envelope(message: Message) -> Envelope:
     assert message.blob is not None
-    return Envelope(payload=message.blob, hint=message.header.blob_commitment)
+    return envelope_of(message.blob, message.header.blob_commitment)

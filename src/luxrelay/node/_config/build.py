@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from luxrelay._relay.config import GatewayConfig
+from luxrelay._relay.provider.config import ProviderConfig
 from luxrelay._settings.field import arguments_for, settings_of
 from luxrelay._settings.load import Document
 from luxrelay.bus import VerifyKey
@@ -65,6 +66,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
         ),
         limits=build(RateLimits).limit_config(document.sets),
         prepaid_issuers=_key_fields(values["fees.prepaid_issuers"], document, "fees"),
+        provider=build(ProviderConfig, folder=base),
         finality_signers=signers,
         gateway=_gateway(values, document, base),
         channel=build(

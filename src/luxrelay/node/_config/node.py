@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay._relay.config import HOST_NAME, GatewayConfig
+from luxrelay._relay.provider.config import ProviderConfig
 from luxrelay._settings.checks import list_of, match, one_of
 from luxrelay._settings.field import REQUIRED, setting, setting_of, settings_of
 from luxrelay._settings.paths import path_text
@@ -180,6 +181,7 @@ class NodeConfig:
     store (LP-6411 §2.9)."""
     free_tier: bool = setting(True, key="fees.free_tier")
     """Accept messages without a fee proof."""
+    provider: ProviderConfig = field(default_factory=ProviderConfig)
     finality_file: Path | None = setting(None, key="finality.file", unit="path", check=path_text())
     """File of signed finality statements in hex, one per line, read again when it changes. Without
     it every message is pending. A relative path starts at the configuration file's folder."""

@@ -4,6 +4,7 @@ from typing import Final
 
 from luxrelay.testing.cases import (
     _policy_sync,
+    _rate_proofs,
     _storage,
     envelopes,
     fees,
@@ -21,6 +22,7 @@ KINDS: Final[dict[str, VectorKind]] = {
     "namespace": namespaces,
     "policy": policies,
     "policy-sync": _policy_sync,
+    "rateproof": _rate_proofs,
     "sidecar": sidecars,
     "storage": _storage,
 }

@@ -674,6 +674,7 @@ def test_proofs_over_a_layer_that_carries_none_are_refused(backend: str) -> None
     """When it is opened: its receivers would take no message of it, and nobody would say so."""
     client = AsyncRelayClient("127.0.0.1:9")  # nothing is asked of it
     layer = RemoteMessaging(client, SigningKey.generate())
+    layer.carries_proofs = False
     pace = RateLimitConfig(enabled=True, counting=Counting.EVERY_SEGMENT, proof_provider=Prover())
 
     async def main() -> None:

@@ -1,0 +1,1 @@
+"""Checks of writers and fees that need the operator's provider."""
