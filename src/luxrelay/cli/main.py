@@ -20,7 +20,7 @@ from luxrelay.cli._stopping import Terminated
 from luxrelay.cli.installed import missing_for, not_installed, requirement_of
 from luxrelay.cli.loading import lasting_imports
 from luxrelay.cli.output import prepare_output, printable
-from luxrelay.errors import LuxRelayError
+from luxrelay.errors import CATALOGUE, LuxRelayError
 from luxrelay.signals import early_signals
 
 _COMMANDS: Final = {
@@ -200,6 +200,10 @@ def _run(arguments: argparse.Namespace) -> int:
     except LuxRelayError as error:
         if "explain_error" in arguments:
             arguments.explain_error(error, arguments)
+        bad_argument = error.code.endswith(".argument") or error.code == "gateway.request"
+        if bad_argument and error.hint == CATALOGUE[error.code].remedy:
+            # The default remedy names a docstring or the HTTP API, which this user did not call.
+            error.hint = f"See `luxrelay {arguments.command} --help`."
         if topics := _topics(arguments):
             from luxrelay.bus._topic_names import TopicNames  # noqa: PLC0415  slows --help
 

@@ -262,3 +262,9 @@ def test_a_command_leaves_the_mask_of_its_caller(tmp_path: Path) -> None:
 
     assert (tmp_path / "alice.pem").stat().st_mode & 0o777 == 0o600
     assert (tmp_path / "after").stat().st_mode & 0o777 == 0o644
+
+
+def test_an_argument_that_the_library_refuses_leads_to_the_help(capsys):
+    """The name is checked before anything is dialled."""
+    assert main(["sub", "/a/1/b", "--group", "a/b"]) == 1
+    assert capsys.readouterr().err.endswith("; See `luxrelay sub --help`\n")
