@@ -23,6 +23,7 @@ PATHS = (
     "/v1/stream", "/healthz", "/metrics", "/v1/events", "/v1/events?namespace={ns}",
     "/v1/events?topic=/chat/1/room&format=sse&follow=false", "/v1/groups", "/admin/v1/groups",
     "/admin/v1/groups/reset", "/admin/v1/groups/delete",
+    "/v1/blocks", "/v1/blocks?format=sse&follow=false", "/admin/v1/blocks",
 )  # fmt: skip
 METHODS = ("GET",) * 6 + ("POST", "HEAD", "OPTIONS", "DELETE", "PUT", "PRI", "get", "G\x00T", "")
 ODD_HEADERS = (

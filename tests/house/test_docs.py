@@ -63,6 +63,7 @@ TYPED = {
     "docs/how-to/share-work.md": "test_docs_commands.py",
     "docs/how-to/web-chat.md": "test_docs_commands.py",
     "docs/how-to/simulate.md": "test_docs_commands.py",
+    "docs/how-to/announce-blocks.md": "test_blocks.py",
     "docs/how-to/survive-a-lost-relay.md": "test_cluster.py",
     "docs/how-to/troubleshoot.md": "test_doctor.py",
     "docs/how-to/upgrade.md": "../interop/test_old_node.py",

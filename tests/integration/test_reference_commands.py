@@ -24,6 +24,7 @@ ELSEWHERE = {
     "sub": ("tests/integration/first_hour/test_get_started.py", '"sub"'),
     "group": ("tests/integration/gateway/test_group_admin.py", '"group", action'),
     "context": ("tests/integration/first_hour/test_get_started.py", '"context"'),
+    "blocks": ("docs/how-to/announce-blocks.md", "blocks announce"),  # that page is typed
     "cluster": ("tests/integration/test_cluster.py", "cluster init"),
     "demo": ("tests/integration/test_demo.py", '"demo"'),
     "archive": ("tests/integration/archive/test_archive_upkeep.py", '"archive"'),

@@ -16,6 +16,7 @@ import trio
 from luxrelay._api.grpc.listeners import serve_grpc
 from luxrelay._api.http.admin import AdminHandlers, admin_routes
 from luxrelay._api.http.app import RoutedApp
+from luxrelay._api.http.block_routes import BlockRoutes
 from luxrelay._api.http.bodies import Bodies
 from luxrelay._api.http.connection import ServerCounters
 from luxrelay._api.http.dashboard.live import Dashboard
@@ -104,9 +105,10 @@ class GatewayService:
         version = str(relay.parts.info.get("version", ""))
         groups = GroupRoutes(relay)
         public = [*public_routes(Handlers(relay), self._streams), *groups.public()]
-        public += dashboard.routes()
+        blocks = BlockRoutes(relay, self._streams)
+        public += [blocks.public(), *dashboard.routes()]
         public.append(document_route(public, "LuxRelay gateway", version))
-        admin = [*admin_routes(AdminHandlers(relay.admin)), *groups.admin()]
+        admin = [*admin_routes(AdminHandlers(relay.admin)), *groups.admin(), blocks.admin()]
         admin.append(document_route(admin, "LuxRelay admin calls", version))
         reading = frozenset({Scope.READ} if config.anonymous_read else ())
         self._public_app = RoutedApp(public, relay, anonymous=reading, listen=config.listen)

@@ -1,7 +1,7 @@
-"""Block announcements: counted, the newest kept, passed on to subscribers.
+"""The most recent block announcements, numbered in the order of their arrival.
 
-Whether a block is what its proposer says is not known here (G12); the announcement was signed by
-the proposer and is of now, no more.
+Whether a block is what its proposer says is not known here; the announcement was signed by the
+proposer and was recent, no more.
 
 Source: LP-6420 §2.2, §3.3; decision G12.
 """
@@ -9,116 +9,98 @@ Source: LP-6420 §2.2, §3.3; decision G12.
 from __future__ import annotations
 
 import threading
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
-from luxrelay.errors import NodeError
-from luxrelay.gossip import BlockAnnouncement, TopicKind
+from luxrelay._model.blocks import RECENT_MAX, STATES, Block
+from luxrelay.gossip import BlockAnnouncement, RelayMessage, parse_topic
+from luxrelay.net.addresses import peer_text
 
-RECENT_MAX: Final = 64
-"""Announcements kept."""
 HEIGHTS_MAX: Final = 1024
 """Finalized heights whose hash is remembered; beyond it the one heard first is forgotten."""
-FOLLOWERS_MAX: Final = 16
-"""Who may follow."""
+_SHOWN: Final = 8
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BlockSeen:
-    """An announcement that was taken."""
+def block_of(message: RelayMessage) -> Block:
+    """Return what a valid envelope of a block topic announces."""
+    said = BlockAnnouncement.decode(message.payload)
+    return Block(
+        state=message.topic.rpartition("/")[2],
+        height=said.height,
+        hash=said.block_hash,
+        proposer=peer_text(said.proposer),
+        network=parse_topic(message.topic).network,
+        timestamp_ms=said.timestamp_ms,
+        signature=message.signature,
+    )
 
-    finalized: bool
-    """Of a finalized block; else of a proposed one."""
-    block: BlockAnnouncement
-    """What it says."""
-    heard_ms: int
-    """When it came, Unix milliseconds."""
 
+class FinalizedHashes:
+    """The first finalized hash of each recent height."""
 
-BlockFollower = Callable[[BlockSeen], None]
-"""Called by a worker thread with each announcement; must not block and not raise."""
+    def __init__(self) -> None:
+        self._hashes: OrderedDict[int, bytes] = OrderedDict()
+
+    def conflicts(self, block: Block) -> bool:
+        """Record a block; return True if it is a second finalized one of its height."""
+        if block.state != "finalized":
+            return False
+        first = self._hashes.setdefault(block.height, block.hash)
+        if len(self._hashes) > HEIGHTS_MAX:
+            self._hashes.popitem(last=False)
+        return first != block.hash
 
 
 class RecentBlocks:
     """Takes announcements; any thread may call it."""
 
     def __init__(self) -> None:
-        """Start empty."""
         self._lock = threading.Lock()
-        self._recent: deque[BlockSeen] = deque(maxlen=RECENT_MAX)
-        self._finalized: OrderedDict[int, bytes] = OrderedDict()
-        self._followers: list[BlockFollower] = []
-        self._proposed_total = 0
-        self._finalized_total = 0
-        self._height = 0
-        self._conflicts = 0
+        self._heard_ms: OrderedDict[Block, int] = OrderedDict()
+        self._count = 0
+        self._finalized = FinalizedHashes()
+        self._totals = dict.fromkeys((*STATES, "conflicts", "height"), 0)
+        self.on_post: Callable[[], None] = lambda: None
+        """Called after each new announcement; must not block."""
 
-    def post(self, block: BlockAnnouncement, kind: TopicKind, now_ms: int) -> BlockSeen:
-        """Take one announcement of a block topic."""
-        seen = BlockSeen(finalized=kind is TopicKind.BLOCKS_FINALIZED, block=block, heard_ms=now_ms)
+    def post(self, block: Block, now_ms: int) -> None:
+        """Add an announcement, unless it repeats one that is kept."""
         with self._lock:
-            self._recent.append(seen)
-            if seen.finalized:
-                self._finalize(block)
-            else:
-                self._proposed_total += 1
-            followers = tuple(self._followers)
-        for follower in followers:
-            follower(seen)
-        return seen
+            if block in self._heard_ms:
+                return
+            self._heard_ms[block] = now_ms
+            if len(self._heard_ms) > RECENT_MAX:
+                self._heard_ms.popitem(last=False)
+            self._count += 1
+            self._totals[block.state] += 1
+            self._totals["conflicts"] += self._finalized.conflicts(block)
+            if block.state == "finalized":
+                self._totals["height"] = max(self._totals["height"], block.height)
+        self.on_post()
 
-    def _finalize(self, block: BlockAnnouncement) -> None:
-        self._finalized_total += 1
-        self._height = max(self._height, block.height)
-        known = self._finalized.setdefault(block.height, block.block_hash)
-        self._conflicts += known != block.block_hash
-        if len(self._finalized) > HEIGHTS_MAX:
-            self._finalized.popitem(last=False)
-
-    def follow(self, follower: BlockFollower) -> None:
-        """Notify ``follower`` of each announcement from now on.
-
-        Raises:
-            NodeError: ``FOLLOWERS_MAX`` follow already.
-
-        """
+    def after(self, number: int) -> tuple[list[Block], int]:
+        """Return those kept after the first ``number``, oldest first, and the last one's number."""
         with self._lock:
-            if len(self._followers) >= FOLLOWERS_MAX:
-                raise NodeError(f"{FOLLOWERS_MAX} follow the blocks already", where="RecentBlocks")
-            self._followers.append(follower)
-
-    def leave(self, follower: BlockFollower) -> None:
-        """Stop notifying it."""
-        with self._lock:
-            self._followers.remove(follower)
-
-    def recent(self) -> list[BlockSeen]:
-        """Return the newest announcements, oldest first."""
-        with self._lock:
-            return list(self._recent)
+            return list(islice(reversed(self._heard_ms), self._count - number))[::-1], self._count
 
     def totals(self) -> dict[str, int]:
         """Return the counters, and the highest finalized height."""
         with self._lock:
-            return {
-                "proposed": self._proposed_total,
-                "finalized": self._finalized_total,
-                "conflicts": self._conflicts,
-                "height": self._height,
-            }
+            return dict(self._totals)
 
     def view(self) -> dict[str, Any]:
         """Return the state for the status page."""
-        latest = [
-            {
-                "finalized": seen.finalized,
-                "hash": seen.block.block_hash.hex(),
-                "height": seen.block.height,
-                "timestamp": seen.block.timestamp_ms,
-                "heard": seen.heard_ms,
-            }
-            for seen in self.recent()[-8:]
-        ]
-        return {**self.totals(), "latest": latest}
+        with self._lock:
+            latest = [
+                {
+                    "finalized": block.state == "finalized",
+                    "hash": block.hash.hex(),
+                    "height": block.height,
+                    "timestamp": block.timestamp_ms,
+                    "heard": heard_ms,
+                }
+                for block, heard_ms in islice(reversed(self._heard_ms.items()), _SHOWN)
+            ]
+            return {**self._totals, "latest": latest[::-1]}

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Sequence
 from typing import Final
 
-from luxrelay._relay.blocks import RecentBlocks
+from luxrelay._relay.blocks import RecentBlocks, block_of
 from luxrelay._relay.hints import HintCache
 from luxrelay._relay.hosted import HostedNamespaces
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SigningKey, Verdict
@@ -68,7 +68,7 @@ class GlobalTopics:
         announced: Container[str] = frozenset(),
         proposers: frozenset[bytes] = frozenset(),
         operators: Sequence[PeerId] = (),
-        hinted: Callable[[bytes], object] = lambda _: None,
+        hinted: Callable[[bytes, Sequence[bytes]], object] = lambda *_: None,
     ) -> None:
         """Configure whose claims are accepted.
 
@@ -79,7 +79,7 @@ class GlobalTopics:
             announced: Topics on which we announce what is published here.
             proposers: Peer ids whose block announcements are taken; everybody's when empty.
             operators: Peer ids whose hints may name others.
-            hinted: Called with the commitment of each accepted hint.
+            hinted: Called with the commitment and the providers of each accepted hint.
 
         """
         self.blocks = RecentBlocks()
@@ -114,24 +114,24 @@ class GlobalTopics:
             return reject(Code.WRONG_TOPIC, f"{kind} carries no {message.type.name}")
         if message.type is MessageType.BLOB_HINT:
             return self._hint(message, now_ms)
-        return self._block(message, kind, now_ms)
+        return self._block(message, now_ms)
 
     def _hint(self, message: RelayMessage, now_ms: int) -> Verdict:
         verdict = judge_hint(message, now_ms, operators=self._operators)
         if verdict.accepted:
             hint = BlobAvailabilityHint.decode(message.payload)
             self.hints.take(hint)
-            self._hinted(hint.commitment)
+            self._hinted(hint.commitment, hint.providers)
         return verdict
 
-    def _block(self, message: RelayMessage, kind: TopicKind, now_ms: int) -> Verdict:
+    def _block(self, message: RelayMessage, now_ms: int) -> Verdict:
         verdict = judge_block(message, now_ms)
         if not verdict.accepted:
             return verdict
         block = BlockAnnouncement.decode(message.payload)
         if self._proposers and block.proposer not in self._proposers:
             return ignore(Code.POLICY_VIOLATION, "the proposer is not in block_proposers")
-        self.blocks.post(block, kind, now_ms)
+        self.blocks.post(block_of(message), now_ms)
         return verdict
 
     def announcements(

@@ -12,7 +12,7 @@ from typing import Final
 from luxrelay.gossip import BlobAvailabilityHint, PeerId
 
 BLOBS_MAX: Final = 4096
-"""Commitments remembered; beyond it the one whose hint came first is forgotten."""
+"""Commitments remembered; beyond it the one whose last hint is oldest is forgotten."""
 PROVIDERS_MAX: Final = 16
 """Providers remembered of one blob; beyond it the one named first is forgotten."""
 
@@ -37,6 +37,7 @@ class HintCache:
         with self._lock:
             self.taken += 1
             providers = self._until.setdefault(hint.commitment, OrderedDict())
+            self._until.move_to_end(hint.commitment)
             for provider in map(PeerId, hint.providers):
                 until = max(providers.pop(provider, 0), hint.expires_at_ms)
                 providers[provider] = until

@@ -219,6 +219,18 @@ class WantedBlobs:
             self._news()
         return bool(heard)
 
+    def hinted(self, commitment: bytes, providers: Iterable[bytes]) -> None:
+        """Ask at once for a hinted blob, unless its providers are known holders already."""
+        known = self.find(commitment)
+        if known is not None and not set(providers) <= set(known.holders):
+            self.hear(commitment)
+
+    def sought(self) -> list[bytes]:
+        """Return the commitments that are fetched unasked, or that a reader has asked for."""
+        with self._lock:
+            wanted = self._wanted.values()
+            return [each.commitment for each in wanted if each.asked or self._unasked(each.parent)]
+
     def due(self, commitment: bytes, now_ms: int) -> WantedBlob | None:
         """Return what may be asked for now under a commitment, and put it off as `take` does."""
         with self._lock:

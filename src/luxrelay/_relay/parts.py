@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._relay.archive_fallback import OlderMessages
+from luxrelay._relay.block_calls import BlockCalls
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.feed import Feed
 from luxrelay._relay.hosted import HostedNamespaces
@@ -54,6 +55,7 @@ class RelayParts:
     ingest: Ingest
     replicas: Replicas
     feed: Feed
+    blocks: BlockCalls
     hosted: HostedNamespaces
     registry: PolicySource
     tokens: TokenFile

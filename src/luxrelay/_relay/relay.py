@@ -63,6 +63,7 @@ class Relay:
         self._jwts = _jwt_verifier(parts)
         self.groups = Groups(parts, self.work, self.with_topics)
         self.admin = Admin(parts, self.work, self.groups)
+        self.blocks = parts.blocks
         self.recent_groups = RecentStatuses(self.groups.statuses)
         self._subscriptions = Subscriptions(
             store=parts.store,

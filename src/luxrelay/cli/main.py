@@ -40,6 +40,7 @@ _COMMANDS: Final = {
     "policy": ("policy", "write, sign, publish and show namespace policies"),
     "namespace": ("namespace", "derive namespace ids; make a relay follow namespaces"),
     "fees": ("fees", "issue, attach and show prepaid quotas"),
+    "blocks": ("_blocks", "announce blocks at a validator, and follow them"),
     "finality": ("finality", "sign finality statements"),
     "publish": ("publish", "low-level pub: by namespace id, with quotas or sidecars, or over gRPC"),
     "subscribe": ("subscribe", "low-level sub: by namespace id, from any sequence, with filters"),

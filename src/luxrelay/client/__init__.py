@@ -3,6 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from luxrelay._model.blocks import Block
 from luxrelay._model.dead_letter import DeadLetter
 from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Refused, Waiting
 from luxrelay.bus.answers import Gap, Head
@@ -22,6 +23,7 @@ from luxrelay.client.values import (
 )
 
 if TYPE_CHECKING:
+    from luxrelay.client._blocks import BlockFilter, subscribe_blocks, subscribe_blocks_async
     from luxrelay.client._envelopes import Reply, Request
     from luxrelay.client.connection import Connection, connect
     from luxrelay.client.group import Group
@@ -46,6 +48,8 @@ __all__ = [
     "AsyncResponder",
     "AsyncSubscriber",
     "Beyond",
+    "Block",
+    "BlockFilter",
     "Checks",
     "Connection",
     "CountedQuota",
@@ -88,9 +92,14 @@ __all__ = [
     "request_async",
     "subscribe",
     "subscribe_async",
+    "subscribe_blocks",
+    "subscribe_blocks_async",
 ]
 
 _HOMES = {
+    "BlockFilter": "_blocks",
+    "subscribe_blocks": "_blocks",
+    "subscribe_blocks_async": "_blocks",
     "AsyncRequester": "requester",
     "Requester": "requester",
     "request": "requester",

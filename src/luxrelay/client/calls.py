@@ -422,6 +422,18 @@ def unfollow(namespace_id: NamespaceId) -> Call[None]:
     )
 
 
+def announce_block(state: str, height: int, block_hash: bytes) -> Call[int]:
+    """Return the call that has a validator announce a block."""
+    body = {"state": state, "height": height, "hash": _hex(block_hash, c.HASH_BYTES)}
+    return Call(
+        method="POST",
+        target="/admin/v1/blocks",
+        read=lambda answer: int(json.loads(answer.body)["peersSent"]),
+        headers={"Content-Type": JSON_TYPE},
+        body=json.dumps(body).encode(),
+    )
+
+
 def slot(message_id: MessageId) -> str:
     """Return the path of a slot."""
     return f"/v1/messages/{_hex(message_id, c.HASH_BYTES)}"

@@ -312,6 +312,22 @@ class Exchanges:
                 return event  # type: ignore[return-value]  # PAUSED does not occur for a client
             self._received((yield None))
 
+    def open_stream(self, path: str) -> Steps[None]:
+        """Request an endless body, for `read_stream`; errors are those of `request`."""
+        endpoint = self._endpoint
+        yield self._request_head("GET", endpoint.prefix + path, endpoint.headers({}), b"")
+        while not isinstance(event := (yield from self._event()), h11.Response):
+            pass
+        proxy_page = dict(event.headers).get(b"content-type", b"").startswith(b"text/html")
+        if event.status_code != 200 or proxy_page:
+            raise refused((yield from self._rest(event)))
+
+    def read_stream(self) -> Steps[bytes]:
+        """Return the next bytes of that body; its end raises `ClientUnreachableError`."""
+        if not isinstance(event := (yield from self._event()), h11.Data):
+            raise ClientUnreachableError("the stream ended", where=self._endpoint.place)
+        return bytes(event.data)
+
     def upgrade(self, path: str, key: bytes) -> Steps[bytes]:
         """Open a WebSocket; return what came behind the handshake.
 

@@ -280,6 +280,18 @@ class RelayClient:
         """Make the relay stop following a namespace; stored messages stay until they expire."""
         self.call(calls.unfollow(namespace_id))
 
+    def announce_block(self, state: str, height: int, block_hash: bytes) -> int:
+        """Have a validator announce a ``proposed`` or ``finalized`` block at its admin listener.
+
+        Returns:
+            The number of peers that it was sent to.
+
+        Raises:
+            ClientRefusedError: the relay is not a validator, or has announced another finalized
+                block of that height.
+        """
+        return self.call(calls.announce_block(state, height, block_hash))
+
     def sidecar(self, header: MsgHeader) -> bytes:
         """Return the TFHE sidecar that a header refers to, verified (LP-6411 §2.10).
 
@@ -492,6 +504,10 @@ class AsyncRelayClient:
     async def unfollow(self, namespace_id: NamespaceId) -> None:
         """Make the relay stop following a namespace; stored messages stay until they expire."""
         await self.call(calls.unfollow(namespace_id))
+
+    async def announce_block(self, state: str, height: int, block_hash: bytes) -> int:
+        """Have a validator announce a block; see `RelayClient.announce_block`."""
+        return await self.call(calls.announce_block(state, height, block_hash))
 
     async def sidecar(self, header: MsgHeader) -> bytes:
         """Return the TFHE sidecar that a header refers to; see `RelayClient.sidecar`."""

@@ -186,6 +186,11 @@ class _Reconnection(Generic[Client]):
                 raise NotCarriedError.of(absent)
             self._round.worked(relay)
 
+    def worked(self, relay: Client) -> None:
+        """Note that a subscription of another kind has become live."""
+        self._failures, self.contact.made = 0, True
+        self._round.worked(relay)
+
     def failed(self, relay: Client, fault: Fault) -> float:
         """Return the pause before the next attempt, seconds, or raise."""
         if self.contact.downgraded(fault):

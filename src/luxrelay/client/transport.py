@@ -92,14 +92,14 @@ class Line:
         """Whether an idle connection is of no more use: ended by the peer, or another process's."""
         return self._pid != os.getpid() or _readable(self._stream.fileno())
 
-    def run(self, steps: Steps[Result]) -> Result:
-        """Return what the steps return.
+    def run(self, steps: Steps[Result], least_s: float = 0.0) -> Result:
+        """Return what the steps return; they have the timeout, or ``least_s`` if that is longer.
 
         Raises:
             ClientUnreachableError: the connection failed or was silent for too long.
 
         """
-        self.patience.begin("the answer")
+        self.patience.begin("the answer", least_s)
         try:
             step = next(steps)
             while True:
@@ -242,9 +242,9 @@ class AsyncLine:
             raise
         return cls(stream, where, patience)
 
-    async def run(self, steps: Steps[Result]) -> Result:
+    async def run(self, steps: Steps[Result], least_s: float = 0.0) -> Result:
         """Return what the steps return; errors are those of `Line.run`."""
-        self.patience.begin("the answer")
+        self.patience.begin("the answer", least_s)
         try:
             step = next(steps)
             while True:

@@ -41,7 +41,7 @@ class TopicKind(StrEnum):
     BLOCKS_FINALIZED = "blocks/finalized"
     """Announcements of finalized blocks; for everyone."""
     BLOBS_AVAILABLE = "blobs/available"
-    """Blob availability hints; for DA operators."""
+    """Blob availability hints."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

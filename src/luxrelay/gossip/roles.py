@@ -22,13 +22,13 @@ class NodeRole(StrEnum):
     """What a node is for (LP-6420 §1.1)."""
 
     VALIDATOR = "validator"
-    """Subscribes to all headers and blocks, and to a namespace only on request."""
+    """Subscribes to all headers, blocks and blob hints, and to a namespace only on request."""
     RELAY = "relay"
-    """Follows all headers, finalized blocks and its namespaces; forwards all of it."""
+    """Follows all headers, finalized blocks, blob hints and its namespaces; forwards all of it."""
     LIGHT = "light"
     """Follows its namespaces and finalized blocks, and is in no mesh (G26)."""
     DA_OPERATOR = "da-operator"
-    """A relay that follows the blob hints as well."""
+    """A relay that also announces the blobs that it holds."""
 
 
 _GLOBAL: Final = {
@@ -36,8 +36,15 @@ _GLOBAL: Final = {
         TopicKind.HEADERS_GLOBAL,
         TopicKind.BLOCKS_PROPOSED,
         TopicKind.BLOCKS_FINALIZED,
+        TopicKind.BLOBS_AVAILABLE,
     ),
-    NodeRole.RELAY: (TopicKind.HEADERS_GLOBAL, TopicKind.BLOCKS_FINALIZED),
+    # LP-6420 gives hints to DA operators alone, but any relay may lack a blob, and two operators
+    # hear each other only through relays that subscribe.
+    NodeRole.RELAY: (
+        TopicKind.HEADERS_GLOBAL,
+        TopicKind.BLOCKS_FINALIZED,
+        TopicKind.BLOBS_AVAILABLE,
+    ),
     NodeRole.LIGHT: (TopicKind.BLOCKS_FINALIZED,),
     NodeRole.DA_OPERATOR: (
         TopicKind.HEADERS_GLOBAL,

@@ -143,6 +143,14 @@ class DriverCounters:
     """Accepted messages handed to `deliver`."""
     dials: int = counter("luxrelay_net_dials", "Successful dials.")
     dials_failed: int = counter("luxrelay_net_dials_failed", "Failed attempts to dial a peer.")
+    provider_dials: int = counter(
+        "luxrelay_blob_provider_dials",
+        "Attempts to connect to a hinted provider of a missing blob.",
+    )
+    providers_unknown: int = counter(
+        "luxrelay_blob_providers_unknown",
+        "Hinted providers that were not dialled because no peer knew an address.",
+    )
 
 
 @dataclass(slots=True, kw_only=True)

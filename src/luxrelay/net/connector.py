@@ -135,6 +135,10 @@ class Connector:
         """Delay redialling a peer that we disconnected on purpose."""
         self.book.postpone(peer, trio.current_time())
 
+    def manages(self, peer: PeerId) -> bool:
+        """Return whether a peer is configured, or is being dialled to stay."""
+        return peer in self._kept or peer in self._dialling
+
     def wanted(self) -> int:
         """Connections to dial for now: up to the target, and beyond it up to `peers_min` peers."""
         away = self._away()
@@ -150,7 +154,7 @@ class Connector:
 
     def _dial_more(self, nursery: trio.Nursery) -> None:
         room = self._config.dials_max - len(self._dialling)
-        without = {*self._host.connected(), *self._dialling, *self._kept}
+        without = {*self._host.connected(), *self._dialling, *self._kept, *self._host.temporary}
         count = min(self.wanted(), room)
         for peer in self.book.candidates(count, without, trio.current_time()):
             self._dialling.add(peer)
@@ -192,7 +196,10 @@ class Connector:
             peers = [peer for peer in peers if not self._spared(peer)]
         if not peers:
             return
-        chosen = self._rng.choice(peers)
+        await self.ask(self._rng.choice(peers))
+
+    async def ask(self, chosen: PeerId) -> None:
+        """Add the records that a connected peer offers to the book."""
         host = self._host.remote_host(chosen)
         for record in await self._exchange.ask(chosen):
             self.learn(record, Source.EXCHANGE, host=host)

@@ -16,7 +16,7 @@ Source: LP-6420 §1.3; decisions G21.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
 import trio
@@ -91,6 +91,8 @@ class Dialler:
         self._refusal = refusal
         self._faults = faults
         self._under_way: dict[PeerId, _Dial] = {}
+        self.exempt: Collection[PeerId] = ()
+        """The peers that need no outbound slot."""
         self.nursery: trio.Nursery | None = None
         """The nursery for dials; None while the host is not running."""
 
@@ -134,7 +136,8 @@ class Dialler:
             where = addresses[0].text
             if self.nursery is None:
                 raise NetError("The host is not running", where=where)
-            if self._outbound() + len(self._under_way) >= self._config.outbound_max:
+            taken = self._outbound() + len(self._under_way.keys() - self.exempt)
+            if taken >= self._config.outbound_max and peer not in self.exempt:
                 refused = self._refusal(addresses[0], peer, chosen)
                 raise NetError(
                     refused or "All outbound connections are taken",

@@ -55,6 +55,7 @@ from luxrelay.net._address_updates import MOVED, AddressUpdates
 from luxrelay.net._peer_log import PeerLog
 from luxrelay.net._redial import Redialler
 from luxrelay.net._stats import DriverCounters, NetStats
+from luxrelay.net._temporary import TemporaryConnections
 from luxrelay.net._verdicts import Validator, VerdictInbox, slices
 from luxrelay.net.addresses import parse_peer_address
 from luxrelay.net.book import Source
@@ -195,6 +196,15 @@ class GossipDriver:
         )
         self._news = self._make_news()
         self._finder = PeerFinder(host, config, rng=rng, connector=self._connector)
+        self.temporary = TemporaryConnections(
+            host,
+            self._connector,
+            self._finder,
+            greeted=self._greeted,
+            refuses=lambda address: router.refuses(address, outbound=False),
+            counters=self.counters,
+            rng=rng,
+        )
         self._inbox = VerdictInbox(validate, config, self.counters)
         self._busy_tokens: list[int] = []
         self._progress = trio.Event()

@@ -189,6 +189,9 @@ class RelayHost:
         self._changed = trio.Event()
         self._begin_records()
         self._dialler = self._make_dialler()
+        self.temporary = self._dialler.exempt = set[PeerId]()
+        """Peers that are dialled for one transfer. Others chose them, so they count as inbound
+        wherever the defences against eclipses rely on outbound peers."""
 
     def _make_noise(self) -> NoiseTransport:
         pair = new_noise_key_pair()
@@ -541,12 +544,22 @@ class RelayHost:
         )
 
     def outbound_count(self) -> int:
-        """Open connections that we dialled."""
-        return self._swarm.count(outbound=True)
+        """Open connections that we dialled, without the `temporary` ones."""
+        temporary = sum(len(self._outbound_to(peer)) for peer in self.temporary)
+        return self._swarm.count(outbound=True) - temporary
 
     def dialled(self, peer: PeerId) -> bool:
-        """Whether we opened a connection with the peer ourselves."""
-        return any(went_out(conn) for conn in self._swarm.get_connections(ID(peer)))
+        """Whether we opened a connection with the peer ourselves, and not a `temporary` one."""
+        return peer not in self.temporary and bool(self._outbound_to(peer))
+
+    async def close_outbound(self, peer: PeerId) -> None:
+        """Close the connections that we opened with a peer, also in a cancelled task."""
+        for conn in self._outbound_to(peer):
+            self._note_lost(peer, Cause.CLOSED.value)
+            await self._close_connection(conn)
+
+    def _outbound_to(self, peer: PeerId) -> list[INetConn]:
+        return [conn for conn in self._swarm.get_connections(ID(peer)) if went_out(conn)]
 
     async def wait_changed(self) -> None:
         """Wait until a connection opens or closes."""

@@ -16,7 +16,11 @@ from luxrelay._relay.log import field_log
 from luxrelay._relay.provider.lookups import RETRY_S
 from luxrelay._relay.startup import StartupBarrier
 from luxrelay._relay.tokens import RELOAD_S, TokenFile
+from luxrelay.gossip import PeerId, TopicKind, global_topic
+from luxrelay.net.addresses import peer_id_from_text
 from luxrelay.net.scopes import ReadyReport
+from luxrelay.node._blob_providers import ProviderFetcher
+from luxrelay.node._hint_renewal import BLOBS_MAX, ROWS_MAX, renew_hints
 from luxrelay.node._process import trim_heap
 from luxrelay.node.assembly import Parts
 from luxrelay.node.config import NodeConfig
@@ -71,6 +75,8 @@ class Background:
                 for kind, work in (
                     ("reconcile loop", self._keep_reconciled),
                     ("blobs loop", self._keep_fetching_blobs),
+                    ("providers loop", self._keep_dialling_providers),
+                    ("hints loop", self._keep_hinting),
                     ("catch-up loop", self._keep_catching_up),
                     ("policies loop", parts.policy_streams.keep),
                     ("finality loop", self._keep_finality),
@@ -141,6 +147,39 @@ class Background:
                 cut=self._catch_up.close,
             )
             await trio.sleep(self._rounds.pause_s("blobs", 0.0))
+
+    async def _keep_dialling_providers(self) -> None:
+        parts, following = self._parts, self._config.following
+        operators = list(map(peer_id_from_text, following.hint_operators))
+
+        def providers(commitment: bytes) -> list[PeerId]:
+            # A listed operator needs no hint: it announces only its newest blobs.
+            hinted = parts.blobs.topics.hints.providers(commitment, parts.clock_ms())
+            return list(dict.fromkeys([*hinted, *operators]))
+
+        if following.blob_streams:
+            await ProviderFetcher(
+                parts.blobs.wanted,
+                providers=providers,
+                may_connect=parts.driver.temporary.allowed,
+                connect=parts.driver.temporary.connect,
+                fetch=self._catch_up.blob,
+                rng=self._rng,
+            ).run()
+
+    async def _keep_hinting(self) -> None:
+        parts, now_ms = self._parts, self._parts.clock_ms
+        held = partial(parts.store.large_blobs, self._config.inline_blob_max, BLOBS_MAX, ROWS_MAX)
+        topic = global_topic(self._config.network, TopicKind.BLOBS_AVAILABLE)
+
+        async def announce(commitment: bytes, length: int) -> None:
+            await parts.driver.publish(parts.blobs.topics.own_hint(commitment, length, now_ms()))
+
+        def has_audience() -> bool:
+            return bool(parts.driver.stats().router.mesh.get(topic))
+
+        if parts.blobs.hints_at_fetched:
+            await renew_hints(lambda: held(now_ms()), announce, has_audience)
 
     async def _keep_reconciled(self) -> None:
         pause_s = self._config.sync_limits.reconcile_interval_ms / 1000

@@ -1,6 +1,6 @@
 """Lets worker threads fetch blobs from gossip peers, whose streams run on the trio loop.
 
-Only connected peers are asked, so a hint cannot make this node dial a third party.
+Only connected peers are asked; `luxrelay.node._blob_providers` connects to others.
 
 Source: LP-6420 §3.2, §4.2; decisions G10, P28.
 """
@@ -81,8 +81,8 @@ class BlobPeers:
             return (), ()
         wanted = self._wanted.find(commitment)
         said = (
-            *self._hints.providers(commitment, self._clock_ms()),
             *(wanted.holders if wanted is not None else ()),
+            *self._hints.providers(commitment, self._clock_ms()),  # last: anybody can sign one
         )
         named = [PeerId(each) for each in dict.fromkeys(said) if each in connected][:NAMED_MAX]
         left = [each for each in connected if each not in named]

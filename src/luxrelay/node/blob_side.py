@@ -112,7 +112,7 @@ def blob_side_of(
         announced=announced_topics_of(config),
         proposers=frozenset(map(peer_id_from_text, following.block_proposers)),
         operators=tuple(map(peer_id_from_text, following.hint_operators)),
-        hinted=wanted.hear,
+        hinted=wanted.hinted,
     )
     uplink = BlobUplink(time.monotonic)
     exchange = peers = None

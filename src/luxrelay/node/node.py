@@ -431,6 +431,7 @@ class Node:
             host=parts.host,
             registry=parts.policies,
             policies=parts.policies.store,
+            blocks=parts.blobs.topics.blocks,
             feed=parts.feed,
             status=views.status,
             healthy=views.healthy,

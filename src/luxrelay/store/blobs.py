@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from luxrelay.bus import MsgHeader, NamespaceId
-from luxrelay.bus.constants import NAMESPACE_BYTES
+from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.errors import HeaderError, StoreError
 from luxrelay.store import layout
 from luxrelay.store.layout import BlobLocation, MessageRow
@@ -164,3 +164,18 @@ class References:
             if all(key[len(commitment) :] in removed for key, value in rows if value == apart):
                 found.append(commitment)
         return found
+
+
+def large_blobs(slices: Slices, above: int, limit: int, rows: int, now_ms: int) -> dict[bytes, int]:
+    """Implement `RelayStore.large_blobs`; a blob inside its header's row is never large."""
+    found: dict[bytes, int] = {}
+    for each in reversed(list(slices.live)):
+        for key, place in each.table.scan(b"", b"", layout.REFERENCES):
+            if (rows := rows - 1) < 0 or len(found) >= limit:
+                return found
+            apart = place[0] == BlobLocation.APART
+            if apart and (value := slices.get(layout.HEADERS, key[HASH_BYTES:])) is not None:
+                row = layout.decode_row(value)
+                if row.blob_len > above and row.expires_at > now_ms:
+                    found[key[:HASH_BYTES]] = row.blob_len
+    return found

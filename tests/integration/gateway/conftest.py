@@ -28,6 +28,8 @@ from luxrelay._api.service import GatewayService
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._limits.peer_meter import PeerMeter
 from luxrelay._relay.archive_fallback import OlderMessages
+from luxrelay._relay.block_calls import BlockCalls
+from luxrelay._relay.blocks import RecentBlocks
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.feed import Feed
 from luxrelay._relay.hosted import HostedNamespace, HostedNamespaces
@@ -167,6 +169,7 @@ class Stand:
 
         parts = RelayParts(
             replicas=self._replicas(),
+            blocks=_block_calls(),
             store=self.store,
             ingest=self.ingest,
             feed=self.feed,
@@ -318,6 +321,22 @@ async def _nobody(peer: str) -> bool:
     """There are no peers to disconnect."""
     await trio.lowlevel.checkpoint()
     return not peer
+
+
+def _block_calls() -> BlockCalls:
+    async def publish(items: Any) -> list[int]:
+        return [0] * len(items)
+
+    return BlockCalls(
+        RecentBlocks(),
+        SigningKey.generate(),
+        network="test",
+        validator=True,
+        proposers=(),
+        followed=["/lux/test/relay/blocks/finalized"],
+        publish=publish,
+        clock_ms=now_ms,
+    )
 
 
 def _control() -> PeerControl:

@@ -57,6 +57,7 @@ def test_what_is_answered_is_what_is_written(stand: Stand, tmp_path: Path, *, ad
             "--header", f"Authorization: Bearer {token}", "--max-examples", str(EXAMPLES),
             "--phases", PHASES, "--seed", "20261128", "--no-color",
             "--exclude-path", "/v1/stream", "--exclude-path", "/dashboard/live",
+            "--exclude-path", "/v1/blocks",
             "--exclude-path", "/v1/events",  # has no end; test_events.py holds it to the document
         ],
         cwd=tmp_path, capture_output=True, text=True, timeout=600, check=False,

@@ -42,7 +42,7 @@ OTHER, UNNAMED = "/bank/1/payments", "/chat/1/café, late"
 FILES = (relay_sync_pb2, relay_node_pb2, relay_gateway_pb2)
 WHOLE_RELAY = {
     "GET /v1/peers", "GET /v1/status", "GET /dashboard/live", "RelaySync/GetMessages",
-    "RelaySync/Reconcile", "RelayNode/SetWatermarks", "RelayGateway/ListPeers",
+    "RelaySync/Reconcile", "RelayNode/SetWatermarks", "RelayGateway/ListPeers", "GET /v1/blocks",
     "RelayGateway/DescribeNode", "GET /v1/groups", "RelayNode/ExchangePolicies",
 }  # fmt: skip
 """Public calls that a limited token may not make, even for its own topic."""

@@ -26,8 +26,11 @@ VALIDATORS = frozenset({KEY.public_field})
 @pytest.mark.parametrize(
     ("role", "global_topics"),
     [
-        (NodeRole.VALIDATOR, {"headers/global", "blocks/proposed", "blocks/finalized"}),
-        (NodeRole.RELAY, {"headers/global", "blocks/finalized"}),
+        (
+            NodeRole.VALIDATOR,
+            {"headers/global", "blocks/proposed", "blocks/finalized", "blobs/available"},
+        ),
+        (NodeRole.RELAY, {"headers/global", "blocks/finalized", "blobs/available"}),
         (NodeRole.LIGHT, {"blocks/finalized"}),
         (NodeRole.DA_OPERATOR, {"headers/global", "blocks/finalized", "blobs/available"}),
     ],

@@ -1,62 +1,101 @@
-"""Announced blocks: counted, remembered within bounds, told."""
+"""Announced blocks are counted, kept within limits, and verifiable by a client."""
+
+import json
+from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from luxrelay._relay.blocks import FOLLOWERS_MAX, HEIGHTS_MAX, RECENT_MAX, BlockSeen, RecentBlocks
-from luxrelay.errors import NodeError
-from luxrelay.gossip import BlockAnnouncement, TopicKind
+from luxrelay._model.blocks import RECENT_MAX
+from luxrelay._relay.block_calls import BlockCalls
+from luxrelay._relay.blocks import HEIGHTS_MAX, RecentBlocks, block_of
+from luxrelay.bus import SigningKey
+from luxrelay.client import NO_RETRY, Block, BlockFilter, RelayClient
+from luxrelay.client._blocks import _Subscription
+from luxrelay.errors import ClientArgumentError, ClientRemoteError, GatewayError
+from luxrelay.gossip import BlockAnnouncement, MessageType, RelayMessage, peer_id_of
+
+KEY = SigningKey.generate()
+SAID = BlockAnnouncement(
+    block_hash=b"a" * 32, height=7, proposer=peer_id_of(KEY.public_field[1:]), timestamp_ms=1_000
+)
+TOPIC = "/lux/test/relay/blocks/finalized"
+BLOCK = block_of(
+    RelayMessage(type=MessageType.BLOCK, topic=TOPIC, payload=SAID.encode()).signed_by(KEY)
+)
 
 
-def block(height: int, name: bytes = b"a") -> BlockAnnouncement:
+def block(height: int, name: bytes = b"a", **changes: Any) -> Block:
     """Return an announcement."""
-    return BlockAnnouncement(
-        block_hash=name * 32, height=height, proposer=b"peer", timestamp_ms=1_000
-    )
+    return replace(BLOCK, height=height, hash=name * 32, **changes)
 
 
 def test_totals_and_conflicts() -> None:
-    """Proposals and final blocks are counted apart; a second final block of a height is told."""
+    """A repeat counts once, and a second finalized hash of a height as a conflict."""
     board = RecentBlocks()
+    proposal, repeat = block(7, b"p", state="proposed"), block(7, timestamp_ms=2_000)
 
-    board.post(block(7, b"p"), TopicKind.BLOCKS_PROPOSED, 5)
-    board.post(block(7), TopicKind.BLOCKS_FINALIZED, 6)
-    board.post(block(7), TopicKind.BLOCKS_FINALIZED, 7)
-    board.post(block(6), TopicKind.BLOCKS_FINALIZED, 8)
-    board.post(block(7, b"b"), TopicKind.BLOCKS_FINALIZED, 9)
+    for each in (proposal, block(7), repeat, block(6), block(7, b"b")):
+        board.post(each, 9)
 
-    assert board.totals() == {"proposed": 1, "finalized": 4, "conflicts": 1, "height": 7}
-    assert [seen.finalized for seen in board.recent()] == [False, True, True, True, True]
-    latest = board.view()["latest"]
-    assert latest[-1] == {
+    assert board.totals() == {"proposed": 1, "finalized": 3, "conflicts": 1, "height": 7}
+    assert board.after(2) == ([block(6), block(7, b"b")], 4)
+    assert board.view()["latest"][-1] == {
         "finalized": True, "hash": "62" * 32, "height": 7, "timestamp": 1_000, "heard": 9,
     }  # fmt: skip
 
 
-def test_memory_is_bounded() -> None:
-    """Only the newest announcements and heights are kept."""
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["trio"])
+async def test_memory_is_bounded() -> None:
+    """Only the newest announcements and heights are kept; a reader behind them gets an error."""
     board = RecentBlocks()
+    unused: Any = None
+    calls = BlockCalls(
+        board,
+        KEY,
+        network="test",
+        validator=True,
+        proposers=(),
+        followed=(),
+        publish=unused,
+        clock_ms=int,
+    )
 
     for height in range(HEIGHTS_MAX + 10):
-        board.post(block(height), TopicKind.BLOCKS_FINALIZED, height)
-    board.post(block(0, b"b"), TopicKind.BLOCKS_FINALIZED, 1)
-    board.post(block(HEIGHTS_MAX + 9, b"b"), TopicKind.BLOCKS_FINALIZED, 1)
+        board.post(block(height), height)
+    board.post(block(0, b"b"), 1)
+    board.post(block(HEIGHTS_MAX + 9, b"b"), 1)
 
-    assert len(board.recent()) == RECENT_MAX
     assert board.totals()["conflicts"] == 1
+    assert len((await calls.after(12))[0]) == RECENT_MAX
+    with pytest.raises(GatewayError, match="2 announcements were missed"):
+        await calls.after(10)
 
 
-def test_followers_are_told_until_they_leave() -> None:
-    """Each announcement is told once to each follower, of whom there are so many."""
-    board, told = RecentBlocks(), list[BlockSeen]()
-    for _ in range(FOLLOWERS_MAX - 1):
-        board.follow(lambda _: None)
-    board.follow(told.append)
-    with pytest.raises(NodeError, match="follow"):
-        board.follow(told.append)
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"state": "proposed"}, {"height": 8}, {"height": 2**64}, {"height": None},
+        {"hash": "0x" + "00" * 32}, {"hash": "zz"}, {"network": "other"}, {"timestamp": 1},
+        {"proposer": "nobody"}, {"network": "n" * 70_000},
+    ],
+    ids=lambda change: next(iter(change)),
+)  # fmt: skip
+def test_a_client_refuses_what_the_proposer_did_not_sign(change: dict[str, Any]) -> None:
+    """Whichever field a relay changes; the real block is still taken, also in pieces."""
+    client = RelayClient("127.0.0.1:1")  # never dialled
+    subscription = _Subscription(client, BlockFilter(state="all"), NO_RETRY, None)
 
-    seen = board.post(block(1), TopicKind.BLOCKS_PROPOSED, 5)
-    board.leave(told.append)
-    board.post(block(2), TopicKind.BLOCKS_PROPOSED, 6)
+    with pytest.raises(ClientRemoteError):
+        list(subscription.receive(client, json.dumps(BLOCK.to_json() | change).encode() + b"\n"))
+    assert not list(subscription.receive(client, json.dumps(BLOCK.to_json()).encode()))
+    assert list(subscription.receive(client, b"\n")) == [BLOCK]
+    with pytest.raises(ClientRemoteError, match="too long"):
+        list(subscription.receive(client, bytes(70_000)))
 
-    assert told == [seen]
-    assert seen.block.height == 1
+
+def test_a_filter_refuses_a_single_text_as_its_proposers() -> None:
+    """It would match any part of a peer id."""
+    with pytest.raises(ClientArgumentError):
+        BlockFilter(proposers=BLOCK.proposer)

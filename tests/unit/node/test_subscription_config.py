@@ -39,8 +39,8 @@ def config_of(gossip: str, namespace: str = "") -> NodeConfig:
 @pytest.mark.parametrize(
     ("role", "topics"),
     [
-        ("validator", (HEADERS, PROPOSED, FINALIZED)),
-        ("relay", (HEADERS, FINALIZED)),
+        ("validator", (HEADERS, PROPOSED, FINALIZED, BLOBS)),
+        ("relay", (HEADERS, FINALIZED, BLOBS)),
         ("light", (FINALIZED,)),
         ("da-operator", (HEADERS, FINALIZED, BLOBS)),
     ],
@@ -58,12 +58,12 @@ def test_topics_follow_from_the_role(role: str, topics: tuple[str, ...]) -> None
 def test_topics_that_are_named_stand_alone_or_beside_the_role() -> None:
     """A list without the role is all there is; each topic is followed once."""
     some = config_of('global_topics = ["blobs/available", "blocks/proposed"]')
-    more = config_of('global_topics = ["role", "blobs/available", "headers/global"]')
+    more = config_of('global_topics = ["role", "blocks/proposed", "headers/global"]')
     none = config_of("global_topics = []")
 
     assert global_topics_of(some) == (BLOBS, PROPOSED)
     assert announced_topics_of(some) == {BLOBS, PROPOSED}
-    assert global_topics_of(more) == (HEADERS, FINALIZED, BLOBS)
+    assert global_topics_of(more) == (HEADERS, FINALIZED, BLOBS, PROPOSED)
     assert global_topics_of(none) == ()
     assert announced_topics_of(none) == frozenset()
 
@@ -73,7 +73,7 @@ def test_a_namespace_of_headers_alone_has_no_topic() -> None:
     config = config_of('role = "validator"', "headers_only = true")
     names = [each.namespace_id for each in config.namespaces]
 
-    assert followed_topics(config, names) == (HEADERS, PROPOSED, FINALIZED)
+    assert followed_topics(config, names) == (HEADERS, PROPOSED, FINALIZED, BLOBS)
     assert headers_only_of(config) == set(names)
     for gossip in ('role = "light"', 'global_topics = ["blobs/available"]'):
         with pytest.raises(ConfigError, match="headers/global"):

@@ -312,3 +312,15 @@ def test_a_sidecar_is_refused_by_a_header_without_reference(forge: Any) -> None:
         replace(forge.message(1), sidecar=b"opaque")
     with pytest.raises(StoreArgumentError):
         replace(forge.message(1, ciphertext=b"x"), sidecar=b"")
+
+
+def test_list_large_blobs(forge: Any, open_store: Opener, now: int) -> None:
+    """Neither small nor expired ones, and within both limits."""
+    store = open_store()
+    payloads = [b"small", LARGE, LARGE + b"1", LARGE + b"12"]
+    store.put_many([forge.message(n, blob=x) for n, x in enumerate(payloads, 1)], now)
+
+    assert store.large_blobs(5000, 9, 9, now) == {sha3_commitment(x): len(x) for x in payloads[2:]}
+    assert len(store.large_blobs(0, 1, 9, now)) == 1
+    assert len(store.large_blobs(0, 9, 2, now)) <= 2
+    assert store.large_blobs(0, 9, 9, 2 * now) == {}

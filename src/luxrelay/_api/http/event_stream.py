@@ -102,6 +102,14 @@ class EventStream:
             self._ids = self._shared(ids) if live else ids
             await self._write(self._body.framed(bytes(data)))
 
+    async def send_plain(self, events: Iterable[dict[str, Any]]) -> None:
+        """Send JSON objects without ids, within the caller's CPU budget; raises as `send` does."""
+        with self._account.measured():
+            data = b"".join(self._framed(json.dumps(x, separators=(",", ":"))) for x in events)
+        await self._account.charge(price_of_bytes(len(data)))
+        async with self._sending:
+            await self._write(self._body.framed(data))
+
     async def send_first(self, events: Callable[[], Events], cache: dict[object, Any]) -> None:
         """Send the first events, encoded once for the streams that share ``cache``."""
         if (known := cache.get(self._form)) is None:

@@ -441,19 +441,24 @@ def _stream(streams: Streams) -> Route:
     )
 
 
+STREAM_PARAMS: Final = (
+    Param(
+        name="format",
+        kind=one_of("ndjson", "sse"),
+        sentence="Without it sse for Accept: text/event-stream, else ndjson.",
+    ),
+    Param(
+        name="follow",
+        kind=FLAG,
+        default=True,
+        sentence="False ends the stream after the stored messages.",
+    ),
+)
+
+
 def _subscriptions(streams: Streams) -> list[Route]:
     both = (
-        Param(
-            name="format",
-            kind=one_of("ndjson", "sse"),
-            sentence="Without it sse for Accept: text/event-stream, else ndjson.",
-        ),
-        Param(
-            name="follow",
-            kind=FLAG,
-            default=True,
-            sentence="False ends the stream after the stored messages.",
-        ),
+        *STREAM_PARAMS,
         Param(name="resume", kind=EVENT_ID, sentence="Resume after the event with this id."),
         Param(name="last-event-id", place="header", kind=EVENT_ID, sentence="As resume; wins."),
     )

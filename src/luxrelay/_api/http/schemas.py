@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from luxrelay._api.http.parameters import hex_of
+from luxrelay._model.blocks import STATES
 from luxrelay._relay.topic_limit import TOPICS_MAX
 from luxrelay.store.messages import Fate
 
@@ -344,6 +346,22 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         },
         "owner",
     ),
+    "Block": _object(
+        {
+            "type": {"const": "block"},
+            "state": {"enum": list(STATES)},
+            "height": _U64,
+            "hash": bytes_in_hex(32),
+            "proposer": _TEXT,
+            "network": _TEXT,
+            "timestamp": _U64,
+            "signature": bytes_in_hex(64),
+        }
+    ),
+    "NewBlock": _object(
+        {"state": {"enum": list(STATES)}, "height": _U64, "hash": hex_of(32).schema}
+    ),
+    "AnnouncedBlock": _object({"block": ref("Block"), "peersSent": _COUNT}),
     "GroupName": _object({"topic": _TEXT, "group": _TEXT}),
     "GroupReset": _object({"topic": _TEXT, "group": _TEXT, "to": {"enum": ["earliest", "latest"]}}),
     "NewBan": _object(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -30,9 +31,24 @@ from luxrelay._relay.relay import Relay
 from luxrelay.errors import GatewayError
 from luxrelay.net.guarded import Faults
 
+Session = Callable[[Request, EventStream, trio.Nursery, Callable[[], None]], Awaitable[None]]
+"""Writes the events of one stream; it calls its last argument once it has subscribed."""
+
+
+def refuse_embedding(request: Request) -> None:
+    """Raise `GatewayError` if a page of another site loads an event stream as a resource."""
+    foreign = request.headers.get("sec-fetch-site") in {"cross-site", "same-site"}
+    if foreign and "origin" not in request.headers:  # an image or a frame would occupy a slot
+        raise GatewayError(
+            "a page of another site embeds the stream",
+            where="Sec-Fetch-Site",
+            hint="open it with EventSource or fetch",
+            code="gateway.origin",
+        )
+
 
 class Streams:
-    """Serves ``/v1/stream`` and ``/v1/events`` of one listener."""
+    """Serves the long-lived streams of one listener."""
 
     def __init__(self, relay: Relay, bodies: Bodies) -> None:
         self._relay = relay
@@ -80,19 +96,24 @@ class Streams:
 
         """
         relay, values = self._relay, request.values
-        foreign = request.headers.get("sec-fetch-site") in {"cross-site", "same-site"}
-        if foreign and "origin" not in request.headers:  # an image or a frame would occupy a slot
-            raise GatewayError(
-                "a page of another site embeds the stream",
-                where="Sec-Fetch-Site",
-                hint="open it with EventSource or fetch",
-                code="gateway.origin",
-            )
+        refuse_embedding(request)
         if request.method == "POST":
             message = await parse_message(relay, request.caller, request.body)
         else:
             message = message_of_event_query(values)
         subscription = decode_event_subscribe(message, values, relay.config)
+        if request.method != "HEAD":
+            await relay.host_requested(request.caller, subscription)
+        return self.respond(
+            request,
+            lambda own, stream, nursery, on_subscribed: EventSession(
+                relay, self.counters, own, stream, subscription
+            ).run(nursery, on_subscribed),
+        )
+
+    def respond(self, request: Request, session: Session) -> Response:
+        """Return a response that streams a session's events; raises as `check_capacity` does."""
+        relay, values = self._relay, request.values
         sse = values["format"] == "sse" if values["format"] else request.accepts(SSE_TYPE)
         bare = replace(request, body=b"")
 
@@ -100,11 +121,9 @@ class Streams:
             with relay.rates.subscription(bare.caller) as caller:
                 account, own = relay.rates.account(caller), replace(bare, caller=caller)
                 stream = EventStream(body, relay.config, account, self._event_ids, sse=sse)
-                session = EventSession(relay, self.counters, own, stream, subscription)
-                await self._serve(caller, stream, session.run)
+                await self._serve(caller, stream, partial(session, own, stream))
 
         if request.method != "HEAD":
-            await relay.host_requested(request.caller, subscription)
             self.check_capacity(request.caller)
         return Response(
             content_type=SSE_TYPE if sse else NDJSON_TYPE,

@@ -155,7 +155,8 @@ class Following:
     hint_operators: tuple[str, ...] = setting(
         (), key="gossip.hint_operators", unit="peer id", check=list_of(PEER_ID, OPERATORS_MAX)
     )
-    """DA operators whose blob hints may name other peers."""
+    """DA operators whose blob hints may name other peers. They are dialled for a missing blob
+    even without a hint."""
     blob_streams: bool = setting(True, key="gossip.blob_streams")
     """Serve and fetch blobs over libp2p streams."""
     blob_bytes_per_s: int = setting_of(BlobConfig, "peer_bytes_per_s")

@@ -15,6 +15,8 @@ from luxrelay._api.http.dashboard.state import DashboardSources
 from luxrelay._api.service import GatewayService
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._relay.archive_fallback import OlderMessages
+from luxrelay._relay.block_calls import BlockCalls
+from luxrelay._relay.blocks import RecentBlocks
 from luxrelay._relay.feed import Feed
 from luxrelay._relay.groups.file import GROUPS_FOLDER
 from luxrelay._relay.hosted import HostedNamespaces
@@ -28,12 +30,13 @@ from luxrelay._relay.tokens import TokenFile
 from luxrelay.bus import SigningKey
 from luxrelay.bus.registry import PolicySource
 from luxrelay.errors import AddressError
-from luxrelay.gossip import PeerId
+from luxrelay.gossip import NodeRole, PeerId
 from luxrelay.net import GossipDriver, RelayHost
 from luxrelay.net.addresses import peer_id_from_text, peer_text
 from luxrelay.node.certificates import client_tls_of
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.serving import serving_of
+from luxrelay.node.subscription_config import global_topics_of
 from luxrelay.store import RelayStore
 from luxrelay.sync.rpc.stats import SyncCounters
 
@@ -55,6 +58,7 @@ class NodeParts:
     registry: PolicySource
     policies: PolicyStore
     feed: Feed
+    blocks: RecentBlocks
     status: Callable[[], dict[str, Any]]
     healthy: Callable[[], tuple[bool, dict[str, Any]]]
     blob: Callable[[bytes], bytes | None]
@@ -82,6 +86,7 @@ def gateway_of(node: NodeParts) -> GatewayService:
         ingest=node.ingest,
         replicas=node.replicas,
         feed=node.feed,
+        blocks=_block_calls(node),
         tokens=node.tokens,
         peers=_control(node),
         identity=node.identity,
@@ -131,6 +136,20 @@ def older_of(config: NodeConfig) -> OlderMessages | None:
     network = config.network if config.signing == "bound" else ""
     tls = client_tls_of(config.sync_limits)
     return OlderMessages(config.gateway.archive, tls=tls, network=network)
+
+
+def _block_calls(node: NodeParts) -> BlockCalls:
+    config = node.config
+    return BlockCalls(
+        node.blocks,
+        node.identity,
+        network=config.network,
+        validator=config.peering.role == NodeRole.VALIDATOR,
+        proposers=set(map(peer_id_from_text, config.following.block_proposers)),
+        followed=global_topics_of(config),
+        publish=node.driver.publish,
+        clock_ms=node.clock_ms,
+    )
 
 
 def _control(node: NodeParts) -> PeerControl:

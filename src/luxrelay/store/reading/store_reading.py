@@ -19,7 +19,13 @@ from luxrelay.store import layout
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._quotas import ROOMY_PERCENT
-from luxrelay.store.blobs import holds_blob, holds_sidecar, read_blob, referring_namespaces
+from luxrelay.store.blobs import (
+    holds_blob,
+    holds_sidecar,
+    large_blobs,
+    read_blob,
+    referring_namespaces,
+)
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.ledger import Ledger, read_heads
 from luxrelay.store.merkle import root_of
@@ -188,6 +194,14 @@ class StoreReading:
             raise StoreArgumentError("a commitment has 32 bytes", where="blob_namespaces")
         with self._gate.passage():
             return referring_namespaces(self._ledger.slices, commitment)
+
+    def large_blobs(self, above: int, limit: int, rows: int, now_ms: int) -> dict[bytes, int]:
+        """Return the lengths, by commitment, of up to ``limit`` blobs of more than ``above`` bytes.
+
+        It reads ``rows`` index rows at most, the newest slice first, and no blob.
+        """
+        with self._gate.passage():
+            return large_blobs(self._ledger.slices, above, limit, rows, now_ms)
 
     def has_sidecar(self, commitment: bytes, now_ms: int = 0) -> bool:
         """Return True when `get_blob` would find a message's sidecar; it is not read.

@@ -59,7 +59,7 @@ class Bench:
             announced={HEADERS, HINTS},
             proposers=frozenset(),
             operators=(),
-            hinted=self.wanted.hear,
+            hinted=self.wanted.hinted,
         )
         self.sender = SigningKey.generate()
         self.topic = topic_for_namespace("test", PARENT)

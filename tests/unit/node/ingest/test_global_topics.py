@@ -83,7 +83,7 @@ def test_false_blocks_leave_the_board_alone(bench: Any) -> None:
     assert judged(bench, block(bench, key, timestamp_ms=bench.now - 61_000)) is IGNORE
     assert judged(bench, block(bench, key, PROPOSED), FINALIZED) is REJECT
     assert judged(bench, garbage.signed_by(key)) is REJECT
-    assert bench.globals.blocks.recent() == []
+    assert bench.globals.blocks.after(0)[0] == []
 
 
 def test_only_listed_proposers_are_taken(bench: Any) -> None:
@@ -93,7 +93,7 @@ def test_only_listed_proposers_are_taken(bench: Any) -> None:
 
     assert judged(bench, block(bench, other)) is IGNORE
     assert judged(bench, block(bench, key)) is ACCEPT
-    assert len(bench.globals.blocks.recent()) == 1
+    assert len(bench.globals.blocks.after(0)[0]) == 1
 
 
 def test_a_hint_costs_its_peer_as_many_messages_as_it_names_providers(bench: Any) -> None:
@@ -146,7 +146,7 @@ def test_true_claims_on_another_topic_are_rejected(bench: Any) -> None:
     assert judged(bench, claim) is REJECT
     assert judged(bench, announcement) is REJECT
     assert len(bench.globals.hints) == 0
-    assert bench.globals.blocks.recent() == []
+    assert bench.globals.blocks.after(0)[0] == []
 
 
 def test_an_operator_may_name_others(bench: Any) -> None:
