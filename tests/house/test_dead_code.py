@@ -36,6 +36,7 @@ REASONS = {
     "bus/structure.py:validate_structure": "public: a header as its sender checks it",
     "bus/structure_batch.py:decode_buffer": "headers of one buffer, measured by bench/bus.py",
     "channel/encryption.py:SealedBoxEncryption": "public: an application hands it to a channel",
+    "client/_blocks.py:subscribe_blocks_async": "public: `subscribe_blocks` on asyncio or trio",
     "client/requester.py:Requester": "public: docs/how-to/request-and-reply.md",
     "client/stream.py:NO_RETRY": "public: a publish that gives up at once",
     "client/stream.py:PublishStream": "public: publishing without an answer a message",

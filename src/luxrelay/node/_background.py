@@ -42,6 +42,8 @@ _CLOSE_S: Final = 2.0
 """Seconds that the connections of catching up have to close when the node stops."""
 _RETENTION_S: Final = 1_800.0
 """Seconds after which a cycle of deletions hangs; it works on the own disk, and may be long."""
+_BLOBS_FIRST_S: Final = 2.0
+"""Seconds until the first round, which finds the blobs that were missing before a restart."""
 _BLOBS_IDLE_S: Final = 30.0
 """Seconds after which missing blobs are looked at although nothing was heard."""
 
@@ -130,12 +132,14 @@ class Background:
 
     async def _keep_fetching_blobs(self) -> None:
         """Ask for each blob that a stored header lacks when its time has come."""
+        idle_s = _BLOBS_FIRST_S
         while True:
             next_ms = self._parts.blobs.wanted.next_ms()
             pause_s = (
                 _BLOBS_IDLE_S if next_ms is None else (next_ms - self._parts.clock_ms()) / 1000
             )
-            await self._parts.blobs.news.wait(min(max(pause_s, _BLOBS_PAUSE_S), _BLOBS_IDLE_S))
+            await self._parts.blobs.news.wait(min(max(pause_s, _BLOBS_PAUSE_S), idle_s))
+            idle_s = _BLOBS_IDLE_S
             # What comes together is asked for together; a long list is not walked all the time.
             await trio.sleep(
                 _BLOBS_PAUSE_S * (1 if len(self._parts.blobs.wanted) < _BLOBS_FEW else 10)

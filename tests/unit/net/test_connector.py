@@ -22,6 +22,7 @@ class Lonely:
     """A host with one peer, which wants more, and an exchange that knows nobody."""
 
     peer_id = PeerId(b"me")
+    temporary = ()
 
     def __init__(self) -> None:
         self.asked: list[float] = []
