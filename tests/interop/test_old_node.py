@@ -45,6 +45,7 @@ from luxrelay.channel import Channel, Counting, RateLimitConfig
 from luxrelay.cli.main import main
 from luxrelay.client import (
     NO_RETRY,
+    BlockFilter,
     LaneSigner,
     Message,
     Outgoing,
@@ -52,6 +53,7 @@ from luxrelay.client import (
     RelayClient,
     Subscribe,
     subscribe,
+    subscribe_blocks,
 )
 from luxrelay.errors import ClientRefusedError, ReplicationError, SyncRemoteError
 from luxrelay.gossip import topic_for_namespace
@@ -300,6 +302,31 @@ def test_batches_reach_a_relay_of_each_release_and_pass_through_it(
     for runtime in line:
         assert metric(runtime, "luxrelay_gossip_rejected_total") == 0
         assert metric(runtime, "luxrelay_gossip_malformed_total") == 0
+
+
+def test_a_block_passes_through_a_relay_of_each_release(
+    new_node: Callable[[str], Any], eventually: Callable[..., Any]
+) -> None:
+    """From a validator of today to an application at a relay of today."""
+    line: list[Runtime] = []
+    for number, source in enumerate((None, *map(source_of, RELEASES), None)):
+        node = configured(new_node, f"relay-{number}", source)
+        peers = [before.gossip[0] for before in line[-1:]]
+        node.sections["gossip"] |= {"outbound_target": 0, "peers": peers, "role": "validator"}
+        node.sections["gateway"] = {"listen": "127.0.0.1:0"}
+        DataFolder(node.folder / "data").identity()
+        if source is None:
+            token = TokenFile(node.folder / "data", 1).new("t", ["admin"], time.time_ns() // 10**6)[
+                0
+            ]
+        line.append(node.start())
+    topic = "/lux/test/relay/blocks/finalized"
+    eventually(lambda: [status(at)["mesh"].get(topic) for at in line] == [1, 2, 2, 1], every_s=0.5)
+
+    with RelayClient(line[-1].admin, token=token) as admin, RelayClient(line[0].gateway) as client:
+        admin.announce_block("finalized", 7, bytes(32))
+        (block,) = eventually(lambda: list(subscribe_blocks(client, BlockFilter(follow=False))))
+    assert (block.height, block.proposer) == (7, line[-1].peer_id)
 
 
 def test_the_clock_of_an_earlier_node_is_known_by_what_it_announces(
