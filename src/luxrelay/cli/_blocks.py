@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import argparse
 import sys
-from contextlib import closing, suppress
+from contextlib import closing
 from itertools import islice
 
 from luxrelay._model.blocks import STATES
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64
-from luxrelay.cli._stopping import sigterm_interrupts, while_read
+from luxrelay.cli._stopping import while_read
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, whole_number
 from luxrelay.cli.gateway import DEFAULT_ADMIN, add_first_contact, add_gateway, chosen_relays
 from luxrelay.cli.output import print_json, printable
@@ -89,8 +89,6 @@ def _follow(arguments: argparse.Namespace) -> int:
     )
     retry = Retry(first_contact_s=arguments.connect_s)
     with (
-        suppress(KeyboardInterrupt),
-        sigterm_interrupts(),
         chosen_relays(arguments).client() as client,
         closing(
             subscribe_blocks(

@@ -32,7 +32,6 @@ from luxrelay.errors import ClientArgumentError, ClientRemoteError, ClientUnreac
 _PATH: Final = "/v1/blocks"
 _SEEN_MAX: Final = 4 * RECENT_MAX
 """Announcements that are recognised as repeats; relays differ in what they still keep."""
-_LINE_BYTES_MAX: Final = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,15 +84,13 @@ class _Subscription(Generic[Client]):
         query = urlencode({"state": wanted.state, "from_height": wanted.from_height})
         self.call = Call(target=f"{_PATH}?{query}", read=_event)
         self.ended = False
-        self.partial_line = b""
+        self.silence_s = 0.0
+        """How long the connection may be quiet; the replay has only the client's timeout."""
         self._wanted = wanted
         self._seen: OrderedDict[Block, None] = OrderedDict()
 
-    def receive(self, relay: Client, data: bytes) -> Iterator[Block]:
-        """Yield the new, wanted blocks that these bytes complete."""
-        *lines, self.partial_line = (self.partial_line + data).split(b"\n")
-        if len(self.partial_line) > _LINE_BYTES_MAX:
-            raise ClientRemoteError("an event is too long", where=relay.endpoint.place)
+    def receive(self, relay: Client, lines: list[bytes]) -> Iterator[Block]:
+        """Yield the new, wanted blocks in these lines."""
         for line in lines:
             event = self.call.result(Answer(200, {}, line))
             if isinstance(event, Block):
@@ -101,6 +98,7 @@ class _Subscription(Generic[Client]):
                     yield event
             elif event:
                 self.again.worked(relay)
+                self.silence_s = SILENCE_S
                 if not self._wanted.follow:
                     self.ended = True
                     return
@@ -140,12 +138,12 @@ def subscribe_blocks(
         return line, http
 
     while not state.ended:
-        relay, state.partial_line = state.again.relays.current, b""
+        relay, state.silence_s = state.again.relays.current, 0.0
         try:
             with ExitStack() as stack:
                 line, http = relay._credentials.run(partial(connect, relay, stack))  # noqa: SLF001
                 while not state.ended:
-                    yield from state.receive(relay, line.run(http.read_stream(), SILENCE_S))
+                    yield from state.receive(relay, line.run(http.read_lines(), state.silence_s))
         except FAULTS as fault:
             time.sleep(state.again.failed(relay, fault))
 
@@ -169,13 +167,13 @@ async def subscribe_blocks_async(
         return line, http
 
     while not state.ended:
-        relay, state.partial_line = state.again.relays.current, b""
+        relay, state.silence_s = state.again.relays.current, 0.0
         try:
             async with AsyncExitStack() as stack:
                 line, http = await relay._credentials.run_async(partial(connect, relay, stack))  # noqa: SLF001
                 while not state.ended:
-                    data = await line.run(http.read_stream(), SILENCE_S)
-                    for block in state.receive(relay, data):
+                    lines = await line.run(http.read_lines(), state.silence_s)
+                    for block in state.receive(relay, lines):
                         yield block
         except FAULTS as fault:
             await anyio.sleep(state.again.failed(relay, fault))

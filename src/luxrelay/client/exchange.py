@@ -35,6 +35,7 @@ ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 """Largest answer that is taken."""
 _MAGIC: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 _HEAD_BYTES_MAX: Final = 64 * 1024
+_LINE_BYTES_MAX: Final = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -313,7 +314,7 @@ class Exchanges:
             self._received((yield None))
 
     def open_stream(self, path: str) -> Steps[None]:
-        """Request an endless body, for `read_stream`; errors are those of `request`."""
+        """Request an endless body, for `read_lines`; errors are those of `request`."""
         endpoint = self._endpoint
         yield self._request_head("GET", endpoint.prefix + path, endpoint.headers({}), b"")
         while not isinstance(event := (yield from self._event()), h11.Response):
@@ -322,11 +323,21 @@ class Exchanges:
         if event.status_code != 200 or proxy_page:
             raise refused((yield from self._rest(event)))
 
-    def read_stream(self) -> Steps[bytes]:
-        """Return the next bytes of that body; its end raises `ClientUnreachableError`."""
-        if not isinstance(event := (yield from self._event()), h11.Data):
-            raise ClientUnreachableError("the stream ended", where=self._endpoint.place)
-        return bytes(event.data)
+    def read_lines(self) -> Steps[list[bytes]]:
+        """Return the next whole lines of that body, so that a trickle runs into the timeout.
+
+        Raises:
+            ClientUnreachableError: the body has ended.
+            ClientRemoteError: a line is too long.
+        """
+        while b"\n" not in self.came:
+            if len(self.came) > _LINE_BYTES_MAX:
+                raise ClientRemoteError("an event is too long", where=self._endpoint.place)
+            if not isinstance(event := (yield from self._event()), h11.Data):
+                raise ClientUnreachableError("the stream ended", where=self._endpoint.place)
+            self.came += event.data
+        *lines, self.came = self.came.split(b"\n")
+        return list(map(bytes, lines))
 
     def upgrade(self, path: str, key: bytes) -> Steps[bytes]:
         """Open a WebSocket; return what came behind the handshake.

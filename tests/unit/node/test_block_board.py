@@ -12,6 +12,7 @@ from luxrelay._relay.blocks import HEIGHTS_MAX, RecentBlocks, block_of
 from luxrelay.bus import SigningKey
 from luxrelay.client import NO_RETRY, Block, BlockFilter, RelayClient
 from luxrelay.client._blocks import _Subscription
+from luxrelay.client.exchange import Endpoint, Exchanges
 from luxrelay.errors import ClientArgumentError, ClientRemoteError, GatewayError
 from luxrelay.gossip import BlockAnnouncement, MessageType, RelayMessage, peer_id_of
 
@@ -83,16 +84,31 @@ async def test_memory_is_bounded() -> None:
     ids=lambda change: next(iter(change)),
 )  # fmt: skip
 def test_a_client_refuses_what_the_proposer_did_not_sign(change: dict[str, Any]) -> None:
-    """Whichever field a relay changes; the real block is still taken, also in pieces."""
+    """Whichever field a relay changes; the real block is still taken."""
     client = RelayClient("127.0.0.1:1")  # never dialled
     subscription = _Subscription(client, BlockFilter(state="all"), NO_RETRY, None)
 
     with pytest.raises(ClientRemoteError):
-        list(subscription.receive(client, json.dumps(BLOCK.to_json() | change).encode() + b"\n"))
-    assert not list(subscription.receive(client, json.dumps(BLOCK.to_json()).encode()))
-    assert list(subscription.receive(client, b"\n")) == [BLOCK]
+        list(subscription.receive(client, [json.dumps(BLOCK.to_json() | change).encode()]))
+    assert list(subscription.receive(client, [json.dumps(BLOCK.to_json()).encode()])) == [BLOCK]
+
+
+def test_lines_are_joined_up_to_a_limit() -> None:
+    """A relay cannot fill the client's memory with an endless one."""
+    http = Exchanges(Endpoint.of("127.0.0.1:1"))
+
+    def run(steps: Any, *received: bytes) -> Any:
+        try:
+            for data in (None, *received):
+                steps.send(data)
+        except StopIteration as end:
+            return end.value
+
+    run(http.open_stream("/"), b"", b"HTTP/1.1 200 OK\r\n\r\n")
+    assert run(http.read_lines(), b"o", b"ne\nt") == [b"one"]
+    assert run(http.read_lines(), b"wo\n") == [b"two"]
     with pytest.raises(ClientRemoteError, match="too long"):
-        list(subscription.receive(client, bytes(70_000)))
+        run(http.read_lines(), bytes(70_000))
 
 
 def test_a_filter_refuses_a_single_text_as_its_proposers() -> None:

@@ -7,9 +7,16 @@ from typing import Final
 
 import trio
 
-from luxrelay._api.http.admin import members_of
 from luxrelay._api.http.event_stream import NDJSON_TYPE, SSE_TYPE, EventStream
-from luxrelay._api.http.exchange import JSON_TYPE, HttpAnswer, Request, Response, Route, as_json
+from luxrelay._api.http.exchange import (
+    JSON_TYPE,
+    HttpAnswer,
+    Request,
+    Response,
+    Route,
+    as_json,
+    members_of,
+)
 from luxrelay._api.http.parameters import Param, hex_of, one_of, whole
 from luxrelay._api.http.routes import STREAM_PARAMS, ok, problem_answers
 from luxrelay._api.http.schemas import ref
