@@ -111,13 +111,15 @@ def test_a_change_made_while_a_relay_was_down_is_in_force_after_its_return(
         (13, 3, {"owner": 2}),
         (2, 4, {"by": 2, "writers_mode": WritersMode.OWNER_ONLY}),
     ):
-        home.publish(latest := version(number, start_ms=now_ms(), **changes))
+        latest = version(number, start_ms=now_ms(), **changes)
+        assert home.send(20 + number, FIRST).stored  # after the start, before the relay knows
+        home.publish(latest)
         assert home.send(sender, latest).stored
 
     away.start()
-    eventually(lambda: away.status()["store"]["messages"] == 4)
+    eventually(lambda: away.status()["store"]["messages"] == 7)
     assert away.enforces(latest)
-    assert away.send(14, latest).code == away.send(14, FIRST).code == Code.POLICY_VIOLATION
+    assert away.send(14, latest).code == Code.POLICY_VIOLATION
     counts = away.status()["catch_up"]
     assert (counts["rejected"], counts["withheld"], counts["penalties"]) == (0, 0, {})
 

@@ -700,4 +700,4 @@ def test_an_earlier_node_declines_the_policy_exchange_and_is_caught_up_from(
     here = new.start()
     eventually(lambda: messages(here) and any(status(here)["mesh"].values()))
     assert not status(here)["catch_up"]["penalties"]
-    assert not status(there)["departed"]
+    assert here.peer_id in status(there)["peers"]

@@ -5,7 +5,7 @@ does not know chains, files or clocks. A namespace's history is a tuple of recor
 version. A change replaces the tuple, so readers on other threads see either the old or the new
 history. Only one caller at a time may make changes.
 *Rule*: a record is active for (seq, ms) from its activation on, and the newest active one is in
-force. The previous one is also accepted until ``grace_ms`` after the activation. Lanes have their
+force. An earlier one is also accepted until ``grace_ms`` after it was replaced. Lanes have their
 own sequences, so for them only the time counts.
 *Sources*: a signed document whose namespace id proves its owner (`create`), one that the operator
 trusts (`register`), a policy without an owner who could sign (`pin`), a resolver, or a
@@ -201,9 +201,12 @@ class PolicyRegistry:
                 continue
             if seq is not None and seq < current.activation_seq:
                 continue
-            if index and timestamp < current.activation_ms + self._config.grace_ms:
-                return current, history[index - 1]
-            return (current,)
+            # Each has its whole grace, or a second change would invalidate accepted messages.
+            first, floor = index, max(0, index - self._config.history_max)
+            since_ms = timestamp - self._config.grace_ms
+            while first > floor and history[first].activation_ms > since_ms:
+                first -= 1
+            return history[first : index + 1][::-1]
         return ()
 
     def create(self, document: SignedPolicy, salt: bytes, block: int) -> PolicyRecord:

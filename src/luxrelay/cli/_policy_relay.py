@@ -85,8 +85,8 @@ def _rows(answer: dict[str, Any]) -> list[tuple[object, ...]]:
     if not answer.get("versions"):  # no signed policy, or a relay of an earlier release
         version, origin = (accepted[0], "configured") if accepted else ("-", "unsigned")
         return [(version, "in force", "-", origin, answer["policyHashes"][0])]
-    states = dict(zip(accepted, ("in force", "in grace"), strict=False))
     newest = max(accepted, default=0)
+    states = dict.fromkeys(accepted, "in grace") | {newest: "in force"}
     return [
         (
             each["version"],
