@@ -6,6 +6,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -64,6 +65,7 @@ class Hanging(FileProvider):
     def holds(self, address, gate):
         while self._path.with_name("hang").exists():
             time.sleep(0.02)
+        time.sleep(0.2 * self._path.with_name("slow").exists())
         return super().holds(address, gate)
 """
 Eventually = Callable[..., Any]
@@ -408,6 +410,31 @@ def test_a_relay_stops_while_its_provider_hangs_and_keeps_its_accounts(relays: l
 
     assert code == 0
     assert "voucher is used up" in puller.pub(key, fee, "four").stderr
+
+
+def test_the_sync_command_waits_for_each_answer(
+    relays: list[Relay], new_node: Callable[[str], Any]
+) -> None:
+    """Together they take longer than the timeout of one."""
+    first = relays[0]
+    stopped = Relay(new_node("stopped"), {GATED: first.policies[GATED]})
+    for key in (signing_key(number=number) for number in range(90, 102)):
+        first.learn_balance(key)
+        first.publish(GATED, key, b"hello")
+    (stopped.folder / "facts.toml").write_text((first.folder / "facts.toml").read_text())
+    (stopped.folder / "slow").touch()
+    stopped.node.sections["provider"]["timeout_ms"] = 2000
+    stopped.node.write_config()
+    words = "sync", "--config", stopped.node.config, "--relay", first.place.sync
+    done = subprocess.run(
+        [sys.executable, "-m", "luxrelay", *words],
+        env=os.environ | stopped.node.variables,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_a_provider_that_cannot_load_is_reported(new_node: Callable[[str], Any]) -> None:

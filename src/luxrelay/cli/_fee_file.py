@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from json import JSONDecodeError
 from pathlib import Path
 from typing import Any, Final
 
@@ -65,6 +66,8 @@ def read_fee(path: Path, key: SigningKey) -> FeePayer:
         return _payer(parse_json(read_text(path, _BYTES_MAX)), key)
     except OSError as error:
         raise InputError(f"cannot read it: {error.strerror}", where=str(path)) from error
+    except JSONDecodeError as error:
+        raise InputError(f"not JSON: {error}", where=str(path)) from error
     except BusArgumentError as error:
         raise InputError(error.what, where=str(path)) from error
     except ValueError as error:

@@ -75,7 +75,9 @@ class ProviderChecks:
         self._provider = provider
         self._clock = clock
         self._waiter = threading.Lock()
+        self._timeout_s = config.timeout_s
         self.wait_s = _WAIT_S
+        """How long one batch may wait for all its answers."""
         self.on_answer: Callable[[], None] = lambda: None
         """Called, in any thread, when a call of the provider has ended."""
         self.lookups = {
@@ -125,10 +127,11 @@ class ProviderChecks:
         return waiting or ACCEPTED, credit_ends_ms
 
     def _get(self, method: str, question: Question, deadline: float) -> Answer | None:
-        lookups, wait_s = self.lookups[method], deadline - self._clock()
+        lookups, wait_s = self.lookups[method], min(deadline - self._clock(), self._timeout_s)
         answer = lookups.get(question)
+        worth_waiting = answer is None and wait_s > 0 and not lookups.failure()
         # One thread at most, so that a slow provider cannot occupy the workers of other topics.
-        if answer is None and wait_s > 0 and self._waiter.acquire(blocking=False):
+        if worth_waiting and self._waiter.acquire(blocking=False):
             try:
                 answer = lookups.get(question, wait_s)
             finally:
