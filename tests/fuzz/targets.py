@@ -9,7 +9,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from luxrelay.bus import MsgHeader, NamespacePolicy, validate_structure
+from luxrelay.bus._kzg_blob import claimed
 from luxrelay.bus.fee import FeeProof
+from luxrelay.bus.kzg import KzgCommitment, polynomial_count
 from luxrelay.bus.policy_json import policy_from_json, policy_to_json
 from luxrelay.bus.sidecar import TFHESidecar
 from luxrelay.bus.signed_policy import SignedPolicy
@@ -91,6 +93,14 @@ def fee(data: bytes) -> bool:
     return True
 
 
+def kzg(data: bytes) -> bool:
+    """A blob with KZG proofs is its payload and one container."""
+    if (found := claimed(data)) is None:
+        return False
+    assert len(KzgCommitment.decode(data[found[1] :]).proofs) == polynomial_count(found[1])
+    return True
+
+
 def sidecar(data: bytes) -> bool:
     """A sidecar is its one encoding."""
     try:
@@ -167,6 +177,7 @@ TARGETS: dict[str, Callable[[bytes], bool]] = {
     "envelope": envelope,
     "fee": fee,
     "header": header,
+    "kzg": kzg,
     "negentropy": negentropy,
     "policy": policy,
     "policy_exchange": policy_exchange,

@@ -11,6 +11,7 @@ TARGETS = (
     "envelope",
     "fee",
     "header",
+    "kzg",
     "negentropy",
     "policy",
     "policy_exchange",

@@ -25,8 +25,6 @@ REASONS = {
     "archive/query/names.py:create_views": "public: a job of docs/how-to/ask-the-archive.md",
     "bus/fee_verifiers.py:OnChainVerifier": "a chain's receipts: for who has the chain (S7)",
     "bus/fee_verifiers.py:stake_allowance": "what a stake buys: of `StakeVerifier`'s user",
-    "bus/kzg.py:kzg_commit": "public: docs/reference/keys.md tells applications to call it",
-    "bus/kzg.py:load_kzg_setup": "public: docs/reference/keys.md tells applications to call it",
     "bus/kzg.py:polynomials_to_blob": "the way back, by which the tests check the way there",
     "bus/limits.py:RateLimiter.tracked": "lets a test see that the tables stay within their bound",
     "bus/namespace.py:RESERVED_FIRST_BYTES_6495": "a registry's choice of ranges (S2)",

@@ -60,6 +60,7 @@ TYPED = {
     "docs/how-to/end-user-tokens.md": "test_end_user_tokens.py",
     "docs/how-to/providers.md": "test_docs_commands.py",
     "docs/how-to/prepaid.md": "test_docs_commands.py",
+    "docs/how-to/publish-with-kzg.md": "test_docs_commands.py",
     "docs/how-to/share-work.md": "test_docs_commands.py",
     "docs/how-to/web-chat.md": "test_docs_commands.py",
     "docs/how-to/simulate.md": "test_docs_commands.py",

@@ -546,6 +546,16 @@ def test_how_to_share_work(terminal: Terminal, eventually: Callable[..., Any]) -
     assert "audit" not in terminal.type("luxrelay group list")
 
 
+def test_how_to_publish_with_kzg(terminal: Terminal, eventually: Callable[..., Any]) -> None:
+    """With default settings; the subscriber prints the payload without its proofs."""
+    publish, subscribe = typed("docs/how-to/publish-with-kzg.md")
+    terminal.begin("luxrelay dev --port 0")
+    eventually(lambda: "ready" in (terminal.folder / "log").read_text())
+    terminal.type(publish)
+    message = json.loads(terminal.type(f"{subscribe} --json"))
+    assert (message["header"]["flags"], message["blob"]) == (2, "YmF0Y2ggMQ==")
+
+
 def test_how_to_request_and_reply(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """A price, a refusal, and two requests at once."""
     page = "docs/how-to/request-and-reply.md"

@@ -398,10 +398,25 @@ def policy_sync(given: dict) -> Answer:
     }
 
 
+def kzg(given: Answer) -> Answer:
+    """The header fields of a blob with KZG proofs; the proofs need a pairing, and are left out."""
+    blob = bytes.fromhex(given["pattern"][2:] * given["repeat"] + given["proofs"][2:])
+    for count in range(1, 18):
+        size = len(blob) - 1 - 96 * count
+        if (count - 1) * 126_976 < size <= count * 126_976 and blob[size] == count:
+            version, named = "0x01", blob[size + 1 : -48 * count]
+            if blob[size - 1] == 0:
+                version, named = "0x02", named + struct.pack(">I", size)
+            field = version + hashlib.sha256(named).hexdigest()[2:]
+            return {"wellFormed": True, "blobCommitment": field, "blobLen": size}
+    return {"wellFormed": False}
+
+
 ANSWERS = {
     "envelope": envelope,
     "fee": fee,
     "header": header,
+    "kzg": kzg,
     "namespace": namespace,
     "policy": policy,
     "policy-sync": policy_sync,

@@ -30,6 +30,7 @@ from luxrelay.bus import (
 from luxrelay.bus.authorization import key_address
 from luxrelay.bus.bound import sign_header_bound, verify_header_bound
 from luxrelay.bus.constants import EMPTY_SHA3_256, FLAG_KZG_COMMITMENT, FLAG_TFHE_SIDECAR, ZERO_HASH
+from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.policy import (
     Identity,
     IdentityType,
@@ -121,7 +122,8 @@ def _plain_blob(header: MsgHeader, blob: bytes | None) -> tuple[int, str]:
     if not blob:
         return 0, ""
     if header.flags & FLAG_KZG_COMMITMENT:
-        return Code.UNSUPPORTED_COMMITMENT, "KZG commitments need luxrelay[kzg] (LP-6411 §2.4)"
+        verdict = check_wire_blob(header, blob)
+        return verdict.code, verdict.reason
     if len(blob) != header.blob_len:
         return (
             Code.BLOB_MISMATCH,

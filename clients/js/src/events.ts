@@ -2,13 +2,13 @@
 
 import type { RemoteError } from "./errors.js";
 
-/** These sequences do not come in order. Unless they have expired, the subscriber keeps asking. */
+/** These sequences do not come in order. Unless they are expired or unverifiable, the subscriber keeps asking. */
 export interface Gap {
   readonly type: "gap";
   readonly lane: string;
   readonly first: number;
   readonly last: number;
-  /** `missing`, `coming`, `unanswered` or `expired`. */
+  /** `missing`, `coming`, `unanswered`, `expired`, or `unverifiable` for a KZG commitment. */
   readonly reason: string;
 }
 

@@ -13,6 +13,7 @@ const FEE_BYTES_MAX = 1024;
 const PREIMAGE_BYTES = 106;
 const SIDECAR_BYTES = 40;
 const FLAG_SIDECAR = 0x01;
+const FLAG_KZG = 2;
 const SCHEME_FLAGS = 0x0c;
 const RESERVED_FLAGS = 0xf0;
 const NO_FEE = Uint8Array.of(0);
@@ -107,6 +108,11 @@ function signedHash(
 /** Verifies the signature. `boundNetwork` is the network's name if it uses bound signatures. */
 export function verifyHeader(header: Header, boundNetwork = ""): boolean {
   return verifySignature(header.signature, signedHash(header, boundNetwork), header.senderPubKey);
+}
+
+/** Returns whether the payload has a KZG commitment, which this client cannot verify. */
+export function isUnverifiable(header: Header): boolean {
+  return header.blobLen > 0 && !!(viewOf(header.bytes).getUint8(1) & FLAG_KZG);
 }
 
 /** Returns whether the header commits to this payload. */

@@ -4,6 +4,7 @@ import { RemoteError } from "./errors.js";
 import type { SubscriberEvent } from "./events.js";
 import { isRelayError } from "./failover.js";
 import type { Gateway } from "./gateway.js";
+import { isUnverifiable } from "./header.js";
 import type { MessageRecord } from "./records.js";
 import { Condition, nextTask } from "./wait.js";
 
@@ -42,7 +43,7 @@ export class Inbox {
   async putRecord(record: MessageRecord, gateway: Gateway): Promise<void> {
     let { payload } = record;
     try {
-      payload ??= await gateway.payload(record.header);
+      if (!isUnverifiable(record.header)) payload ??= await gateway.payload(record.header);
     } catch (error) {
       if (!isRelayError(error) || error instanceof RemoteError) throw error; // otherwise it becomes a gap
     }

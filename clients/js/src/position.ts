@@ -91,6 +91,12 @@ export class Position {
     return true;
   }
 
+  /** Moves past a message that cannot be verified; returns the gap to report. */
+  skip(record: MessageRecord): Gap[] {
+    const { namespaceId: lane, seq } = record.header;
+    return this.take(record) ? [{ type: "gap", lane, first: seq, last: seq, reason: "unverifiable" }] : [];
+  }
+
   /** Records a message whose payload the relay cannot give yet as a gap. */
   postpone({ header, late }: MessageRecord): Gap[] {
     const { namespaceId, seq, contentId } = header;

@@ -2,7 +2,7 @@
 
 import { concat, fromHex, viewOf } from "./bytes.js";
 import { RemoteError } from "./errors.js";
-import { commitsTo, decodeHeader, type Header, verifyHeader } from "./header.js";
+import { commitsTo, decodeHeader, type Header, isUnverifiable, verifyHeader } from "./header.js";
 import { laneOf } from "./namespace.js";
 
 export const MESSAGES_TYPE = "application/vnd.luxrelay.messages";
@@ -15,7 +15,7 @@ const FLAGS_OUT_OF_ORDER = 2 | 8;
 export interface MessageRecord {
   readonly type: "record";
   readonly header: Header;
-  /** Undefined if the relay has only the header. */
+  /** Undefined if the relay has only the header, or if it cannot be verified. */
   readonly payload: Uint8Array | undefined;
   /** It is out of order: it fills a gap, or is another candidate for its sequence. */
   readonly late: boolean;
@@ -50,7 +50,8 @@ export function* verifiedRecords(data: Uint8Array, namespace: string, boundNetwo
 
     // Copies, so that a message which the application keeps does not retain the whole frame.
     const header = decodeHeader(data.slice(start, middle));
-    const payload = flags & FLAG_PAYLOAD || !header.blobLen ? data.slice(middle, offset) : undefined;
+    const usable = flags & FLAG_PAYLOAD && !isUnverifiable(header);
+    const payload = usable || !header.blobLen ? data.slice(middle, offset) : undefined;
     // A valid signature does not say that its sender wrote to this topic, or owns this lane.
     if (header.namespaceId !== namespace && header.namespaceId !== laneOf(namespace, header.senderPubKey)) {
       throw forged(header, "that is not its sender's lane in this topic");

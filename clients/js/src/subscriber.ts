@@ -9,7 +9,7 @@ import { connect, type Connection } from "./connection.js";
 import { ArgumentError, requirePositive } from "./errors.js";
 import { logEvent, type SubscriberEvent } from "./events.js";
 import { Failover } from "./failover.js";
-import type { Header } from "./header.js";
+import { type Header, isUnverifiable } from "./header.js";
 import { Inbox } from "./inbox.js";
 import { checkLag } from "./lag-check.js";
 import { Position } from "./position.js";
@@ -196,6 +196,7 @@ export class Subscriber implements AsyncIterable<Message> {
       this.#inbox.shift();
       if (item.type === "beyond" && item.anew) position.rewind(item.lane, item.held);
       if (item.type !== "record") events = item.type === "gap" ? position.pass(item) : [item];
+      else if (isUnverifiable(item.header)) events = position.skip(item);
       else if (!item.payload) events = position.postpone(item);
       else {
         const late = item.late || item.header.seq < position.of(item.header.namespaceId).seq;

@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
 import { test } from "node:test";
 
 import { ArgumentError, memoryStore, RefusedError, RemoteError, StoreError } from "../dist/index.js";
@@ -32,6 +33,19 @@ test("stored messages come first, then new ones", async (t) => {
   await assert.rejects(subscriber.receive(), ArgumentError);
   await subscriber.close();
   assert.equal(await waiting, undefined);
+});
+
+test("a message with a KZG commitment is reported, and does not hold up its lane", async (t) => {
+  const [first, second] = lineOf(t, 2);
+  const { bytes, signature, feeProof } = first.header;
+  bytes[1] |= 2;
+  const hash = createHash("sha3-256").update(bytes.subarray(0, 106)).digest();
+  bytes.set(alice.sign(hash), bytes.length - feeProof.length - 2 - signature.length);
+  const withProofs = { ...first, payload: Buffer.concat([first.payload, Buffer.alloc(97, 1)]) };
+  const subscriber = await openSubscriber(t, { relay: injecting([frameOf(withProofs), frameOf(second)]) });
+
+  assert.deepEqual(await take(subscriber, 1), ["message 2"]);
+  assert.deepEqual(spans(subscriber), [[1, 1, "unverifiable"]]);
 });
 
 test("an outage loses and repeats nothing, also of a lane that began during it", async (t) => {

@@ -92,6 +92,8 @@ class Price(IntEnum):
     """Parsing a kibibyte of the densest JSON."""
     SIGNATURE = 150
     """Verifying a published message's signature; not charged if the message is accepted."""
+    KZG = 1_500
+    """Verifying KZG proofs: once for the blob, and once for each of its polynomials."""
     REFUSED = 400
     """A gRPC call that is refused, or cancelled while its caller was over budget."""
     SENT = 60

@@ -95,6 +95,12 @@ class PeerMeter(SharedMeter):
         """Whether the payer is a peer that is connected from its address."""
         return payer in self._peers
 
+    def payer_of(self, peer: bytes) -> Payer:
+        """Return the payer for a peer id; all peers that have disconnected share one."""
+        with self._lock:
+            found = [each for each in self._peers if each.share == peer]
+        return found[0] if found else Payer.at("")
+
     def is_named(self, peer: bytes) -> bool:
         """Whether the configuration has a peer's id; an address could be a proxy's or a NAT's."""
         return peer in self._known_peers

@@ -6,10 +6,11 @@ It is one line of JSON, a line feed, and the original payload.
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from luxrelay.bus import MsgHeader, check_blob, verify_headers
+from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.errors import ClientRemoteError, HeaderError
 from luxrelay.text import parse_json
 from luxrelay.wire import from_hex, to_hex
@@ -32,7 +33,7 @@ class DeadLetter:
     header: MsgHeader
     """The original header, as its sender signed it."""
     payload: bytes | None
-    """The original payload; None if it did not fit, or if the relay had only the header."""
+    """The original payload; None if it did not fit, the relay lacked it, or it is unverifiable."""
 
     def encode(self) -> bytes:
         """Return the payload of the dead letter."""
@@ -66,9 +67,12 @@ class DeadLetter:
         (signed,) = verify_headers([letter.header], bound_network)
         if not signed:
             raise _invalid("the original message has an invalid signature")
+        if unverifiable(letter.header):
+            return replace(letter, payload=None)
         if letter.payload is not None and not check_blob(letter.header, letter.payload).accepted:
             raise _invalid("the original payload does not match its header")
-        return letter
+        # KZG proofs may follow the payload.
+        return replace(letter, payload=letter.payload and letter.payload[: letter.header.blob_len])
 
     @classmethod
     def _of(cls, value: object, rest: bytes) -> DeadLetter:

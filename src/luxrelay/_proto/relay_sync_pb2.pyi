@@ -85,7 +85,7 @@ class SyncRequest(_message.Message):
     max_frame_bytes: _builtins.int
     """a frame of several messages has no more; 0 = as the relay likes"""
     max_blob_bytes: _builtins.int
-    """larger blobs are left out, GetBlob has them; 0 = none is too large"""
+    """larger blobs are left out, GetBlob has them; 0 = 2 MiB"""
     descending: _builtins.bool
     """the same range from its upper end; see SyncStatus.descending"""
     @_builtins.property
@@ -382,7 +382,7 @@ class GetMessagesRequest(_message.Message):
     max_bytes: _builtins.int
     """of content_ids: of headers and blobs; 0 = as the relay likes"""
     max_blob_bytes: _builtins.int
-    """of content_ids: larger blobs are left out; 0 = none"""
+    """of content_ids: larger blobs are left out; 0 = 2 MiB"""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """32 bytes each, 1,000 at most, both kinds together"""
@@ -745,16 +745,20 @@ class GetBlobRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     COMMITMENT_FIELD_NUMBER: _builtins.int
+    KZG_FIELD_NUMBER: _builtins.int
     commitment: _builtins.bytes
     """32 bytes"""
+    kzg: _builtins.bool
+    """the caller knows blobs with KZG proofs; otherwise they are not found"""
     def __init__(
         self,
         *,
         commitment: _builtins.bytes = ...,
+        kzg: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commitment", b"commitment"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commitment", b"commitment", "kzg", b"kzg"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -768,6 +772,7 @@ class GetBlobPartsRequest(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     MAY_WAIT_FIELD_NUMBER: _builtins.int
+    KZG_FIELD_NUMBER: _builtins.int
     commitment: _builtins.bytes
     """32 bytes"""
     offset: _builtins.int
@@ -776,6 +781,8 @@ class GetBlobPartsRequest(_message.Message):
     """bytes wanted; 0 = all from offset on"""
     may_wait: _builtins.bool
     """later_ms is understood"""
+    kzg: _builtins.bool
+    """the caller knows blobs with KZG proofs; otherwise they are not found"""
     def __init__(
         self,
         *,
@@ -783,10 +790,11 @@ class GetBlobPartsRequest(_message.Message):
         offset: _builtins.int = ...,
         count: _builtins.int = ...,
         may_wait: _builtins.bool = ...,
+        kzg: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commitment", b"commitment", "count", b"count", "may_wait", b"may_wait", "offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commitment", b"commitment", "count", b"count", "kzg", b"kzg", "may_wait", b"may_wait", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,6 @@ Source: LP-6440; decisions P20, P23, P38, J2, J8, P18.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import threading
 import time
@@ -24,8 +23,10 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeVar, get_args
 
 from luxrelay._relay.log import field_log
-from luxrelay.bus import MsgHeader, sender_address, sha3_commitment, verify_headers
+from luxrelay.bus import MsgHeader, kzg_available, sender_address, sha3_commitment, verify_headers
 from luxrelay.bus import constants as c
+from luxrelay.bus._kzg_blob import claims, proves, unverifiable
+from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import (
     HeaderError,
     SyncArgumentError,
@@ -258,7 +259,7 @@ class OlderMessages:
         return self._ask("slots", ask)
 
     def blob(self, commitment: bytes) -> bytes | None:
-        """Return the archived blob of a SHA3 commitment; None without one.
+        """Return the archived blob of a commitment; None without one.
 
         Raises:
             SyncUnreachableError: it does not answer.
@@ -267,6 +268,11 @@ class OlderMessages:
 
         def ask() -> bytes | None:
             blob = self._client.get_blob(commitment)
+            if blob is not None and claims(commitment, blob):
+                if not kzg_available():
+                    return None
+                if proves(commitment, blob):
+                    return blob
             if blob is not None and sha3_commitment(blob) != commitment:
                 raise self._bad("a blob of another commitment")
             return blob
@@ -341,11 +347,9 @@ class OlderMessages:
         )
 
     def _payload(self, header: MsgHeader, blob: bytes) -> bytes | None:
-        if not blob or header.flags & c.FLAG_KZG_COMMITMENT:  # no SHA3 to check a KZG payload by
+        if not blob or unverifiable(header):
             return None if header.blob_len else b""
-        if len(blob) != header.blob_len or hashlib.sha3_256(blob).digest() != (
-            header.blob_commitment
-        ):
+        if not check_wire_blob(header, blob).accepted:
             raise self._bad(f"the payload of sequence {header.seq} does not match its header")
         return blob
 

@@ -268,6 +268,6 @@ def _preview(commit: Commit, row: int, now_ms: int) -> Preview:
         stored_at=now_ms,
         sender_pub_key=header.sender_pub_key,
         blob_len=header.blob_len,
-        preview=None if blob is None else blob[:PREVIEW_BYTES],
+        preview=None if blob is None else blob[: min(PREVIEW_BYTES, header.blob_len)],
         door=commit.origin.value,
     )

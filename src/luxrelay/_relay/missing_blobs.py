@@ -25,6 +25,7 @@ from typing import Final
 
 from luxrelay.bus import ContentId, MessageId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._kzg_blob import has_proofs
 from luxrelay.pause import doubled
 
 WANTED_MAX: Final = 4096
@@ -176,6 +177,12 @@ class WantedBlobs:
             self.named.setdefault(commitment, {})[lack] = None
         if self._unasked(parent):
             self._news()
+
+    def is_kzg(self, commitment: bytes) -> bool:
+        """Return whether any header that lacks this blob says that it has KZG proofs."""
+        with self._lock:
+            found = map(self._wanted.__getitem__, self.named.get(commitment, ()))
+            return any(has_proofs(each.header) and not each.sidecar for each in found)
 
     def find(self, commitment: bytes) -> WantedBlob | None:
         """Return what is wanted under a commitment."""

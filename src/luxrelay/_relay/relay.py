@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from luxrelay._limits.cost import price_of_refused
+from luxrelay._limits.metering import PAYER
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.admin import Admin
 from luxrelay._relay.auth import Caller, Scope, authorize
 from luxrelay._relay.batch import Batch, Commit, Origin
-from luxrelay._relay.client_rates import Rates
+from luxrelay._relay.client_rates import Rates, payer_of
 from luxrelay._relay.groups.recent import RecentStatuses
 from luxrelay._relay.groups.registry import Groups
 from luxrelay._relay.groups.values import GroupStatus
@@ -197,6 +198,7 @@ class Relay:
         authorize(caller, Scope.PUBLISH, topics=_topics_of(batch))
         # A header that borrows a stored sidecar would make that of another topic readable.
         batch.borrows_sidecars = caller.topics is None
+        PAYER.set(payer_of(caller))  # in this thread only: no transport prepays KZG proofs
         return self.parts.ingest.ingest(batch, Origin.CLIENT)
 
     async def publish_replicated(

@@ -1,9 +1,9 @@
 """Decides which messages of a batch are accepted.
 
 The checks of one message run from cheap to expensive: the rules on context, duplicates, the blob,
-the announcer's signature, the sender's signature, the order of timestamps within the batch, and
-last what may only be charged to a verified sender. The signatures of a large batch are shared among
-threads, because verification releases the GIL.
+the announcer's signature, the sender's signature, KZG proofs, the order of timestamps within the
+batch, and last what may only be charged to a verified sender. The signatures of a large batch are
+shared among threads, because verification releases the GIL.
 
 The usual batch is checked as a whole: rules by `are_plain`, rates by their sums. If that does not
 accept it, each message is checked by itself, and only that check refuses anything.
@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, Protocol
 
 from luxrelay._relay.batch import Batch, Origin
 from luxrelay._relay.fees import FeeCollector
+from luxrelay._relay.kzg_proofs import KzgProofs
 from luxrelay._relay.provider.checks import Confirm, ProviderChecks
 from luxrelay._relay.rates import NodeRates, policy_rate, size_of
 from luxrelay.bus import (
@@ -38,6 +39,7 @@ from luxrelay.bus import (
     check_sidecar,
     verify_headers,
 )
+from luxrelay.bus._kzg_blob import has_proofs
 from luxrelay.bus.constants import MAX_U64, SIDECAR_BYTES
 from luxrelay.bus.finality import FinalityOracle
 from luxrelay.bus.limits import Weighed
@@ -162,6 +164,8 @@ class ValidatorConfig:
     """Network whose headers are signed bound to it; empty for LP-6411's own signatures."""
     unsigned_sidecars: bool = False
     """Take sidecars also where no signature covers their reference."""
+    kzg: bool = False
+    """Accept KZG commitments."""
 
 
 class Validator:
@@ -205,6 +209,7 @@ class Validator:
         self._finality = finality
         _ed25519.backend()  # a relay imports nothing once it is ready
         self._pool = ThreadPoolExecutor(config.threads, thread_name_prefix="verify")
+        self.proofs = KzgProofs(self._pool)
         self.refilling: Callable[[], bool] = bool
         """Whether a catch-up is about to bring what lanes lack."""
 
@@ -260,6 +265,10 @@ class Validator:
         undecided = [row for row, verdict in enumerate(verdicts) if verdict.accepted]
         for row, verdict in zip(undecided, self._signatures(batch, undecided), strict=True):
             verdicts[row] = verdict
+        if not all(plain):
+            signed = [row for row in undecided if verdicts[row].accepted]
+            for row, verdict in self.proofs.refusals(batch, signed, origin):
+                verdicts[row] = verdict
         if live:
             _keep_order(batch.headers, contexts, verdicts)
         if not (
@@ -392,6 +401,7 @@ class Validator:
             predecessor_seq=before_seq,
             predecessor_final=0 < before_seq <= finalized,
             finalized_seq=finalized,
+            kzg=self._config.kzg,
             over_limit=terms.over_limit,
             rate_answer=terms.rate_answer,
             fees=FREE_ONLY if self._fees is None else self._fees.verifiers,
@@ -453,7 +463,11 @@ class Validator:
     def check_envelope(self, batch: Batch, row: int) -> Verdict:
         """Return the verdict on announcement and blob of a header that was accepted earlier."""
         verdict = self._around(batch, row, self._clock_ms())
-        return self._announcer(batch, row) if verdict.accepted else verdict
+        if verdict.accepted:
+            verdict = self._announcer(batch, row)
+        if verdict.accepted and batch.blobs[row] is not None:
+            return dict(self.proofs.refusals(batch, [row], Origin.GOSSIP)).get(row, verdict)
+        return verdict
 
     def check_age(self, announced_ms: int, now_ms: int) -> Verdict:
         """Return the verdict on the time of an announcement, of one header or of a batch."""
@@ -467,13 +481,13 @@ class Validator:
         return ACCEPTED
 
     def _around(self, batch: Batch, row: int, now_ms: int) -> Verdict:
-        """Return the verdict on the announcement's time, the blob and the sidecar."""
+        """Return the verdict on the announcement's time, a SHA3 blob and the sidecar."""
         if (announcement := batch.announcements[row]) is not None:
             verdict = self.check_age(announcement.timestamp_ms, now_ms)
             if not verdict.accepted:
                 return verdict
         header, blob, sidecar = batch.headers[row], batch.blobs[row], batch.sidecars[row]
-        verdict = ACCEPTED if blob is None else check_blob(header, blob)
+        verdict = ACCEPTED if blob is None or has_proofs(header) else check_blob(header, blob)
         if sidecar is not None and verdict.accepted:
             verdict = check_sidecar(header, sidecar)
         return verdict

@@ -128,6 +128,7 @@ class Gap:
     - ``unanswered``: the same, and its archive, which may have them, did not answer.
     - ``coming``: a catch-up may still fetch them; they then arrive out of order.
     - ``missing``: the relay never received them.
+    - ``unverifiable``: the subscriber lacks ``luxrelay[kzg]`` to verify the message.
     """
 
     @property

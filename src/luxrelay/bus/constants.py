@@ -42,6 +42,8 @@ MAX_SIGNATURE_BYTES: Final = 8 * 1024
 MAX_FEE_PROOF_BYTES: Final = 1024
 MAX_BLOB_BYTES: Final = 2 * 1024 * 1024
 """LP-6411 §2.5, inclusive."""
+MAX_WIRE_BLOB_BYTES: Final = MAX_BLOB_BYTES + 1 + 17 * 96
+"""The largest payload with its 17 KZG commitments and proofs."""
 
 MAX_U32: Final = 2**32 - 1
 MAX_U64: Final = 2**64 - 1

@@ -17,8 +17,9 @@ from typing import Any, Final, NewType
 
 from luxrelay.bus import constants as c
 from luxrelay.bus import secp256k1
+from luxrelay.bus._kzg_blob import names, proves, wire_len
 from luxrelay.bus.hashes import keccak256
-from luxrelay.bus.kzg import KzgCommitment, kzg_available, kzg_field, verify_kzg
+from luxrelay.bus.kzg import KzgCommitment, kzg_available, kzg_points, verify_kzg
 from luxrelay.bus.schemes import SignatureScheme
 from luxrelay.bus.structure import Fields, first_broken_rule, read_fields, structure_verdict
 from luxrelay.bus.verdict import ACCEPTED, Code, Verdict, ignore, reject
@@ -36,7 +37,7 @@ def check_blob(header: MsgHeader, blob: bytes, received: KzgCommitment | None = 
 
     Args:
         header: A header that satisfies the structural rules.
-        blob: The payload.
+        blob: The payload; with the KZG flag, also the payload and its proofs, as relays send it.
         received: The commitments and proofs that came with the payload of a header with the KZG
             flag; without them the commitments are computed, which takes 30 times as long.
 
@@ -46,13 +47,13 @@ def check_blob(header: MsgHeader, blob: bytes, received: KzgCommitment | None = 
 
     Source: LP-6411 §2.4; H2; 11-10, 11-20, 11-21.
     """
-    if len(blob) != header.blob_len:
+    if len(blob) != header.blob_len and len(blob) != wire_len(header):
         return reject(
             Code.BLOB_MISMATCH,
             f"blob has {len(blob)} bytes, the header says {header.blob_len} (LP-6411 §2.5)",
         )
     if header.flags & c.FLAG_KZG_COMMITMENT:
-        return _check_kzg(header.blob_commitment, blob, received)
+        return _check_kzg(header, blob, received)
     if not blob:
         return ACCEPTED  # the structural rules admit only the two commitments of nothing
     if hashlib.sha3_256(blob).digest() != header.blob_commitment:
@@ -60,15 +61,33 @@ def check_blob(header: MsgHeader, blob: bytes, received: KzgCommitment | None = 
     return ACCEPTED
 
 
-def _check_kzg(field: bytes, blob: bytes, received: KzgCommitment | None) -> Verdict:
+def check_wire_blob(header: MsgHeader, blob: bytes) -> Verdict:
+    """Like `check_blob`, but require the proofs of a KZG payload, and so never commit again."""
+    if header.flags & c.FLAG_KZG_COMMITMENT and len(blob) != wire_len(header):
+        return reject(
+            Code.BLOB_MISMATCH,
+            f"blob has {len(blob)} bytes, the payload and its KZG proofs take {wire_len(header)} "
+            "(LP-6411 §2.4)",
+        )
+    return check_blob(header, blob)
+
+
+def _check_kzg(header: MsgHeader, blob: bytes, received: KzgCommitment | None) -> Verdict:
     if not kzg_available():
         return ignore(
             Code.UNSUPPORTED_COMMITMENT, "KZG commitments need luxrelay[kzg] (LP-6411 §2.4)"
         )
     if not blob:
         return ACCEPTED  # nothing to cut into polynomials; see `check_blob`
+    field = header.blob_commitment
     try:
-        holds = kzg_field(blob) == field if received is None else verify_kzg(field, blob, received)
+        if len(blob) > header.blob_len:
+            holds = proves(field, blob)
+        elif received is None:
+            holds = names(field, blob, kzg_points(blob))
+        else:
+            holds = names(field, blob, received.commitments)
+            holds = holds and verify_kzg(received.field, blob, received)
     except KzgUnavailableError as error:  # our own installation is never the peer's fault
         return ignore(Code.UNSUPPORTED_COMMITMENT, f"{error.what} (LP-6411 §2.4)")
     if holds:

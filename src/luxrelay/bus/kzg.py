@@ -77,7 +77,7 @@ class KzgCommitment:
     @property
     def field(self) -> bytes:
         """The 32 bytes of blobCommitment."""
-        return _field(self.commitments)
+        return versioned_hash(self.commitments)
 
     def encode(self) -> bytes:
         """Return the container: count (1 byte) ‖ commitments ‖ proofs, 1 + 96 n bytes."""
@@ -182,8 +182,8 @@ def kzg_commit(blob: bytes) -> KzgCommitment:
     return KzgCommitment(commitments=commitments, proofs=proofs)
 
 
-def kzg_field(blob: bytes) -> bytes:
-    """Return the blobCommitment of ``blob`` without proofs; about 50 ms a polynomial.
+def kzg_points(blob: bytes) -> tuple[bytes, ...]:
+    """Return the commitments of ``blob`` without proofs; about 50 ms a polynomial.
 
     Raises:
         BusArgumentError: the blob is empty or above 2 MiB.
@@ -192,7 +192,7 @@ def kzg_field(blob: bytes) -> bytes:
     """
     polynomials = _cut(blob_to_polynomials(blob))
     ckzg, setup = _load()
-    return _field(tuple(ckzg.blob_to_kzg_commitment(each, setup) for each in polynomials))
+    return tuple(ckzg.blob_to_kzg_commitment(each, setup) for each in polynomials)
 
 
 def verify_kzg(field: bytes, blob: bytes, received: KzgCommitment) -> bool:
@@ -265,5 +265,6 @@ def _cut(polynomials: bytes) -> list[bytes]:
     ]
 
 
-def _field(commitments: tuple[bytes, ...]) -> bytes:
+def versioned_hash(commitments: tuple[bytes, ...]) -> bytes:
+    """Return the 32 bytes that name these commitments."""
     return _FIELD_VERSION + hashlib.sha256(b"".join(commitments)).digest()[1:]

@@ -229,7 +229,7 @@ _KZG: Final = ContextRule(
     Code.UNSUPPORTED_COMMITMENT,
     _IGNORE,
     "LP-6411 §2.4",
-    "relays do not accept KZG commitments, with or without the extra",
+    "this relay does not verify KZG commitments: it lacks luxrelay[kzg], or node.kzg is off",
     lambda header, context: header.flags & c.FLAG_KZG_COMMITMENT != 0 and not context.kzg,
 )
 _SCHEME: Final = ContextRule(

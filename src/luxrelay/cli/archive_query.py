@@ -12,6 +12,7 @@ from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
+from luxrelay.bus import MsgHeader
 from luxrelay.cli._dates import parse_time_ms
 from luxrelay.cli.archive_common import add_out
 from luxrelay.cli.arguments import (
@@ -274,7 +275,11 @@ def _as_row(
         message.place.seq,
         names.get(sender, sender.hex()) if sender else "–",
         message.copies,
-        printable((message.blob or b"").decode(errors="replace"))[:_TEXT_SHOWN],
+        printable(
+            (message.blob or b"")[: MsgHeader.decode(message.header).blob_len].decode(
+                errors="replace"
+            )
+        )[:_TEXT_SHOWN],
         found[1].hex() if found else "–",
     )
 

@@ -90,6 +90,11 @@ def register(commands: SubParsers) -> None:
     add_passphrase_file(pub)
     add_fee(pub)
     pub.add_argument(
+        "--kzg",
+        action="store_true",
+        help="commit with KZG instead of SHA3-256; needs luxrelay[kzg]",
+    )
+    pub.add_argument(
         "--wait-max-s",
         type=whole_number(1, 86_400),
         default=int(WAIT_S),
@@ -226,6 +231,7 @@ def _pub(arguments: argparse.Namespace) -> int:
             config=config,
             replicas=arguments.replicas,
             trusted_relays=arguments.trust,
+            kzg=arguments.kzg,
         )
         before, read = publisher.stats, 0
         try:

@@ -250,7 +250,7 @@ def _moment(ms: int) -> str:
 def _payload(header: MsgHeader, message: WireMessage) -> str:
     if header.blob_len and not message.blob:
         return "(the relay has only the header)"
-    return _preview(message.blob)
+    return _preview(message.blob[: header.blob_len])
 
 
 def _preview(blob: bytes) -> str:

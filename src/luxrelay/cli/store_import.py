@@ -27,13 +27,13 @@ from luxrelay.bus import (
     MsgHeader,
     NamespaceId,
     VerdictKind,
-    check_blob,
     check_sidecar,
     lane,
     verify_header,
 )
 from luxrelay.bus import constants as c
 from luxrelay.bus.bound import verify_header_bound
+from luxrelay.bus.header import check_wire_blob
 from luxrelay.cli._input import stdin_chunks
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import Progress, print_json, printable
@@ -375,7 +375,7 @@ def _message(value: Any, now_ms: int, bound: str) -> IncomingMessage:
     parent = _parent(value, header)
     blob = _bytes(value, "blob") if value.get("blob") is not None else None
     if blob is not None:
-        verdict = check_blob(header, blob)
+        verdict = check_wire_blob(header, blob)
         if verdict.kind is VerdictKind.REJECT:
             raise InputError(
                 "the blob does not match the header's commitment", where=verdict.reason

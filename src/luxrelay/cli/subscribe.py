@@ -15,6 +15,7 @@ from typing import Any, Final
 from luxrelay._formats import check_version
 from luxrelay._model.events import Notice
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.cli._stopping import while_read
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -239,9 +240,10 @@ def _beside(event: Event) -> dict[str, Any]:
 
 
 def _line(message: Message) -> str:
-    header, blob = message.header, message.blob
+    header, blob = message.header, message.payload
     moment = datetime.fromtimestamp(min(header.timestamp, 2**47) / 1000, UTC)
-    text = "(not here yet)" if blob is None else printable(blob.decode(errors="replace"))
+    absent = "(needs luxrelay[kzg])" if unverifiable(header) else "(not here yet)"
+    text = absent if blob is None else printable(blob.decode(errors="replace"))
     late = " late" * message.late + " regressed" * message.regressed
     return f"{moment:%H:%M:%S} {header.namespace_id.hex()[:12]} {header.seq}{late}  {text}"
 

@@ -76,8 +76,10 @@ def _print(proof: MessageProof, *, compared: bool) -> None:
     network = f" for the network {proof.bound_network}" if proof.bound_network else ""
     payload = f"left out; its commitment is {header.blob_commitment.hex()}"
     if proof.blob is not None:
-        more = "…" if len(proof.blob) > _TEXT_SHOWN else ""
-        payload = repr(proof.blob[:_TEXT_SHOWN].decode(errors="replace")) + more
+        more = "…" if header.blob_len > _TEXT_SHOWN else ""
+        payload = (
+            repr(proof.blob[: min(header.blob_len, _TEXT_SHOWN)].decode(errors="replace")) + more
+        )
     relays = ", ".join(each.relay for each in proof.receipts) or "none"
     rows = {
         "signed by": header.sender_address.hex() + network,

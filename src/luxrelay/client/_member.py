@@ -27,6 +27,7 @@ import anyio.lowlevel
 
 from luxrelay._model.groups import REPORTED_MAX, WINDOW_MAX, JoinRequest, Report
 from luxrelay.bus import ContentId
+from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap
 from luxrelay.client._failover import relays_of
 from luxrelay.client._group_link import GroupConnector, Link
@@ -394,6 +395,17 @@ class Member:
                 await self._changed.wait()
                 continue
             header = first.message.header
+            if unverifiable(header):
+                # A failed attempt: another member may verify it, or it becomes a dead letter.
+                LOG.warning(
+                    "refused message %d: its KZG commitment needs luxrelay[kzg]", header.seq
+                )
+                with suppress(ValueError):
+                    self._queue.remove(first)
+                    self._naks[header.content_id] = _FETCH_RETRY_MS
+                self._due.set()
+                self._changed.set()
+                continue
             try:
                 blob = await patiently(partial(link.relay.blob, header.blob_commitment))
             except (ClientUnreachableError, ClientRefusedError):

@@ -33,6 +33,7 @@ from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from luxrelay.bus import Code, MsgHeader, VerdictKind
+from luxrelay.bus._kzg_blob import has_proofs
 from luxrelay.bus.answers import Head
 from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.bus.verdict import Receipt
@@ -55,6 +56,8 @@ _PASSING: Final = frozenset(
 """Refusals that may end by themselves although the relay names no time."""
 _OF_THE_RELAY: Final = frozenset({Code.INVALID_NAMESPACE, Code.TIMESTAMP_INVALID})
 """Final refusals that may be due to one relay's configuration or clock."""
+_KZG: Final = "kzg:"
+"""Marks a saved payload that has proofs; it is not base64, so older code refuses the file."""
 _ANY_RELAY: Final = -1
 """Among the holders of a message that was stored: it may have spread, whoever denies it later."""
 _HOLDER_WAIT_MS: Final = 15_000
@@ -90,6 +93,8 @@ class QueuedMessage:
     """``stored``, ``refused`` or ``unknown``; empty before."""
     remark: str = ""
     """What follows from a refusal."""
+    kzg: bool = False
+    """``payload`` ends in its KZG proofs."""
 
     def signed_as(self, header: bytes, seq: int) -> None:
         """Take a header that no relay has seen."""
@@ -179,7 +184,7 @@ class Backlog:
         try:
             for message in islice(self._unsigned, drafted, drafted + count):
                 seq = self.signer.next_seq
-                self._drafts.append(_Draft(self._header(message.payload, now_ms), seq, now_ms))
+                self._drafts.append(_Draft(self._header(message, now_ms), seq, now_ms))
         finally:
             self.signer.next_seq = following
 
@@ -284,7 +289,7 @@ class Backlog:
         """Return what a later run has to know, as JSON."""
         signed = [[each.header.hex(), b64encode(each.payload).decode()] for each in self.signed]
         again = takewhile(lambda each: each.recorded, self._unsigned)
-        unsigned = [b64encode(each.payload).decode() for each in again]
+        unsigned = [_KZG * each.kzg + b64encode(each.payload).decode() for each in again]
         return {"nextSeq": self.signer.next_seq, "signed": signed, "unsigned": unsigned}
 
     def restore(self, state: Any) -> None:
@@ -297,11 +302,13 @@ class Backlog:
             except HeaderError as error:
                 raise ValueError(error.what) from error
             message = QueuedMessage(payload, header=header, seq=seq, sendings=1, in_doubt=True)
+            message.kzg = has_proofs(MsgHeader.decode(header))
             message.holders.update(range(self._relays))
             self.signed.append(message)
             self.size_bytes += len(payload)
         for blob in state.get("unsigned", ()):
-            self.add(QueuedMessage(b64decode(blob, validate=True), recorded=True))
+            payload = b64decode(str.removeprefix(blob, _KZG), validate=True)
+            self.add(QueuedMessage(payload, recorded=True, kzg=blob.startswith(_KZG)))
 
     def _awaits_holder(self, message: QueuedMessage, relay: int, now_ms: int) -> None:
         """Keep a message that this relay will not store and another may have, for a while."""
@@ -344,12 +351,12 @@ class Backlog:
 
     def _sign(self, message: QueuedMessage, now_ms: int) -> None:
         seq = self.signer.next_seq
-        message.signed_as(self._header(message.payload, now_ms), seq)
+        message.signed_as(self._header(message, now_ms), seq)
 
-    def _header(self, payload: bytes, now_ms: int) -> bytes:
+    def _header(self, message: QueuedMessage, now_ms: int) -> bytes:
         """Sign for the next sequence."""
         while True:
-            header, _ = self.signer._sign(payload, now_ms)  # noqa: SLF001
+            header, _ = self.signer._sign(message.payload, now_ms, kzg=message.kzg)  # noqa: SLF001
             if self._reserve(header):
                 return header.encode()
             self.signer.next_seq, now_ms = header.seq, header.timestamp + 1

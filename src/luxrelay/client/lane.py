@@ -15,7 +15,9 @@ from luxrelay.bus import (
     lane,
     sha3_commitment,
 )
+from luxrelay.bus._kzg_blob import claimed
 from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.constants import FLAG_KZG_COMMITMENT
 from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.prepaid import PrepaidPayer
@@ -89,15 +91,23 @@ class LaneSigner:
         return Outgoing(header=header.encode(), blob=blob, parent=self.parent, sidecar=sidecar)
 
     def _sign(
-        self, blob: bytes, now_ms: int, ciphertext: TFHECiphertext | None = None
+        self,
+        blob: bytes,
+        now_ms: int,
+        ciphertext: TFHECiphertext | None = None,
+        *,
+        kzg: bool = False,
     ) -> tuple[MsgHeader, bytes]:
-        """Return the next signed header and its sidecar."""
+        """Return the next signed header and its sidecar; with ``kzg`` the blob has its proofs."""
+        proven = claimed(blob) if kzg else None
+        commitment, size = proven or (sha3_commitment(blob), len(blob))
         header = MsgHeader(
             namespace_id=self.namespace_id,
             seq=self.next_seq,
             timestamp=self._clock.for_message(now_ms),
-            blob_commitment=sha3_commitment(blob),
-            blob_len=len(blob),
+            blob_commitment=commitment,
+            blob_len=size,
+            flags=FLAG_KZG_COMMITMENT if proven else 0,
             policy_hash=self.policy_hash,
         )
         sidecar = b""

@@ -28,6 +28,7 @@ import anyio
 import anyio.lowlevel
 
 from luxrelay.bus import Code, FeePayer, MsgHeader, NamespaceId, SigningKey
+from luxrelay.bus._kzg_blob import attach_proofs
 from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.verdict import Receipt
@@ -215,6 +216,8 @@ class AsyncPublisher(TopicUser):
             `luxrelay.errors.ReplicationError` says how many have it.
         trusted_relays: The peer ids whose signatures count. By default the relay and those that it
             names, which protects against lost disks but not against a dishonest relay.
+        kzg: Commit to payloads with KZG instead of SHA3-256. It needs ``luxrelay[kzg]`` here, on
+            the relays and at the subscribers, and takes about a second of CPU for each MiB.
 
     Raises:
         ClientUnreachableError: the relay cannot be reached on opening.
@@ -234,6 +237,7 @@ class AsyncPublisher(TopicUser):
         fee: FeePayer | None = None,
         replicas: int = 1,
         trusted_relays: Sequence[str] = (),
+        kzg: bool = False,
     ) -> None:
         super().__init__(topic, relay)
         self._config = config or PublisherConfig()
@@ -247,6 +251,7 @@ class AsyncPublisher(TopicUser):
         self._key = sender_key(key)
         self._fee = fee
         self._key_is_new = key is None
+        self._kzg = kzg
         self._relays = relays_of(self._client)
         for client in self._relays.clients:
             client._credentials.publisher = secrets.token_hex(16)  # noqa: SLF001
@@ -335,7 +340,7 @@ class AsyncPublisher(TopicUser):
     async def _send_and_open_intake(self, payload: bytes) -> None:
         """Queue a payload for the blocking form, and let its threads fill the remaining room."""
         await self.send(payload)
-        if not self._closing:
+        if not self._closing and not self._kzg:
             backlog, config = self._backlog, self._config
             size_max = min(max(2 * len(payload), _INTAKE_SIZE_MIN), MAX_BLOB_BYTES)
             fitting = (config.queue_bytes_max - backlog.size_bytes) // size_max
@@ -369,6 +374,8 @@ class AsyncPublisher(TopicUser):
 
     async def _queue(self, payload: bytes | str) -> QueuedMessage:
         blob = Outgoing(header=b"", blob=as_bytes(payload)).blob
+        if self._kzg:
+            blob = await anyio.to_thread.run_sync(attach_proofs, blob)
         backlog, config = self._backlog, self._config
 
         def room() -> bool:
@@ -382,7 +389,7 @@ class AsyncPublisher(TopicUser):
             hint = "the queue is full and this message was not queued: publish it again"
             await self._until(room, hint)
         self._require_open()
-        message = QueuedMessage(blob)
+        message = QueuedMessage(blob, kzg=self._kzg)
         self._add(message)
         self._notify()
         return message
@@ -732,8 +739,11 @@ class Publisher(BlockingForm[AsyncPublisher]):
         fee: FeePayer | None = None,
         replicas: int = 1,
         trusted_relays: Sequence[str] = (),
+        kzg: bool = False,
     ) -> None:
-        make = partial(AsyncPublisher, fee=fee, replicas=replicas, trusted_relays=trusted_relays)
+        make = partial(
+            AsyncPublisher, fee=fee, replicas=replicas, trusted_relays=trusted_relays, kzg=kzg
+        )
         super().__init__(make(topic, key, relay=relay, state=state, config=config))
         self._again = partial(
             make,

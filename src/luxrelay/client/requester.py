@@ -141,8 +141,8 @@ class AsyncRequester(TopicUser):
         try:
             async with aclosing(replies):
                 async for message in replies:
-                    if message is not None and message.blob is not None:
-                        self._settle(decode_reply(message.header, message.blob, self._address))
+                    if message is not None and message.payload is not None:
+                        self._settle(decode_reply(message.header, message.payload, self._address))
         finally:
             for pending in self._pending.values():
                 pending.ended.set()

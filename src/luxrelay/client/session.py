@@ -368,7 +368,7 @@ class StreamSession:
         whole, self._parts, self._size = b"".join(self._parts), [], 0
         self.progress += 1
         if isinstance(event, BytesMessage):
-            return list(_unchecked_records(whole))  # `pending` checks those of all frames together
+            return list(_unchecked_records(whole, self._checks))  # `pending` checks them together
         try:
             said = self._said(json.loads(whole))
         except (

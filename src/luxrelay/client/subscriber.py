@@ -34,6 +34,7 @@ import anyio.lowlevel
 
 from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Waiting
 from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.client import calls
 from luxrelay.client._failover import relays_of
@@ -120,6 +121,9 @@ def log_event(event: Event, topic: str = "") -> None:
         LOG.warning(f"{words}%s", *values, topic and f" ({topic})")
 
     match event:
+        case Gap(lane, seq, _, "unverifiable"):
+            words = "skipped message %d of lane %s: its KZG commitment needs luxrelay[kzg]"
+            warn(words, seq, lane.hex()[:12])
         case Gap(lane, first, last, reason):
             warn("gap in lane %s: %d to %d, %s", lane.hex()[:12], first, last, reason)
         case Waiting(lane, first, last):
@@ -145,17 +149,19 @@ def log_event(event: Event, topic: str = "") -> None:
 
 
 def _topic_message(message: Message, topics: Topics) -> TopicMessage:
-    assert message.blob is not None
+    payload = message.payload
+    assert payload is not None
     late = message.late or message.completes
-    return TopicMessage(message.blob, message.header, late, topic=topics.of(message))
+    return TopicMessage(payload, message.header, late, topic=topics.of(message))
 
 
 def _group_message(taken: Delivered | None, topics: Topics) -> TopicMessage | None:
     if taken is None:
         return None
     message, topic = taken.message, topics.of(taken.message)
-    assert message.blob is not None
-    return TopicMessage(message.blob, message.header, message.late, taken.attempt, topic=topic)
+    payload = message.payload
+    assert payload is not None
+    return TopicMessage(payload, message.header, message.late, taken.attempt, topic=topic)
 
 
 def _in_order(event: Event) -> TypeGuard[Message]:
@@ -380,9 +386,7 @@ class AsyncSubscriber(TopicUser):
             if not isinstance(event, Message):
                 reports = self._note(event)
             elif event.blob is None:
-                if not event.late and not event.completes:
-                    seq = event.header.seq
-                    reports = self._note(Gap(event.header.namespace_id, seq, seq, "coming"))
+                reports = self._skip(event)
             elif self._position.is_new(event):
                 taken = _topic_message(event, self._topics)
                 self._receiver = anyio.get_current_task()
@@ -412,6 +416,18 @@ class AsyncSubscriber(TopicUser):
             self._log_lane(message.header.namespace_id)
         else:
             self._log.add(message_record(message.header))
+
+    def _skip(self, message: Message) -> list[Event]:
+        """Move past a message without a verified payload; return the gap to report."""
+        lane, seq = message.header.namespace_id, message.header.seq
+        if not unverifiable(message.header):
+            in_order = not message.late and not message.completes
+            return self._note(Gap(lane, seq, seq, "coming")) if in_order else []
+        if not self._position.is_new(message):
+            return []
+        self._position.handled(message)
+        self._log_lane(lane)
+        return [Gap(lane, seq, seq, "unverifiable")]
 
     def _log_lane(self, lane: NamespaceId) -> None:
         self._log.add(self._position.lane_record(lane), at_once=True)
@@ -570,7 +586,7 @@ class AsyncSubscriber(TopicUser):
         return found
 
     async def _put(self, event: Event) -> None:
-        if isinstance(event, Message) and event.blob is None:
+        if isinstance(event, Message) and event.blob is None and not unverifiable(event.header):
             header = event.header
             with suppress(ClientUnreachableError, ClientRefusedError):  # it becomes a gap
                 blob = await self._client.blob(header.blob_commitment) if header.blob_len else b""

@@ -14,15 +14,17 @@ from typing import Any, Final
 
 from luxrelay._model.events import Notice
 from luxrelay.bus import (
+    Code,
     MsgHeader,
     NamespaceId,
-    check_blob,
     check_sidecar,
     verify_headers,
 )
 from luxrelay.bus import constants as c
+from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import SeqRange
-from luxrelay.errors import ClientArgumentError, ClientRemoteError, HeaderError
+from luxrelay.bus.header import check_wire_blob
+from luxrelay.errors import ClientArgumentError, ClientRemoteError, HeaderError, KzgUnavailableError
 from luxrelay.wire import from_hex
 
 _ITEM: Final = struct.Struct(">20sHI")
@@ -50,9 +52,10 @@ class Outgoing:
 
     def __post_init__(self) -> None:
         """Refuse what no relay can take."""
+        kzg = len(self.header) > 1 and self.header[c.OFFSET_FLAGS] & c.FLAG_KZG_COMMITMENT
         for name, value, most in (
             ("header", self.header, c.MAX_HEADER_BYTES),
-            ("blob", self.blob, c.MAX_BLOB_BYTES),
+            ("blob", self.blob, c.MAX_WIRE_BLOB_BYTES if kzg else c.MAX_BLOB_BYTES),
             ("sidecar", self.sidecar, c.MAX_BLOB_BYTES),
         ):
             if len(value) > most:
@@ -114,7 +117,8 @@ class Message:
     header: MsgHeader
     """The header, exactly as the sender signed it."""
     blob: bytes | None
-    """The payload; None if the relay has only the header."""
+    """The payload and any KZG proofs; None if the relay has only the header, or if verifying the
+    proofs needs ``luxrelay[kzg]``."""
     parent: NamespaceId
     """The namespace that the header's is a lane of, or the header's own."""
     received_at: int
@@ -132,6 +136,11 @@ class Message:
     """It was delivered before without its blob or sidecar, which has now arrived."""
     sidecar_held: bool = False
     """The relay has its TFHE sidecar; fetch it with ``blob`` and the sidecar's commitment."""
+
+    @property
+    def payload(self) -> bytes | None:
+        """The blob without its KZG proofs."""
+        return self.blob and self.blob[: self.header.blob_len]
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +216,9 @@ class Checks:
             (signed,) = verify_headers([header], self.bound_network)
             _require_intact(header, blob, signed=signed)
 
+    def _cannot_verify(self, header: MsgHeader) -> bool:
+        return self.signatures and unverifiable(header)
+
     def _check_all(self, messages: Sequence[Message]) -> None:
         """Verify messages as `check` does, their signatures in one batch."""
         if type(self).check is not Checks.check:  # an application's subclass checks more
@@ -228,7 +240,9 @@ def _require_intact(header: MsgHeader, blob: bytes | None, *, signed: bool) -> N
                 "its name (--bound for a command); otherwise try another relay"
             ),
         )
-    if blob is not None and not check_blob(header, blob).accepted:
+    if blob is not None and not (verdict := check_wire_blob(header, blob)).accepted:
+        if verdict.code is Code.UNSUPPORTED_COMMITMENT:  # not the relay's fault
+            raise KzgUnavailableError(verdict.reason, where=f"sequence {header.seq}")
         raise ClientRemoteError(
             "a blob does not match its header's commitment", where=f"sequence {header.seq}"
         )
@@ -264,12 +278,12 @@ def decode_records(data: bytes, checks: Checks) -> Iterator[Message]:
         ClientRemoteError: the bytes are cut off, no header, or not what the sender signed.
 
     """
-    messages = list(_unchecked_records(data))
+    messages = list(_unchecked_records(data, checks))
     checks._check_all(messages)  # noqa: SLF001
     yield from messages
 
 
-def _unchecked_records(data: bytes) -> Iterator[Message]:
+def _unchecked_records(data: bytes, checks: Checks) -> Iterator[Message]:
     position = 0
     while position < len(data):
         if len(data) - position < _RECORD.size:
@@ -287,6 +301,8 @@ def _unchecked_records(data: bytes) -> Iterator[Message]:
                 f"a malformed header: {error.what}", where=error.where
             ) from error
         blob = data[middle:position] if flags & _HELD else None
+        if header.flags and checks._cannot_verify(header):  # noqa: SLF001
+            blob = None  # an error would let one message stop every reader of its topic
         yield Message(
             header=header,
             blob=blob,

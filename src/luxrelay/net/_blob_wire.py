@@ -84,7 +84,7 @@ class BlobRequest:
     commitment: bytes
     """32 bytes."""
     length: int
-    """Bytes that the blob has, 1 to 2 MiB; the most that a sidecar may have."""
+    """Bytes that the blob has, 1 to 2 MiB and any KZG proofs; the most that a sidecar may have."""
     kind: CommitmentKind = CommitmentKind.SHA3
     """What the commitment is."""
     offset: int = 0
@@ -141,8 +141,9 @@ class BlobRequest:
         known = kind in CommitmentKind._value2member_map_
         if not known or (kind == CommitmentKind.HERE and version == VERSION):
             raise FrameError(f"A blob request for commitments of kind {kind}")
-        if not 0 < length <= c.MAX_BLOB_BYTES:
-            raise FrameError(f"A blob request for {length} bytes, not 1 to {c.MAX_BLOB_BYTES}")
+        most = c.MAX_WIRE_BLOB_BYTES if kind == CommitmentKind.KZG else c.MAX_BLOB_BYTES
+        if not 0 < length <= most:
+            raise FrameError(f"A blob request for {length} bytes, not 1 to {most}")
         if offset >= length or count > length - offset:
             raise FrameError(f"A blob request for {count} bytes at {offset} of {length}")
         return cls(

@@ -27,6 +27,7 @@ class ArrivingBlob:
         self.source = source
         self.start = request.offset
         self.length = request.length
+        self.kind = request.kind
         self.data = bytearray()
         self.over = False
         """The answer has ended, whole or not."""
@@ -36,6 +37,8 @@ class ArrivingBlob:
 
     def serves(self, asker: PeerId, request: BlobRequest) -> bool:
         """Whether it can serve a peer's request."""
+        if self.kind is CommitmentKind.KZG and request.kind is not CommitmentKind.KZG:
+            return False  # the peer would check it by SHA3, and blame us
         sized = request.kind is not CommitmentKind.SIDECAR and request.length == self.length
         return sized and request.offset >= self.start and asker != self.source
 

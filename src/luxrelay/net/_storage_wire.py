@@ -34,7 +34,9 @@ _LENGTHS: Final = Struct(">HII")
 
 ASK_BYTES_MAX: Final = _ASK_HEAD.size + MESSAGES_MAX * _ASKED.size
 ANSWER_BYTES_MAX: Final = _ANSWER_HEAD.size + MESSAGES_MAX
-COPY_BYTES_MAX: Final = _COPY_HEAD.size + _LENGTHS.size + c.MAX_HEADER_BYTES + 2 * c.MAX_BLOB_BYTES
+COPY_BYTES_MAX: Final = (
+    _COPY_HEAD.size + _LENGTHS.size + c.MAX_HEADER_BYTES + c.MAX_WIRE_BLOB_BYTES + c.MAX_BLOB_BYTES
+)
 """One message with the largest blob and sidecar."""
 _COPY_BYTES: Final = 512 * 1024
 """Size up to which several messages share a COPY."""

@@ -31,6 +31,7 @@ from typing import Final
 
 import trio
 
+from luxrelay.bus._kzg_blob import claims
 from luxrelay.bus.limits import LimitConfig, Rate, RateLimiter
 from luxrelay.errors import AddressError, FrameError, LuxRelayError, NetError
 from luxrelay.gossip import PeerId
@@ -367,6 +368,8 @@ class BlobExchange:
             )
         except LuxRelayError:  # our disk, not the peer's fault; others may hold it
             return None
+        if blob and request.kind is not CommitmentKind.KZG and claims(request.commitment, blob):
+            return None  # the peer would check it by SHA3, and blame us
         return blob if blob is not None and request.fits(len(blob)) else None
 
     async def _answer(self, stream: RelayStream, request: BlobRequest, place: _Served) -> None:

@@ -45,6 +45,8 @@ class NetConfig:
         48 * 1024, key="gossip.inline_blob_max", unit="bytes", high=60 * 1024
     )
     """Largest blob that is sent inside its announcement; 0 disables inline blobs."""
+    verifies_kzg: bool = False
+    """Whether the hello says that KZG commitments are accepted."""
     announce: tuple[str, ...] = ()
     """Multiaddresses at which others can dial us, without peer id; empty: those we listen on, and
     for ``0.0.0.0`` the addresses of this machine that connections come from."""

@@ -284,6 +284,11 @@ class GossipDriver:
     def _greeted(self) -> list[PeerId]:
         return list(self._hellos())
 
+    def takes_kzg(self, peer: PeerId) -> bool:
+        """Return whether a peer says that it verifies KZG commitments; any thread may ask."""
+        link = self._links.get(peer)
+        return link is not None and (hello := link.hello) is not None and hello.kzg
+
     def _hellos(self) -> dict[PeerId, Hello]:
         return {peer: link.hello for peer, link in self._links.items() if link.hello is not None}
 
@@ -691,7 +696,11 @@ class GossipDriver:
         """
         if link.hello is not None and link.hello.batches:
             again = await self._greeter.ask_over(link.peer, None)
-            link.hello = replace(link.hello, batches=again is not None and again.batches)
+            link.hello = replace(
+                link.hello,
+                batches=again is not None and again.batches,
+                kzg=again is not None and again.kzg,
+            )
 
     async def _pause(self, peer: PeerId, seconds: float) -> None:
         """Sleep for ``seconds``, or until the peer's connections change."""

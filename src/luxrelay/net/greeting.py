@@ -108,6 +108,7 @@ class Greeter:
             passes_on=True,
             lazy_push=self._lazy_push,
             batches=self._batches,
+            kzg=config.verifies_kzg,
             protocols=tuple(filter(self._host.serves, NAMED_PROTOCOLS)),
             proof=config.validator_proof,
             agent=config.agent,

@@ -57,6 +57,8 @@ class Hello:
     """Whether large messages may be forwarded to it as their ids; earlier versions omit it."""
     batches: bool = False
     """Whether it accepts many headers in one envelope; earlier versions omit it."""
+    kzg: bool = False
+    """Whether it verifies and stores blobs with KZG commitments; earlier versions omit it."""
     protocols: tuple[str, ...] = ()
     """Up to eight protocols that it serves, so that their streams need not wait for negotiation."""
     time_ms: int = 0
@@ -84,6 +86,7 @@ class Hello:
                 "passes_on": self.passes_on,
                 "lazy_push": self.lazy_push,
                 "batches": self.batches,
+                "kzg": self.kzg,
                 "protocols": list(self.protocols),
                 "time_ms": self.time_ms,
                 "proof": base64.b64encode(self.proof).decode(),
@@ -124,6 +127,7 @@ class Hello:
             passes_on=document.get("passes_on") is True,
             lazy_push=document.get("lazy_push") is True,
             batches=document.get("batches") is True,
+            kzg=document.get("kzg") is True,
             protocols=_texts(document, "protocols"),
             time_ms=_number(document, "time_ms"),
             proof=_bytes(document, "proof", PROOF_MAX),

@@ -71,6 +71,8 @@ class BlobPeers:
         self._hints = hints
         self._clock_ms = clock_ms
         self._rng = rng
+        self.takes_kzg: Callable[[PeerId], bool] = lambda _peer: False
+        """Whether a peer's hello says that it verifies KZG commitments."""
         self._token = trio.lowlevel.current_trio_token()
 
     def peers(self, commitment: bytes) -> tuple[Sequence[str], Sequence[str]]:
@@ -112,9 +114,7 @@ class BlobPeers:
             SyncProtocolError: its answer violates the protocol.
 
         """
-        wanted = self._wanted.find(ask.commitment)
-        kzg = wanted is not None and wanted.header.flags & c.FLAG_KZG_COMMITMENT
-        kind = CommitmentKind.KZG if kzg else CommitmentKind.SHA3
+        kind = CommitmentKind.KZG if self._wanted.is_kzg(ask.commitment) else CommitmentKind.SHA3
         request = BlobRequest(
             commitment=ask.commitment,
             length=ask.length,
@@ -123,6 +123,8 @@ class BlobPeers:
             count=ask.count,
         )
         peer = peer_id_from_text(ask.peer.removeprefix(PREFIX))
+        if ask.length > c.MAX_BLOB_BYTES and not self.takes_kzg(peer):
+            return None  # to earlier releases such a request is malformed
         dropped = _Dropped(self._token)
         scope.enter(dropped.drop)
         answer = None

@@ -32,6 +32,7 @@ from luxrelay._relay.tracing import Traces
 from luxrelay._relay.validate import StoreKnowledge, Validator, ValidatorConfig
 from luxrelay._relay.work import Work
 from luxrelay.bus import NamespaceId, SigningKey
+from luxrelay.bus.kzg import load_kzg_setup
 from luxrelay.gossip import GossipRouter, PeerId, topic_for_namespace
 from luxrelay.gossip._resign import Signer
 from luxrelay.net import GossipDriver, NetConfig, RelayHost
@@ -56,7 +57,13 @@ from luxrelay.node.config import NodeConfig
 from luxrelay.node.logs import log
 from luxrelay.node.message_limits import MessageLimits, make_guards
 from luxrelay.node.network_health import NetworkHealth, NetworkSources
-from luxrelay.node.peering import diversity_of, gossip_params_of, net_config_of, score_params_of
+from luxrelay.node.peering import (
+    diversity_of,
+    gossip_params_of,
+    net_config_of,
+    score_params_of,
+    verifies_kzg,
+)
 from luxrelay.node.policies import CurrentPolicies, hosted_of
 from luxrelay.node.rounds import Wakeup
 from luxrelay.node.serving import Meters, serving_of
@@ -129,6 +136,7 @@ def assemble(
     validator = validator_of(config, store, policies, guards, clock_ms)
     net_config, meters, spread = net_config_of(config), Meters.of(config), LoopSpread()
     guards.rates.trusts = meters.peers.is_named
+    validator.proofs.clients, validator.proofs.peers = meters.clients, meters.peers
     host = _host(config, identity, net_config, meters.peers, clock_ms)
     blobs = blob_side_of(config, identity, host, store, hosted=hosted, rng=rng, clock_ms=clock_ms)
     clocks = PeerClocks(peers_min=config.peering.clock_peers_min)
@@ -176,6 +184,8 @@ def assemble(
         config, net_config, host, ingest, rng=rng, clocks=clocks, signer=Signer(identity, clock_ms)
     )
     blobs.topics.needed = driver.needs_global
+    if blobs.peers is not None:
+        blobs.peers.takes_kzg = driver.takes_kzg
     _exempt_named_peers(config, driver, blobs, meters.peers.is_named)
     known = KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new)
     peer_heads = PeerHeads(store, ingest.history)
@@ -514,6 +524,8 @@ def validator_of(
     clock_ms: Callable[[], int],
 ) -> Validator:
     """Return the validator that a configuration asks for."""
+    if config.kzg == "on":
+        load_kzg_setup()
     return Validator(
         StoreKnowledge(store),
         policies,
@@ -521,6 +533,7 @@ def validator_of(
             ttl_ms=config.ttl_ms,
             bound_network=config.network if config.signing == "bound" else "",
             unsigned_sidecars=config.unsigned_sidecars,
+            kzg=verifies_kzg(config),
         ),
         clock_ms,
         registry=policies,

@@ -22,9 +22,10 @@ from typing import Final
 
 from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.missing_blobs import PAUSE_MIN_MS, WantedBlob, WantedBlobs
-from luxrelay.bus import Code, NamespaceId, Verdict, check_blob, kzg_available
-from luxrelay.bus import constants as c
-from luxrelay.errors import LuxRelayError
+from luxrelay.bus import Code, NamespaceId, Verdict
+from luxrelay.bus._kzg_blob import claims, has_proofs, proves, unverifiable, wire_len
+from luxrelay.bus.header import check_wire_blob
+from luxrelay.errors import KzgUnavailableError, LuxRelayError
 from luxrelay.node.logs import log
 from luxrelay.store import RelayStore
 from luxrelay.sync import RelaySyncClient, WireMessage
@@ -198,10 +199,9 @@ class MissingBlobs:
 
     def _begin(self, wanted: WantedBlob) -> _Fetch | None:
         """Start or join a blob's fetch and return it; None if it cannot be started."""
-        kzg = wanted.header.flags & c.FLAG_KZG_COMMITMENT and not wanted.sidecar
-        if kzg and not kzg_available():
+        if unverifiable(wanted.header) and not wanted.sidecar:
             return None  # we could not tell whether it is the right one
-        commitment, length = wanted.commitment, wanted.header.blob_len
+        commitment, length = wanted.commitment, wire_len(wanted.header)
         with self._changed:
             known = self._ends.get(commitment)
             if known is None:
@@ -226,7 +226,12 @@ class MissingBlobs:
     def _ended(self, wanted: WantedBlob, fetch: _Fetch, began: float, blob: bytes | None) -> None:
         """Store the fetched blob, and wake its waiting callers."""
         try:
-            if blob is not None:
+            kzg = has_proofs(wanted.header) and not wanted.sidecar
+            if blob is not None and kzg != claims(wanted.commitment, blob):
+                # The header names a commitment of the other kind, so no blob fits it.
+                content = wanted.header.content_id
+                self._wanted.arrived(wanted.commitment, content, sidecar=wanted.sidecar)
+            elif blob is not None:
                 fetch.blob = blob
                 if self._latency is not None:
                     self._latency.observe(round(1000 * (time.monotonic() - began)))
@@ -263,7 +268,7 @@ class MissingBlobs:
                     )
         stored = [(wanted, blob) for wanted, blob in found if self._settled(wanted)]
         for wanted, blob in stored:
-            self._kept(wanted.commitment, len(blob))
+            self._kept(wanted.commitment, len(blob) if wanted.sidecar else wanted.header.blob_len)
         with self._changed:
             self._came += len(stored)
 
@@ -280,7 +285,7 @@ class MissingBlobs:
         blob = self._stored_blob(wanted.commitment)
         if blob is None:
             return False
-        if wanted.sidecar or check_blob(wanted.header, blob).accepted:
+        if wanted.sidecar or check_wire_blob(wanted.header, blob).accepted:
             self._keep([(wanted, blob)])
         else:  # its header names another length: no peer has a blob that fits
             self._wanted.arrived(wanted.commitment, wanted.header.content_id)
@@ -290,11 +295,12 @@ class MissingBlobs:
         return self._store.get_blob(commitment, self._clock_ms())
 
     def _matches(self, commitment: bytes, blob: bytes) -> bool:
-        wanted = self._wanted.find(commitment)
-        if wanted is None or wanted.sidecar:
-            # Bytes that match the commitment are not the peer's fault, even if they are invalid.
+        # Bytes that match the commitment are not the peer's fault, whatever a header says of them.
+        if not claims(commitment, blob):
             return sha3_matches(commitment, blob)
-        return check_blob(wanted.header, blob).accepted
+        with suppress(KzgUnavailableError):  # nor is our installation; ingest then refuses them
+            return not self._wanted.is_kzg(commitment) or proves(commitment, blob)
+        return True
 
 
 def _message(wanted: WantedBlob, found: bytes) -> WireMessage:

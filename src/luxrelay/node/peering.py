@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from luxrelay import __version__
 from luxrelay._settings.field import arguments_for, values_in
+from luxrelay.bus import kzg_available
 from luxrelay.gossip import DiversityParams, GossipParams, NodeRole, ScoreParams
 from luxrelay.net import NetConfig
 from luxrelay.node._config.node import NodeConfig
@@ -16,6 +17,11 @@ def outbound_max(config: NodeConfig) -> int:
     Every configured peer gets one of them.
     """
     return max(config.connections_max * 16 // 50, len(config.gossip_peers), 1)
+
+
+def verifies_kzg(config: NodeConfig) -> bool:
+    """Return whether the node accepts KZG commitments."""
+    return config.kzg != "off" and kzg_available()
 
 
 def net_config_of(config: NodeConfig) -> NetConfig:
@@ -34,6 +40,7 @@ def net_config_of(config: NodeConfig) -> NetConfig:
         inbox_max=config.inbox_max,
         network=config.network,
         roles=(peering.role,),
+        verifies_kzg=verifies_kzg(config),
         validator_proof=peering.validator_proof,
         agent=f"luxrelay/{__version__}",
         announce=peering.announce,

@@ -177,5 +177,5 @@ def large_blobs(slices: Slices, above: int, limit: int, rows: int, now_ms: int) 
             if apart and (value := slices.get(layout.HEADERS, key[HASH_BYTES:])) is not None:
                 row = layout.decode_row(value)
                 if row.blob_len > above and row.expires_at > now_ms:
-                    found[key[:HASH_BYTES]] = row.blob_len
+                    found[key[:HASH_BYTES]] = layout.blob_len_of(row.header)  # without KZG proofs
     return found

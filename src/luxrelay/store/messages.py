@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._kzg_blob import wire_len
 from luxrelay.errors import HeaderError, StoreArgumentError, StoreError
 
 SOURCE_BYTES_MAX: Final = 64
@@ -113,9 +114,9 @@ class IncomingMessage:
         require_ms("received_at", self.received_at)
         if not self.header.seq:
             raise StoreArgumentError("sequence numbers begin at 1", where="IncomingMessage.header")
-        if self.blob is not None and len(self.blob) != self.header.blob_len:
+        if self.blob is not None and len(self.blob) != wire_len(self.header):
             raise StoreArgumentError(
-                f"blob has {len(self.blob)} bytes, its header says {self.header.blob_len}",
+                f"blob has {len(self.blob)} bytes, its header says {wire_len(self.header)}",
                 where="IncomingMessage.blob",
             )
         if self.sidecar is not None and (

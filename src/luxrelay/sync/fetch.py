@@ -358,7 +358,7 @@ class BlobFetch:
                 None keeps the previous mapping.
 
         """
-        if len(commitment) != c.HASH_BYTES or not 0 < length <= c.MAX_BLOB_BYTES:
+        if len(commitment) != c.HASH_BYTES or not 0 < length <= c.MAX_WIRE_BLOB_BYTES:
             raise SyncArgumentError(
                 f"a blob of {length} bytes with a commitment of {len(commitment)}", where="want"
             )
@@ -749,7 +749,8 @@ class BlobFetch:
 
     def _fit_in_budget(self, size: int) -> bool:
         """Whether another blob fits the budget, after evicting parts of abandoned blobs."""
-        over = self.partial_bytes + size - self._config.partial_bytes_max
+        # The smallest budget is one payload, which has to fit with its KZG proofs.
+        over = self.partial_bytes + min(size, c.MAX_BLOB_BYTES) - self._config.partial_bytes_max
         while over > 0 and self._kept:
             over -= self._kept.popitem(last=False)[1].bound
         return over <= 0

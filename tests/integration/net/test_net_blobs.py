@@ -89,6 +89,24 @@ async def test_another_length_than_asked_for_is_missing(world: Any) -> None:
         nursery.cancel_scope.cancel()
 
 
+async def test_a_kzg_blob_is_sent_only_when_asked_for_as_one(world: Any) -> None:
+    """A peer that a header has misled would check it by SHA3, and blame the sender."""
+    blob = b"abc\x01" + bytes(96)
+    field = b"\x01" + hashlib.sha256(bytes(48)).digest()[1:]
+    async with trio.open_nursery() as nursery:
+        host = await world.host(nursery, "server")
+        await nursery.start(BlobExchange(host, lambda *_: blob).run)
+        ours = await asker(nursery, world, host)
+
+        for kind in (CommitmentKind.SHA3, CommitmentKind.SIDECAR, CommitmentKind.KZG):
+            asked = BlobRequest(commitment=field, length=len(blob), kind=kind)
+            status, _ = await ours.ask(host.peer_id, asked, silence_s=10)
+            assert status is (
+                BlobStatus.FOUND if kind is CommitmentKind.KZG else BlobStatus.MISSING
+            )
+        nursery.cancel_scope.cancel()
+
+
 async def test_broken_store_is_missing(world: Any) -> None:
     """A disk that cannot be read is the server's fault alone, and it goes on serving."""
 

@@ -15,7 +15,7 @@ from luxrelay.bus.kzg import (
     POLYNOMIAL_PAYLOAD_BYTES,
     POLYNOMIALS_MAX,
     blob_to_polynomials,
-    kzg_field,
+    kzg_points,
     load_kzg_setup,
     polynomial_count,
     polynomials_to_blob,
@@ -161,7 +161,7 @@ def test_commitment_verifies(size: int) -> None:
     made = kzg_commit(blob)
 
     assert len(made.commitments) == len(made.proofs) == polynomial_count(size)
-    assert made.field == kzg_field(blob)
+    assert made.commitments == kzg_points(blob)
     assert verify_kzg(made.field, blob, KzgCommitment.decode(made.encode()))
 
 
@@ -172,7 +172,7 @@ def test_zeros_commit_to_infinity() -> None:
     made = kzg_commit(bytes(10))
 
     assert made.commitments == made.proofs == (POINT,)
-    assert kzg_field(bytes(11)) == made.field
+    assert kzg_points(bytes(11)) == made.commitments
 
 
 @needs_extra

@@ -37,7 +37,8 @@ def test_take_every_length_of_a_blob(length: int) -> None:
         b"\x02" + REQUEST.encode()[1:],
         b"\x01\x03" + REQUEST.encode()[2:],
         REQUEST.encode()[:-4] + bytes(4),
-        REQUEST.encode()[:-4] + (MAX_BLOB_BYTES + 1).to_bytes(4),
+        REQUEST.encode()[:-4] + (MAX_BLOB_BYTES + 1634).to_bytes(4),
+        BlobRequest(commitment=bytes(32), length=MAX_BLOB_BYTES + 1).encode(),
     ],
 )
 def test_refuse_what_is_no_request(data: bytes) -> None:

@@ -166,7 +166,7 @@ def test_wanted_absent_and_peers_are_bounded() -> None:
     assert machine.want(b"\x03" * 32, 7, [], 0.0) is WantedRange.REFUSED
 
 
-@pytest.mark.parametrize(("key", "length"), [(b"short", 7), (ID, 0), (ID, 2 * 1024 * 1024 + 1)])
+@pytest.mark.parametrize(("key", "length"), [(b"short", 7), (ID, 0), (ID, 2**21 + 1634)])
 def test_refuse_what_no_blob_can_be(key: bytes, length: int) -> None:
     """A commitment has 32 bytes, a blob 1 byte to 2 MiB."""
     with pytest.raises(SyncArgumentError):

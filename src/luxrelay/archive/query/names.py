@@ -51,13 +51,15 @@ CHAT_IN_SPARK: Final = _CHAT.format(
     sent_at="timestamp_millis(m.timestamp)",
     room="lower(hex(coalesce(m.parent_id, m.namespace_id)))",
     sender="lower(hex(m.sender_address))",
-    text="try_validate_utf8(CAST(m.blob AS STRING))",
+    text="try_validate_utf8(CAST(substring(m.blob, 1, CAST(m.blob_len AS INT)) AS STRING))",
 )
 CHAT_IN_DELTA_RS: Final = _CHAT.format(
     sent_at="to_timestamp_millis(m.timestamp)",
     room="encode(coalesce(m.parent_id, m.namespace_id), 'hex')",
     sender="encode(m.sender_address, 'hex')",
-    text="TRY_CAST(arrow_cast(m.blob, 'Binary') AS VARCHAR)",
+    # KZG proofs (flag 2) follow the payload, and this engine's substr takes only text.
+    text="TRY_CAST(CASE WHEN (m.flags & 2) = 0 THEN arrow_cast(m.blob, 'Binary') ELSE "
+    "decode(substr(encode(m.blob, 'hex'), 1, 2 * m.blob_len), 'hex') END AS VARCHAR)",
 )
 
 

@@ -56,6 +56,7 @@ from luxrelay.archive.rows.schema import (
 from luxrelay.bus import Code, MsgHeader, check_sidecar, sender_address, verify_headers
 from luxrelay.bus import constants as c
 from luxrelay.bus._signatures import verify_signatures
+from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.schemes import SCHEMES
 from luxrelay.bus.structure import structure_verdict
 from luxrelay.bus.structure_batch import HASHES, decode_columns
@@ -340,8 +341,9 @@ def _check_blobs(blobs: pa.Array, sizes: Indices, heads: _Heads, rows: Indices) 
     outcomes = Outcomes()
     kzg = _of_rows(heads, "flags", np.uint8)[rows] & c.FLAG_KZG_COMMITMENT != 0
     for row in rows[kzg].tolist():
-        reason = "KZG commitments need luxrelay[kzg] (LP-6411 §2.4)"
-        outcomes[row] = RuleOutcome(int(Code.UNSUPPORTED_COMMITMENT), reason)
+        header = MsgHeader.decode(heads.headers[int(heads.places[row])].as_py())
+        if not (verdict := check_wire_blob(header, blobs[row].as_py())).accepted:
+            outcomes[row] = RuleOutcome(int(verdict.code), verdict.reason)
     rows = rows[~kzg]
     stated = _of_rows(heads, "blob_len", np.uint32)
     wrong = sizes[rows] != stated[rows]

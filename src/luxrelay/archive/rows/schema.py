@@ -166,7 +166,7 @@ _HEADER_COLUMNS: Final = (
     Column("version", ColumnKind.INT, "header version", required=True),
     Column("flags", ColumnKind.INT, "flag bits of LP-6411 section 1.4", required=True),
     Column(
-        "blob_commitment", ColumnKind.BINARY, "SHA3-256 of the payload, 32 bytes", required=True
+        "blob_commitment", ColumnKind.BINARY, "SHA3-256 or KZG commitment, 32 bytes", required=True
     ),
     Column("blob_len", ColumnKind.LONG, "payload length, bytes", required=True),
     Column(
@@ -186,7 +186,9 @@ _HEADER_COLUMNS: Final = (
     ),
     Column("content_id", ColumnKind.BINARY, "SHA3-256 of header_hash and key", required=True),
     Column(
-        "blob", ColumnKind.BINARY, "payload; null when no relay had it, empty when there is none"
+        "blob",
+        ColumnKind.BINARY,
+        "payload, then any KZG proofs; null when no relay had it, empty when there is none",
     ),
     Column("received_at", ColumnKind.LONG, "when the first relay received it, ms", required=True),
     Column("expires_at", ColumnKind.LONG, "when it expires on the last relay, ms", required=True),

@@ -84,8 +84,13 @@ def _decoded(good: pa.RecordBatch, topics: dict[bytes, str]) -> pa.RecordBatch:
         "topic": [topics.get(parent) for parent in good["parent_id"].to_pylist()],
         "sender": [address and address.hex() for address in good["sender_address"].to_pylist()],
     }
+    if pc.any(pc.greater(pc.binary_length(good["blob"]), good["blob_len"])).as_py():  # KZG proofs
+        pairs = zip(good["blob"].to_pylist(), good["blob_len"].to_pylist(), strict=True)
+        made["payload"] = [blob and blob[:size] for blob, size in pairs]
     arrays = [
-        pa.array(made[name], pa.string()) if name in made else good[_RENAMED.get(name, name)]
+        pa.array(made[name], MESSAGE_ROWS.field(name).type)
+        if name in made
+        else good[_RENAMED.get(name, name)]
         for name in MESSAGE_ROWS.names
     ]
     return pa.record_batch(arrays, names=MESSAGE_ROWS.names)

@@ -28,8 +28,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from luxrelay.bus import MsgHeader, NamespaceId, check_sidecar, sha3_commitment
+from luxrelay.bus import MsgHeader, NamespaceId, VerdictKind, check_sidecar, sha3_commitment
 from luxrelay.bus import constants as c
+from luxrelay.bus._kzg_blob import wire_len
+from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import HeaderError, StoreArgumentError, StoreError
 from luxrelay.store import layout
 from luxrelay.store.config import RelayStoreConfig
@@ -248,10 +250,11 @@ def _blob(table: RocksTable, row: MessageRow, header: MsgHeader) -> bytes | None
             blob = table.get(layout.BLOBS + row.commitment)
         except StoreError:
             return None
-    if not blob or len(blob) != header.blob_len:
+    if not blob or len(blob) != wire_len(header):
         return None
     if header.flags & c.FLAG_KZG_COMMITMENT:
-        return blob  # its commitment is of another kind; the length is all that is checked
+        # Without the extra it is kept unchecked: its proofs were verified when it was stored.
+        return None if check_wire_blob(header, blob).kind is VerdictKind.REJECT else blob
     return blob if sha3_commitment(blob) == header.blob_commitment else None
 
 

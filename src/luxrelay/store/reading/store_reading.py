@@ -241,7 +241,7 @@ class StoreReading:
         if row is None or row.expires_at <= now_ms:
             return False
         has_sidecar = row.sidecar_len > 0 or not row.header[c.OFFSET_FLAGS] & c.FLAG_TFHE_SIDECAR
-        return has_sidecar and row.blob_len == layout.blob_len_of(row.header)
+        return has_sidecar and row.blob_len >= layout.blob_len_of(row.header)  # KZG adds proofs
 
     def lacking(self, cursor: bytes, rows: int, newest: int, now_ms: int) -> LackingPage:
         """Scan ``rows`` rows for messages that lack their blob or sidecar, oldest slice first.

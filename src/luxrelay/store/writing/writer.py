@@ -497,7 +497,7 @@ def split_groups(
     messages: Sequence[IncomingMessage], messages_max: int, bytes_max: int
 ) -> Iterator[Sequence[IncomingMessage]]:
     """Yield ``messages`` in runs within both bounds, at least one message each."""
-    whole = len(messages) * c.MAX_HEADER_BYTES + sum([each.header.blob_len for each in messages])
+    whole = len(messages) * c.MAX_HEADER_BYTES + sum([len(each.blob or b"") for each in messages])
     whole += sum([len(each.sidecar) for each in messages if each.sidecar])
     if 0 < len(messages) <= messages_max and whole <= bytes_max:
         yield messages

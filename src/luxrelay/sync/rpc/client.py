@@ -569,8 +569,9 @@ class RelaySyncClient(SetCalls, NodeCalls, SearchCalls):
     ) -> None:
         timeout = deadline_s or self.config.page_s
         silence_s = None if flow is None else min(flow.silence_s, timeout)
+        request.max_blob_bytes = (flow.blob_bytes if flow else 0) or c.MAX_WIRE_BLOB_BYTES
         if flow is not None:
-            request.max_frame_bytes, request.max_blob_bytes = flow.frame_bytes, flow.blob_bytes
+            request.max_frame_bytes = flow.frame_bytes
             timeout = max(timeout, self.config.transfer_s)
 
         read = pb.StoredMessage.FromString if request.descending else read_page_frame

@@ -191,7 +191,7 @@ class PageCheck:
         headers, blob_sizes = [x.header for x in messages], [len(x.blob) for x in messages]
         sizes, slots = [*map(len, headers)], [*map(_SLOT_OF, headers)]
         usual = min(sizes) >= HEADER_PEEK_BYTES and max(sizes) <= c.MAX_HEADER_BYTES
-        if not usual or max(blob_sizes) > c.MAX_BLOB_BYTES or slots != sorted(slots):
+        if not usual or max(blob_sizes) > c.MAX_WIRE_BLOB_BYTES or slots != sorted(slots):
             return False
         (name, first), (other, last) = SLOT.unpack(slots[0]), SLOT.unpack(slots[-1])
         lane = self._current(name)
@@ -327,7 +327,7 @@ def from_message(message: WireMessage) -> pb.StoredMessage:
 def _check_lengths(header: bytes, blob: bytes) -> None:
     if not HEADER_PEEK_BYTES <= len(header) <= c.MAX_HEADER_BYTES:
         raise ValueError(f"a header of {len(header)} bytes")
-    if len(blob) > c.MAX_BLOB_BYTES:
+    if len(blob) > c.MAX_WIRE_BLOB_BYTES:
         raise ValueError(f"a blob of {len(blob)} bytes")
 
 

@@ -267,7 +267,7 @@ class NodeCalls(RelayConnection):
 
 def _checked(item: PublishItem) -> PublishItem:
     require("len(header)", len(item.header), 0, c.MAX_HEADER_BYTES)
-    require("len(blob)", len(item.blob), 0, c.MAX_BLOB_BYTES)
+    require("len(blob)", len(item.blob), 0, c.MAX_WIRE_BLOB_BYTES)
     require("len(sidecar)", len(item.sidecar), 0, c.MAX_BLOB_BYTES)
     together = len(item.blob) + len(item.sidecar)
     require("len(blob) + len(sidecar)", together, 0, FRAME_BYTES_MAX - 2 * c.MAX_HEADER_BYTES)

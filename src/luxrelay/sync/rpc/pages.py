@@ -58,7 +58,7 @@ class FrameBytes:
 
     Args:
         grouped: True for frames of `batch`; False for the plain protocol, one message a frame.
-        blob_max: Bytes of a blob above which it is left out; 0 for none.
+        blob_max: Bytes of a blob above which it is left out; 0 for 2 MiB.
 
     """
 
@@ -168,7 +168,7 @@ class ServedPageRequest:
     frame_size: int
     """Bytes of a frame of several messages at most."""
     blob_size: int
-    """Bytes of a blob above which it is left out; 0 for none."""
+    """Bytes of a blob above which it is left out; 0 for 2 MiB."""
     held: bool
     """Also what is past its time and waits for the archive (J8)."""
     descending: bool
@@ -198,7 +198,8 @@ class ServedPageRequest:
             size=min(request.max_bytes or config.page_bytes_max, config.page_bytes_max),
             frame_rows=min(request.max_frame_messages or 1, config.frame_messages_max),
             frame_size=min(request.max_frame_bytes or config.frame_bytes, config.frame_bytes),
-            blob_size=request.max_blob_bytes,
+            # Earlier releases blame a relay for more, which only KZG proofs can add.
+            blob_size=request.max_blob_bytes or c.MAX_BLOB_BYTES,
             held=request.held,
             descending=request.descending,
             cursor_key=cursor_key,
@@ -517,7 +518,7 @@ class _LaneScan:
 
 def _sizes(page: StorePage, blob_max: int) -> list[int]:
     """Return the bytes of each message as it is sent."""
-    if not blob_max:
+    if blob_max >= c.MAX_WIRE_BLOB_BYTES:
         return [len(row.header_bytes) + len(row.blob or b"") for row in page.messages]
     blobs = [len(row.blob or b"") for row in page.messages]
     return [

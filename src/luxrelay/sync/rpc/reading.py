@@ -17,6 +17,7 @@ from luxrelay._limits.fairness import is_recent
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncServicer
 from luxrelay.bus import constants as c
+from luxrelay.bus._kzg_blob import claims
 from luxrelay.bus.header import MessageId, NamespaceId, message_id
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.cursors import CursorSeal
@@ -167,6 +168,8 @@ class SyncServicer(RelaySyncServicer):
                 blob = b""
             elif blob is None and self._beyond is not None:
                 blob = self._beyond.blob(request.commitment)
+            if blob and _withheld(blob, request):
+                blob = None
             self._calls.counters.sent(size_bytes=len(blob or b""))
             return pb.GetBlobResponse(found=blob is not None, blob=blob or b"")
         raise AssertionError  # the call above returns or aborts
@@ -184,7 +187,7 @@ class SyncServicer(RelaySyncServicer):
             if blob is None and self._beyond is not None:
                 blob = self._beyond.blob(request.commitment)
                 part = _part_of(blob or b"", request)
-            if blob is None:
+            if blob is None or _withheld(blob, request):
                 yield pb.BlobPart()
                 return
             total = len(blob)
@@ -353,6 +356,11 @@ class SyncServicer(RelaySyncServicer):
     def _open(self) -> KeyedStore:
         assert self._store is not None, "a head came from it"
         return self._store
+
+
+def _withheld(blob: bytes, request: pb.GetBlobRequest | pb.GetBlobPartsRequest) -> bool:
+    """Whether it is a KZG blob that the caller would check by SHA3, and blame us for."""
+    return not request.kzg and claims(request.commitment, blob)
 
 
 def _part_of(blob: bytes, request: pb.GetBlobPartsRequest) -> memoryview:

@@ -114,7 +114,7 @@ class SetAnswers:
         """Return messages by content id, as many as one answer holds, one at least."""
         answer = pb.GetMessagesResponse()
         size, done = 0, 0
-        blob_max = request.max_blob_bytes or MESSAGE_BYTES_MAX
+        blob_max = request.max_blob_bytes or c.MAX_BLOB_BYTES
         size_max = min(request.max_bytes or ANSWER_BYTES, ANSWER_BYTES)
         ceiling = size_max if request.max_bytes else FRAME_BYTES_MAX - 64 * 1024
         wanted = [ContentId(each) for each in dict.fromkeys(request.content_ids)]

@@ -198,9 +198,12 @@ class SetCalls(RelayConnection):
             require_id("content_id", each, c.HASH_BYTES)
         wanted = list(dict.fromkeys(content_ids))
         while wanted and not (scope is not None and scope.cancelled):
-            request = pb.GetMessagesRequest(content_ids=wanted)
+            request = pb.GetMessagesRequest(
+                content_ids=wanted, max_blob_bytes=c.MAX_WIRE_BLOB_BYTES
+            )
             if flow is not None:
-                request.max_bytes, request.max_blob_bytes = flow.page_bytes, flow.blob_bytes
+                request.max_bytes = flow.page_bytes
+                request.max_blob_bytes = flow.blob_bytes or c.MAX_WIRE_BLOB_BYTES
             answer = self._contents(request)
             told = len(answer.found) + len(answer.missing) + len(answer.omitted)
             if told != len(wanted) or len(answer.omitted) >= len(wanted):
@@ -376,12 +379,12 @@ class SetCalls(RelayConnection):
 
         """
         require_id("commitment", commitment, c.HASH_BYTES)
-        require("offset", offset, 0, c.MAX_BLOB_BYTES - 1)
-        require("count", count, 0, c.MAX_BLOB_BYTES)
+        require("offset", offset, 0, c.MAX_WIRE_BLOB_BYTES - 1)
+        require("count", count, 0, c.MAX_WIRE_BLOB_BYTES)
         if self._whole_blobs:
             return self._whole_blob(commitment, offset, count)
         request = pb.GetBlobPartsRequest(
-            commitment=commitment, offset=offset, count=count, may_wait=may_wait
+            kzg=True, commitment=commitment, offset=offset, count=count, may_wait=may_wait
         )
         frames = self._stream(
             lambda channel: beating(RelaySyncStub(channel).GetBlobParts(request), silence_s),
@@ -406,7 +409,7 @@ class SetCalls(RelayConnection):
                 raise self._bad(f"a blob that is put off for {first.later_ms} ms")
             return BlobAnswer(first.total, _nothing(), first.later_ms / 1000)
         left = min(count or first.total, first.total - offset)
-        if left <= 0 or first.total > c.MAX_BLOB_BYTES:
+        if left <= 0 or first.total > c.MAX_WIRE_BLOB_BYTES:
             frames.close()
             raise self._bad(f"a blob of {first.total} bytes")
         return BlobAnswer(first.total, self._parts(frames, left))
@@ -429,12 +432,12 @@ class SetCalls(RelayConnection):
     def _whole_blob(
         self, commitment: bytes, offset: int, count: int, deadline_s: float = WHOLE_BLOB_S
     ) -> BlobAnswer | None:
-        request = pb.GetBlobRequest(commitment=commitment)
+        request = pb.GetBlobRequest(commitment=commitment, kzg=True)
         answer: pb.GetBlobResponse = self._unary(
             lambda channel: RelaySyncStub(channel).GetBlob(request, timeout=deadline_s)
         )
         blob = answer.blob
-        if len(blob) > c.MAX_BLOB_BYTES or bool(blob) is not answer.found:
+        if len(blob) > c.MAX_WIRE_BLOB_BYTES or bool(blob) is not answer.found:
             raise self._bad(f"a blob of {len(blob)} bytes")
         if not answer.found:
             return None

@@ -3,6 +3,7 @@
 from typing import Final
 
 from luxrelay.testing.cases import (
+    _kzg,
     _policy_sync,
     _rate_proofs,
     _storage,
@@ -19,6 +20,7 @@ KINDS: Final[dict[str, VectorKind]] = {
     "envelope": envelopes,
     "fee": fees,
     "header": headers,
+    "kzg": _kzg,
     "namespace": namespaces,
     "policy": policies,
     "policy-sync": _policy_sync,

@@ -193,11 +193,11 @@ def test_reject_blob_length(forge: Forge) -> None:
     assert "6 bytes" in row["reason"]
 
 
-def test_reject_kzg_as_unsupported(forge: Forge) -> None:
-    """What cannot be checked is kept apart, not believed (H2)."""
+def test_reject_kzg_without_proofs(forge: Forge) -> None:
+    """The archive never commits again (H2)."""
     (row,) = _checked(_row(forge(flags=2)))
 
-    assert row["code"] == Code.UNSUPPORTED_COMMITMENT
+    assert row["code"] == Code.BLOB_MISMATCH
 
 
 @pytest.mark.parametrize(
