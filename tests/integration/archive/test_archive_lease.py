@@ -151,6 +151,17 @@ def test_a_prefix_with_other_objects_is_left_alone(s3: ObjectStore, name: str) -
     assert [each.name for each in s3.on_disk(out).iterdir()] == [name]
 
 
+def test_the_lock_file_of_a_copied_folder_is_a_free_lease(s3: ObjectStore, tmp_path: Path) -> None:
+    out = s3.root()
+    with writing(tmp_path):
+        pass
+    for file in filter(Path.is_file, tmp_path.iterdir()):
+        write_whole(locate(out) / file.name, file.read_text())
+
+    with writing(out) as folder:
+        assert folder.epoch == 1
+
+
 def test_what_fails_at_the_server_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No bucket, a wrong secret, a server that hangs."""
     monkeypatch.setattr(root, "REQUEST_S", 1)

@@ -119,6 +119,8 @@ def _read(path: S3Path) -> tuple[LeaseState, str | None]:
         data, tag = path.get()
     except FileNotFoundError:
         return LeaseState(), None
+    if not data:  # the lock file of a folder that was copied into the bucket
+        return LeaseState(), tag
     with suppress(ValueError, TypeError):
         state = LeaseState(**json.loads(data))
         if state.epoch >= 0 and 1 <= state.term_s <= TERM_MAX_S:
