@@ -28,7 +28,7 @@ _HINTS: Final = (
         "a constraint or property of the table forbids it; change that, then run it again",
     ),
     (
-        r"S3AFileSystem not found",
+        r"S3A(FileSystem)? not found",
         "Spark needs hadoop-aws for s3://: python -m luxrelay.archive.jars --s3",
     ),
 )

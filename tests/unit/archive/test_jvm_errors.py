@@ -76,5 +76,6 @@ def test_the_cause_is_named_and_not_its_wrapping() -> None:
         called + "java.io.IOException: No space left\n\tat org.x": "IOException: No space left",
         called + "a.B: [DELTA_CANNOT_MODIFY_APPEND_ONLY] no": "ONLY] no; a constraint or property",
         called + "Class org.apache.hadoop.fs.s3a.S3AFileSystem not found": "jars --s3",
+        called + "Class org.apache.hadoop.fs.s3a.S3A not found": "jars --s3",
     }.items():
         assert told in str(failure(Exception(text), "ingest"))
