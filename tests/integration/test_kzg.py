@@ -155,7 +155,6 @@ def test_a_client_without_a_token_runs_out_of_budget(
 
 def test_a_relay_without_kzg(chain: list[Relay], new_node: Callable[[str], NodeProcess]) -> None:
     node = new_node("plain")
-    node.sections["node"]["kzg"] = "off"
     goes_on_and_blames_nobody(node, chain[0], r"lacks luxrelay\[kzg\]")
 
 

@@ -106,7 +106,8 @@ def _run(arguments: argparse.Namespace) -> int:
         _configure(path, arguments.port)
 
     def read() -> NodeConfig:
-        return _with_local_pages(load_config(path, os.environ))
+        config = _with_local_pages(load_config(path, os.environ))
+        return replace(config, kzg=config.kzg or "auto")
 
     config = read()
     if not config.gateway.listen:

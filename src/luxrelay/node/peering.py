@@ -21,7 +21,7 @@ def outbound_max(config: NodeConfig) -> int:
 
 def verifies_kzg(config: NodeConfig) -> bool:
     """Return whether the node accepts KZG commitments."""
-    return config.kzg != "off" and kzg_available()
+    return config.kzg in {"auto", "on"} and kzg_available()
 
 
 def net_config_of(config: NodeConfig) -> NetConfig:
