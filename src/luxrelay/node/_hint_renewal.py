@@ -13,6 +13,8 @@ from typing import Final
 
 import trio
 
+from luxrelay.bus.constants import MAX_BLOB_BYTES
+
 BLOBS_MAX: Final = 1024
 """Blobs that one pass announces: a quarter of what a relay's `HintCache` holds."""
 ROWS_MAX: Final = 200_000
@@ -41,6 +43,8 @@ async def renew_hints(
             await trio.sleep(1)
         next_at = trio.current_time() + INTERVAL_S
         for commitment, length in (await trio.to_thread.run_sync(held)).items():
-            await announce(commitment, length)
+            # A stored length includes KZG proofs, and may exceed what a hint can state. Relays
+            # take the exact length from the header.
+            await announce(commitment, min(length, MAX_BLOB_BYTES))
             await trio.sleep(1 / HINTS_PER_S)
         await trio.sleep_until(next_at)

@@ -10,6 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from luxrelay._relay.missing_blobs import WantedBlobs
+from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_WIRE_BLOB_BYTES
 from luxrelay.node._blob_providers import ProviderFetcher
 from luxrelay.node._hint_renewal import renew_hints
 
@@ -81,14 +82,16 @@ async def test_hints_are_paced_and_renewed(monkeypatch: pytest.MonkeyPatch) -> N
     """The first pass waits for a peer."""
     times: list[float] = []
 
-    async def announce(*_: object) -> None:
+    async def announce(_: bytes, length: int) -> None:
+        assert length <= MAX_BLOB_BYTES
         times.append(trio.current_time())
 
     async def inline(call: Any) -> Any:  # virtual time would run on while a thread works
         return call()
 
     monkeypatch.setattr(trio.to_thread, "run_sync", inline)
+    held = {b"small": 1, b"with KZG proofs": MAX_WIRE_BLOB_BYTES}
     with trio.move_on_after(200):
-        await renew_hints(lambda: {b"a": 1, b"b": 2}, announce, lambda: trio.current_time() >= 3)
+        await renew_hints(lambda: held, announce, lambda: trio.current_time() >= 3)
 
     assert times == pytest.approx([3, 3.1, 123, 123.1])
