@@ -7,20 +7,35 @@ needs no relay to check old messages.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
-from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.jvm_errors import carry
+from luxrelay.archive.rows.rules import CODE_ERASED, NO_SUCH_VERSION, ArchiveRules
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import SURVEY_THREADS, connect
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import names_in, write_whole
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus._policy_chain import CHAINS_FOLDER, PolicyChain, Version, read_saved
 from luxrelay.errors import ArchiveError, PolicyError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync._policy_exchange import Chains, decode, encode, openings, reply
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from luxrelay.archive.source.task_source import Check
+
+
+class _Answer(NamedTuple):
+    chains: Chains
+    """With the relay's versions; empty if the call failed."""
+    unfetched: str = ""
+    """Why the relay may have further ones."""
 
 
 def current_rules(
@@ -39,16 +54,48 @@ def current_rules(
         return rules or ArchiveRules()
     saved = _saved(rules, folder)
     chains = dict(saved)
+    answers: dict[str, _Answer] = {}
     if relays is not None and saved:
-        for found in Outage(relays.outage_ms).outlast(partial(_ask_all, saved, relays)):
-            for name, chain in found.items():
-                chains[name] = _merged(chains[name], list(chain.versions), "a relay")
+        answers = Outage(relays.outage_ms).outlast(partial(_ask_all, saved, relays))
+        for relay, found in answers.items():
+            for name, chain in found.chains.items():
+                chains[name] = _merged(chains[name], list(chain.versions), relay)
     for name, chain in chains.items():
         if chain is not saved[name]:
             with reaching(folder.path, "written to"):
                 write_whole(folder.path / CHAINS_FOLDER / f"{name.hex()}.json", chain.saved())
     histories = {name: chain.records for name, chain in chains.items()}
-    return replace(rules, registry=rules.registry._with_histories(histories))  # noqa: SLF001
+    return replace(
+        rules,
+        registry=rules.registry._with_histories(histories),  # noqa: SLF001
+        _unfetched={relay: each.unfetched for relay, each in answers.items() if each.unfetched},
+    )
+
+
+def require_versions(
+    unfetched: Mapping[str, str], check: Check, batches: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    """Check rows on an executor, and fail if one may be rejected only for a missing version.
+
+    Offsets and the handoff would pass a rejected row, and its relay would then delete the message.
+    """
+    for checked in check(batches):
+        for row, reason in enumerate(checked.column("reason").to_pylist()):
+            if reason != NO_SUCH_VERSION or checked.column("code")[row].as_py() == CODE_ERASED:
+                continue
+            if (relay := checked.column("relay")[row].as_py()) in unfetched:
+                header = MsgHeader.decode(checked.column("header")[row].as_py())
+                raise carry(
+                    ArchiveError(
+                        f"a message is bound to policy {header.policy_hash.hex()}, which the "
+                        f"archive could not fetch from its relay: {unfetched[relay]}",
+                        where=relay,
+                        hint="run it again; if this lasts, add the relay's versions to --policies, "
+                        "or leave the relay out",
+                        code="archive.failed",
+                    )
+                )
+        yield checked
 
 
 def _saved(rules: ArchiveRules, folder: ArchiveFolder) -> Chains:
@@ -77,22 +124,25 @@ def _merged(chain: PolicyChain, versions: list[Version], source: str) -> PolicyC
         return chain
 
 
-def _ask_all(chains: Chains, options: SourceOptions) -> list[Chains]:
+def _ask_all(chains: Chains, options: SourceOptions) -> dict[str, _Answer]:
     with ThreadPoolExecutor(min(SURVEY_THREADS, len(options.relays))) as pool:
         answers = list(pool.map(partial(_ask, chains, options), options.relays))
-    if found := [each for each in answers if not isinstance(each, str)]:
-        return found
-    raise SyncUnreachableError(f"no relay answers: {answers[0]}", where=", ".join(options.relays))
+    if any(each.chains for each in answers):
+        return dict(zip(options.relays, answers, strict=True))
+    raise SyncUnreachableError(
+        f"no relay answers: {answers[0].unfetched}", where=", ".join(options.relays)
+    )
 
 
-def _ask(held: Chains, options: SourceOptions, relay: str) -> Chains | str:
-    """Return the chains with one relay's versions, or why it did not answer."""
+def _ask(held: Chains, options: SourceOptions, relay: str) -> _Answer:
     chains = dict(held)
+    newest: dict[NamespaceId, int] = {}
 
     def answer(frame: bytes) -> bytes:
         states = decode(frame)
-        for name, _, _, documents in states:
+        for name, first, digests, documents in states:
             if name in chains:
+                newest[name] = first + len(digests) - 1
                 chains[name] = _merged(chains[name], [*map(Version.decode, documents)], relay)
         # An archive only reads: its files may have a version that is not published yet.
         return encode(each._replace(documents=()) for each in reply(chains, states))
@@ -102,8 +152,13 @@ def _ask(held: Chains, options: SourceOptions, relay: str) -> Chains | str:
             for request in map(encode, openings(held)):
                 client._exchange_policies(request, answer)  # noqa: SLF001
     except (SyncUnreachableError, PolicyError) as error:
-        return error.what
+        return _Answer({}, error.what)
     except SyncRemoteError as error:
-        if not error.unimplemented:
-            return error.what
-    return chains
+        if error.unimplemented:
+            return _Answer(chains, "a relay of an earlier release does not pass versions on")
+        return _Answer({}, error.what)
+    for name, number in newest.items():
+        if number > (last := chains[name].versions[-1].number):
+            why = f"it has version {number} for {name.hex()}, but gave no valid version {last + 1}"
+            return _Answer(chains, why)
+    return _Answer(chains)

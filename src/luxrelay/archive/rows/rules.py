@@ -50,6 +50,7 @@ class RuleOutcome(NamedTuple):
 
 
 GOOD: Final = RuleOutcome(0, "")
+NO_SUCH_VERSION: Final = "its policy was not in force: no known version has its hash"
 
 
 class Judgement(NamedTuple):
@@ -85,6 +86,8 @@ class ArchiveRules:
     erased: frozenset[bytes] = frozenset()
     """Addresses of erased senders; whoever opens the archive puts them here."""
     _remembered: dict[bytes, bytes] = field(default_factory=dict)
+    _unfetched: dict[str, str] = field(default_factory=dict)
+    """Relays that may have versions which the registry lacks, each with the reason."""
 
     @classmethod
     def of(
@@ -147,6 +150,9 @@ class ArchiveRules:
         for record in self.registry.in_force(parent, own, timestamp):
             if record.policy_hash == policy:
                 return _judged(record.policy, header, key)
+        known = (record.policy_hash for record in self.registry.history(parent))
+        if policy not in known and not any(self._is_open(x, policy) for x in (parent, namespace)):
+            return _violation(NO_SUCH_VERSION)
         return _violation("its policy was not in force at its sequence and time")
 
     def passed_over(self, namespace: NamespaceId, parent: NamespaceId) -> bool:

@@ -28,7 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay.archive._policies import current_rules
+from luxrelay.archive._policies import current_rules, require_versions
 from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.decode import checker
@@ -218,7 +218,8 @@ class BatchTables:
     @property
     def check(self) -> Check:
         """Raw rows into checked ones; runs on executors."""
-        return checker(self.rules)
+        check, unfetched = checker(self.rules), self.rules._unfetched  # noqa: SLF001
+        return partial(require_versions, unfetched, check) if unfetched else check
 
     def write(self, raw: DataFrame, batch: int) -> BatchCounts:
         """Write one micro-batch; again with the same number does nothing.
