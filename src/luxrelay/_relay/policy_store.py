@@ -136,7 +136,25 @@ class PolicyStore:
         for each in states:
             if each.documents and each.namespace_id in self.chains:
                 self._take(each, peer)
+            self._report_gap(each, peer)
         return encode(reply(self.chains, states))
+
+    def _report_gap(self, state: PolicyState, peer: str) -> None:
+        """Report a peer that is stuck: it cannot tell a skipped number from a withheld version."""
+        chain, needed = self.chains.get(state.namespace_id), state.newest + 1
+        if chain and needed < chain.versions[-1].number and needed not in chain.by_number:
+            self._report(
+                state.namespace_id,
+                f"{peer} needs version {needed}, which this relay lacks, to take the later ones",
+                "add that version to this relay's policy file, or give the peer this relay's file",
+            )
+
+    def _report(self, name: NamespaceId, what: str, remedy: str) -> None:
+        now, last = self._clock(), self._troubles.get(name)
+        if last is None or now - last[0] >= _TROUBLE_S:
+            words = "policy versions differ from a peer's"
+            log(logging.WARNING, words, namespace=name.hex(), what=what, remedy=remedy)
+        self._troubles[name] = now, what, remedy
 
     def _take(self, state: PolicyState, peer: str) -> None:
         name = state.namespace_id
@@ -146,8 +164,8 @@ class PolicyStore:
                 if (held := self.chains.get(name)) is None:
                     return
                 if held.is_disputed_by(offered[0]):
-                    self._troubles[name] = (
-                        self._clock(),
+                    self._report(
+                        name,
                         f"{peer} has another version {offered[0].number}, also signed by the owner",
                         "put the right versions into the policy file of the relay that lacks them",
                     )
@@ -158,7 +176,7 @@ class PolicyStore:
             log(logging.DEBUG, "policy refused", namespace=name.hex(), peer=peer, what=error.what)
         except OSError as error:
             what = f"a new version cannot be saved: {error.strerror}"
-            self._troubles[name] = self._clock(), what, "check the relay's disk"
+            self._report(name, what, "check the relay's disk")
 
     def troubles(self) -> list[tuple[NamespaceId, str, str]]:
         """Return why a chain lately stayed different from a peer's, each with a remedy."""

@@ -140,10 +140,11 @@ def _ask(held: Chains, options: SourceOptions, relay: str) -> _Answer:
 
     def answer(frame: bytes) -> bytes:
         states = decode(frame)
-        for name, first, digests, documents in states:
-            if name in chains:
-                newest[name] = first + len(digests) - 1
-                chains[name] = _merged(chains[name], [*map(Version.decode, documents)], relay)
+        for state in states:
+            if (name := state.namespace_id) in chains:
+                newest[name] = state.newest
+                offered = [Version.decode(each) for each in state.documents]
+                chains[name] = _merged(chains[name], offered, relay)
         # An archive only reads: its files may have a version that is not published yet.
         return encode(each._replace(documents=()) for each in reply(chains, states))
 

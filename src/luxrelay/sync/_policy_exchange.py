@@ -43,6 +43,11 @@ class PolicyState(NamedTuple):
     """Of the sender's versions from ``first_version``, its last final one, to its newest."""
     documents: tuple[bytes, ...] = ()
 
+    @property
+    def newest(self) -> int:
+        """The number of the sender's newest version."""
+        return self.first_version + len(self.digests) - 1
+
 
 def encode(states: Iterable[PolicyState]) -> bytes:
     """Return a frame."""

@@ -127,3 +127,16 @@ def test_a_changed_frame_brings_no_other_version():
         if held(store):
             assert held(store) == [genuine]
             store = store_with()
+
+
+@pytest.mark.parametrize("numbers", [(1, 3), (3,), (1, 3, 4)])
+def test_a_skipped_number_that_keeps_a_peer_behind_is_reported(numbers, caplog):
+    ahead, behind = store_with(), store_with()
+    trust(ahead, *map(version, numbers))
+    exchange(ahead, store_with(version(2)))
+    assert not ahead.troubles()
+    for pair in permutations((ahead, behind)):
+        exchange(*pair)
+        assert "needs version 2" in ahead.troubles()[0][1]
+    assert not held(behind)
+    assert [each.levelname for each in caplog.records].count("WARNING") == 1
