@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay._metrics import counter, gauge
+from luxrelay._relay.clock import wall_ms
 from luxrelay._relay.log import field_log
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._policy_chain import CHAIN_BYTES_MAX, PolicyChain, Version, read_saved
@@ -50,7 +51,9 @@ class PolicyMetrics:
 class PolicyStore:
     """The chains of the namespaces with a signed policy; thread-safe, and changes block."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, clock: Callable[[], float] = time.monotonic, now_ms: Callable[[], int] = wall_ms
+    ) -> None:
         self.chains: Chains = {}
         """Replaced whole at each change, so that readers need no lock."""
         self.on_change: list[Callable[[], None]] = []
@@ -58,6 +61,7 @@ class PolicyStore:
         """Held during a change and its callbacks."""
         self.metrics = PolicyMetrics()
         self._clock = clock
+        self._now_ms = now_ms
         self._folder: Path | None = None
         self._saved: dict[str, Sequence[Version]] = {}
         self._troubles: dict[NamespaceId, tuple[float, str, str]] = {}
@@ -112,7 +116,7 @@ class PolicyStore:
                         "`luxrelay namespace follow --policy-file`",
                         code="gateway.absent",
                     )
-                merged = held.merged(offered)
+                merged = held.merged(_keeping_starts(held, offered, now_ms))
                 # An owner's file may begin before the operator's.
                 for each in [x for x in offered if x.number >= held.versions[0].number] or offered:
                     if not merged.has(each):
@@ -163,13 +167,15 @@ class PolicyStore:
             with self.lock:
                 if (held := self.chains.get(name)) is None:
                     return
-                if held.is_disputed_by(offered[0]):
+                taken = _keeping_starts(held, offered, self._now_ms())
+                kept_out = taken != offered and held.merged(offered) is not held
+                if kept_out or held.is_disputed_by(offered[0]):
                     self._report(
                         name,
                         f"{peer} has another version {offered[0].number}, also signed by the owner",
                         "put the right versions into the policy file of the relay that lacks them",
                     )
-                self._keep(name, held.merged(offered), peer)
+                self._keep(name, held.merged(taken), peer)
         except PolicyError as error:
             # No penalty: the operator of an honest peer may trust another owner.
             self.metrics.refused += 1
@@ -212,6 +218,22 @@ class PolicyStore:
             callback()
 
 
+def _keeping_starts(held: PolicyChain, offered: Sequence[Version], now_ms: int) -> list[Version]:
+    """Return the offer with our document wherever it would backdate a policy that has started.
+
+    A document that was refused as late stays validly signed, and outranks the one signed in its
+    place. Both have the same rules, so taking it would only invalidate accepted messages.
+    """
+
+    def chosen(theirs: Version) -> Version:
+        ours = held.by_number.get(theirs.number, theirs)
+        backdates = theirs.record.activation_ms + _LATE_MS < ours.record.activation_ms <= now_ms
+        same_rules = ours.record.policy_hash == theirs.record.policy_hash
+        return ours if backdates and same_rules else theirs
+
+    return [chosen(each) for each in offered]
+
+
 def _superseded(version: Version, held: PolicyChain) -> GatewayError:
     return GatewayError(
         "the relay has another document that takes precedence",
@@ -228,5 +250,6 @@ def _require_timely(version: Version, now_ms: int) -> None:
             f"its start was {late_ms / 1000:,.0f} s ago, so catch-up and the archive would refuse "
             "messages that were accepted since",
             where=f"version {version.number}",
-            hint="sign it again with a later --activation-ms, or publish it with --backdate",
+            hint="delete this document and sign the unchanged policy with `--activation-ms now`, "
+            "or publish this one with --backdate",
         )

@@ -140,3 +140,35 @@ def test_a_skipped_number_that_keeps_a_peer_behind_is_reported(numbers, caplog):
         assert "needs version 2" in ahead.troubles()[0][1]
     assert not held(behind)
     assert [each.levelname for each in caplog.records].count("WARNING") == 1
+
+
+def test_a_document_refused_as_late_does_not_replace_the_one_signed_again():
+    late, again = version(2, start_ms=1_000), version(2, start_ms=600_000)
+    store, third = store_with(now_ms=lambda: 900_000), version(3, start_ms=900_000)
+    with pytest.raises(GatewayError, match="its start was"):
+        store.publish(NAMESPACE, [late.encode()], 600_000, backdate=False)
+    store.publish(NAMESPACE, [again.encode()], 600_000, backdate=False)
+    store.answer(encode([offer([version(2, by=3, owner=1)])]), "a forger")
+    assert not store.troubles()
+    exchange(store, store_with(late))
+    assert held(store) == [again]
+    assert "another version 2" in store.troubles()[0][1]
+    with pytest.raises(GatewayError, match="takes precedence"):
+        store.publish(NAMESPACE, [late.encode()], 900_000, backdate=True)
+    exchange(store, store_with(late, third))
+    assert held(store) == [again, third]
+
+
+def test_a_scheduled_version_can_be_brought_forward():
+    store = store_with(version(2, start_ms=600_000), now_ms=lambda: 599_999)
+    exchange(store, store_with(version(2)))
+    assert held(store) == [version(2)]
+
+
+def test_a_former_owner_cannot_rewrite_a_version_before_the_transfer():
+    history = [version(2), version(3, owner=2), version(4, by=2)]
+    for rival in (version(2, start_ms=11, burst_messages=1), version(2, owner=3, start_ms=11)):
+        store = store_with(*history[:2])
+        for offered in ([rival], [rival, *history[1:]]):
+            store.answer(encode([offer(offered)]), "the former owner")
+        assert held(store) == history
