@@ -250,7 +250,10 @@ class ChannelCheck(Protocol):
     """Knows payment channels."""
 
     def terms(self, channel_id: bytes, payer: bytes) -> ChannelTerms | None:
-        """Return the terms of the payer's channel, None when this node cannot tell."""
+        """Return the terms of the payer's channel, None when this node cannot tell.
+
+        Confirm an id for one payer only: all vouchers with that id draw on one account.
+        """
 
 
 class StateChannelVerifier:

@@ -50,7 +50,8 @@ class _PaymentVerifier:
 
     def charge(self, proof: FeeProof, header: MsgHeader) -> Charge:
         assert isinstance(proof.body, OnChain)
-        # Without the amount, or claiming a part of a payment would open another account.
+        # Without the amount, or claiming a part of a payment would open another account. Without
+        # the payer too: a log entry is one payment, for whomever the provider confirms it.
         log_entry = replace(proof.body, amount=0).encode()
         return Charge(
             account=hashlib.sha3_256(b"lux.payment.v1" + log_entry).digest(),
@@ -62,13 +63,24 @@ class _PaymentVerifier:
         )
 
 
+class _ChannelVerifier(StateChannelVerifier):
+    """Gives each payer its own account, because a channel id is unique only for one address."""
+
+    def charge(self, proof: FeeProof, header: MsgHeader) -> Charge:
+        charge, payer = super().charge(proof, header), proof.payer_address
+        assert charge is not None  # `DEFERRED` has terms for every channel
+        assert payer is not None  # its signature is verified
+        name = b"lux.channel.payer.v1" + payer + charge.account
+        return replace(charge, account=hashlib.sha3_256(name).digest())
+
+
 def verifiers_of(
     network: str, config: ProviderConfig, methods: Collection[str]
 ) -> dict[FeeKind, FeeVerifier]:
     """Return a verifier for each fee kind that a provider with these methods can confirm."""
     every: dict[str, tuple[FeeKind, FeeVerifier]] = {
         "paid": (FeeKind.ON_CHAIN, _PaymentVerifier(config.price)),
-        "channel": (FeeKind.STATE_CHANNEL, StateChannelVerifier(network, DEFERRED, config.price)),
+        "channel": (FeeKind.STATE_CHANNEL, _ChannelVerifier(network, DEFERRED, config.price)),
         "is_stake_root": (FeeKind.STAKE, StakeVerifier(DEFERRED, config.stake_min)),
     }
     return dict(entry for method, entry in every.items() if method in methods)
