@@ -13,7 +13,16 @@ import type { Gateway, Head, Limits, Verdict } from "./gateway.js";
 import { signHeader } from "./header.js";
 import type { SigningKey } from "./key.js";
 import { laneOf } from "./namespace.js";
-import { Code, type Entry, type LaneView, Outbox, PASSING, type Sign, type Signed } from "./outbox.js";
+import {
+  Code,
+  type Entry,
+  isRelayTrouble,
+  type LaneView,
+  OF_THE_RELAY,
+  Outbox,
+  type Sign,
+  type Signed,
+} from "./outbox.js";
 import { encodeRecord } from "./records.js";
 import type { Replication } from "./replicas.js";
 import { type Store, storing, valueName } from "./store.js";
@@ -157,7 +166,7 @@ export class LaneWriter {
       throw new RefusedError(`${relay}: ${reason}`, 503, {}, askedMs);
     };
     const untried = unclear.find(
-      (entry) => entry.verdict?.code === Code.notCarried && entry.sendings < this.#relays.all.length,
+      (entry) => OF_THE_RELAY.includes(entry.verdict?.code ?? 0) && entry.sendings < this.#relays.all.length,
     );
     if (untried) tryNextRelay(untried.verdict?.reason);
     if (unclear.length) {
@@ -172,7 +181,7 @@ export class LaneWriter {
           `${verdict.storedBy.length} of ${this.#options.replication?.replicas ?? 1} relays have signed for the message`,
         );
       }
-      if (PASSING.includes(verdict.code) || (holders.size && unclear.includes(entry))) tryNextRelay(verdict.reason);
+      if (isRelayTrouble(verdict) || (holders.size && unclear.includes(entry))) tryNextRelay(verdict.reason);
     }
     this.trouble = refusals[0]?.reason ?? "";
     return askedMs;

@@ -22,11 +22,16 @@ export const Code = {
   expired: 1209,
   storeFull: 1211,
   localFault: 1212,
+  uncheckable: 1214,
   catchingUp: 1215,
 } as const;
 
 /** Refusals that may end by themselves, and that another relay may not share. */
-export const PASSING: readonly number[] = [Code.sequenceGap, Code.storeFull, Code.localFault, Code.catchingUp];
+const PASSING: readonly number[] = [Code.sequenceGap, Code.storeFull, Code.localFault, Code.catchingUp];
+/** Final refusals that may be due to one relay's configuration. */
+export const OF_THE_RELAY: readonly number[] = [Code.notCarried, Code.uncheckable];
+/** A relay whose provider fails asks for at least this pause; one that awaits an answer for less. */
+const PROVIDER_FAILING_MS = 1000;
 const STALE: readonly number[] = [Code.timestampInvalid, Code.expired];
 /** Relays refuse a timestamp that is further from their clock. */
 const TOLERANCE_MS = 30_000;
@@ -66,6 +71,11 @@ export interface LaneView {
   readonly head: Head;
   readonly holes: readonly Range[];
   readonly policyHash: string;
+}
+
+/** Returns whether the relay cannot store the message now, though another may. */
+export function isRelayTrouble({ code, retryAfterMs }: Verdict): boolean {
+  return PASSING.includes(code) || (code === Code.uncheckable && retryAfterMs >= PROVIDER_FAILING_MS);
 }
 
 function isSigned(entry: Entry): entry is Signed {

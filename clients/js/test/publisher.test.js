@@ -6,8 +6,8 @@ import * as support from "./support.js";
 import { a, b, direct, inSequence, keyNumber, loseAnswer, loseRequest, Network, numbered } from "./support.js";
 import { openPublisher, storedIn, strict } from "./support.js";
 
-const refuse = (code, count = 1) => {
-  const receipt = { verdict: "ignore", stored: false, code, reason: `code ${code}` };
+const refuse = (code, count = 1, more = {}) => {
+  const receipt = { verdict: "ignore", stored: false, code, reason: `code ${code}`, ...more };
   return () => Response.json({ receipts: Array(count).fill(receipt) }, { status: 422 });
 };
 
@@ -138,6 +138,8 @@ const failures = {
   "dies before it answers": (network) => network.onPublish.push((send) => (network.down.add(a), loseAnswer(send))),
   "is full": (network) => network.onPublish.push(refuse(1211)),
   "does not carry the topic": (network) => network.onPublish.push(refuse(1001)),
+  "has a failing provider": (network) => network.onPublish.push(refuse(1214, 1, { retryAfterMs: 1000 })),
+  "has no provider": (network) => network.onPublish.push(refuse(1214)),
   "answers garbage": (network) => network.onPublish.push(() => Response.json({ receipts: [7] })),
 };
 for (const [name, fail] of Object.entries(failures)) {

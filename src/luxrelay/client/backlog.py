@@ -54,10 +54,12 @@ _PASSING: Final = frozenset(
     {Code.LOCAL_FAULT, Code.STORE_FULL, Code.CATCHING_UP, Code.SEQUENCE_GAP}
 )
 """Refusals that may end by themselves although the relay names no time."""
-_OF_THE_RELAY: Final = frozenset({Code.INVALID_NAMESPACE, Code.TIMESTAMP_INVALID})
+_OF_THE_RELAY: Final = frozenset({Code.INVALID_NAMESPACE, Code.TIMESTAMP_INVALID, Code.UNCHECKABLE})
 """Final refusals that may be due to one relay's configuration or clock."""
 _KZG: Final = "kzg:"
 """Marks a saved payload that has proofs; it is not base64, so older code refuses the file."""
+_PROVIDER_FAILING_MS: Final = 1000
+"""A relay whose provider fails asks for at least this pause; one that awaits an answer for less."""
 _ANY_RELAY: Final = -1
 """Among the holders of a message that was stored: it may have spread, whoever denies it later."""
 _HOLDER_WAIT_MS: Final = 15_000
@@ -277,6 +279,8 @@ class Backlog:
             if receipt is None or message.outcome or receipt.code == Code.RATE_LIMITED:
                 continue
             if receipt.stored or receipt.code in _PASSING or message.refusals:
+                return receipt
+            if receipt.code == Code.UNCHECKABLE and receipt.retry_after_ms >= _PROVIDER_FAILING_MS:
                 return receipt
         return None
 

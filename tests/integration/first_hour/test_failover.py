@@ -306,6 +306,23 @@ def test_what_was_stored_with_too_few_replicas_is_not_signed_again() -> None:
     assert (message.outcome, message.header, signer.next_seq) == ("unknown", header, 2)
 
 
+@pytest.mark.parametrize(
+    ("retry_ms", "moves"),
+    [(1000, True), (0, True), (200, False)],
+    ids=["failing", "absent", "being asked"],
+)
+def test_a_relay_without_a_working_provider_is_left(retry_ms: int, *, moves: bool) -> None:
+    """One whose provider is still being asked is not: the next relay would have to ask too."""
+    signer = LaneSigner(SigningKey.generate(), topic_namespace(CARRIED[0]))
+    backlog = Backlog(signer, relays=2)
+    backlog.add(QueuedMessage(b"gated"))
+    batch = backlog.batch(1, 100, 1_000)
+    receipt = Receipt(verdict=VerdictKind.IGNORE, code=Code.UNCHECKABLE, retry_after_ms=retry_ms)
+    empty = Head(namespace_id=signer.namespace_id, parent_id=signer.parent)
+    backlog.review(backlog.answered(batch, [receipt]), empty, [], 1_000)
+    assert (backlog.needs_another_relay(batch) is not None, backlog.signed) == (moves, batch)
+
+
 def test_a_relay_of_another_network_gets_no_message(pair: Pair) -> None:
     """The publisher waits for its own."""
     pair.b.forges = (b'"test"', b'"prod"')

@@ -26,7 +26,7 @@ QUEUED_MAX: Final = 1024
 NEGATIVE_S: Final = 2.0
 """How long a no is valid: short, because the sender may be paying at this moment."""
 RETRY_S: Final = 1.0
-"""Pause before a failed question is asked again."""
+"""Pause before a failed question is asked again; publishers fail over from 1 s upwards."""
 _THREADS_PER_CALL: Final = 4
 _FAILING_S: Final = 60.0
 """How long a failure is reported if no call succeeds after it."""
