@@ -44,6 +44,11 @@ USER_REQUESTS_MAX: Final = 32
 _PAUSE_S: Final = 0.1
 """Least time between two questions to one peer about one request; it doubles with each."""
 _PAUSE_MAX_S: Final = 1.0
+_COPIES_MAX: Final = 8
+"""Times that a peer gets one message, which it drops while it waits for its provider or a policy.
+
+The pauses between them outlast a provider's default timeout.
+"""
 
 Decode = Callable[[], Sequence[PublishItem]]
 Publish = Callable[[Decode], Awaitable[Sequence[PublishReceipt]]]
@@ -238,10 +243,10 @@ class Replicas:
             collection.add(receipt)
 
     async def _ask(self, collection: _Collection, relay: str) -> None:
-        """Ask one peer until it has signed for everything; it gets each copy once."""
+        """Ask one peer until it has signed for everything."""
         peer, nonce, ids = peer_id_of(peer_key(relay)), collection.request.nonce, collection.ids
         wanted: list[int] = []
-        sent: set[int] = set()
+        sent: Counter[int] = Counter()
         for attempt in count(1):
             # A client may name relays that never sign, and nobody pays for these turns of the loop.
             again_at = trio.current_time() + doubled(_PAUSE_S, attempt, _PAUSE_MAX_S)
@@ -264,8 +269,8 @@ class Replicas:
                     collection.add(receipt)
                     if len(synced) == len(ids):
                         return
-                wanted = [at for at in answer.positions(Holding.WANTED) if at not in sent]
-            if not wanted:
+                wanted = [at for at in answer.positions(Holding.WANTED) if sent[at] < _COPIES_MAX]
+            if all(sent[at] for at in wanted):  # only a first copy goes at once
                 await trio.sleep_until(again_at)
 
 

@@ -67,6 +67,8 @@ class Relay:
     store: RelayStore
     meter: PeerMeter
     fetching: set[bytes] = field(default_factory=set)
+    drops: int = 0
+    """Copies that it has yet to refuse."""
     replicas: Replicas = field(init=False)
 
     def put(self, header: MsgHeader, blob: bytes | None) -> None:
@@ -77,6 +79,9 @@ class Relay:
 
     def ingest(self, _: NamespaceId, messages: Sequence[WireMessage]) -> list[Verdict]:
         """Store a copy."""
+        if self.drops:
+            self.drops -= 1
+            return []
         for each in messages:
             self.put(MsgHeader.decode(each.header), each.blob)
         return [ACCEPTED] * len(messages)
@@ -202,6 +207,22 @@ async def test_what_gossip_did_not_bring_is_copied(world: Any, tmp_path: Path) -
         answer = await asker.publish()
         assert (answer.copies, answer.shortfall) == (2, "")
         assert peer.replicas.signer.counters.copied == 3
+
+
+async def test_a_refused_copy_is_sent_again_a_few_times(
+    world: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The peer may be waiting for its provider or for a policy, or may never take it."""
+    monkeypatch.setattr(collecting, "_PAUSE_MAX_S", 0.001)
+    async with pair(world, tmp_path) as (asker, peer, _):
+        peer.put(MESSAGES[0].header, MESSAGES[0].blob)  # so that every answer is signed
+        peer.drops = 10
+        async with trio.open_nursery() as waiting:
+            waiting.start_soon(asker.publish)
+            await world.until(lambda: peer.replicas.signer.counters.signed >= 12)
+            waiting.cancel_scope.cancel()
+        assert peer.drops == 2
+        assert (await asker.publish()).copies == 2
 
 
 async def test_a_copy_of_an_unnamed_peer_is_not_taken(world: Any, tmp_path: Path) -> None:
