@@ -54,6 +54,8 @@ class Batch:
     """Verdicts on the inputs that have no row, by position in the input."""
     trusted: bool = False
     """The operator chose the client, by giving it a token or running it in the relay's process."""
+    proofs_checked: bool = False
+    """The rows were held after their KZG proofs had been paid for and verified."""
     borrows_sidecars: bool = True
     """A client's header may come without its sidecar if that is stored with another message."""
 
@@ -135,6 +137,7 @@ class Batch:
             [self.announcements[row] for row in rows],
             {new for new, row in enumerate(rows) if row in self.charged} if self.charged else set(),
             trusted=self.trusted,
+            proofs_checked=self.proofs_checked,
         )
 
     def without(self, refused: Mapping[int, Verdict]) -> Batch:

@@ -78,7 +78,7 @@ class EnvelopeReader:
 
     def _read(self, items: Sequence[Validate], *, again: bool) -> list[Verdict]:
         admitted = {item.peer for item in items} if again else self._admitted(items)
-        batch, topics = Batch(), list[str]()
+        batch, topics = Batch(proofs_checked=again), list[str]()
         stamps: list[tuple[bytes, int]] = []
         for item in items:
             if item.batch is None:

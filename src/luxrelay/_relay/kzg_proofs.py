@@ -40,6 +40,8 @@ class KzgProofs:
         self, batch: Batch, rows: Iterable[int], origin: Origin
     ) -> Iterator[tuple[int, Verdict]]:
         """Yield those of ``rows`` that have a wrong proof or whose sender is over its budget."""
+        if batch.proofs_checked:
+            return
         forged = False
         for row in rows:
             header, blob = batch.headers[row], batch.blobs[row]

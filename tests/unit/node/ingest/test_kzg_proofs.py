@@ -14,8 +14,9 @@ from tests.unit.node.ingest.conftest import HEADERS, NOW, PARENT, Bench
 from luxrelay._limits.cost import CostConfig, Payer
 from luxrelay._limits.metering import PAYER, SharedMeter
 from luxrelay._limits.peer_meter import PeerMeter
+from luxrelay._relay.provider.checks import Waiting
 from luxrelay._relay.validate import StoreKnowledge, Validator, ValidatorConfig
-from luxrelay.bus import Code, VerdictKind, kzg
+from luxrelay.bus import ACCEPTED, Code, MsgHeader, VerdictKind, kzg
 from luxrelay.bus._kzg_blob import attach_proofs, claimed
 from luxrelay.bus.constants import FLAG_KZG_COMMITMENT, MAX_BLOB_BYTES
 from luxrelay.bus.policy import default_policy
@@ -110,6 +111,20 @@ def test_a_peer_pays_first_and_cannot_keep_the_original_out(bench: Bench, librar
     assert calls(library) == [VERIFY] * 2
     honest = bench.validate(bench.envelope(signed, good()), peer=b"other")
     assert bench.ingest.gossip([honest]) == [VerdictKind.ACCEPT]
+
+
+def test_a_message_held_for_the_provider_pays_for_its_proof_once(bench: Bench) -> None:
+    waiting = Waiting(VerdictKind.IGNORE, Code.UNCHECKABLE, answered=lambda: True)
+    confirm = Mock(side_effect=[(waiting, None)] * 2 + [(ACCEPTED, None)] * 2)
+    bench.ingest._validator._provider = Mock(for_batch=lambda *_: confirm)
+    signed = [header(bench, good(), seq) for seq in (1, 2)]
+    bench.ingest.gossip([bench.validate(bench.envelope(each, good())) for each in signed])
+    assert bench.ingest.held.count == 2
+
+    bench.ingest.release_held()
+
+    assert all(bench.store.has(MsgHeader.decode(each).content_id) for each in signed)
+    assert confirm.call_count == 4
 
 
 def test_a_second_copy_with_a_wrong_proof_is_not_forwarded(bench: Bench) -> None:
