@@ -18,10 +18,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
+from itertools import takewhile
 from struct import Struct
 from struct import error as WrongLength  # noqa: N812  it is a class
 from typing import Final
 
+from luxrelay._relay.provider.credit import CREDIT_PREFIX, CreditLedger, is_credit_document
 from luxrelay.bus import MsgHeader, Verdict
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.fee import FeeKind
@@ -93,15 +95,12 @@ class SharedQuotaLedger:
 
 
 ACCOUNTS_MAX: Final = 32_768
-"""Accounts a node remembers: half of the documents that a store keeps."""
+"""Quotas that a node remembers, and accounts of payments and channels that it caches."""
 _PREFIX: Final = b"fee/"
 _FORGOTTEN: Final = b"fee.forgotten"
 """The document that says how late an account ended that was forgotten; no account's, which have
 the prefix."""
 _ROW: Final = Struct(">QQQQQ")
-_WIDE_ROW: Final = Struct(">B32s32s32s32s32s")
-"""A version and the same numbers as u256, for an account whose amounts exceed 64 bits."""
-_WIDE_VERSION: Final = 2
 _END: Final = Struct(">Q")
 
 
@@ -109,7 +108,7 @@ def is_fee_document(key: bytes, value: bytes) -> bool:
     """Return whether a document has the form in which a `FeeCollector` keeps its accounts."""
     if key == _FORGOTTEN:
         return len(value) == _END.size
-    return key.startswith(_PREFIX) and (len(value) == _ROW.size or _is_wide(value))
+    return len(value) == _ROW.size if key.startswith(_PREFIX) else is_credit_document(key, value)
 
 
 class FeeCollector:
@@ -122,15 +121,13 @@ class FeeCollector:
         *,
         issuers: Sequence[bytes] = (),
         verifiers: Mapping[FeeKind, FeeVerifier] | None = None,
-        history_ms: int = 0,
         free_tier: bool = True,
         accounts_max: int = ACCOUNTS_MAX,
         steady_ms: Callable[[], int] = lambda: time.monotonic_ns() // 1_000_000,
     ) -> None:
         """Honour the quotas of ``issuers``, key fields; take over what was used up before.
 
-        ``verifiers`` check the other kinds. An account that has ended still pays for history during
-        at least ``history_ms``.
+        ``verifiers`` check the other kinds.
 
         Raises:
             NodeError: an account in the store cannot be read (``store.corrupt``).
@@ -138,11 +135,11 @@ class FeeCollector:
         """
         self._documents = documents
         self._issuers, self._free_tier = tuple(issuers), free_tier
-        limits = LedgerConfig(
-            accounts_max=accounts_max, keep_ms=max(LedgerConfig().keep_ms, history_ms)
-        )
+        limits = LedgerConfig(accounts_max=accounts_max)
         self._ledger = SharedQuotaLedger(limits, steady_ms=steady_ms)
         self._ledger.restore(_rows(documents), _forgotten(documents))
+        self._credit = CreditLedger(documents, accounts_max, steady_ms)
+        self._on_credit = FeeVerifiers(network, verifiers, book=self._credit)
         kinds = self._kinds = dict(verifiers or {})
         if issuers:
             kinds[FeeKind.PREPAID] = PrepaidVerifier(network, issuers)
@@ -153,7 +150,10 @@ class FeeCollector:
 
     def reserve(self, header: MsgHeader, now_ms: int, expires_ms: int | None = None) -> Verdict:
         """Take what a proven message costs until `settle`; an IGNORE when the quota is used up."""
-        return self.verifiers.reserve(header, now_ms, expires_ms)
+        return self._booking(header).reserve(header, now_ms, expires_ms)
+
+    def _booking(self, header: MsgHeader) -> FeeVerifiers:
+        return self._on_credit if header.fee_proof[0] > FeeKind.PREPAID else self.verifiers
 
     def settle(self, messages: Iterable[tuple[MsgHeader, bool]]) -> None:
         """Make the charges of stored messages final, give the others back, keep the accounts.
@@ -165,13 +165,14 @@ class FeeCollector:
         changed = set()
         for header, stored in messages:
             account = self.verifiers.account(header)
-            self.verifiers.settle(header, stored=stored)
+            self._booking(header).settle(header, stored=stored)
             if account is not None and stored:
                 changed.add(account)
         for account in sorted(changed):
             row = self._ledger.row(account)
             if row is not None:
-                self._documents[_PREFIX + account] = _pack(row[1:])
+                self._documents[_PREFIX + account] = _ROW.pack(*row[1:])
+        self._credit.save()
 
     def remaining(self, account: bytes) -> tuple[int, int] | None:
         """Return the messages and bytes a quota still holds, None for one never charged."""
@@ -181,7 +182,7 @@ class FeeCollector:
         """Return what was counted of quotas, in order; what is in flight is not in it."""
         found = []
         for account in accounts:
-            row = self._ledger.row(account)
+            row = self._ledger.row(account) or self._credit.row(account)
             if row is None:
                 found.append(QuotaUse(account=account))
                 continue
@@ -218,22 +219,6 @@ class FeeCollector:
         return len(gone)
 
 
-def _pack(numbers: Sequence[int]) -> bytes:
-    if max(numbers) <= MAX_U64:
-        return _ROW.pack(*numbers)
-    return _WIDE_ROW.pack(_WIDE_VERSION, *(each.to_bytes(32, "big") for each in numbers))
-
-
-def _is_wide(data: bytes) -> bool:
-    return len(data) == _WIDE_ROW.size and data[0] == _WIDE_VERSION
-
-
-def _unpack(data: bytes) -> Sequence[int]:
-    if _is_wide(data):
-        return [int.from_bytes(each, "big") for each in _WIDE_ROW.unpack(data)[1:]]
-    return _ROW.unpack(data)
-
-
 def _forgotten(documents: MutableMapping[bytes, bytes]) -> int:
     data = documents.get(_FORGOTTEN)
     if data is None:
@@ -249,14 +234,16 @@ def _forgotten(documents: MutableMapping[bytes, bytes]) -> int:
 
 
 def _keys(documents: MutableMapping[bytes, bytes]) -> list[bytes]:
-    return [key for key in documents if key.startswith(_PREFIX)]
+    # A store yields its keys in order, and the accounts of credit may be millions.
+    before = takewhile(lambda key: not key.startswith(CREDIT_PREFIX), documents)
+    return [key for key in before if key.startswith(_PREFIX)]
 
 
 def _rows(documents: MutableMapping[bytes, bytes]) -> list[AccountRow]:
     rows = []
     for key in _keys(documents):
         try:
-            rows.append(AccountRow(key[len(_PREFIX) :], *_unpack(documents[key])))
+            rows.append(AccountRow(key[len(_PREFIX) :], *_ROW.unpack(documents[key])))
         except WrongLength as error:
             raise NodeError(
                 "a quota's account in the store cannot be read",

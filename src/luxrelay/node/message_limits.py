@@ -10,7 +10,6 @@ from luxrelay._relay.fees import FeeCollector
 from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.provider.verifiers import verifiers_of
 from luxrelay._relay.rates import NodeRates
-from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.finality import FinalityFile
 from luxrelay.store import RelayStore
@@ -78,7 +77,6 @@ def make_guards(
             store.documents,
             issuers=config.prepaid_issuers,
             verifiers=verifiers,
-            history_ms=config.ttl_ms + 2 * LIVE_TOLERANCE_MS if verifiers else 0,
             free_tier=config.free_tier,
         ),
         finality=finality,

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, MutableMapping
+from itertools import islice
 from typing import Final
 
 from luxrelay.errors import StoreArgumentError, StoreError
@@ -21,8 +22,9 @@ KEY_BYTES_MAX: Final = 128
 """Longest key."""
 VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 """Longest value: 64 policies of the largest size fit."""
-DOCUMENTS_MAX: Final = 65_536
+DOCUMENTS_MAX: Final = 4_194_304
 """Most documents in one store."""
+_PAGE: Final = 4096
 _PREFIX: Final = b"document/"
 
 
@@ -98,10 +100,15 @@ class Documents(MutableMapping[bytes, bytes]):
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield the keys in order."""
-        with self._gate.passage():
-            found = list(self._database.keys(layout.META, _PREFIX, layout.after(_PREFIX)))
-        for key in found:
-            yield key[len(_PREFIX) :]
+        start, end = _PREFIX, layout.after(_PREFIX)
+        while True:
+            with self._gate.passage():
+                found = list(islice(self._database.keys(layout.META, start, end), _PAGE))
+            for key in found:
+                yield key[len(_PREFIX) :]
+            if len(found) < _PAGE:
+                return
+            start = found[-1] + b"\x00"
 
     def __len__(self) -> int:
         """Return how many documents there are."""

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.unit.node.test_fees import ISSUER, NETWORK, NOW, PAYER, SENDER, paid, quota
 
-from luxrelay._relay.fees import FeeCollector
+from luxrelay._relay.fees import FeeCollector, is_fee_document
 from luxrelay._relay.provider.config import ProviderConfig
 from luxrelay._relay.provider.verifiers import verifiers_of
 from luxrelay.bus import Code, FeePayer, MsgHeader, OnChain, SigningKey, StateChannel
@@ -71,3 +71,34 @@ def test_two_payers_with_one_channel_id_have_their_own_credit(relay: Relay) -> N
 
 def test_a_payment_confirmed_for_two_payers_is_spent_once(relay: Relay) -> None:
     assert [relay.pay(payment(0), key) for key in (PAYER, SENDER)] == [Code.OK, Code.FEE_TOO_LOW]
+
+
+@pytest.mark.parametrize("body", [voucher(1), payment(0)])
+def test_spent_credit_stays_spent_when_its_end_is_extended(relay: Relay, body: FeeBody) -> None:
+    assert relay.pay(body, ends_ms=NOW + 1) is Code.OK
+    for _ in range(2):
+        relay.now += DAY_MS
+        relay.fees.forget(relay.now)
+    relay.restart()
+    assert relay.pay(body, ends_ms=relay.now + DAY_MS) is Code.FEE_TOO_LOW
+
+
+def test_payments_without_an_end_lock_nobody_out(relay: Relay) -> None:
+    assert relay.fees.reserve(relay.header(payment(5)), NOW).accepted  # stays in flight
+    assert {relay.pay(payment(number)) for number in range(5)} == {Code.OK}
+    assert {relay.pay(payment(number)) for number in range(6)} == {Code.FEE_TOO_LOW}
+    assert relay.pay(quota(1)) is Code.OK
+
+
+def test_at_the_limit_known_credit_and_quotas_still_pay(
+    relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("luxrelay._relay.provider.credit.STORED_MAX", 1)
+    monkeypatch.setattr("luxrelay.store._documents._PAGE", 1)
+    assert relay.pay(voucher(2)) is Code.OK
+    relay.restart()
+    codes = [relay.pay(body) for body in (payment(0), voucher(2), quota(1))]
+    assert codes == [Code.RATE_LIMITED, Code.OK, Code.OK]
+    relay.restart()
+    assert relay.pay(quota(1)) is Code.FEE_TOO_LOW
+    assert [is_fee_document(*each) for each in relay.store.documents.items()] == [True, True]
