@@ -208,8 +208,7 @@ def _ingest_with(
 
     def told(batch: BatchReport) -> None:
         counted.batch(batch, time.time_ns() // 1_000_000)
-        rate = batch.rows / batch.seconds
-        progress.update(f"batch {batch.batch}: {batch.rows:,} rows, {rate:,.0f} a second")
+        progress.update(f"batch {batch.batch}: {batch.rows:,} rows in {batch.seconds:.1f} s")
 
     def ended(report: IngestReport | LuxRelayError) -> None:
         if isinstance(report, LuxRelayError):

@@ -24,7 +24,8 @@ _SET_CLOCK: Final = "set the machine's clock and keep it synchronised with NTP"
 _REMEDIES: Final = {
     "invalid_namespace": "list the topic as a [[namespace]], or `luxrelay namespace follow` it",
     "policy_violation": (
-        "give all relays the same policy_file; sign with its hash, using a listed writer's key"
+        "if these senders may write, compare the relays with `luxrelay policy show`: "
+        "each needs the policy_file, and the sender a listed key"
     ),
     "timestamp_invalid": "compare the clocks of sender and relay",
     "rate_limited": "send more slowly, or raise that rate in [limits] or in the policy",
@@ -213,7 +214,10 @@ def of_topic(
     known = hashes + [x["policyHash"][2:] for x in versions if succeeded and configured]
     other = f", not {expected.hex()}" if expected and expected.hex() not in known else ""
     remedy = "sign with the relay's policy hash, or give it the policy_file and send SIGHUP"
-    yield _unless("policy", f"{name} has {' or '.join(hashes)}{other}", remedy, wrong=other)
+    found = f"{name} has {' or '.join(hashes)}{other}"
+    if hashes == [default_policy(namespace).policy_hash.hex()]:
+        found += "; by this default policy, anybody may write"
+    yield _unless("policy", found, remedy, wrong=other)
 
 
 def of_heads(name: str, heads: Sequence[Head]) -> Finding:

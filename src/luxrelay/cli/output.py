@@ -22,6 +22,8 @@ from luxrelay.text import json_text
 
 PRINTED_MAX: Final = 100_000
 """Characters of one text on a terminal."""
+_ALIGNED_MAX: Final = 160
+"""A longer cell overflows its column, or one large payload would pad every row of a table."""
 # Control characters but tab, line separators, surrogates, and the bidirectional controls that
 # reorder what follows them. `str.isprintable` would also reject no-break spaces, the joiners of
 # emoji and Persian, and every character that is newer than the interpreter.
@@ -59,7 +61,7 @@ def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Return a table with aligned columns; numbers stand right, text left."""
     cells = [[_cell(value) for value in row] for row in rows]
     widths = [
-        max(len(heading), *(len(row[i]) for row in cells)) if cells else len(heading)
+        max([len(heading), *(len(row[i]) for row in cells if len(row[i]) <= _ALIGNED_MAX)])
         for i, heading in enumerate(headings)
     ]
     numeric = [all(_is_number(row[i]) for row in rows) and bool(rows) for i in range(len(widths))]

@@ -127,7 +127,7 @@ class Dialler:
         if self._is_connected(peer):
             return
         failure = dial.failure or _Failure("The connection was over at once")
-        where = ", ".join(address.text for address in addresses)
+        where = ", ".join(dict.fromkeys(address.text for address in addresses))
         raise NetError(failure.text, where=where, hint=failure.hint) from failure.cause
 
     def _join(self, addresses: Sequence[TcpAddress], peer: PeerId, *, chosen: bool) -> _Dial:

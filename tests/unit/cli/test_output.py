@@ -17,6 +17,11 @@ def test_table_aligns_numbers_right() -> None:
     ]
 
 
+def test_a_long_cell_pads_no_other_row() -> None:
+    lines = table(("text", "n"), [("x" * 700, 1), ("short", 2)]).splitlines()
+    assert lines[2:] == ["x" * 700 + "  1", "short  2"]
+
+
 def test_table_without_rows() -> None:
     """Headings alone are a table too."""
     assert table(("a", "b"), []).splitlines()[0] == "a  b"
