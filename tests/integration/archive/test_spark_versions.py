@@ -88,7 +88,8 @@ def test_source_and_sink(version, new_node, tmp_path):
     assert len(relay.lanes("/checkpoint")) <= 2  # three micro-batches in two runs
     assert relay.payloads("/complete") == [b"8"]
     of_query = {task_key(relay.key, seen["query"], n).public_field for n in range(2)}
-    assert (relay.lanes("/each").keys(), relay.payloads("/each")) == (of_query, numbers)
+    assert relay.lanes("/each").keys() <= of_query  # so few rows may be one partition
+    assert relay.payloads("/each") == numbers
     assert "a topic cannot be overwritten" in seen["overwrite"]
     if version == "4.2":
         assert relay.payloads("/limited") == numbers
