@@ -64,6 +64,8 @@ class RpcAttack:
                 setattr(request, field.name, rng.randbytes(32))
             elif field.name in {"ids", "content_ids", "digests"}:
                 getattr(request, field.name).append(rng.randbytes(32))
+            elif field.name == "namespaces" and field.message_type:
+                request.namespaces.add(namespace_id=held.parent)
             elif field.name == "namespaces":
                 request.namespaces.append(held.parent)
             elif field.name in {"method", "replicas"}:
