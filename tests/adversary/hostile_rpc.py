@@ -64,18 +64,16 @@ class RpcAttack:
                 setattr(request, field.name, rng.randbytes(32))
             elif field.name in {"ids", "content_ids", "digests"}:
                 getattr(request, field.name).append(rng.randbytes(32))
-            elif field.name == "namespaces" and field.message_type:
-                request.namespaces.add(namespace_id=held.parent)
-            elif field.name == "namespaces":
+            elif field.name == "namespaces" and not field.message_type:
                 request.namespaces.append(held.parent)
-            elif field.name in {"method", "replicas"}:
+            elif field.name in {"method", "replicas", "format"}:
                 setattr(request, field.name, rng.choice((1, 2)))
             elif field.name == "payload":
                 request.payload = rng.choice((b"\x61", b"\x61\x00\x00\x02\x00", rng.randbytes(40)))
             elif field.name == "items":
                 request.items.add(header=held.header, blob=held.blob, parent_id=held.parent)
-            elif field.name == "lanes" and rng.random() < 0.3:
-                request.lanes.add(namespace_id=held.parent)
+            elif field.name in {"lanes", "namespaces"} and rng.random() < 0.3:
+                getattr(request, field.name).add(namespace_id=held.parent)
         return request
 
     def message(self, rng: random.Random) -> tuple[str, bytes]:
