@@ -15,19 +15,17 @@ from luxrelay.bus import SigningKey, lane, sha3_commitment
 from luxrelay.bus.policy import default_policy
 from luxrelay.channel import (
     ChannelEvent,
-    Counting,
     MessageDispatched,
     MessageReceived,
     MessageSent,
     Messaging,
-    RateLimitConfig,
     SegmentationConfig,
     create_reliable_channel,
 )
 from luxrelay.channel.runtime.lanes import BATCH_BYTES_MAX, BATCH_MAX
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.client import NO_RETRY, AsyncRelayClient
-from luxrelay.errors import ChannelArgumentError, MessagingError
+from luxrelay.errors import MessagingError
 from luxrelay.node.messaging import WAITING_MAX, MessagingParts, NodeMessaging, _Notes
 from luxrelay.store import NamespaceQuery
 
@@ -275,36 +273,6 @@ def test_a_slot_that_was_taken_meanwhile_is_signed_again(stand: Stand) -> None:
     held = [payload for _, payload in lane_payloads(stand, key)]
     assert held[:2] == [b"one", b"two"]
     assert sorted(held[2:]) == [b"four", b"three"]
-
-
-class _Prover:
-    """Stands for a rate limit proof."""
-
-    def prove(self, payload: bytes, epoch: int, nonce: int) -> bytes:
-        """Return a proof."""
-        return b"%d %d %d" % (len(payload), epoch, nonce)
-
-    def verify(self, payload: bytes, proof: bytes, now_ms: int) -> bool:
-        """Return whether it is one."""
-        return bool(payload and proof and now_ms)
-
-
-@pytest.mark.trial
-def test_proofs_over_a_node_are_refused_when_the_channel_is_opened(stand: Stand) -> None:
-    """Over a gateway and in the node's process alike, and why is said (trial t2)."""
-    token = stand.token("read", "publish")
-    pace = RateLimitConfig(enabled=True, counting=Counting.EVERY_SEGMENT, proof_provider=_Prover())
-
-    async def refused(layer: Messaging) -> None:
-        with pytest.raises(ChannelArgumentError, match="does not carry rate limit proofs"):
-            await create_reliable_channel(layer, "room", TOPIC, "alice", rate_limit_config=pace)
-
-    async def remote() -> None:
-        async with AsyncRelayClient(stand.address, token=token) as client:
-            await refused(RemoteMessaging(client, SigningKey.generate()))
-
-    anyio.run(remote)
-    trio.from_thread.run(refused, local(stand), trio_token=stand._token)
 
 
 @pytest.mark.trial

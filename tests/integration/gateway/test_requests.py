@@ -104,8 +104,8 @@ def arrived(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """The replies that the streams of this process have brought, before any check."""
     found, decode = list[bytes](), session._unchecked_records
 
-    def spy(data: bytes) -> Iterator[Message]:
-        for message in decode(data):
+    def spy(*arguments: object) -> Iterator[Message]:
+        for message in decode(*arguments):
             found.extend(x for x in [message.blob] if x and x.startswith(b"REP1"))
             yield message
 

@@ -122,11 +122,12 @@ async def test_questions_of_one_peer_are_limited(world: Any) -> None:
             host = await world.host(nursery, name)
             await host.dial(relay.address)
             stream = await host.open_stream(relay.host.peer_id, PROTOCOL)
-            await stream.send_all(question(b"a") * 3)
-            received = b""
-            while data := await stream.receive_some(100):
-                received += data
-            assert received == b"\x02\x08\x04"  # its type alone: nobody is known
+            # Read before the refusal: it resets the stream, which may discard an unread answer.
+            await stream.send_all(question(b"a"))
+            assert await read_frame(stream, 100) == b"\x08\x04"  # its type alone: nobody is known
+            await stream.send_all(question(b"a") * 2)
+            while await stream.receive_some(100):  # a slow machine has earned one more answer
+                pass
 
         assert relay.driver.stats().finder.refused == 2
         nursery.cancel_scope.cancel()

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from luxrelay.bus.constants import MAX_WIRE_BLOB_BYTES
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.messages import PublishItem
 from luxrelay.sync.rpc.client import RelaySyncClient
@@ -43,7 +44,9 @@ def test_take_an_address(address: str) -> None:
         lambda client: client.get_messages([bytes(32)] * 1_001),
         lambda client: list(client.list_heads(b"short")),
         lambda client: client.publish([PublishItem(header=bytes(8_193))]),
-        lambda client: client.publish([PublishItem(header=b"h", blob=bytes(2**21 + 1))]),
+        lambda client: client.publish(
+            [PublishItem(header=b"h", blob=bytes(MAX_WIRE_BLOB_BYTES + 1))]
+        ),
         lambda client: client.publish([PublishItem(header=b"h", parent_id=b"short")]),
     ],
 )
