@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
+from luxrelay.bus import Code, MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.cli.main import main
 from luxrelay.sync import PublishItem, RelaySyncClient
@@ -175,15 +175,27 @@ def test_gateway_fetches_a_blob_that_its_relay_lacks(
         assert reader.get_blob(commitment) == blob
 
 
-def test_query_says_when_only_the_header_is_there(
-    new_node: Callable[[str], Any], capsys: pytest.CaptureFixture[str]
-) -> None:
-    """A blob that a relay does not hold does not look like an empty one."""
-    node = new_node("relay")
+def test_query_says_when_only_the_header_is_there(new_node, eventually, capsys) -> None:
+    """A relay without payloads takes one only while it can pass it on, and says it has none."""
+    node, peer = new_node("relay"), new_node("peer")
     node.sections["store"]["blobs_enabled"] = False
     runtime = node.start()
     with RelaySyncClient(runtime.sync) as relay:
-        relay.publish([Lane().next(b"x" * 100)])
+        assert relay.publish([Lane().next(b"x" * 100)])[0].code == Code.BLOB_TOO_LARGE
+
+        peer.sections["gossip"]["peers"] = [runtime.gossip[0]]
+        there = peer.start()
+        eventually(lambda: mesh_size(runtime.http))
+        item = Lane().next(b"x" * 100)
+        eventually(lambda: relay.publish([item])[0].stored)
+        with RelaySyncClient(there.sync) as reader:
+            eventually(lambda: reader.get_blob(sha3_commitment(item.blob)) == item.blob)
+
+        peer.stop()
+        eventually(lambda: not mesh_size(runtime.http))
+        (refused,) = relay.publish([Lane().next(b"y" * 100)])
+    assert (refused.stored, refused.code) == (False, Code.STORE_FULL)
+    assert "no peer follows the topic" in refused.reason
 
     assert main(["query", "--relay", runtime.sync, "--topic", "/chat/1/room", "--lanes"]) == 0
 

@@ -124,7 +124,7 @@ class RelayStoreConfig:
         c.MAX_BLOB_BYTES, key="store.blob_bytes_max", unit="bytes", low=1, high=c.MAX_BLOB_BYTES
     )
     """Largest blob that is stored; of a peer's larger one only the header is. A client's is
-    refused unless gossip carries it inline. Blobs that are already stored stay."""
+    refused unless gossip passes it to a peer. Blobs that are already stored stay."""
     blob_cache_bytes: int | None = setting(
         None, key="store.blob_cache_bytes", unit="bytes", high=2**50
     )

@@ -25,6 +25,7 @@ from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.ingest.announce import Announcer, Envelopes, Spread
 from luxrelay._relay.ingest.envelopes import EnvelopeReader
 from luxrelay._relay.ingest.fees import FeeCollector
+from luxrelay._relay.ingest.payload_limit import PayloadLimit
 from luxrelay._relay.ingest.receipts import FindDisplaced, Receipts, ReceiptStore
 from luxrelay._relay.ingest.slot_guard import SlotGuard
 from luxrelay._relay.ingest.startup import POLICIES_UNKNOWN, StartupBarrier
@@ -157,7 +158,7 @@ class Ingest:
     ) -> None:
         self._store = store
         self._validator = validator
-        self._inline_blob_max, self._stored_blob_max = inline_blob_max, stored_blob_max
+        self._payloads = PayloadLimit(stored_blob_max, inline_blob_max, hosted)
         self._clock_ms = clock_ms
         self._fees = fees
         self._traces = traces if traces is not None and traces.on else None
@@ -239,7 +240,8 @@ class Ingest:
             checked += each.verdicts
         with self._traced(batch, parts[0]) as span:
             if origin is Origin.CLIENT:
-                with self._slots.guarded(batch.headers, self._if_kept(batch, checked)) as allowed:
+                kept = self._payloads.check(batch, checked, standalone=self.is_standalone())
+                with self._slots.guarded(batch.headers, kept) as allowed:
                     commit = Commit(batch, origin, self._write(batch, allowed, origin))
             else:
                 commit = Commit(batch, origin, self._write(batch, checked, origin))
@@ -357,26 +359,6 @@ class Ingest:
         if self._traces is None:
             return nullcontext({})
         return self._traces.batch(first.origin.value, batch.headers, first.began_ns)
-
-    def _if_kept(self, batch: Batch, verdicts: list[Verdict]) -> list[Verdict]:
-        """Refuse a client's messages whose payload neither the store nor gossip would take.
-
-        This relay is the only source of such a payload, so the receipt would hide its loss.
-        """
-        if (most := self._stored_blob_max) >= MAX_BLOB_BYTES:
-            return verdicts
-        keys = "store.blob_bytes_max, blob_cache_bytes or blobs_enabled"
-        reason = f"this relay keeps no payload above {most:,} bytes ({keys})"
-        refusal = ignore(Code.BLOB_TOO_LARGE, reason)
-        blob_max = max(most, self._inline_blob_max)
-        return [
-            refusal
-            if verdict.accepted and (header.blob_len > blob_max or len(sidecar or b"") > most)
-            else verdict
-            for verdict, header, sidecar in zip(
-                verdicts, batch.headers, batch.sidecars, strict=True
-            )
-        ]
 
     def _write(self, batch: Batch, verdicts: Sequence[Verdict], origin: Origin) -> list[Verdict]:
         """Store the accepted rows in one write; return the verdicts as they stand after it."""
