@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 import signal
@@ -93,6 +94,30 @@ def test_what_grew_old_in_an_outage_keeps_its_sequence(
         publisher.publish("old")
     assert link.sent[0] == link.sent[1] != link.sent[2]
     assert held(relay, publisher.lane) == [b"old"]
+
+
+@pytest.mark.usefixtures("uncorrected_clock")
+def test_a_timeout_names_what_a_message_waited_for_and_not_its_age(
+    relay, topic, monkeypatch, eventually
+):
+    sent, real = [], MultiplexedRelay.submit
+
+    async def submit(port, messages, replicas):
+        sent.append(messages[0].header)
+        if len(sent) == 1:
+            return [Receipt(verdict=1, code=Code.STORE_FULL, reason="the queue is full")]
+        if len(sent) > 2:  # signed again, and never answered
+            await asyncio.Event().wait()
+        return await real(port, messages, replicas)
+
+    monkeypatch.setattr(MultiplexedRelay, "submit", submit)
+    config = PublisherConfig(clock_ms=lambda: now_ms() - 60_000 * (not sent), wait_s=0.2)
+    publisher = Publisher(topic, relay=relay, config=config)
+    publisher.send("job")
+    eventually(lambda: len(sent) == 3)
+    with pytest.raises(PublishError, match="the queue is full"):
+        publisher.close()
+    assert sent[0] == sent[1] != sent[2]
 
 
 def test_what_was_stored_and_has_expired_is_not_signed_again(

@@ -24,7 +24,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
-from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.bus import Code, MsgHeader, NamespaceId
 from luxrelay.bus.answers import Head
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.prepaid import PrepaidPayer
@@ -328,7 +328,10 @@ class Courier:
         self._pace.spent(taken, self._runtime.now())
         # No more than were taken: a batch that is refused costs the relay its checks.
         self._window = max(1, taken) if refused else min(2 * self._window, self.window_max)
-        self.trouble = refused[0].reason if refused else ""
+        # A header that grew old while it waited is signed again; the cause is what it waited for.
+        aged = refused and refused[0].code == Code.TIMESTAMP_INVALID and batch[0].sendings > 1
+        if taken or not (aged and self.trouble):
+            self.trouble = refused[0].reason if refused else ""
         if self.shortfall is not None and not refused:
             self.trouble = self.shortfall.what
         self._settle()
