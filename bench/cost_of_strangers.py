@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import argparse
 import http.client
+import itertools
 import json
 import multiprocessing
 import os
@@ -58,8 +59,9 @@ REST_S: Final = 10.0
 """How long the probe looks at a node at rest, seconds."""
 LOADING_S: Final = 60.0
 """How long the sender may take to load its libraries, seconds."""
-PROBER: Final = "127.77.0.9"
-"""Where the probe comes from: another address than the attack, of another /16."""
+PROBERS: Final = itertools.cycle(f"127.77.0.{host}" for host in range(9, 13))
+"""Where the probe comes from: another /16 than the attack. From one address, its twenty connections
+a second would use up that address's budget on a slow machine, and it would measure its own wait."""
 TELLER: Final = "127.78.0.9"
 """Where an honest publisher comes from."""
 TOLD_EVERY_S: Final = 0.1
@@ -130,7 +132,7 @@ def cpu_s(pid: int) -> float:
 def probe(place: Runtime) -> float:
     """Return how long the node takes to say that it is well, milliseconds."""
     began = time.monotonic()
-    line = http.client.HTTPConnection(place.http, timeout=60, source_address=(PROBER, 0))
+    line = http.client.HTTPConnection(place.http, timeout=60, source_address=(next(PROBERS), 0))
     with suppress(OSError, http.client.HTTPException):
         line.request("GET", "/healthz")
         line.getresponse().read()
