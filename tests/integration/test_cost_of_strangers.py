@@ -14,6 +14,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -476,6 +478,37 @@ def test_pages_over_http_are_charged_for_what_they_read(taking: NodeProcess) -> 
     line.close()
     assert answer.status == 200, body[:200]
     assert charged_s(place.http) - before > 2 * 0.0012
+
+
+@pytest.mark.parametrize("method", ["ListHeads", "ListHeld", "SyncNamespace"])
+def test_each_frame_of_a_stream_is_charged(taking: NodeProcess, method: str) -> None:
+    """So a caller that takes batches pays less for the same entries."""
+    place, count = taking.start(), 400
+    keys = [SigningKey.generate() for _ in range(count if method != "SyncNamespace" else 1)]
+    seqs = range(1, count // len(keys) + 1)
+    items = [item for key in keys for item in signed(taking, key, seqs).items]
+    read = lane(topic_namespace(taking.topics[0]), keys[0].public_field)
+    request, batching = {
+        "ListHeads": (pb.ListHeadsRequest, {"batched": True}),
+        "ListHeld": (pb.ListHeldRequest, {"batched": True}),
+        "SyncNamespace": (
+            partial(pb.SyncRequest, namespace_id=read, max_messages=count),
+            {"max_frame_messages": count},
+        ),
+    }[method]
+    with grpc.insecure_channel(place.sync) as channel:
+        published = [node_pb.PublishRequest(items=items[at : at + 200]) for at in (0, 200)]
+        list(RelayNodeStub(channel).Publish(iter(published), timeout=60))
+        call, before = getattr(RelaySyncStub(channel), method), charged_s(place.http)
+        single = list(call(request(), timeout=60))
+        charged = charged_s(place.http) - before
+        batches = list(call(request(**batching), timeout=60))
+    assert len(single) >= count
+    assert charged >= count * 100e-6
+    assert len(batches) <= 4
+    name = attrgetter("header" if method == "SyncNamespace" else "namespace_id")
+    entries = [entry for frame in batches for entry in frame.batch]
+    assert list(map(name, entries[:count])) == list(map(name, single[:count]))
 
 
 def stream_socket(gateway: str) -> socket.socket:

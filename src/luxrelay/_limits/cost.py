@@ -24,7 +24,7 @@ whatever its neighbours do. A share starts empty and leaves its debt to the addr
 ones gains nothing.
 
 *Traffic*: buckets refill with time, and also by the cost of delivering each stored message once. So
-a reader can keep up with any rate of messages.
+a reader that takes batches can keep up with any rate of messages.
 
 *Rule*: work may begin while none of the payer's buckets is in debt. So a single request may have
 any cost, and a bucket is overdrawn by at most the requests that run concurrently.
@@ -80,6 +80,8 @@ class Price(IntEnum):
     """A connection that is passed to gRPC, including gRPC's greeting."""
     HANDSHAKE = 1_500
     """A TLS handshake, in addition to the connection."""
+    STREAMED = 100
+    """A frame of a gRPC response stream, however small."""
     TURN = 200
     """A read of the store, before the size of its result is known."""
     RANGE = 12

@@ -482,6 +482,7 @@ class NamespaceHeadResponse(_message.Message):
     WATERMARK_FIELD_NUMBER: _builtins.int
     FLOOR_SEQ_FIELD_NUMBER: _builtins.int
     NETWORK_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
     earliest_seq: _builtins.int
     """0 when nothing is held"""
     contiguous_seq: _builtins.int
@@ -508,6 +509,10 @@ class NamespaceHeadResponse(_message.Message):
     """nothing at or below is expected any more"""
     network: _builtins.str
     """GetNamespaceHead: NAME/ID, if the network has an id"""
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceHeadResponse]:
+        """ListHeads with batched: heads, and no other field"""
+
     def __init__(
         self,
         *,
@@ -526,10 +531,11 @@ class NamespaceHeadResponse(_message.Message):
         watermark: _builtins.int | None = ...,
         floor_seq: _builtins.int = ...,
         network: _builtins.str = ...,
+        batch: _abc.Iterable[Global___NamespaceHeadResponse] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "watermark", b"watermark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "contiguous_seq", b"contiguous_seq", "earliest_seq", b"earliest_seq", "finalized_seq", b"finalized_seq", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "network", b"network", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "batch", b"batch", "contiguous_seq", b"contiguous_seq", "earliest_seq", b"earliest_seq", "finalized_seq", b"finalized_seq", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "network", b"network", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__watermark: _TypeAlias = _typing.Literal["watermark"]  # noqa: Y015
     _WhichOneofArgType__watermark: _TypeAlias = _typing.Literal["_watermark", b"_watermark"]  # noqa: Y015
@@ -544,22 +550,26 @@ class ListHeadsRequest(_message.Message):
     PARENT_ID_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    BATCHED_FIELD_NUMBER: _builtins.int
     parent_id: _builtins.bytes
     """empty = every namespace"""
     cursor: _builtins.bytes
     """next_cursor of the last head received"""
     limit: _builtins.int
     """0 = all"""
+    batched: _builtins.bool
+    """frames with batch are understood"""
     def __init__(
         self,
         *,
         parent_id: _builtins.bytes = ...,
         cursor: _builtins.bytes = ...,
         limit: _builtins.int = ...,
+        batched: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "limit", b"limit", "parent_id", b"parent_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batched", b"batched", "cursor", b"cursor", "limit", b"limit", "parent_id", b"parent_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -623,22 +633,26 @@ class ListHeldRequest(_message.Message):
     PARENT_ID_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    BATCHED_FIELD_NUMBER: _builtins.int
     parent_id: _builtins.bytes
     """empty = every namespace"""
     cursor: _builtins.bytes
     """next_cursor of the last namespace received"""
     limit: _builtins.int
     """namespaces, 0 = all"""
+    batched: _builtins.bool
+    """frames with batch are understood"""
     def __init__(
         self,
         *,
         parent_id: _builtins.bytes = ...,
         cursor: _builtins.bytes = ...,
         limit: _builtins.int = ...,
+        batched: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "limit", b"limit", "parent_id", b"parent_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batched", b"batched", "cursor", b"cursor", "limit", b"limit", "parent_id", b"parent_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -653,6 +667,7 @@ class HeldNamespace(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     CUT_FIELD_NUMBER: _builtins.int
     NEXT_CURSOR_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     parent_id: _builtins.bytes
@@ -668,6 +683,10 @@ class HeldNamespace(_message.Message):
         steps is even.
         """
 
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldNamespace]:
+        """with batched: namespaces, and no other field"""
+
     def __init__(
         self,
         *,
@@ -676,10 +695,11 @@ class HeldNamespace(_message.Message):
         steps: _abc.Iterable[_builtins.int] | None = ...,
         cut: _builtins.bool = ...,
         next_cursor: _builtins.bytes = ...,
+        batch: _abc.Iterable[Global___HeldNamespace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cut", b"cut", "namespace_id", b"namespace_id", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "cut", b"cut", "namespace_id", b"namespace_id", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Final, Never
+from typing import Final, Never, TypeVar
 
 import grpc
 
@@ -31,6 +31,8 @@ from luxrelay.sync.rpc._error_counter import ErrorCounter
 from luxrelay.sync.rpc._identity_proof import proven_peer
 from luxrelay.sync.rpc.pages import PageTurn, at_once
 from luxrelay.sync.rpc.stats import SyncCounters
+
+_Frame = TypeVar("_Frame")
 
 _AGAIN_S: Final = 0.2
 """How soon a call asks for a turn again that its peer had no call left for."""
@@ -127,6 +129,15 @@ class ServedCall:
                 if not wait_s:
                     return
                 self.ended.wait(min(wait_s, _AFFORD_S))
+
+    def streamed(self, frames: Iterable[_Frame]) -> Iterator[_Frame]:
+        """Yield the frames of a response at the pace that the caller's budget allows."""
+        # A gossip stream joins frames before it sends them, so only their bytes cost anything.
+        joined = hasattr(self._context, "peer_id")
+        for frame in frames:
+            if not joined:
+                self.afford(Price.STREAMED)
+            yield frame
 
     def settle(self, more_us: float) -> None:
         """Charge what work has cost beyond what was taken; negative to give back."""

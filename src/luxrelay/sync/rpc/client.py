@@ -47,6 +47,7 @@ from luxrelay.sync.messages import (
 from luxrelay.sync.rpc._changed_heads_calls import ChangedHeadsCalls
 from luxrelay.sync.rpc._deadlines import beating
 from luxrelay.sync.rpc._displaced_calls import DisplacedCalls
+from luxrelay.sync.rpc._listing_frames import listing_entries
 from luxrelay.sync.rpc._topic_calls import TopicCalls
 from luxrelay.sync.rpc.config import (
     IDS_MAX,
@@ -534,7 +535,8 @@ class RelaySyncClient(
         cursor, count, pace = b"", 0, self._pace()
         while True:
             following = b""
-            for answer in self._heads_page(parent or b"", cursor, deadline_s, scope):
+            frames = self._heads_page(parent or b"", cursor, deadline_s, scope)
+            for answer in listing_entries(frames):
                 count += 1
                 if count > self.config.heads_max:
                     raise self._too_much(f"{self.config.heads_max} heads", "heads_max")
@@ -629,7 +631,9 @@ class RelaySyncClient(
     def _heads_page(
         self, parent: bytes, cursor: bytes, deadline_s: float | None, scope: CallScope | None
     ) -> Iterator[pb.NamespaceHeadResponse]:
-        request = pb.ListHeadsRequest(parent_id=parent, cursor=cursor, limit=self.config.heads_page)
+        request = pb.ListHeadsRequest(
+            parent_id=parent, cursor=cursor, limit=self.config.heads_page, batched=True
+        )
         timeout = deadline_s or self.config.call_s
         return self._stream(
             lambda channel: RelaySyncStub(channel).ListHeads(request, timeout=timeout), scope

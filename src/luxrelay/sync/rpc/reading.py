@@ -26,6 +26,7 @@ from luxrelay.sync.negentropy import ReconcileConfig
 from luxrelay.sync.reconcile import TreeConfig
 from luxrelay.sync.rpc._displaced_answers import list_displaced
 from luxrelay.sync.rpc._earlier_store import completed
+from luxrelay.sync.rpc._listing_frames import listing_frames
 from luxrelay.sync.rpc._topic_answers import Directory, list_topics
 from luxrelay.sync.rpc.backing import ArchiveFallback, Hold, KeyedStore, StoreHead, SyncStore
 from luxrelay.sync.rpc.calls import CallTracker, ServedCall
@@ -101,7 +102,7 @@ class SyncServicer(RelaySyncServicer):
                 stop=lambda: context.time_remaining() < self._config.deadline_margin_s,
             )
             try:
-                yield from reader.frames()
+                yield from call.streamed(reader.frames())
             finally:
                 self._calls.counters.sent(messages=reader.messages, size_bytes=reader.size_bytes)
 
@@ -146,7 +147,7 @@ class SyncServicer(RelaySyncServicer):
         with self._calls.call("ListHeads", context, stream=True) as call:
             if request.parent_id:
                 check_length("ListHeadsRequest.parent_id", request.parent_id)
-            yield from self._list_heads(request, self._open_store(call), call.turn)
+            yield from call.streamed(self._list_heads(request, self._open_store(call), call.turn))
 
     def ListChangedHeads(  # noqa: N802 - the name in relay_sync.proto
         self, request: pb.ListChangedHeadsRequest, context: grpc.ServicerContext
@@ -178,7 +179,8 @@ class SyncServicer(RelaySyncServicer):
         with self._calls.call("ListHeld", context, stream=True) as call:
             if request.parent_id:
                 check_length("ListHeldRequest.parent_id", request.parent_id)
-            yield from self._sets.list_held(request, self._open_store(call), call.turn)
+            store = self._open_store(call)
+            yield from call.streamed(self._sets.list_held(request, store, call.turn))
 
     def GetDigests(  # noqa: N802 - the name in relay_sync.proto
         self, request: pb.DigestsRequest, context: grpc.ServicerContext
@@ -362,7 +364,7 @@ class SyncServicer(RelaySyncServicer):
                 turn.read(len(frames) * HEAD_BYTES)
             if frames:
                 frames[-1].next_cursor = seal.seal(cursor)
-            yield from frames
+            yield from listing_frames(frames, batched=request.batched)
             sent += len(heads)
             self._calls.counters.sent(heads=len(heads))
             if not cursor or not heads or sent == request.limit:

@@ -16,6 +16,7 @@ from luxrelay.errors import SyncArgumentError
 from luxrelay.store import NamespaceQuery
 from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.held import BLOCK_SEQS, held_spans, to_steps
+from luxrelay.sync.rpc._listing_frames import listing_frames
 from luxrelay.sync.rpc.backing import KeyedStore, StoreHead, SyncStore
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, SyncServerConfig
 from luxrelay.sync.rpc.pages import Turns, to_frame
@@ -47,7 +48,7 @@ class SetAnswers:
                 turn.read(sum(frame.ByteSize() for frame in frames))
             if frames:
                 frames[-1].next_cursor = seal.seal(cursor)
-            yield from frames
+            yield from listing_frames(frames, batched=request.batched)
             sent += len(heads)
             self._counters.sent(heads=len(heads))
             if not cursor or not heads or sent == request.limit:

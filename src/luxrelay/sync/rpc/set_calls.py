@@ -25,6 +25,7 @@ from luxrelay.sync.messages import BlobAnswer, LaneRange, PageFlow, WireMessage
 from luxrelay.sync.negentropy import Initiator
 from luxrelay.sync.reconcile import TreeInitiator
 from luxrelay.sync.rpc._deadlines import beating
+from luxrelay.sync.rpc._listing_frames import listing_entries
 from luxrelay.sync.rpc.config import IDS_MAX, require, require_id
 from luxrelay.sync.rpc.connection import RelayConnection, Streaming
 from luxrelay.sync.rpc.frames import to_message
@@ -74,10 +75,10 @@ class SetCalls(RelayConnection):
         cursor, count, pace = b"", 0, self._pace()
         while True:
             request = pb.ListHeldRequest(
-                parent_id=parent or b"", cursor=cursor, limit=self.config.heads_page
+                parent_id=parent or b"", cursor=cursor, limit=self.config.heads_page, batched=True
             )
             following = b""
-            for frame in self._held_page(request, scope):
+            for frame in listing_entries(self._held_page(request, scope)):
                 count += 1
                 if count > self.config.heads_max:
                     raise self._too_much(f"{self.config.heads_max} namespaces", "heads_max")
