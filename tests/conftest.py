@@ -53,12 +53,13 @@ def _no_state_of_the_user(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _logs_propagate_as_before() -> Iterator[None]:
-    """`start_logging` cuts our logger off from the root, whose handlers later tests rely on."""
+def _logging_as_before() -> Iterator[None]:
+    """`start_logging` sets our logger's level and cuts it off from the root and caplog."""
     logger = logging.getLogger("luxrelay")
-    before = logger.propagate
+    propagate, level = logger.propagate, logger.level
     yield
-    logger.propagate = before
+    logger.propagate = propagate
+    logger.setLevel(level)
 
 
 @pytest.fixture
