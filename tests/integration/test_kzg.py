@@ -93,6 +93,8 @@ def chain(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Relay]]:
     try:
         for node in nodes:
             node.sections["node"]["kzg"] = "on"
+            # On a slow machine, one check uses up the budget of a client without a token.
+            node.sections["sync"]["known_hosts"] = ["127.0.0.1"]
             relays.append(start(node, gossip=relays[-1] if relays else None))
         for payloads, kzg in ((PAYLOADS[:1], False), (PAYLOADS[1:4], True), (PAYLOADS[4:], False)):
             with Publisher(TOPIC, KEY, relay=relays[0].connect(), kzg=kzg) as publisher:
@@ -128,11 +130,7 @@ def test_replicas_sign_for_a_blob_with_proofs(chain: list[Relay]) -> None:
 def test_a_wrong_proof_is_refused(chain: list[Relay]) -> None:
     large = chain[0].stored()[1]
     for blob in (large.blob[:-48] + large.blob[-96:-48], LARGE):
-        # On a slow machine, one check uses up the budget of a client without a token.
-        codes = eventually(
-            lambda blob=blob: {chain[0].publish(large, blob)} - {Code.RATE_LIMITED}, every_s=1
-        )
-        assert codes == {Code.BLOB_MISMATCH}
+        assert chain[0].publish(large, blob) == Code.BLOB_MISMATCH
 
 
 def test_a_new_relay_catches_up(chain: list[Relay], new_node: Callable[[str], NodeProcess]) -> None:

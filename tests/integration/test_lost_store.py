@@ -201,8 +201,12 @@ def test_a_displaced_message_is_kept_and_reported(new_node, eventually):
     with RelaySyncClient(at.sync) as client:
         (receipt,) = client.get_receipts([lost.digest])
     assert (receipt.fate, receipt.superseded_by) == ("superseded", won.content_id)
-    status, health = get(at.http, "/healthz")
-    assert (status, [each["check"] for each in health["problems"]]) == (200, ["displaced"])
+
+    def health():
+        status, answer = get(at.http, "/healthz")
+        return status, [each["check"] for each in answer["problems"]]
+
+    eventually(lambda: health() == (200, ["displaced"]))  # it is not ready before it has refilled
     assert stored(at) == stored(there) == 1
 
 

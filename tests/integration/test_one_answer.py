@@ -450,7 +450,7 @@ def test_a_head_is_one_value_at_every_door(
         main(["store", "stats", str(relay.node.folder / "data"), "--largest", "99", "--json"]) == 0
     )
     shown += json.loads(capsys.readouterr().out)["largest"]
-    names = json_names(Head, pb.NamespaceHeadResponse, "next_cursor", "network")
+    names = json_names(Head, pb.NamespaceHeadResponse, "next_cursor", "network", "batch")
     assert all(set(each) - {"contiguousHead", "floor", "ready"} == names for each in shown)
     with RelayClient(relay.at.gateway) as client, RelaySyncClient(relay.at.sync) as rpc:
         heads = [client.head(lane), rpc.get_head(lane), *map(Head.of, shown)]
