@@ -125,6 +125,8 @@ class Hosted(ABC):
         self._pid = os.getpid()
         self._loop: anyio.lowlevel.EventLoopToken | None = None
         self._opened = self._ended = False
+        self._abandoned = False
+        """Its task was cancelled from outside while it was open."""
         self._stopping: Flag
         """Apart from `_change`, so that a message does not wake the task that waits for it."""
         self._host_scope: anyio.CancelScope
@@ -155,7 +157,6 @@ class Hosted(ABC):
 
     async def _host(self) -> None:
         """Open, wait for `_end`, release."""
-        abandoned = False
         try:
             with self._host_scope:
                 try:
@@ -166,7 +167,8 @@ class Hosted(ABC):
                     self._notify()
                     await self._stopping.wait()
                 except (anyio.get_cancelled_exc_class(), KeyboardInterrupt) as error:
-                    if abandoned := self._opened:  # the loop ends, and nobody has closed this
+                    if self._opened:  # the loop ends, and nobody has closed this
+                        self._abandoned = True
                         with anyio.CancelScope(shield=True):
                             await self.finish(error)
                     raise
@@ -180,7 +182,7 @@ class Hosted(ABC):
             # Python drops a Ctrl-C that is raised in a finalizer. Those of the loop and of `_OPEN`
             # would else run in a later garbage collection, in any thread of the application.
             self._ended, self._receiver = True, None
-            if not abandoned:  # else a call on the next loop has to learn what went wrong
+            if not self._abandoned:  # else a call on the next loop has to learn what went wrong
                 self._loop = None
             _OPEN.discard(self)
             self._notify()
@@ -327,6 +329,12 @@ class Hosted(ABC):
 
     def _require_open(self) -> None:
         self._require_own_loop()
+        if self._closed and self._abandoned:
+            raise ClientArgumentError(
+                "it is not open: its tasks were cancelled from outside, which closes it",
+                where=self._name,
+                hint="cancel your own tasks only, not all of asyncio.all_tasks()",
+            )
         if self._closed or not self._entered:
             raise not_open(self._name)
 

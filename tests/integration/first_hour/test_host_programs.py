@@ -10,7 +10,14 @@ import threading
 import anyio
 import pytest
 
-from luxrelay import AsyncChannel, AsyncPublisher, AsyncSubscriber, Publisher, Subscriber
+from luxrelay import (
+    AsyncChannel,
+    AsyncClient,
+    AsyncPublisher,
+    AsyncSubscriber,
+    Publisher,
+    Subscriber,
+)
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.channel import create_reliable_channel
 from luxrelay.channel.runtime.remote import RemoteMessaging
@@ -311,6 +318,21 @@ def test_use_on_another_event_loop_is_refused(relay, topic):
     subscriber = asyncio.run(AsyncSubscriber(topic, relay=relay).__aenter__())
     with pytest.raises(ClientArgumentError, match="another event loop"):
         asyncio.run(subscriber.receive())
+
+
+def test_cancelling_all_tasks_is_named_as_the_cause(relay, topic):
+    async def main():
+        async with AsyncClient(relay) as client:
+            await client.publish(topic, "before")
+            others = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in others:
+                task.cancel()
+            await asyncio.wait(others, timeout=PATIENCE_S)
+            with pytest.raises(ClientArgumentError, match="tasks were cancelled"):
+                await client.publish(topic, "after")
+
+    asyncio.run(main())
+    assert stored(relay, topic) == ["before"]
 
 
 def test_a_close_in_another_thread_ends_a_receive(relay, topic):
