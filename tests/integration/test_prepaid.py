@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import time
 import urllib.request
@@ -516,3 +517,38 @@ def test_a_client_and_a_publisher_pay_from_quotas(
         assert [(x.header.seq, x.text) for x in islice(messages, 4)] == [
             (n, str(n)) for n in (1, 2, 3, 4)
         ]
+
+
+def test_a_payload_that_a_relay_would_lose_is_not_paid_for(
+    new_node, said, issue, tmp_path, eventually
+):
+    """It goes to the next relay or back to the sender, whose token is for this topic alone."""
+    light, peer, full = (charging(new_node(x), said, tmp_path) for x in ("light", "peer", "full"))
+    light.sections["store"]["blobs_enabled"] = False
+    first, second = light.start(), full.start()
+    peer.sections["gossip"]["peers"] = [first.gossip[0]]
+    peer.start()
+
+    def has_peer():
+        with urllib.request.urlopen(f"http://{first.http}/status", timeout=10) as answer:
+            return any(json.load(answer)["mesh"].values())
+
+    eventually(has_peer)
+    peer.stop()
+    eventually(lambda: not has_peer())
+    tokens = TokenFile(light.folder / "data", 8)
+    token, _ = tokens.new("device", ["read", "publish"], 0, topics=[TOPIC])
+    shutil.copy(light.folder / "data/tokens.json", full.folder / "data")
+    file = issue("two.quota", "--messages", 2, "--bytes", 200_000)
+    key = read_key_file(tmp_path / "alice.pem")
+    payer = PrepaidPayer(key, [SignedQuota.decode(bytes.fromhex(file.read_text().strip()[2:]))])
+
+    with Client(connect([first.gateway, second.gateway], token), key=key, fee=payer) as client:
+        with pytest.raises(PublishError, match="keeps no payload"):
+            client.publish(TOPIC, bytes(150_000))
+        client.publish(TOPIC, "one")
+        client.publish(TOPIC, bytes(150_000))
+
+    with Client(connect(second.gateway, token)) as reader:
+        stored = [(x.header.seq, x.payload) for x in islice(reader.subscribe(TOPIC), 2)]
+    assert stored == [(1, b"one"), (2, bytes(150_000))]
