@@ -38,6 +38,9 @@ _AGAIN_S: Final = 0.2
 """How soon a call asks for a turn again that its peer had no call left for."""
 _AFFORD_S: Final = 1.0
 """How often a stream looks whether its caller may cost more."""
+_STREAM_PAUSE_S: Final = 0.2
+"""The shortest pause of a response that is over budget. One that took each refill at once would
+keep its address in debt, and the address's other connections would never be read."""
 _GATEWAY: Final = {
     "gateway.token": grpc.StatusCode.UNAUTHENTICATED,
     "gateway.scope": grpc.StatusCode.PERMISSION_DENIED,
@@ -52,7 +55,16 @@ _GATEWAY: Final = {
 class ServedCall:
     """One call while it is served."""
 
-    __slots__ = ("_context", "_meter", "_passage", "caller", "code", "ended", "renew")
+    __slots__ = (
+        "_context",
+        "_ends_at_s",
+        "_meter",
+        "_passage",
+        "caller",
+        "code",
+        "ended",
+        "renew",
+    )
 
     def __init__(
         self, context: grpc.ServicerContext, caller: Caller, meter: SharedMeter | None = None
@@ -60,6 +72,8 @@ class ServedCall:
         self._context = context
         self._meter = meter
         self._passage: ScheduledCall | None = None
+        self._ends_at_s = 0.0
+        """Time remaining at which a stream that has waited for its budget should end."""
         self.caller = caller
         """Whose it is."""
         self.ended = threading.Event()
@@ -100,19 +114,24 @@ class ServedCall:
         if self._passage is not None:
             self._passage.end()
 
-    def turn(self, cost_us: float = Price.TURN) -> AbstractContextManager[PageTurn]:
+    def turn(
+        self, cost_us: float = Price.TURN, *, refusable: bool = True
+    ) -> AbstractContextManager[PageTurn]:
         """Wait until the call may read the store; what it read before has been taken.
 
         Args:
             cost_us: Bound of the CPU time that it will take, microseconds; charged before, and
                 corrected after.
+            refusable: False to wait for the caller's budget however long that takes.
 
         Raises:
             SyncUnreachableError: the call has ended meanwhile.
 
         """
         shared = at_once() if self._passage is None else self._passage.turn()
-        return shared if self._meter is None else self._charged(self._meter, shared, cost_us)
+        if self._meter is None:
+            return shared
+        return self._charged(self._meter, shared, cost_us, self.pay if refusable else self.afford)
 
     def pay(self, cost_us: float) -> None:
         """Charge the caller before work for it begins; refuse the call when it may not."""
@@ -131,13 +150,29 @@ class ServedCall:
                 self.ended.wait(min(wait_s, _AFFORD_S))
 
     def streamed(self, frames: Iterable[_Frame]) -> Iterator[_Frame]:
-        """Yield the frames of a response at the pace that the caller's budget allows."""
+        """Yield the frames of a response at the pace that the caller's budget allows.
+
+        Once it is `too_slow`, what has been read is sent at once and leaves a debt.
+        """
+        meter = self._meter
         # A gossip stream joins frames before it sends them, so only their bytes cost anything.
-        joined = hasattr(self._context, "peer_id")
+        if meter is None or hasattr(self._context, "peer_id"):
+            yield from frames
+            return
+        # Half, because the request may have waited unread while the caller's deadline ran.
+        half_s = self._context.time_remaining() / 2
         for frame in frames:
-            if not joined:
-                self.afford(Price.STREAMED)
+            while wait_s := meter.take(self.caller.payer, Price.STREAMED):
+                self._ends_at_s = half_s
+                if self.too_slow() or self.ended.is_set():
+                    self.settle(Price.STREAMED)
+                    break
+                self.ended.wait(min(max(wait_s, _STREAM_PAUSE_S), _AFFORD_S))
             yield frame
+
+    def too_slow(self) -> bool:
+        """Return whether `streamed` would miss the deadline, so that a page should end early."""
+        return self._context.time_remaining() < self._ends_at_s
 
     def settle(self, more_us: float) -> None:
         """Charge what work has cost beyond what was taken; negative to give back."""
@@ -150,10 +185,14 @@ class ServedCall:
 
     @contextmanager
     def _charged(
-        self, meter: SharedMeter, shared: AbstractContextManager[PageTurn], cost_us: float
+        self,
+        meter: SharedMeter,
+        shared: AbstractContextManager[PageTurn],
+        cost_us: float,
+        charge: Callable[[float], None],
     ) -> Iterator[PageTurn]:
         payer = self.caller.payer
-        self.pay(cost_us)
+        charge(cost_us)
         with shared as turn:
             noted = _CountedTurn(turn)
             try:

@@ -21,17 +21,16 @@ from luxrelay.bus import constants as c
 from luxrelay.bus._kzg_blob import claims
 from luxrelay.bus.header import MessageId, NamespaceId, message_id
 from luxrelay.errors import SyncArgumentError
-from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.negentropy import ReconcileConfig
 from luxrelay.sync.reconcile import TreeConfig
 from luxrelay.sync.rpc._displaced_answers import list_displaced
 from luxrelay.sync.rpc._earlier_store import completed
-from luxrelay.sync.rpc._listing_frames import listing_frames
+from luxrelay.sync.rpc._listing_answers import ListingAnswers
 from luxrelay.sync.rpc._topic_answers import Directory, list_topics
 from luxrelay.sync.rpc.backing import ArchiveFallback, Hold, KeyedStore, StoreHead, SyncStore
 from luxrelay.sync.rpc.calls import CallTracker, ServedCall
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, SyncServerConfig
-from luxrelay.sync.rpc.pages import PageReader, ServedPageRequest, Turns, to_frame
+from luxrelay.sync.rpc.pages import PageReader, ServedPageRequest, to_frame
 from luxrelay.sync.rpc.reconciling import ReconcileService
 from luxrelay.sync.rpc.set_answers import ANSWER_BYTES, SetAnswers, check_length
 from luxrelay.sync.rpc.uplink import BlobUplink
@@ -77,6 +76,7 @@ class SyncServicer(RelaySyncServicer):
         self._calls = calls
         self._clock_ms = clock_ms
         self._sets = SetAnswers(config, calls.counters)
+        self._listings = ListingAnswers(config, calls.counters)
         self._desk = ReconcileService(
             config.reconciles_max,
             ReconcileConfig(ranges_max=config.reconcile_ranges_max),
@@ -91,7 +91,7 @@ class SyncServicer(RelaySyncServicer):
         with self._calls.call(
             "SyncNamespace", context, stream=True, weigh=partial(self._weigh, request)
         ) as call:
-            store = self._open_store(call)
+            store, margin_s = self._open_store(call), self._config.deadline_margin_s
             reader = PageReader(
                 store,
                 self._config,
@@ -99,7 +99,7 @@ class SyncServicer(RelaySyncServicer):
                 turns=call.turn,
                 beyond=self._beyond,
                 now_ms=self._clock_ms(),
-                stop=lambda: context.time_remaining() < self._config.deadline_margin_s,
+                stop=lambda: context.time_remaining() < margin_s or call.too_slow(),
             )
             try:
                 yield from call.streamed(reader.frames())
@@ -147,7 +147,8 @@ class SyncServicer(RelaySyncServicer):
         with self._calls.call("ListHeads", context, stream=True) as call:
             if request.parent_id:
                 check_length("ListHeadsRequest.parent_id", request.parent_id)
-            yield from call.streamed(self._list_heads(request, self._open_store(call), call.turn))
+            store, head = self._open_store(call), partial(self._head, now_ms=self._clock_ms())
+            yield from self._listings.frames(request, store, call, head, lambda _: HEAD_BYTES)
 
     def ListChangedHeads(  # noqa: N802 - the name in relay_sync.proto
         self, request: pb.ListChangedHeadsRequest, context: grpc.ServicerContext
@@ -180,7 +181,8 @@ class SyncServicer(RelaySyncServicer):
             if request.parent_id:
                 check_length("ListHeldRequest.parent_id", request.parent_id)
             store = self._open_store(call)
-            yield from call.streamed(self._sets.list_held(request, store, call.turn))
+            held = partial(self._sets.held, store=store)
+            yield from self._listings.frames(request, store, call, held, pb.HeldNamespace.ByteSize)
 
     def GetDigests(  # noqa: N802 - the name in relay_sync.proto
         self, request: pb.DigestsRequest, context: grpc.ServicerContext
@@ -348,27 +350,6 @@ class SyncServicer(RelaySyncServicer):
         answer.omitted.extend(each for each in wanted if each not in told)
         sent = sum(len(each.header) + len(each.blob_data) for each in answer.found[count:])
         self._calls.counters.sent(messages=len(answer.found) - count, size_bytes=sent)
-
-    def _list_heads(
-        self, request: pb.ListHeadsRequest, store: KeyedStore, turns: Turns
-    ) -> Iterator[pb.NamespaceHeadResponse]:
-        now_ms = self._clock_ms()
-        parent = NamespaceId(request.parent_id) if request.parent_id else None
-        seal = CursorSeal.of_heads(store.cursor_key, request.parent_id)
-        cursor, sent = seal.open(request.cursor), 0
-        while True:
-            room = request.limit - sent if request.limit else self._config.heads_read
-            with turns() as turn:
-                heads, cursor = store.heads(parent, cursor, min(self._config.heads_read, room))
-                frames = [self._head(head, now_ms) for head in heads]
-                turn.read(len(frames) * HEAD_BYTES)
-            if frames:
-                frames[-1].next_cursor = seal.seal(cursor)
-            yield from listing_frames(frames, batched=request.batched)
-            sent += len(heads)
-            self._calls.counters.sent(heads=len(heads))
-            if not cursor or not heads or sent == request.limit:
-                return
 
     def _weigh(self, request: pb.SyncRequest, caller: Caller) -> float:
         """Return the share of a page request (LP-6421 §6.2; P32, P33)."""

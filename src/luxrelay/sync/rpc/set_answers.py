@@ -5,7 +5,6 @@ Source: decisions P22, P26, J4, J11; ADR 0006 §8.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from hashlib import sha3_256
 from typing import Final
 
@@ -14,12 +13,10 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.header import ContentId, NamespaceId
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store import NamespaceQuery
-from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.held import BLOCK_SEQS, held_spans, to_steps
-from luxrelay.sync.rpc._listing_frames import listing_frames
-from luxrelay.sync.rpc.backing import KeyedStore, StoreHead, SyncStore
+from luxrelay.sync.rpc.backing import StoreHead, SyncStore
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, SyncServerConfig
-from luxrelay.sync.rpc.pages import Turns, to_frame
+from luxrelay.sync.rpc.pages import to_frame
 from luxrelay.sync.rpc.stats import SyncCounters
 
 ANSWER_BYTES: Final = FRAME_BYTES_MAX - MESSAGE_BYTES_MAX
@@ -33,28 +30,8 @@ class SetAnswers:
         self._config = config
         self._counters = counters
 
-    def list_held(
-        self, request: pb.ListHeldRequest, store: KeyedStore, turns: Turns
-    ) -> Iterator[pb.HeldNamespace]:
-        """Yield the interval lists of a parent and its lanes, or of every namespace."""
-        parent = NamespaceId(request.parent_id) if request.parent_id else None
-        seal = CursorSeal.of_heads(store.cursor_key, request.parent_id)
-        cursor, sent = seal.open(request.cursor), 0
-        while True:
-            room = request.limit - sent if request.limit else self._config.heads_read
-            with turns() as turn:
-                heads, cursor = store.heads(parent, cursor, min(self._config.heads_read, room))
-                frames = [self._held(head, store) for head in heads]
-                turn.read(sum(frame.ByteSize() for frame in frames))
-            if frames:
-                frames[-1].next_cursor = seal.seal(cursor)
-            yield from listing_frames(frames, batched=request.batched)
-            sent += len(heads)
-            self._counters.sent(heads=len(heads))
-            if not cursor or not heads or sent == request.limit:
-                return
-
-    def _held(self, head: StoreHead, store: SyncStore) -> pb.HeldNamespace:
+    def held(self, head: StoreHead, store: SyncStore) -> pb.HeldNamespace:
+        """Return the intervals that the store has of a namespace."""
         limit = self._config.intervals_max
         gaps = store.gaps(head.namespace_id, limit)
         spans, cut = held_spans(head.earliest_seq, head.latest_seq, gaps, limit)
