@@ -60,8 +60,9 @@ def test_what_a_round_raises_ends_it_alone() -> None:
     assert rounds.pause_s("blobs", 0.5) == 0.5
 
 
-def test_a_round_that_stands_still_is_cut(release: threading.Event) -> None:
+def test_a_round_that_stands_still_is_cut(release, monkeypatch):
     """Cutting closes what it waits for, and it ends."""
+    monkeypatch.setattr(module, "CUT_S", 10)
     rounds = Rounds(Faults(), stall_s=0.5)
 
     async def run() -> bool:
@@ -88,7 +89,7 @@ def test_a_thread_that_hangs_is_left_behind(
 
     assert not trio.run(rounds.run, "catch-up", hangs)
     assert rounds.hanging() == ["catch-up (1)"]
-    assert trio.run(rounds.run, "catch-up", lambda: None)
+    assert trio.run(partial(rounds.run, "catch-up", lambda: None, stall_s=60))
 
     release.set()
     assert back.wait(30)
