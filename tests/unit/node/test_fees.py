@@ -163,7 +163,8 @@ def test_a_message_is_paid_for_once(desk: Desk) -> None:
     assert desk.fees.remaining(account(body)) == (2, 9_900)
 
 
-def test_what_comes_late_of_a_paid_message_costs_nothing(desk: Desk) -> None:
+@pytest.mark.parametrize("source", ["peer", "client"])
+def test_what_comes_late_of_a_paid_message_costs_nothing(desk: Desk, source: str) -> None:
     """A blob that its header preceded is kept although the quota is used up by then (S7)."""
     body = quota(2)
     headers = [paid(1, body), paid(2, body)]
@@ -171,7 +172,10 @@ def test_what_comes_late_of_a_paid_message_costs_nothing(desk: Desk) -> None:
     assert desk.fees.remaining(account(body)) == (0, 9_800)
     assert not desk.store.has_blob(headers[0].blob_commitment, desk.now)
 
-    desk.ingest.history(PARENT, [WireMessage(header=headers[0].encode(), blob=BLOB)])
+    if source == "peer":
+        desk.ingest.history(PARENT, [WireMessage(header=headers[0].encode(), blob=BLOB)])
+    else:
+        desk.publish(headers[0])
 
     assert desk.store.has_blob(headers[0].blob_commitment, desk.now)
     assert desk.fees.remaining(account(body)) == (0, 9_800)
