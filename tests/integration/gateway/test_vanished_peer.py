@@ -92,12 +92,21 @@ def over_wire(stand: Stand) -> Iterator[Callable[..., tuple[Wire, RelaySyncServe
         close()
 
 
+@pytest.mark.parametrize(
+    "config",
+    [
+        SyncClientConfig(keepalive_ms=100, keepalive_timeout_ms=1_000, silence_s=3_600),
+        SyncClientConfig(keepalive_ms=100, keepalive_timeout_ms=300_000, silence_s=15),
+    ],
+    ids=["by ping", "by silence"],
+)
 def test_a_client_notices_a_relay_that_vanished(
-    over_wire: Callable[..., tuple[Wire, RelaySyncServer]], eventually: Callable[..., Any]
+    over_wire: Callable[..., tuple[Wire, RelaySyncServer]],
+    eventually: Callable[..., Any],
+    config: SyncClientConfig,
 ) -> None:
     """A subscription whose relay is silent behind a dead wire ends as unreachable."""
     wire, _ = over_wire(keepalive_ms=100)  # it takes as many questions as it asks itself
-    config = SyncClientConfig(keepalive_ms=100, keepalive_timeout_ms=2_000)
     ended: list[BaseException] = []
 
     with RelaySyncClient(wire.address, config=config) as client:
@@ -115,7 +124,7 @@ def test_a_client_notices_a_relay_that_vanished(
         eventually(lambda: wire.asked > 3)  # it asks on although it has nothing to send
         wire.cut()
 
-        eventually(lambda: ended, 25.0)  # by default it would take 30
+        eventually(lambda: ended, 100.0)  # with the default timeout a ping would take 120
         waiting.join(45)
 
 
@@ -137,7 +146,7 @@ def test_a_relay_notices_a_client_that_vanished(
 def test_a_page_that_keeps_coming_outlasts_the_answer_to_a_ping(
     stand: Stand, over_wire: Callable[..., tuple[Wire, RelaySyncServer]]
 ) -> None:
-    """The answer stands behind the page for three times the timeout; bytes are signs of life."""
+    """The answer stands behind the page for three times the keepalive timeout."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     messages = [signer.sign(bytes([number]) * 10_000, now_ms()) for number in range(30)]
     stand.publish(messages)

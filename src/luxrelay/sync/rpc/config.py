@@ -319,8 +319,8 @@ class SyncClientConfig:
     """How often a silent connection with open calls is asked whether the other side is there,
     milliseconds."""
     keepalive_timeout_ms: int = KEEPALIVE_TIMEOUT_MS
-    """How long nothing may come after that before the connection counts as dead, milliseconds;
-    the answer itself may take twelve times as long."""
+    """How long the other host may take to acknowledge that by TCP, on Linux, milliseconds; the
+    answer itself may take twelve times as long."""
     frame_messages: int = 1_024
     """Messages asked for in one frame, which the relay bounds in bytes as well; 1 for a relay that
     knows the plain protocol only."""

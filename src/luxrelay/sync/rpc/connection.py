@@ -31,7 +31,7 @@ from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.tls import ClientTls
 
 PING_TIMEOUTS: Final = 12
-"""Times ``keepalive_timeout_ms`` that the answer to a ping may take while other bytes come."""
+"""Times ``keepalive_timeout_ms`` that the answer to a ping may take."""
 PINGS_IN_FLIGHT: Final = 12
 """Pings that may wait for their answers at once."""
 
@@ -242,8 +242,8 @@ class RelayConnection:
             ("grpc.use_local_subchannel_pool", 1),  # two clients never share a connection's fate
             ("grpc.keepalive_time_ms", self.config.keepalive_ms),
             ("grpc.keepalive_timeout_ms", self.config.keepalive_timeout_ms),
-            # Any byte ends the timeout above. The answer itself stands behind the page under way,
-            # and one ping without an answer must not keep the next from being sent (P98).
+            # grpcio uses the timeout above only as TCP_USER_TIMEOUT. The answer to a ping queues
+            # behind the page under way, and must not keep the next ping from being sent (P98).
             ("grpc.http2.ping_timeout_ms", PING_TIMEOUTS * self.config.keepalive_timeout_ms),
             ("grpc.http2.max_inflight_pings", PINGS_IN_FLIGHT),
             ("grpc.http2.max_pings_without_data", 0),  # a subscriber sends none for hours
