@@ -107,6 +107,35 @@ def test_a_publisher_goes_on_in_forked_children(run, relay, topic):
     assert stored(relay, topic) == ["after", "anonymous", "anonymous", "before", "keyed", "keyed"]
 
 
+def test_a_message_of_another_process_during_the_start_is_no_loss(run, relay, topic):
+    """The other process publishes between this one's reading of the head and of the mark."""
+    errors = run("""
+        from luxrelay.client._core.lanes.courier import Courier
+        other, real = Publisher(topic, "key.pem", relay=relay), Courier.find_end_of_lane
+        async def overtaken(courier):
+            await asyncio.to_thread(other.publish, "other")
+            await real(courier)
+        Courier.find_end_of_lane = overtaken
+        with Publisher(topic, "key.pem", relay=relay) as publisher:
+            assert publisher.stats.last_seq == 1
+            publisher.publish("own")
+    """)
+    assert errors == ""
+    assert stored(relay, topic) == ["other", "own"]
+
+
+def test_a_relay_that_lacks_an_acknowledged_sequence_is_warned_of(run):
+    errors = run("""
+        from luxrelay.client._state.lane_mark import LaneMark
+        with Publisher(topic, "key.pem", relay=relay) as publisher:
+            publisher.publish("stored")
+        LaneMark(publisher.lane, "").note(7)
+        with Publisher(topic, "key.pem", relay=relay) as publisher:
+            assert publisher.stats.last_seq == 7
+    """)
+    assert "up to 1, but 7 was acknowledged" in errors
+
+
 def test_what_cannot_be_shared_names_the_fork_and_stays_the_parents(run):
     errors = run("""
         publisher = Publisher(topic, relay=relay, state="state")

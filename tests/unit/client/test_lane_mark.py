@@ -44,5 +44,5 @@ def test_a_folder_that_cannot_be_written_warns_once(tmp_path, caplog):
     mark = LaneMark(LANE, "main")
     mark.note(1)
     mark.note(2)
-    assert mark.resume(5) == 5
+    assert mark.read() == 0
     assert ["cannot be remembered" in each.message for each in caplog.records] == [True]

@@ -50,7 +50,6 @@ class LaneMark:
     def __init__(self, lane: NamespaceId, network: str) -> None:
         home = state_folder()
         self._folder = (home or Path("~")) / "lanes" / lane.hex()[:2] / lane.hex()
-        self._lane = lane
         encoded = network.encode(errors="replace")
         self._network = sha3_256(encoded).hexdigest()[:16] if network else _ANY
         self._usable = home is not None
@@ -63,19 +62,6 @@ class LaneMark:
         ours = (self._network, _ANY)
         marks = self._marks()
         return max((seq for net, seq in marks if net in ours or self._network == _ANY), default=0)
-
-    def resume(self, head_seq: int) -> int:
-        """Return the sequence to go on behind, given the relay's head; warn if that is too low."""
-        seq = self.read()
-        if seq > head_seq:
-            _LOG.warning(
-                "the relay has lane %s up to %d, but %d was acknowledged: continuing after that; "
-                "readers get a gap for messages that no relay has any more",
-                self._lane.hex()[:12],
-                head_seq,
-                seq,
-            )
-        return max(seq, head_seq)
 
     def note(self, seq: int) -> None:
         """Raise the mark to an acknowledged sequence."""

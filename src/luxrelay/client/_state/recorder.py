@@ -69,9 +69,9 @@ class Recorder:
             await self.outbox.open()
             await self.take_over()
 
-    def has_mark(self, network: Network) -> bool:
-        """Return whether this user has published to the lane before; it needs no `remember`."""
-        return bool(LaneMark(self._backlog.signer.namespace_id, str(network)).read())
+    def read_mark(self, network: Network) -> int:
+        """Return what `remembered` will; it needs no `remember`."""
+        return LaneMark(self._backlog.signer.namespace_id, str(network)).read()
 
     def knows_last_run(self) -> bool:
         """Return whether the files show how far the lane has got."""
@@ -82,10 +82,6 @@ class Recorder:
     def remembered(self) -> int:
         """Return the highest sequence that any process of this user has had acknowledged."""
         return 0 if self._mark is None else self._mark.read()
-
-    def resume(self, head_seq: int) -> int:
-        """Return the sequence to go on behind, given the relays' head."""
-        return head_seq if self._mark is None else self._mark.resume(head_seq)
 
     async def admit(self) -> None:
         """Wait until a batch may be recorded; call it before signing, so that none grows old."""

@@ -110,6 +110,8 @@ class Courier:
         self._offset_ms = 0
         self.in_flight: Sequence[QueuedMessage] = ()
         self.last_seq = self.retries = 0
+        self._first_mark = 0
+        """The remembered sequence before any relay was asked for the head."""
         self.progress_at = -math.inf
         self.trouble = ""
         """Why the last attempt stored nothing."""
@@ -131,6 +133,8 @@ class Courier:
         network = sender.bound_network or self._core.bound_network
         self.backlog.signer = LaneSigner(sender.key, parent, bound_network=network, fee=sender.fee)
         self.recorder.open(self._core.network)
+        if sender.config.remember:
+            self._first_mark = self.recorder.read_mark(self._core.network)
 
     async def review_any(self) -> None:
         """Review the lane at the first relay that answers."""
@@ -158,7 +162,7 @@ class Courier:
             # The condition speaks for one relay; another may have what this one lacks.
             if not limits.conditional or self.relays.several or sender.wants_receipts:
                 return False
-            if sender.config.remember and self.recorder.has_mark(self._core.network):
+            if self._first_mark:
                 return False
             self._conditional = True
         self._follow_limits(limits, None)
@@ -191,7 +195,14 @@ class Courier:
                     *(len(poll.ready), needed, self._lane.hex()[:12]),
                 )
                 sender.warned_of_unknown_end = True
-        self.last_seq = self.recorder.resume(self.last_seq)
+        # A later mark shows no loss: another process with the key may have published meanwhile.
+        if self._first_mark > self.last_seq:
+            LOG.warning(
+                "the relay has lane %s up to %d, but %d was acknowledged: continuing after that; "
+                "readers get a gap for messages that no relay has any more",
+                *(self._lane.hex()[:12], self.last_seq, self._first_mark),
+            )
+        self.last_seq = max(self.last_seq, self.recorder.remembered())
 
     def _follow(self, head: Head) -> None:
         self.backlog.follow(head)
