@@ -25,6 +25,8 @@ MESSAGES_TYPE: Final = "application/vnd.luxrelay.messages"
 """Messages as bytes; docs/reference/http.md gives the layout."""
 BYTES_TYPE: Final = "application/octet-stream"
 SUBPROTOCOL: Final = "luxrelay.v1"
+_SLICE_ITEMS: Final = 16
+_encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,9 +150,31 @@ def as_json(value: Any, status: int = 200, **headers: str) -> Response:
     """Return a JSON answer."""
     return Response(
         status=status,
-        body=json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode() + b"\n",
+        body=f"{_encoded(value)}\n".encode(),
         headers=[(name.replace("_", "-"), text) for name, text in headers.items()],
     )
+
+
+def _encoded(value: Any) -> str:
+    """Return JSON, with the long lists of an object in slices.
+
+    The encoder holds the GIL for a whole call, so a page in one call would stop the event loop.
+    """
+    if not isinstance(value, dict) or not any(map(_is_long, value.values())):
+        return _encode(value)
+    members = []
+    for name, each in value.items():
+        if _is_long(each):
+            starts = range(0, len(each), _SLICE_ITEMS)
+            slices = [_encode(each[start : start + _SLICE_ITEMS])[1:-1] for start in starts]
+            members.append(f"{_encode(name)}:[{','.join(slices)}]")
+        else:
+            members.append(f"{_encode(name)}:{_encode(each)}")
+    return f"{{{','.join(members)}}}"
+
+
+def _is_long(value: object) -> bool:
+    return isinstance(value, list) and len(value) > _SLICE_ITEMS
 
 
 def parsed_json(body: bytes) -> Any:
