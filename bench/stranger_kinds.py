@@ -70,6 +70,8 @@ LANE: Final = lane(PARENT, KEY.public_field)
 GAP_KEY: Final = SigningKey.from_seed(SignatureScheme.ED25519, b"\1" * 32)
 GAP_LANE: Final = lane(PARENT, GAP_KEY.public_field)
 HEAD: Final = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\nX: "
+LINES: Final = b"\r\na:" * 15_000 + b"\r\n\r\n"
+CHUNKED: Final = b"\r\nTransfer-Encoding: chunked\r\n\r\n0"
 # Who has no token may not publish, and no other route takes a body: it is refused by its head.
 BODY: Final = (
     b"POST /v1/messages HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -197,6 +199,15 @@ def drips(until: float, address: str, head: bytes, drop: bytes) -> None:
             sock.sendall(head)
             while time.monotonic() < until:
                 sock.sendall(drop)
+
+
+def heads(until: float, address: str, request: bytes) -> None:
+    """Send a request that is slow to parse, each time over a new connection."""
+    host, _, port = address.rpartition(":")
+    while time.monotonic() < until:
+        with suppress(OSError), socket.create_connection((host, int(port)), 5) as sock:
+            sock.sendall(request)
+            sock.recv(1)
 
 
 def websocket_drips(place: Runtime, until: float) -> None:
@@ -422,6 +433,11 @@ def kinds(place: Runtime) -> dict[str, Kind]:
         "pongs": lambda until: frames(place, until, b"\x8a\x80\0\0\0\0"),
         "drips, WebSocket": lambda until: websocket_drips(place, until),
         "drips, head": lambda until: drips(until, place.gateway, HEAD, b"x"),
+        "long values": lambda until: heads(
+            until, place.gateway, HEAD + b"x " * 30_000 + b"\r\n" * 2
+        ),
+        "many headers": lambda until: heads(until, place.gateway, HEAD + LINES),
+        "many trailers": lambda until: heads(until, place.gateway, HEAD + CHUNKED + LINES),
         "drips, refused body": lambda until: drips(until, place.gateway, BODY, b" "),
         "drips, pages port": lambda until: drips(until, place.http, HEAD, b"x"),
         "drips, gossip": lambda until: drips(until, _tcp_of(place), b"\x13", b"/"),

@@ -6,6 +6,7 @@ import contextlib
 import socket
 import ssl
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,7 +16,7 @@ import trio
 import trio.testing
 from tests.integration.gateway.test_handshake_cost import charged_us
 
-from luxrelay._api.http.paid_reads import FREE_READS, PAUSE_S, PaidReads
+from luxrelay._api.http.paid_reads import FREE_READS, PAUSE_S, WAKE_READS, PaidReads
 from luxrelay._limits.cost import Price
 
 if TYPE_CHECKING:
@@ -104,6 +105,7 @@ def test_further_reads_of_a_request_wait_while_their_payer_owes(
         reads = PaidReads(trio.SocketStream(trio.socket.from_stdlib_socket(near)))
         took = []
         for _ in range(2):
+            await trio.sleep(WAKE_READS * price_s)
             reads.begin(paid)
             for count in (FREE_READS, 1):
                 began = trio.current_time()
@@ -120,3 +122,60 @@ def test_further_reads_of_a_request_wait_while_their_payer_owes(
     assert at_once == again == 0.0
     assert waited == pytest.approx(wait_s)
     assert waited_again == pytest.approx(waited)
+
+
+def test_waiting_connections_wake_once_for_each_read_that_they_paid():
+    """Sixty-four connections of one address drip; no look at the budget is free."""
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    owed, counts = [0.0], []
+
+    def paid(count):
+        counts.append(count)
+        owed[0] = max(owed[0], clock.current_time()) + count * 0.004
+        return owed[0] - clock.current_time()
+
+    async def drip():
+        near, far = socket.socketpair()
+        with near, far:
+            far.sendall(bytes(20))
+            async with PaidReads(trio.SocketStream(trio.socket.from_stdlib_socket(near))) as reads:
+                reads.begin(paid)
+                for _ in range(20):
+                    await reads.receive_some(1)
+
+    async def run():
+        async with trio.open_nursery() as nursery:
+            for _ in range(64):
+                nursery.start_soon(drip)
+
+    trio.run(run, clock=clock)
+    assert counts.count(1) == 64 * 20
+    assert counts.count(WAKE_READS) == 64 * (20 - FREE_READS)
+    assert counts.count(0) <= 64  # the free reads leave a debt of more than a second, once
+
+
+CHUNKED = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
+
+
+@pytest.mark.slow
+def test_what_is_slow_to_parse_is_paid_for_or_refused(new_node):
+    node = new_node("parsed")
+    node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
+    place = node.start()
+
+    def asked(*pieces):
+        before = charged_us(place.http)
+        with connected(str(place.gateway)) as line:
+            for piece in pieces:
+                line.sendall(piece)
+                time.sleep(0.05)  # so that they tend to come in separate reads
+            answer = line.makefile("rb").read()
+        return answer, charged_us(place.http) - before
+
+    close = b"Connection: close\r\n\r\n"
+    assert asked(HEAD + b"a:\r\n" * 98 + close)[0].startswith(b"HTTP/1.1 200")
+    assert b"more than 100 headers" in asked(HEAD + b"a:\r\n" * 99 + close)[0]
+    assert b"more than 100 headers" in asked(HEAD + b"a:\r\n" * 4_000)[0]
+    head, trailers = CHUNKED[:-2] + close, b"0\r\n" + b"a:\r\n" * 4_000 + b"\r\n"
+    assert asked(head + trailers)[1] >= 249 * Price.READ
+    assert asked(head, trailers)[1] >= 249 * Price.READ

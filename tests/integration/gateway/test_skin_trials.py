@@ -36,6 +36,13 @@ def connect(stand: Stand, source: str = "127.0.0.1") -> socket.socket:
     return socket.create_connection((host, int(port)), timeout=20, source_address=(source, 0))
 
 
+def more_of(stream: socket.socket, size: int) -> bytes:
+    """Return the next bytes; without the check, a loop would spin on a closed connection."""
+    data = stream.recv(size)
+    assert data, "the connection was closed"
+    return data
+
+
 def all_of(stream: socket.socket, seconds: float = 20) -> tuple[bytes, bool]:
     """Return what comes, and whether the other side closed."""
     stream.settimeout(seconds)
@@ -57,7 +64,7 @@ def websocket(stand: Stand, *headers: bytes, path: str = "/v1/stream") -> socket
     stream.sendall(b"\r\n")
     received = b""
     while b"\r\n\r\n" not in received:
-        received += stream.recv(1)
+        received += more_of(stream, 1)
     assert received.startswith(b"HTTP/1.1 101 "), received
     return stream
 
@@ -236,6 +243,7 @@ SMUGGLED = {
     "quoted": post(b'Transfer-Encoding: "chunked"\r\n', END),
     "chunks-of-1.0": post(CHUNKED + b"Connection: keep-alive\r\n", END, b"HTTP/1.0"),
     "gzip-chunked": post(b"Transfer-Encoding: gzip, chunked\r\n", END),
+    "many-headers": b"GET /v1/limits HTTP/1.1\r\n" + HOST + b"X: y\r\n" * 2000 + b"\r\n" + NEXT,
     "folded": post(b"Transfer-Encoding:\r\n chunked\r\n", END),
     "folded-by-tab": post(b"X: y\r\n\tContent-Length: 5\r\n", b"hello"),
     "bare-lf": post(b"X: y\nTransfer-Encoding: chunked\r\n", END),
@@ -305,7 +313,7 @@ def test_a_head_may_come_in_any_pieces(standing: Stand) -> None:
                 stream.sendall(data[start : start + size])
             received = b""
             while received.count(b"HTTP/1.1 ") < 2:
-                received += stream.recv(65_536)
+                received += more_of(stream, 65_536)
         assert re.findall(rb"HTTP/1\.1 (\d+) ", received) == [b"400", b"200"], received
 
 
@@ -317,7 +325,6 @@ LAWFUL = {
     "trace": b"TRACE /v1/limits HTTP/1.1\r\n" + HOST + b"\r\n" + NEXT,
     "options-of-all": b"OPTIONS * HTTP/1.1\r\n" + HOST + b"\r\n" + NEXT,
     "fragment": b"GET /v1/limits#x HTTP/1.1\r\n" + HOST + b"\r\n" + NEXT,
-    "many-headers": b"GET /v1/limits HTTP/1.1\r\n" + HOST + b"X: y\r\n" * 2000 + b"\r\n" + NEXT,
     "upwards": b"GET /v1/../admin/v1/tokens HTTP/1.1\r\n" + HOST + b"\r\n" + NEXT,
     "upwards-escaped": b"GET /dashboard/%2e%2e/%2e%2e/etc/passwd HTTP/1.1\r\n"
     + HOST
@@ -332,7 +339,6 @@ STATUSES = {
     "trace": [405, 404],
     "options-of-all": [404, 404],
     "fragment": [400, 404],
-    "many-headers": [400, 404],
     "upwards": [404, 404],
     "upwards-escaped": [404, 404],
 }
@@ -345,7 +351,7 @@ def test_what_every_reader_takes_alike_keeps_its_connection(standing: Stand, nam
         stream.sendall(LAWFUL[name])
         received = b""
         while received.count(b"HTTP/1.1 ") < 2:
-            received += stream.recv(65_536)
+            received += more_of(stream, 65_536)
     assert [int(each) for each in re.findall(rb"HTTP/1\.1 (\d+) ", received)] == STATUSES[name]
 
 
@@ -428,7 +434,7 @@ def test_a_refused_get_keeps_its_connection(stand_with: Maker) -> None:
             stream.sendall(line + b" HTTP/1.1\r\n" + HOST + b"\r\n")
             received = b""
             while b"\r\n\r\n" not in received:
-                received += stream.recv(1)
+                received += more_of(stream, 1)
             assert int(received[9:12]) == status
             length = re.search(rb"Content-Length: (\d+)", received)
             assert length is not None
@@ -513,7 +519,7 @@ def test_a_socket_that_subscribes_nothing_is_closed(stand_with: Maker) -> None:
         reader.sendall(frame(1, b'{"type":"ping"}'))
         told = b""
         while b"pong" not in told:
-            told += reader.recv(4096)
+            told += more_of(reader, 4096)
 
 
 def test_behind_a_proxy_sockets_without_token_are_counted_by_client(stand_with: Maker) -> None:

@@ -9,7 +9,6 @@ that the client reads. What h11 rejects gets 400 and closes the connection; a bu
 from __future__ import annotations
 
 import logging
-import re
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -24,7 +23,8 @@ import trio
 
 from luxrelay._api.http.bodies import Bodies
 from luxrelay._api.http.exchange import Response, Stream
-from luxrelay._api.http.paid_reads import PaidReads, no_charge
+from luxrelay._api.http.head_lines import HeadLines
+from luxrelay._api.http.paid_reads import BYTES_PER_READ, LINES_PER_READ, PaidReads, no_charge
 from luxrelay._api.http.problem import failure
 from luxrelay._api.http.request_head import RequestHead, parse_head
 from luxrelay._api.http.slots import ConnectionSlot
@@ -48,13 +48,6 @@ CHUNK_BYTES: Final = 64 * 1024
 """Bytes sent and received at once."""
 HEADS_KEPT: Final = 64
 """Heads of answers that are kept as h11 has checked them: receipts have the same few."""
-
-
-_ODD_LINE: Final = re.compile(rb"(?<!\r)\n|\r(?=[^\n])|\n[ \t]")
-"""A line that does not end in CRLF, or goes on in the next (RFC 9112 §2.2, §5.2): a proxy in front
-may see other headers there than we do."""
-_TAIL_BYTES: Final = 4
-"""Bytes of a head that are looked at again with those behind them."""
 _AT_END: Final = {h11.DONE, h11.MIGHT_SWITCH_PROTOCOL}  # type: ignore[attr-defined]  # not in __all__
 """States of a client whose request is read to its end."""
 
@@ -220,10 +213,9 @@ class HttpConnection:
         )
         self._proved = False
         """Whether a token came with a request."""
-        self._in_head = False
-        """Whether bytes that come belong to a head."""
-        self._tail = b""
-        """Its last bytes."""
+        self._head_lines = HeadLines()
+        self._chunked = False
+        """Whether the body of the current request comes in chunks."""
 
     async def run(self) -> None:
         """Answer requests until either side has enough."""
@@ -236,6 +228,9 @@ class HttpConnection:
                     return
                 due = trio.current_time() + self._config.request_ms / 1000
                 request = event if isinstance(event, h11.Request) else await self._event(due)
+                if not isinstance(request, h11.Request):
+                    return
+                await self._begin_body(request, due)
             except trio.TooSlowError:
                 # An idle connection ends in silence, a request that never ends with a word.
                 if self._http.trailing_data[0]:
@@ -248,7 +243,7 @@ class HttpConnection:
                     await trio.sleep(REFUSED_PAUSE_S)
                 await self._complain(_malformed(error, self._config.head_bytes_max))
                 return
-            if not isinstance(request, h11.Request) or not await self._one(request):
+            if not await self._one(request):
                 return
             if (
                 self._http.our_state is h11.MUST_CLOSE
@@ -288,46 +283,45 @@ class HttpConnection:
             self._server.app.charge(address)
             raise
 
-    def _take(self, data: bytes) -> None:
-        """Hand on what came.
-
-        Raises:
-            h11.RemoteProtocolError: a line of a head is none to every reader.
-
-        """
-        if self._in_head:
-            self._check_lines(data)
+    async def _take(self, data: bytes) -> None:
+        """Hand on what came; raises as `HeadLines.take`."""
+        await self._inspect(data)
         self._http.receive_data(data)
 
-    def _check_lines(self, data: bytes) -> None:
-        text = self._tail + data
-        end = text.find(b"\r\n\r\n")
-        # What the tail begins with was looked at with what stood before it.
-        if _ODD_LINE.search(
-            text, len(self._tail) // _TAIL_BYTES, len(text) if end < 0 else end + 2
-        ):
-            raise h11.RemoteProtocolError("header lines must end in CRLF and must not be folded")
-        self._in_head = end < 0
-        self._tail = text[-_TAIL_BYTES:]
+    async def _inspect(self, data: bytes) -> None:
+        """Check and pay for bytes that h11 is about to parse line by line."""
+        if not self._head_lines.complete:
+            head = self._head_lines.take(data)
+            await self._reads.pay(head.count(b"\n") // LINES_PER_READ + len(head) // BYTES_PER_READ)
+        elif self._chunked:  # sizes and trailers cost as much as headers
+            await self._reads.pay(data.count(b"\n") // LINES_PER_READ)
 
     async def _first_bytes(self) -> h11.Event | None:
-        self._in_head, self._tail = True, b""
-        self._check_lines(self._http.trailing_data[0])
+        self._head_lines = HeadLines()
+        if early := self._http.trailing_data[0]:
+            await self._inspect(early)
         event = self._http.next_event()
         while event is h11.NEED_DATA and not self._http.trailing_data[0]:
             data = await self._stream.receive_some(CHUNK_BYTES)
             if not data:
                 return None
             self._slot.spoke()
-            self._take(data)
+            await self._take(data)
             event = self._http.next_event()
         return event  # type: ignore[return-value]  # NEED_DATA: a part of the head is there
+
+    async def _begin_body(self, request: h11.Request, due: float) -> None:
+        """Pay for the chunks that came with the head: a refusal parses them too."""
+        self._chunked = any(name == b"transfer-encoding" for name, _ in request.headers)
+        if self._chunked:
+            with trio.fail_at(due):
+                await self._inspect(self._http.trailing_data[0])
 
     async def _event(self, due: float) -> h11.Event:
         """Return the next event; `trio.TooSlowError` when it has not come by ``due``."""
         while (event := self._http.next_event()) is h11.NEED_DATA:
             with trio.fail_at(due):  # only here: most requests come whole
-                self._take(await self._stream.receive_some(CHUNK_BYTES))
+                await self._take(await self._stream.receive_some(CHUNK_BYTES))
         return event  # type: ignore[return-value]  # never NEED_DATA
 
     async def _one(self, request: h11.Request) -> bool:

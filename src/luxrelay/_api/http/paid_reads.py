@@ -17,6 +17,12 @@ PAUSE_S: Final = 0.05
 """How long a connection is not read from at the least, once its payer is over budget."""
 HELD_S: Final = 1.0
 """How long a connection from an address over budget is delayed, at most."""
+LINES_PER_READ: Final = 16
+"""Parsing this many header lines costs as much as a read."""
+BYTES_PER_READ: Final = 2048
+"""So does parsing this much of a header's value, at worst."""
+WAKE_READS: Final = 2
+"""The cost of a pause: a timer, a turn of the event loop, and caches that have gone cold."""
 _READ_BYTES: Final = 64 * 1024
 
 
@@ -46,13 +52,25 @@ class PaidReads(trio.abc.Stream):
         """Return what came, once it is paid for."""
         data = await self._read(max_bytes or _READ_BYTES)
         if data:
-            wait_s = self.paid(1)
-            self._free -= 1
-            while wait_s and self._free < 0:
-                # To wake for each byte would cost more than the byte; meanwhile more of them come.
-                await trio.sleep(min(max(wait_s, PAUSE_S), HELD_S))
-                wait_s = self.paid(0)
+            await self.pay(1)
         return data
+
+    async def pay(self, reads: int) -> None:
+        """Charge work that is worth so many reads; beyond the free ones, wait for the budget."""
+        if not reads:
+            return
+        wait_s = self.paid(reads)
+        self._free -= reads
+        if not wait_s or self._free >= 0:
+            return
+        # The charge reserves a turn. If each waiting connection polled for the end of the debt,
+        # those that lose the race would wake again and again at no cost to their payer.
+        while wait_s > HELD_S:
+            await trio.sleep(HELD_S)
+            wait_s = self.paid(0)  # a refund may have ended it
+        # To wake for each byte would cost more than the byte; meanwhile more of them come.
+        await trio.sleep(max(wait_s, PAUSE_S))
+        self.paid(WAKE_READS)
 
     async def _read(self, max_bytes: int) -> bytes:
         # trio would try to read first, in vain for a client that awaits each answer.
