@@ -6,7 +6,6 @@ import contextlib
 import socket
 import ssl
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +16,11 @@ import trio.testing
 from tests.integration.gateway.test_handshake_cost import charged_us
 
 from luxrelay._api.http.paid_reads import FREE_READS, PAUSE_S, WAKE_READS, PaidReads
-from luxrelay._limits.cost import Price
+from luxrelay._api.http.request_reader import SLICE_BYTES
+from luxrelay._limits.cost import Payer, Price
+from luxrelay._limits.metering import SharedMeter
+from luxrelay._relay.config import GatewayConfig
+from luxrelay._relay.limits.client_rates import Rates
 
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess
@@ -154,28 +157,60 @@ def test_waiting_connections_wake_once_for_each_read_that_they_paid():
     assert counts.count(0) <= 64  # the free reads leave a debt of more than a second, once
 
 
-CHUNKED = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
+CLOSE = b"Connection: close\r\n\r\n"
+CHUNKED = b"Transfer-Encoding: chunked\r\n" + CLOSE
+
+
+def asked(stand, request):
+    """Return the answer up to the close, which is a reset if the request was not read whole."""
+    answer = b""
+    with connected(stand.address) as line, contextlib.suppress(ConnectionError):
+        line.sendall(request)
+        while part := line.recv(65_536):
+            answer += part
+    return answer
+
+
+@pytest.fixture
+def units(monkeypatch):
+    """What the gateway charges, in reads; an address is always a minute in debt."""
+    counts = []
+
+    def address(_rates, payer, count):
+        counts.append((payer.known, count))
+        return 0.0 if payer.known else 60.0
+
+    monkeypatch.setattr(Rates, "read", address)
+    return counts
 
 
 @pytest.mark.slow
-def test_what_is_slow_to_parse_is_paid_for_or_refused(new_node):
-    node = new_node("parsed")
-    node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
-    place = node.start()
+def test_what_is_slow_to_parse_is_paid_for_or_refused(stand, units):
+    lines = b"a:\r\n" * 4_000 + b"\r\n"
+    assert asked(stand, HEAD + b"a:\r\n" * 98 + CLOSE).startswith(b"HTTP/1.1 200")
+    assert b"more than 100 headers" in asked(stand, HEAD + b"a:\r\n" * 99 + CLOSE)
+    assert b"more than 100 headers" in asked(stand, HEAD + lines)
+    assert b"more than 100 headers" in asked(stand, HEAD + CHUNKED + b"0\r\n" + lines)
+    units.clear()
+    assert asked(stand, HEAD + b"X: " + b"x " * 7_500 + b"\r\n" + CLOSE).startswith(b"HTTP/1.1 200")
+    assert sum(count for _, count in units) >= 15_000 // SLICE_BYTES
 
-    def asked(*pieces):
-        before = charged_us(place.http)
-        with connected(str(place.gateway)) as line:
-            for piece in pieces:
-                line.sendall(piece)
-                time.sleep(0.05)  # so that they tend to come in separate reads
-            answer = line.makefile("rb").read()
-        return answer, charged_us(place.http) - before
 
-    close = b"Connection: close\r\n\r\n"
-    assert asked(HEAD + b"a:\r\n" * 98 + close)[0].startswith(b"HTTP/1.1 200")
-    assert b"more than 100 headers" in asked(HEAD + b"a:\r\n" * 99 + close)[0]
-    assert b"more than 100 headers" in asked(HEAD + b"a:\r\n" * 4_000)[0]
-    head, trailers = CHUNKED[:-2] + close, b"0\r\n" + b"a:\r\n" * 4_000 + b"\r\n"
-    assert asked(head + trailers)[1] >= 249 * Price.READ
-    assert asked(head, trailers)[1] >= 249 * Price.READ
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "count"), [(1, 8_000), (48_000, 1)])
+def test_a_token_pays_for_its_chunks_and_its_address_for_nothing(stand, units, size, count):
+    """Neither a large cookie nor the lines of a payload make it wait for the address's debt."""
+    head = b"POST /v1/messages HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+    head += f"Cookie: {'c' * 12_000}\r\nAuthorization: Bearer {stand.token('publish')}\r\n".encode()
+    chunks = b"%x\r\n%b\r\n" % (size, b"\n" * size) * count
+    assert b"JSON" in asked(stand, head + CHUNKED + chunks + b"0\r\n\r\n")
+    assert sum(each for known, each in units if not known) == 0
+    assert 0 <= sum(each for known, each in units if known) - count // 8 < 20
+
+
+def test_reads_of_an_address_in_debt_leave_the_budget_of_others():
+    rates = Rates(GatewayConfig(), SharedMeter(clock=lambda: 0.0))
+    for _ in range(40_000):
+        rates.read(Payer.at("192.0.2.1"), 1)
+    assert rates.read(Payer.at("192.0.2.1"), 0) > 0
+    assert rates.read(Payer.at("192.0.2.2"), 0) == 0

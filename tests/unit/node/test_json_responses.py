@@ -9,7 +9,7 @@ from luxrelay._api.http import exchange
 
 @pytest.mark.parametrize("count", [0, 16, 17, 32, 1_000])
 def test_a_page_is_the_same_json_and_no_call_encodes_much_of_it(count, monkeypatch):
-    page = {'é"': None, "messages": [{"n": [n], "t": "]ü["} for n in range(count)], "more": True}
+    page = {'é"': None, "messages": [{"n": [n], "t": "]ü["} for n in range(count)], 7: True}
     real, sizes = exchange._encode, []
 
     def encode(value):

@@ -23,10 +23,10 @@ import trio
 
 from luxrelay._api.http.bodies import Bodies
 from luxrelay._api.http.exchange import Response, Stream
-from luxrelay._api.http.head_lines import HeadLines
-from luxrelay._api.http.paid_reads import BYTES_PER_READ, LINES_PER_READ, PaidReads, no_charge
+from luxrelay._api.http.paid_reads import PaidReads, no_charge
 from luxrelay._api.http.problem import failure
 from luxrelay._api.http.request_head import RequestHead, parse_head
+from luxrelay._api.http.request_reader import RequestReader
 from luxrelay._api.http.slots import ConnectionSlot
 from luxrelay._api.http.unread import Unread
 from luxrelay._forwarded import Proxies
@@ -48,6 +48,8 @@ CHUNK_BYTES: Final = 64 * 1024
 """Bytes sent and received at once."""
 HEADS_KEPT: Final = 64
 """Heads of answers that are kept as h11 has checked them: receipts have the same few."""
+CHUNKS_PER_TURN: Final = 16
+"""Chunks of a body between two turns of the event loop; with the turn they cost two reads."""
 _AT_END: Final = {h11.DONE, h11.MIGHT_SWITCH_PROTOCOL}  # type: ignore[attr-defined]  # not in __all__
 """States of a client whose request is read to its end."""
 
@@ -213,9 +215,7 @@ class HttpConnection:
         )
         self._proved = False
         """Whether a token came with a request."""
-        self._head_lines = HeadLines()
-        self._chunked = False
-        """Whether the body of the current request comes in chunks."""
+        self._reader = RequestReader(self._http, reads.charge)
 
     async def run(self) -> None:
         """Answer requests until either side has enough."""
@@ -228,12 +228,9 @@ class HttpConnection:
                     return
                 due = trio.current_time() + self._config.request_ms / 1000
                 request = event if isinstance(event, h11.Request) else await self._event(due)
-                if not isinstance(request, h11.Request):
-                    return
-                await self._begin_body(request, due)
             except trio.TooSlowError:
                 # An idle connection ends in silence, a request that never ends with a word.
-                if self._http.trailing_data[0]:
+                if self._reader.buffered:
                     await self._complain(self._too_slow())
                 return
             except h11.RemoteProtocolError as error:
@@ -243,7 +240,7 @@ class HttpConnection:
                     await trio.sleep(REFUSED_PAUSE_S)
                 await self._complain(_malformed(error, self._config.head_bytes_max))
                 return
-            if not await self._one(request):
+            if not isinstance(request, h11.Request) or not await self._one(request):
                 return
             if (
                 self._http.our_state is h11.MUST_CLOSE
@@ -251,11 +248,11 @@ class HttpConnection:
             ):
                 return
             self._slot.rests()
-            self._reads.begin(self._reader())
+            self._reads.begin(self._head_payer())
             wait_ms = self._config.idle_ms
             self._http.start_next_cycle()
 
-    def _reader(self) -> Callable[[int], float]:
+    def _head_payer(self) -> Callable[[int], float]:
         """Return who pays for reading the next head: the address, unless a token came from it."""
         if self._user is not None and not self._proxied:
             return self._user.read
@@ -283,45 +280,23 @@ class HttpConnection:
             self._server.app.charge(address)
             raise
 
-    async def _take(self, data: bytes) -> None:
-        """Hand on what came; raises as `HeadLines.take`."""
-        await self._inspect(data)
-        self._http.receive_data(data)
-
-    async def _inspect(self, data: bytes) -> None:
-        """Check and pay for bytes that h11 is about to parse line by line."""
-        if not self._head_lines.complete:
-            head = self._head_lines.take(data)
-            await self._reads.pay(head.count(b"\n") // LINES_PER_READ + len(head) // BYTES_PER_READ)
-        elif self._chunked:  # sizes and trailers cost as much as headers
-            await self._reads.pay(data.count(b"\n") // LINES_PER_READ)
-
     async def _first_bytes(self) -> h11.Event | None:
-        self._head_lines = HeadLines()
-        if early := self._http.trailing_data[0]:
-            await self._inspect(early)
-        event = self._http.next_event()
-        while event is h11.NEED_DATA and not self._http.trailing_data[0]:
+        self._reader.begin()
+        event = self._reader.next_event()
+        while event is h11.NEED_DATA and not self._reader.buffered:
             data = await self._stream.receive_some(CHUNK_BYTES)
             if not data:
                 return None
             self._slot.spoke()
-            await self._take(data)
-            event = self._http.next_event()
+            self._reader.take(data)
+            event = self._reader.next_event()
         return event  # type: ignore[return-value]  # NEED_DATA: a part of the head is there
-
-    async def _begin_body(self, request: h11.Request, due: float) -> None:
-        """Pay for the chunks that came with the head: a refusal parses them too."""
-        self._chunked = any(name == b"transfer-encoding" for name, _ in request.headers)
-        if self._chunked:
-            with trio.fail_at(due):
-                await self._inspect(self._http.trailing_data[0])
 
     async def _event(self, due: float) -> h11.Event:
         """Return the next event; `trio.TooSlowError` when it has not come by ``due``."""
-        while (event := self._http.next_event()) is h11.NEED_DATA:
+        while (event := self._reader.next_event()) is h11.NEED_DATA:
             with trio.fail_at(due):  # only here: most requests come whole
-                await self._take(await self._stream.receive_some(CHUNK_BYTES))
+                self._reader.take(await self._stream.receive_some(CHUNK_BYTES))
         return event  # type: ignore[return-value]  # never NEED_DATA
 
     async def _one(self, request: h11.Request) -> bool:
@@ -354,7 +329,7 @@ class HttpConnection:
                 self._stay()
                 # Here the request is over, and so is HTTP: a failure is the session's own.
                 with self._server.faults.contained("websocket"):
-                    await admission.take_over(self._stream, self._http.trailing_data[0])
+                    await admission.take_over(self._stream, self._reader.buffered)
                 return False
         except LuxRelayError as error:
             self._server.refusals.note(error, self._peer)
@@ -400,7 +375,7 @@ class HttpConnection:
             _log_answer(request, head, response, took_ms)
 
     async def _with_body(self, admission: Admission, head: RequestHead) -> Response:
-        held = 0
+        held = chunks = 0
         body = bytearray()
         declared = int(head.headers.get("content-length", "0"))
         if declared > admission.body_bytes_max:  # before `100 Continue`: nothing of it is sent then
@@ -409,6 +384,7 @@ class HttpConnection:
                 where="Content-Length",
                 code="gateway.size",
             )
+        self._reader.expect_body(declared)
         due = trio.current_time() + self._config.request_ms / 1000
         try:
             if self._http.they_are_waiting_for_100_continue and admission.body_bytes_max:
@@ -430,6 +406,12 @@ class HttpConnection:
                 )
                 held += len(event.data)
                 body += event.data
+                chunks += not declared
+                if chunks == CHUNKS_PER_TURN:  # one read may bring ten thousand
+                    chunks = 0
+                    with trio.fail_at(due):
+                        await self._reads.pay(2)
+                        await trio.lowlevel.checkpoint()
             return await admission.answer(bytes(body))
         finally:
             self._server.bodies.let_go(held, known=admission.known, user=admission.user)
@@ -472,7 +454,7 @@ class HttpConnection:
         if self._http.their_state is h11.SEND_BODY:
             # A request without a body that was refused by its head is at its end all the same.
             with suppress(h11.RemoteProtocolError):
-                self._http.next_event()
+                self._reader.next_event()
         # Whoever still sends a body is not read to its end.
         if close or not self._slot.counted or self._http.their_state not in _AT_END:
             close = True
@@ -483,7 +465,7 @@ class HttpConnection:
         elif len(response.body) <= CHUNK_BYTES:
             data += self._http.send(h11.Data(data=response.body)) or b""
             # A request that stands behind this one is answered in a later turn of the loop.
-            at_once = self._stream is self._reads and not self._http.trailing_data[0]
+            at_once = self._stream is self._reads and not self._reader.buffered
             if data := data[self._reads.send_now(data) if at_once else 0 :]:
                 await self._write(data)
         else:

@@ -163,13 +163,14 @@ def _encoded(value: Any) -> str:
     if not isinstance(value, dict) or not any(map(_is_long, value.values())):
         return _encode(value)
     members = []
-    for name, each in value.items():
+    for key, each in value.items():
+        name = _encode({key: 0})[1:-2]  # with the colon; a key that is a number becomes text
         if _is_long(each):
             starts = range(0, len(each), _SLICE_ITEMS)
             slices = [_encode(each[start : start + _SLICE_ITEMS])[1:-1] for start in starts]
-            members.append(f"{_encode(name)}:[{','.join(slices)}]")
+            members.append(f"{name}[{','.join(slices)}]")
         else:
-            members.append(f"{_encode(name)}:{_encode(each)}")
+            members.append(f"{name}{_encode(each)}")
     return f"{{{','.join(members)}}}"
 
 

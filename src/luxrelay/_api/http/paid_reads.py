@@ -17,10 +17,6 @@ PAUSE_S: Final = 0.05
 """How long a connection is not read from at the least, once its payer is over budget."""
 HELD_S: Final = 1.0
 """How long a connection from an address over budget is delayed, at most."""
-LINES_PER_READ: Final = 16
-"""Parsing this many header lines costs as much as a read."""
-BYTES_PER_READ: Final = 2048
-"""So does parsing this much of a header's value, at worst."""
 WAKE_READS: Final = 2
 """The cost of a pause: a timer, a turn of the event loop, and caches that have gone cold."""
 _READ_BYTES: Final = 64 * 1024
@@ -36,17 +32,24 @@ class PaidReads(trio.abc.Stream):
         """Read ``raw``; nobody pays before `begin` says who."""
         self._raw = raw
         self._free = FREE_READS
+        self._extra = 0
+        """What `charge` has charged for this request."""
         self.paid: Callable[[int], float] = no_charge
         """Charges reads, and returns the seconds until nothing is owed."""
 
     def begin(self, paid: Callable[[int], float]) -> None:
         """Begin a request, which nobody has asked yet as far as is known."""
-        self._free = FREE_READS
+        self._free, self._extra = FREE_READS, 0
         self.paid = paid
+
+    def charge(self) -> None:
+        """Charge work that is worth a read, without waiting: the head may contain a token."""
+        self._extra += 1
+        self.paid(1)
 
     def refund(self) -> None:
         """Give back the first reads of this request: it has shown a token."""
-        self.paid(max(self._free, 0) - FREE_READS)
+        self.paid(max(self._free, 0) - FREE_READS - self._extra)
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """Return what came, once it is paid for."""
@@ -57,8 +60,6 @@ class PaidReads(trio.abc.Stream):
 
     async def pay(self, reads: int) -> None:
         """Charge work that is worth so many reads; beyond the free ones, wait for the budget."""
-        if not reads:
-            return
         wait_s = self.paid(reads)
         self._free -= reads
         if not wait_s or self._free >= 0:

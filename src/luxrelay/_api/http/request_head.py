@@ -14,6 +14,8 @@ from luxrelay.errors import GatewayError
 
 QUERY_FIELDS_MAX: Final = 64
 """Most parameters of one query."""
+HEADERS_MAX: Final = 100
+"""Most headers of one request."""
 _HOST_TEXT: Final = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=%:\[\]-]*", re.ASCII)
 """What `Host` may be made of (RFC 9112 §3.2)."""
 
@@ -40,6 +42,8 @@ def parse_head(request: h11.Request, address: bytes, bytes_max: int) -> RequestH
     size = sum([len(name) + len(value) for name, value in lines])
     if len(request.target) + size > bytes_max:
         raise h11.RemoteProtocolError("the head is too large", error_status_hint=431)
+    if len(lines) > HEADERS_MAX:
+        raise GatewayError(f"more than {HEADERS_MAX} headers", where="headers")
     _check_framing(request, dict(lines))
     try:
         authority, path_text, query_text = _target(request.target.decode("ascii"))

@@ -106,7 +106,12 @@ class Rates:
         cost_us = count * Price.READ
         if self._meter is None or (count > 0 and not self._meter.take(payer, cost_us)):
             return 0.0
-        self._meter.settle(payer, cost_us)
+        # Not beyond the greatest debt: the first reads of each request do not wait, and they
+        # would use up the budgets that the address shares with others.
+        if count > 0:
+            self._meter.charge_refused(payer, cost_us)
+        else:
+            self._meter.settle(payer, cost_us)
         return self._meter.take(payer, 0.0)
 
     def signatures(self, caller: Caller, size: int) -> float:
