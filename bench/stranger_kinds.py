@@ -70,7 +70,8 @@ LANE: Final = lane(PARENT, KEY.public_field)
 GAP_KEY: Final = SigningKey.from_seed(SignatureScheme.ED25519, b"\1" * 32)
 GAP_LANE: Final = lane(PARENT, GAP_KEY.public_field)
 HEAD: Final = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\nX: "
-LINES: Final = b"\r\na:" * 15_000 + b"\r\n\r\n"
+END: Final = b"\r\n\r\n"
+LINES: Final = b"\r\na:" * 15_000 + END
 CHUNKED: Final = b"\r\nTransfer-Encoding: chunked\r\n\r\n0"
 # Who has no token may not publish, and no other route takes a body: it is refused by its head.
 BODY: Final = (
@@ -433,9 +434,8 @@ def kinds(place: Runtime) -> dict[str, Kind]:
         "pongs": lambda until: frames(place, until, b"\x8a\x80\0\0\0\0"),
         "drips, WebSocket": lambda until: websocket_drips(place, until),
         "drips, head": lambda until: drips(until, place.gateway, HEAD, b"x"),
-        "long values": lambda until: heads(
-            until, place.gateway, HEAD + b"x " * 30_000 + b"\r\n" * 2
-        ),
+        "long values": lambda until: heads(until, place.gateway, HEAD + b"x " * 8_000 + END),
+        "blanks": lambda until: heads(until, place.gateway, HEAD + b" " * 16_000 + b"\0" + END),
         "many headers": lambda until: heads(until, place.gateway, HEAD + LINES),
         "many trailers": lambda until: heads(until, place.gateway, HEAD + CHUNKED + LINES),
         "drips, refused body": lambda until: drips(until, place.gateway, BODY, b" "),

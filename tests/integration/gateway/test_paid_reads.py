@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import socket
 import ssl
 import sys
@@ -191,6 +192,7 @@ def test_what_is_slow_to_parse_is_paid_for_or_refused(stand, units):
     assert b"more than 100 headers" in asked(stand, HEAD + b"a:\r\n" * 99 + CLOSE)
     assert b"more than 100 headers" in asked(stand, HEAD + lines)
     assert b"more than 100 headers" in asked(stand, HEAD + CHUNKED + b"0\r\n" + lines)
+    assert b"path is above" in asked(stand, HEAD.replace(b"status", b"%" * 14_000) + CLOSE)
     units.clear()
     assert asked(stand, HEAD + b"X: " + b"x " * 7_500 + b"\r\n" + CLOSE).startswith(b"HTTP/1.1 200")
     assert sum(count for _, count in units) >= 15_000 // SLICE_BYTES
@@ -206,6 +208,18 @@ def test_a_token_pays_for_its_chunks_and_its_address_for_nothing(stand, units, s
     assert b"JSON" in asked(stand, head + CHUNKED + chunks + b"0\r\n\r\n")
     assert sum(each for known, each in units if not known) == 0
     assert 0 <= sum(each for known, each in units if known) - count // 8 < 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("blanks", [300, 16_000])
+def test_a_line_that_is_slow_to_reject_is_not_parsed(standing, blanks):
+    """The reasons are the reader's own; h11 would give others, after seconds."""
+    for odd in (b"\0", b"\v", b"\f", b"\rx"):
+        field = b"a:" + b" " * blanks + odd + b"\r\n\r\n"
+        for request in (HEAD + field, HEAD + CHUNKED + b"0\r\n" + field):
+            assert re.search(b"control character|end in CRLF", asked(standing, request))
+    chunk = b"1;" + b" " * blanks + b"\nx\r\n"
+    assert re.search(b"above 512 bytes|size and CRLF", asked(standing, HEAD + CHUNKED + chunk))
 
 
 def test_reads_of_an_address_in_debt_leave_the_budget_of_others():

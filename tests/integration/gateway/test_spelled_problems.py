@@ -41,7 +41,7 @@ def problem_of(answer: bytes) -> tuple[int, dict[str, Any]]:
             b"Content-Type: application/json\r\n\r\nzz\r\n",
             400,
             "gateway.request",
-            "not a valid HTTP/1.1 request",
+            "a chunk must begin with its size",
         ),
     ],
     ids=["version", "line", "head", "chunk"],

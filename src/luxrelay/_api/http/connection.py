@@ -384,7 +384,6 @@ class HttpConnection:
                 where="Content-Length",
                 code="gateway.size",
             )
-        self._reader.expect_body(declared)
         due = trio.current_time() + self._config.request_ms / 1000
         try:
             if self._http.they_are_waiting_for_100_continue and admission.body_bytes_max:

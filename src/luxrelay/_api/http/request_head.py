@@ -14,8 +14,8 @@ from luxrelay.errors import GatewayError
 
 QUERY_FIELDS_MAX: Final = 64
 """Most parameters of one query."""
-HEADERS_MAX: Final = 100
-"""Most headers of one request."""
+PATH_BYTES_MAX: Final = 2048
+"""Far above any route's; decoding a path of stray percent signs takes 1 ms for each KiB."""
 _HOST_TEXT: Final = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=%:\[\]-]*", re.ASCII)
 """What `Host` may be made of (RFC 9112 §3.2)."""
 
@@ -42,11 +42,11 @@ def parse_head(request: h11.Request, address: bytes, bytes_max: int) -> RequestH
     size = sum([len(name) + len(value) for name, value in lines])
     if len(request.target) + size > bytes_max:
         raise h11.RemoteProtocolError("the head is too large", error_status_hint=431)
-    if len(lines) > HEADERS_MAX:
-        raise GatewayError(f"more than {HEADERS_MAX} headers", where="headers")
     _check_framing(request, dict(lines))
     try:
         authority, path_text, query_text = _target(request.target.decode("ascii"))
+        if len(path_text) > PATH_BYTES_MAX:
+            raise GatewayError(f"the path is above {PATH_BYTES_MAX} bytes", where="request line")
         path = unquote_to_bytes(path_text).decode()
         fields = parse_qsl(
             query_text,

@@ -1,7 +1,9 @@
-"""Passes a client's bytes to h11 in slices, so that no read is slow to parse.
+"""Passes a client's bytes to h11 in checked pieces, so that none is slow to parse.
 
 h11 parses a head or the trailers in one call, at some 5 µs a line, and applies its size limit only
-while they are incomplete. One read of 64 KiB could therefore stop the event loop for 80 ms.
+while they are incomplete. On a line that it rejects, its patterns take quadratic time in the number
+of blanks: two seconds for 16 KiB. So this reader follows the framing just far enough to tell lines
+from payload, and checks the lines first. h11 still decides where a request ends.
 """
 
 from __future__ import annotations
@@ -12,15 +14,19 @@ from typing import Final
 
 import h11
 
-from luxrelay._api.http.request_head import HEADERS_MAX
-
+HEADERS_MAX: Final = 100
+"""Most headers of one request, and most trailers."""
 SLICE_BYTES: Final = 2048
 """Holds a usual head, and takes about as long to parse as a read takes."""
-# Two patterns, because one that begins with a literal is searched 80 times faster.
+CHUNK_LINE_BYTES_MAX: Final = 512
+"""A chunk's size with its extensions."""
+# Separate patterns, because one that begins with a literal is searched 80 times faster.
 _ODD_LF: Final = re.compile(rb"\n(?:(?<!\r\n)|[ \t])")
 _ODD_CR: Final = re.compile(rb"\r[^\n]")
+_CONTROL: Final = re.compile(rb"[\0\v\f]")
+_CHUNK_LINE: Final = re.compile(rb"([0-9A-Fa-f]{1,20})[^\n]*\r\n")
+_CRLF: Final = b"\r\n"
 _END: Final = b"\r\n\r\n"
-_NOTHING: Final = memoryview(b"")
 
 
 class RequestReader:
@@ -28,35 +34,33 @@ class RequestReader:
 
     Args:
         http: Its h11 state.
-        charge: Charges for one slice; the first of each event is not charged.
+        charge: Charges for one slice of a long head or of long trailers.
     """
 
     def __init__(self, http: h11.Connection, charge: Callable[[], None]) -> None:
         self._http = http
         self._charge = charge
-        self._waiting = _NOTHING
-        self._body_bytes = 0
-        """What may be passed on at once, because it has no lines."""
+        self._data, self._at = b"", 0
+        """The last read, and how much of it h11 has."""
         self._tail: bytes | None = b""
-        """The last bytes of the head; None once it is complete."""
+        """The last bytes of an incomplete head or trailer section; None elsewhere."""
+        self._lines = 0
+        self._payload_bytes = 0
+        """What is left of the body or the chunk."""
+        self._chunk_line = b""
 
     @property
     def buffered(self) -> bytes:
         """What has come and is not parsed."""
-        return self._http.trailing_data[0] + self._waiting
+        return self._http.trailing_data[0] + self._data[self._at :]
 
     def begin(self) -> None:
-        """Begin a request; raises as `next_event`."""
-        self._tail, self._body_bytes = b"", 0
-        self._check_head(self._http.trailing_data[0])
-
-    def expect_body(self, size: int) -> None:
-        """Note the request's ``Content-Length``."""
-        self._body_bytes = size
+        """Begin a request."""
+        self._tail, self._lines = b"", 0
 
     def take(self, data: bytes) -> None:
         """Add what was read after `h11.NEED_DATA`; nothing means the end of the stream."""
-        self._waiting = memoryview(data)
+        self._data, self._at = data, 0
         if not data:
             self._http.receive_data(data)
 
@@ -67,31 +71,61 @@ class RequestReader:
             h11.RemoteProtocolError: the request is malformed, or has too many lines.
 
         """
-        first = True
-        while (event := self._http.next_event()) is h11.NEED_DATA and self._waiting:
-            if self._http.trailing_data[0].count(b"\n") > HEADERS_MAX + 1:
-                raise h11.RemoteProtocolError(f"more than {HEADERS_MAX} headers")
-            if not first:
-                self._charge()
-            size, first = max(SLICE_BYTES, self._body_bytes), False
-            part, self._waiting = bytes(self._waiting[:size]), self._waiting[size:]
-            self._waiting = self._waiting or _NOTHING  # an empty view would keep the read in memory
-            self._body_bytes -= len(part)
-            self._check_head(part)
-            self._http.receive_data(part)
+        while (event := self._http.next_event()) is h11.NEED_DATA and self._data:
+            if self._tail is not None:
+                piece = self._fields(self._tail)
+            elif self._payload_bytes:
+                piece = self._peek(self._payload_bytes)
+                self._payload_bytes -= len(piece)
+            else:
+                piece = self._chunk_size()
+            self._at += len(piece)
+            if self._at == len(self._data):
+                self._data, self._at = b"", 0
+            self._http.receive_data(piece)
+        if isinstance(event, h11.Request):
+            headers = dict(event.headers)
+            chunked = b"transfer-encoding" in headers
+            self._payload_bytes = 0 if chunked else int(headers.get(b"content-length", 0))
         return event
 
-    def _check_head(self, data: bytes) -> None:
-        """Refuse a line that does not end in CRLF, or is folded (RFC 9112 §2.2, §5.2).
+    def _peek(self, size: int) -> bytes:
+        return self._data[self._at : self._at + size]
 
-        h11 accepts both, and a proxy in front may see other headers there.
-        """
-        if self._tail is None:
-            return
-        text = self._tail + data
-        end = text.find(_END)
-        # The first byte of a full tail was checked together with the one before it.
-        span = len(self._tail) // len(_END), len(text) if end < 0 else end + 2
-        if _ODD_LF.search(text, *span) or _ODD_CR.search(text, *span):
+    def _fields(self, tail: bytes) -> bytes:
+        """Return the next slice of a head or of trailers."""
+        text, end, _ = (tail + self._peek(SLICE_BYTES)).partition(_END)
+        text += end
+        piece = text[len(tail) :]
+        # h11 accepts a bare LF and a folded line, and a proxy in front may see other headers there
+        # (RFC 9112 §2.2, §5.2). The first byte of a full tail was checked with the one before it.
+        start = len(tail) // len(_END)
+        if _ODD_LF.search(text, start) or _ODD_CR.search(text, start):
             raise h11.RemoteProtocolError("header lines must end in CRLF and must not be folded")
-        self._tail = text[-len(_END) :] if end < 0 else None
+        if _CONTROL.search(piece):
+            raise h11.RemoteProtocolError("a header line contains a control character")
+        self._lines += piece.count(b"\n")
+        if self._lines > HEADERS_MAX + 2:  # with the line before them, and the empty one
+            raise h11.RemoteProtocolError(f"more than {HEADERS_MAX} headers")
+        if len(piece) == SLICE_BYTES:
+            self._charge()
+        self._tail = None if end else text[-len(_END) :]
+        return piece
+
+    def _chunk_size(self) -> bytes:
+        """Return what has come of the line that begins a chunk."""
+        piece, end, _ = self._peek(CHUNK_LINE_BYTES_MAX + 1).partition(b"\n")
+        line = self._chunk_line + piece + end
+        if len(line) > CHUNK_LINE_BYTES_MAX:
+            raise h11.RemoteProtocolError(
+                f"a chunk's first line is above {CHUNK_LINE_BYTES_MAX} bytes"
+            )
+        self._chunk_line = b"" if end else line
+        if end:
+            if not (found := _CHUNK_LINE.fullmatch(line)):
+                raise h11.RemoteProtocolError("a chunk must begin with its size and CRLF")
+            if size := int(found[1], 16):
+                self._payload_bytes = size + len(_CRLF)
+            else:
+                self._tail, self._lines = _CRLF, 1
+        return piece + end
