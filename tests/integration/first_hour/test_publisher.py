@@ -349,8 +349,9 @@ def test_what_has_lost_its_sequence_stays_in_the_state(
         assert held(relay, signer.namespace_id) == numbered(3)
 
 
-def test_one_request_a_second_is_enough(node: Any) -> None:
-    """The questions of an opening are more than the burst."""
-    relay = started(node, gateway={"requests_per_s": 1})
+@pytest.mark.parametrize("sockets", [{}, {"subscribers_max": 1}], ids=["WebSocket", "HTTP"])
+def test_one_request_a_second_is_enough(node: Any, sockets: dict[str, int]) -> None:
+    """Over HTTP, the questions of an opening are more than the burst."""
+    relay = started(node, gateway={"requests_per_s": 1, **sockets})
     with Publisher(ROOM, relay=connect(relay.url, relay.token)) as publisher:
         assert publisher.publish("slowly").stored
