@@ -59,9 +59,8 @@ class Topic:
         self.winner, self.loser = sorted(
             rivals, key=lambda x: MsgHeader.decode(x.header).content_id
         )
-        signer = LaneSigner(key, self.id, next_seq=2)
-        self.large = signer.sign(self.text * 2000, now_ms())
-        self.unsent = signer.sign(b"written by the test", now_ms())
+        self._key = key
+        self.large = LaneSigner(key, self.id, next_seq=2).sign(self.text * 2000, now_ms())
         large, loser = MsgHeader.decode(self.large.header), MsgHeader.decode(self.loser.header)
         self.lane = large.namespace_id
         self.ids: dict[str, list[bytes]] = {
@@ -72,6 +71,11 @@ class Topic:
             "commitment": [large.blob_commitment],
             "sender": [large.sender_address],
         }
+
+    @property
+    def unsent(self):
+        """Signed now: on a loaded machine, one as old as the fixture is refused for its age."""
+        return LaneSigner(self._key, self.id, next_seq=3).sign(b"written by the test", now_ms())
 
     def store(self, stand: Stand) -> Topic:
         stand.publish([self.loser])
