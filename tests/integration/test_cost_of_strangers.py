@@ -389,6 +389,10 @@ def test_bad_signatures_cost_their_sender_and_good_ones_nothing(taking: NodeProc
         assert charged_s(place.http) - before < most_s, "400 signatures are 60 ms times the pace"
 
         bad = signed(taking, key, range(401, 601), good=False)
+        before = charged_s(place.http)
+        list(stub.Publish(iter([bad]), timeout=60))
+        pace = min(pace, metric(place.http, "luxrelay_cost_pace"))
+        assert charged_s(place.http) - before > 0.02 * pace
         text = ""
         for _ in range(60):  # 30 ms of signatures each; requests and bytes alone are a tenth of it
             try:

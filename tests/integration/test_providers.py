@@ -361,6 +361,8 @@ def test_providers_that_disagree_blame_no_peer(relays: list[Relay], eventually: 
     for each in (middle, last):
         assert not each.stored(GATED, disputed)
         assert not each.metric("(?:gossip|catch_up)_rejected_total")
+        # A held message is judged again after gossip has let go of it, so only this counts it.
+        assert not each.metric('verdicts_total{[^}]*verdict="reject"')
 
 
 def test_a_hanging_provider_delays_only_its_messages(

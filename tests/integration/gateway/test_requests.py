@@ -33,7 +33,7 @@ from luxrelay.client import (
     Subscribe,
     subscribe,
 )
-from luxrelay.client._core.requests import reply_topic
+from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.requests.envelopes import encode_reply, encode_request
 from luxrelay.client._wire import events
 from luxrelay.errors import (
@@ -248,18 +248,20 @@ def test_a_copied_id_gets_no_reply_for_its_owner(service: Service) -> None:
 
 
 def test_a_reply_on_another_topic_does_not_count(
-    service: Service, monkeypatch: pytest.MonkeyPatch
+    service: Service, monkeypatch: pytest.MonkeyPatch, arrived: list[bytes], eventually: Any
 ) -> None:
     """The relay sends it all the same."""
+    real = ClientCore.relays_for
 
-    def more(*, namespaces: Any, **rest: Any) -> Subscribe:
-        return Subscribe(namespaces=[*namespaces, PARENT], **rest)
+    def more(core, topics):
+        return real(core, [*topics, TOPIC] if list(topics) == [REPLIES] else topics)
 
     responder = service.responder()
-    monkeypatch.setattr(reply_topic, "Subscribe", more)
+    monkeypatch.setattr(ClientCore, "relays_for", more)
     call = service.pool.submit(service.requester().request, "a", WAIT_S)
     asked = one(responder)
     service.publish(TOPIC, encode_reply(asked, b"elsewhere", ok=True))
+    eventually(lambda: len(arrived) == 2)  # at the responder, which reads the topic, and the caller
     responder.reply(asked, "here")
     assert call.result().text == "here"
 
