@@ -330,6 +330,47 @@ def sidecar(given: Answer) -> Answer:
     }
 
 
+def attributes(given: dict) -> Answer:
+    """Read a message envelope from the front of a blob."""
+    blob = bytes.fromhex(given["blob"][2:])
+    rest = bytearray(blob)
+
+    def take(layout: str) -> bytes | int:
+        (value,) = struct.unpack_from(layout, rest)
+        del rest[: struct.calcsize(layout)]
+        return value
+
+    def text(layout: str) -> str:
+        return take(f"{take(layout)}s").decode()
+
+    try:
+        marker, flags, delay, job_id = take("16s"), take("B"), take(">Q"), text("B")
+        pairs = [[text("B"), text(">H")] for _ in range(take("B"))]
+    except (struct.error, UnicodeDecodeError):
+        return {"wellFormed": False}
+    names = {name for name, _ in pairs}
+    if (
+        marker != b"\xfflux.envelope.1\0"
+        or len(blob) - len(rest) > 16384
+        or delay > 315_360_000_000
+        or not len(names) == len(pairs) <= 64
+        or not all(x and all("!" <= each <= "~" and each != "=" for each in x) for x in names)
+        or "\0" in job_id + "".join(value for _, value in pairs)
+    ):
+        return {"wellFormed": False}
+    needed = flags & 1 or delay or job_id or pairs or rest.startswith(marker)
+    written = marker + bytes([flags & 1]) + blob[17:] if needed else rest
+    return {
+        "wellFormed": True,
+        "attributes": pairs,
+        "id": job_id or None,
+        "delayMs": delay,
+        "retry": bool(flags & 1),
+        "payload": "0x" + rest.hex(),
+        "written": "0x" + written.hex(),
+    }
+
+
 def rateproof(given: dict) -> Answer:
     """Split a channel's blob by trying each length that a proof may have."""
     blob = bytes.fromhex(given["blob"][2:])
@@ -420,6 +461,7 @@ def validity(given: Answer) -> Answer:
 
 
 ANSWERS = {
+    "attributes": attributes,
     "envelope": envelope,
     "fee": fee,
     "header": header,

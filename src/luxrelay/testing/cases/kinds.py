@@ -3,6 +3,7 @@
 from typing import Final
 
 from luxrelay.testing.cases import (
+    _attributes,
     _channel,
     _kzg,
     _multiplexing,
@@ -20,6 +21,7 @@ from luxrelay.testing.cases import (
 from luxrelay.testing.cases.case import VectorKind
 
 KINDS: Final[dict[str, VectorKind]] = {
+    "attributes": _attributes,
     "channel": _channel,
     "envelope": envelopes,
     "fee": fees,

@@ -1,0 +1,160 @@
+"""The message envelope: attributes, an id and a delay, signed in front of the payload. No I/O.
+
+Theory of operation
+-------------------
+LP-6411's header has no room for them, so they are the beginning of the blob:
+
+    MARKER ‖ flags u8 ‖ delayMs u64 ‖ idLen u8 ‖ id ‖ count u8 ‖ count times attribute ‖ payload
+    attribute: nameLen u8 ‖ name ‖ valueLen u16 ‖ value
+
+*Any other blob is a payload without an envelope*, also one that begins with `MARKER` and is
+malformed, so no blob stops a reader. A sender adds an envelope only if it has something to put in
+it, or if the payload itself begins with `MARKER`.
+*The delay counts from the header's timestamp.* A time of day would be wrong by the error of the
+sender's clock, whereas clients correct a timestamp by the relays' time and relays check it. A
+message that is signed again keeps its whole delay, and expiry counts from the same timestamp.
+*Bounds*: `ATTRIBUTES_MAX`, `NAME_BYTES_MAX`, `ID_BYTES_MAX`, `DELAY_MS_MAX`, `ENVELOPE_BYTES_MAX`.
+
+Source: docs/reference/wire-formats.md.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from luxrelay.errors import BusArgumentError
+
+MARKER: Final = b"\xfflux.envelope.1\x00"
+"""Begins no UTF-8 text and no protobuf message, and is too long for a ciphertext to begin so."""
+ATTRIBUTES_MAX: Final = 64
+NAME_BYTES_MAX: Final = 255
+ID_BYTES_MAX: Final = 255
+DELAY_MS_MAX: Final = 10 * 365 * 86_400_000
+ENVELOPE_BYTES_MAX: Final = 16 * 1024
+"""From the marker to the last value; W3C baggage alone may take 8 KiB."""
+
+_RETRY: Final = 0x01
+_FIXED: Final = struct.Struct(">BQ")
+_NAME: Final = re.compile(rf"[!-<>-~]{{1,{NAME_BYTES_MAX}}}")
+"""Visible ASCII without ``=``, so that ``NAME=VALUE`` has one reading."""
+
+
+@dataclass(frozen=True, slots=True)
+class MessageEnvelope:
+    """What a sender says about a payload."""
+
+    attributes: Mapping[str, str] = field(default_factory=dict)
+    id: str | None = None
+    """A group runs one job for all messages with this id."""
+    delay_ms: int = 0
+    """A group delivers the job no sooner than this after the header's timestamp."""
+    retry: bool = False
+    """It is a dead letter that was put back: a group runs it although it knows the id."""
+
+    def encode(self) -> bytes:
+        """Return the bytes that go in front of the payload.
+
+        Raises:
+            BusArgumentError: a value has the wrong type, or is beyond its limit.
+        """
+        if not 0 <= self.delay_ms <= DELAY_MS_MAX:
+            raise BusArgumentError("a delay is between 0 and 10 years", where="delay")
+        job_id = b"" if self.id is None else _text_bytes(self.id, "id")
+        if self.id is not None and not 0 < len(job_id) <= ID_BYTES_MAX:
+            what = f"an id has 1 to {ID_BYTES_MAX} bytes, not {len(job_id)}"
+            raise BusArgumentError(what, where="id")
+        if not isinstance(self.attributes, Mapping):
+            what = f"expected a mapping of str to str, not {type(self.attributes).__name__}"
+            raise BusArgumentError(what, where="attributes")
+        if (count := len(self.attributes)) > ATTRIBUTES_MAX:
+            what = f"{count} attributes, of at most {ATTRIBUTES_MAX}"
+            raise BusArgumentError(what, where="attributes", hint="move some into the payload")
+        data = bytearray(MARKER + _FIXED.pack(_RETRY if self.retry else 0, self.delay_ms))
+        data += bytes([len(job_id)]) + job_id + bytes([count])
+        for name, text in self.attributes.items():
+            if not _is_name(name):
+                what = f"a name has 1 to {NAME_BYTES_MAX} visible ASCII characters other than '='"
+                raise BusArgumentError(what, where=f"attribute {name!a:.80}")
+            value = _text_bytes(text, f"attribute {name}")
+            if len(data) + 3 + len(name) + len(value) > ENVELOPE_BYTES_MAX:
+                what = f"the attributes and the id take more than {ENVELOPE_BYTES_MAX:,} bytes"
+                hint = "move large values into the payload"
+                raise BusArgumentError(what, where=f"attribute {name}", hint=hint)
+            data += bytes([len(name)]) + name.encode() + len(value).to_bytes(2) + value
+        return bytes(data)
+
+
+def wrap(payload: bytes, envelope: MessageEnvelope | None = None) -> bytes:
+    """Return the blob for a payload: the payload itself, unless it needs an envelope.
+
+    Raises:
+        BusArgumentError: see `MessageEnvelope.encode`.
+    """
+    if envelope is not None and envelope != _EMPTY:
+        return envelope.encode() + payload
+    return _EMPTY.encode() + payload if payload.startswith(MARKER) else payload
+
+
+def unwrap(blob: bytes) -> tuple[MessageEnvelope | None, bytes]:
+    """Return the envelope of a blob, None if it has none, and the payload."""
+    if not blob.startswith(MARKER) or (found := read_envelope(blob)) is None:
+        return None, blob
+    return found[0], blob[found[1] :]
+
+
+def read_envelope(blob: bytes) -> tuple[MessageEnvelope, int] | None:
+    """Return the envelope and its size; None unless the blob begins with a well-formed one.
+
+    The first `ENVELOPE_BYTES_MAX` bytes are enough, and the payload is not copied. KZG proofs are
+    no part of ``blob``.
+    """
+    if not blob.startswith(MARKER):
+        return None
+    data, attributes = blob[:ENVELOPE_BYTES_MAX], dict[str, str]()
+    try:
+        flags, delay_ms = _FIXED.unpack_from(data, len(MARKER))
+        job_id, at = _read_text(data, len(MARKER) + _FIXED.size, 1)
+        count, at = data[at], at + 1
+        if delay_ms > DELAY_MS_MAX or count > ATTRIBUTES_MAX:
+            return None
+        for _ in range(count):
+            name, at = _read_text(data, at, 1)
+            if name in attributes or not _is_name(name):
+                return None
+            attributes[name], at = _read_text(data, at, 2)
+    except (struct.error, IndexError, ValueError):
+        return None
+    # Other flags are ignored, so that a later release can define them.
+    return MessageEnvelope(attributes, job_id or None, delay_ms, bool(flags & _RETRY)), at
+
+
+def _is_name(name: object) -> bool:
+    return isinstance(name, str) and _NAME.fullmatch(name) is not None
+
+
+def _read_text(data: bytes, at: int, length_bytes: int) -> tuple[str, int]:
+    start = at + length_bytes
+    end = start + int.from_bytes(data[at:start])
+    if end > len(data) or b"\0" in data[start:end]:
+        raise ValueError("the text is cut, or has a zero byte")
+    return data[start:end].decode(), end
+
+
+def _text_bytes(text: object, where: str) -> bytes:
+    if not isinstance(text, str):
+        what = f"expected str, not {type(text).__name__}"
+        raise BusArgumentError(what, where=where, hint="convert it with str()")
+    try:
+        data = text.encode()
+    except UnicodeEncodeError as error:
+        raise BusArgumentError("the text has a lone surrogate", where=where) from error
+    if b"\0" in data:  # an environment variable cannot hold one, nor can PostgreSQL's text
+        raise BusArgumentError("the text has a zero character", where=where)
+    return data
+
+
+_EMPTY: Final = MessageEnvelope()
