@@ -216,3 +216,22 @@ test("a worker keeps a job for longer than the group's timeout, under the name o
   assert.deepEqual(attempts, [1]);
   assert.ok(member.includes(`.${process.pid}.`), member);
 });
+
+test("the calls have the names of Python's: subscribe with a group, work and serve with concurrency", async (t) => {
+  const client = new Client(direct(a));
+  t.after(() => client.close({ flush: false }));
+  const [jobs, questions] = [topicOf(t), `${topicOf(t)}/ask`];
+  for (const text of numbered(2)) await client.publish(jobs, text);
+  let running = 0;
+  const together = async (count) => (running++, await eventually(() => running >= count), "both");
+
+  const job = await (await client.subscribe(jobs, { group: "g" })).receive();
+  await client.work(jobs, () => together(2), { group: "h", concurrency: 2 });
+  await eventually(() => running === 2);
+  await client.serve(questions, () => together(4), { concurrency: 2 });
+  const replies = await Promise.all([1, 2].map(() => client.request(questions, "?", { timeoutMs: 60_000 })));
+
+  assert.equal(shown(job), "message 1/1");
+  assert.equal(replies.map(({ text }) => text).join(), "both,both");
+  await assert.rejects(client.subscribe({ pattern: "/test/**" }, { group: "g" }), /not a pattern/);
+});

@@ -202,6 +202,11 @@ class AsyncClient(_OpensOnUse):
         self._callers = Callers(self._core, self._lanes.lane, self.address)
 
     @property
+    def sender(self) -> str:
+        """What readers see as `TopicMessage.sender`: ``address`` in hex."""
+        return self.address.hex()
+
+    @property
     def stats(self) -> PublisherStats:
         """Counts of the messages of all topics by outcome; ``last_seq`` is 0."""
         return self._lanes.stats
@@ -522,6 +527,11 @@ class Client(BlockingForm[AsyncClient]):
     def address(self) -> bytes:
         """The address of its key, 20 bytes."""
         return self._inner.address
+
+    @property
+    def sender(self) -> str:
+        """What readers see as `TopicMessage.sender`: `address` in hex."""
+        return self._inner.sender
 
     @property
     def stats(self) -> PublisherStats:

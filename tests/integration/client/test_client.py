@@ -308,3 +308,14 @@ def test_a_restart_of_the_relay_loses_and_repeats_nothing(node):
         messages = taken(subscriber, 80)
     for topic in ("/a/1/a", "/b/1/b"):
         assert [each.payload for each in messages if each.topic == topic] == numbered(40)
+
+
+def test_messages_requests_and_replies_name_their_sender_in_hex(relay, topic):
+    with Client(relay) as caller, Client(relay) as server, ThreadPoolExecutor() as pool:
+        caller.publish(topic, "x")
+        service = server.respond(f"{topic}/ask")
+        reply = pool.submit(caller.request, f"{topic}/ask", "x", PATIENCE_S)
+        service.reply(request := service.receive(PATIENCE_S), "y")
+        message = server.subscribe(topic).receive(PATIENCE_S)
+        assert message.sender == request.sender == caller.sender == caller.address.hex()
+        assert reply.result().sender == server.sender

@@ -4,7 +4,8 @@ import { randomHex } from "../bytes.js";
 import { Client as PageClient } from "../client.js";
 import { ArgumentError, requirePositive } from "../errors.js";
 import type { Message } from "../message.js";
-import { Subscriber } from "../subscriber.js";
+import type { ByPattern } from "../patterns.js";
+import { Subscriber, type SubscriberOptions } from "../subscriber.js";
 import { abortable, within } from "../wait.js";
 import { Job } from "./job.js";
 import { Member, type MemberOptions } from "./member.js";
@@ -30,6 +31,8 @@ export interface RespondOptions {
   /** With a group, each request goes to one of its responders; otherwise to all. */
   group?: string;
   /** How many requests are handled at once: 1. */
+  concurrency?: number;
+  /** Another name for `concurrency`. */
   maxInFlight?: number;
   /** By default `TOPIC/replies`. */
   replyTopic?: string;
@@ -46,7 +49,17 @@ export interface Responder {
 export class Client extends PageClient {
   readonly #replies = new Map<string, Replies>();
 
-  /** Joins a consumer group of a topic, which is created if it does not exist. */
+  /** With a `group`, joins that consumer group of the topic, which is created if it does not exist. */
+  override subscribe(topic: string, options: MemberOptions & { group: string }): Promise<Member>;
+  override subscribe(topic: string | ByPattern, options?: Omit<SubscriberOptions, "relay">): Promise<Subscriber>;
+  override subscribe(topic: string | ByPattern, options: object = {}): Promise<Member | Subscriber> {
+    const { group } = options as { group?: string };
+    if (group === undefined) return super.subscribe(topic, options);
+    if (typeof topic === "string") return this.join(topic, group, options);
+    return Promise.reject(new ArgumentError("a group reads one topic, not a pattern"));
+  }
+
+  /** Another form of `subscribe(topic, { group })`. */
   join(topic: string, group: string, options: MemberOptions = {}): Promise<Member> {
     return this.adopt((signal) => Member.join(this.relay, topic, group, { ...options, signal }), options.signal);
   }
@@ -82,8 +95,14 @@ export class Client extends PageClient {
   }
 
   /** Answers the requests of a topic with what the handler returns. Resolves once none can be missed. */
+  serve(topic: string, handler: Handler, options: RespondOptions = {}): Promise<Responder> {
+    return this.respond(topic, handler, options);
+  }
+
+  /** Another name for `serve`. */
   respond(topic: string, handler: Handler, options: RespondOptions = {}): Promise<Responder> {
-    const { group, maxInFlight = 1, replyTopic = `${topic}/replies` } = options;
+    const { group, replyTopic = `${topic}/replies` } = options;
+    const maxInFlight = options.concurrency ?? options.maxInFlight ?? 1;
     const warn: (error: Error) => void = this.options.onWarning ?? console.warn;
     const answer = async (message: Message, ackWaitMs: number): Promise<void> => {
       const request = decodeRequest(message);

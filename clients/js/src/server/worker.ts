@@ -13,6 +13,8 @@ export type JobHandler = (job: Job, signal: AbortSignal) => unknown;
 
 export interface WorkOptions extends MemberOptions {
   group: string;
+  /** How many jobs run at once: 1, and 256 at most. It replaces `maxInFlight`. */
+  concurrency?: number;
   /** The handler's time limit; by default it has none. At the limit the attempt has failed, whatever the handler does. */
   timeoutMs?: number;
   /** The delays before the second attempt, the third and so on; the last repeats. */
@@ -66,14 +68,15 @@ export async function startWorker(
   relay: Connection,
   topic: string,
   handler: JobHandler,
-  { group, timeoutMs = Infinity, retryDelaysMs = RETRY_DELAYS_MS, ...options }: WorkOptions,
+  { group, concurrency, timeoutMs = Infinity, retryDelaysMs = RETRY_DELAYS_MS, ...options }: WorkOptions,
   warn: (error: Error) => void,
 ): Promise<Worker> {
   requirePositive({ timeoutMs });
   if (!retryDelaysMs.length || !retryDelaysMs.every((each) => each >= 0 && each <= DELAY_MS_MAX)) {
     throw new ArgumentError(`retryDelaysMs must list delays from 0 to ${DELAY_MS_MAX} milliseconds`);
   }
-  const member = await Member.join(relay, topic, group, options);
+  const maxInFlight = concurrency ?? options.maxInFlight ?? 1;
+  const member = await Member.join(relay, topic, group, { ...options, maxInFlight });
 
   const attempt = async (job: Job): Promise<void> => {
     const limit = new AbortController();
@@ -98,5 +101,5 @@ export async function startWorker(
     }
     await job.ack();
   };
-  return handleAll(member, options.maxInFlight ?? 1, (job) => attempt(job).catch(warn), warn);
+  return handleAll(member, maxInFlight, (job) => attempt(job).catch(warn), warn);
 }

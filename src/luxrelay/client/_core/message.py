@@ -29,6 +29,11 @@ class TopicMessage:
         return self.payload.decode(errors="replace")
 
     @property
+    def sender(self) -> str:
+        """The address of the sender's key, 40 hex digits."""
+        return self.header.sender_address.hex()
+
+    @property
     def cursor(self) -> str:
         """Its place in the topic's history: the ``before`` of a page of older messages."""
         return cursor_of(self.header)

@@ -38,6 +38,11 @@ class Request:
         """The payload decoded as UTF-8, with invalid bytes replaced."""
         return self.payload.decode(errors="replace")
 
+    @property
+    def sender(self) -> str:
+        """The address of the caller's key, 40 hex digits."""
+        return self.header.sender_address.hex()
+
 
 @dataclass(frozen=True, slots=True)
 class Reply:
@@ -51,6 +56,11 @@ class Reply:
     def text(self) -> str:
         """The payload decoded as UTF-8, with invalid bytes replaced."""
         return self.payload.decode(errors="replace")
+
+    @property
+    def sender(self) -> str:
+        """The address of the responder's key, 40 hex digits."""
+        return self.header.sender_address.hex()
 
 
 def encode_request(request_id: str, deadline_ms: int, payload: bytes) -> bytes:
