@@ -50,6 +50,19 @@ from luxrelay.sync.rpc.stats import SyncCounters
 FOLDER = Path(__file__).resolve().parents[1] / "docs" / "reference"
 NOTE = "<!-- Made by tools/generate_reference.py from the code; do not edit. -->\n\n"
 ROFF_NOTE = '.\\" ' + NOTE.removeprefix("<!-- ").replace(" -->\n", "")
+USUAL_KEYS = (
+    ("where the relay keeps its data", "node.data_dir"),
+    ("how long it keeps messages, and how many", "store.ttl_ms", "store.max_storage_bytes"),
+    ("the topics that it carries", "namespace.content_topic", "namespace.pattern"),
+    ("a topic's own time and space", "namespace.ttl_ms", "namespace.quota_bytes"),
+    ("the other relays of its cluster", "gossip.peers", "sync.peers"),
+    ("the port for applications", "gateway.listen", "gateway.tls_certificate", "gateway.tls_key"),
+    ("the sites whose pages may connect", "gateway.cors_origins"),
+)
+USUAL_COMMANDS = (
+    "dev", "pub", "sub", "doctor", "context add", "group list",
+    "cluster init", "node run", "node token new", "cluster can-stop",
+)  # fmt: skip
 
 
 def config_page() -> str:
@@ -57,7 +70,12 @@ def config_page() -> str:
     lines = [
         "# The configuration of a node\n",
         "A node reads one TOML file. `luxrelay node init` writes it with every key commented out;",
-        "`luxrelay node check --config FILE` reports every problem with its line.\n",
+        "`luxrelay node check --config FILE` reports every problem with its line.",
+        "Most relays need only these keys:\n",
+        "| to set | key |",
+        "|---|---|",
+        *(f"| {purpose} | {', '.join(map(_key_link, keys))} |" for purpose, *keys in USUAL_KEYS),
+        "",
         "An environment variable overrides a key: `LUXRELAY_STORE_TTL_MS=60000` stands for",
         "`[store] ttl_ms = 60000`; list entries are separated by commas.\n",
         "Durations, sizes and byte rates are numbers in the key's unit, or text with a unit, in",
@@ -65,7 +83,7 @@ def config_page() -> str:
         '`"64KiB"`, `"2GiB"` (powers of 1,024), `"500MB"` (of 1,000); `"8MiB/s"`.\n',
         "`node check`, `doctor` and the log warn of a key that another one limits or leaves",
         "without effect, and of a topic with a wildcard or a stray space. The node still starts.\n",
-        "A change needs a restart unless the key says that it is reloaded on SIGHUP.\n",
+        "A change needs a restart unless the key says that it is reloaded on SIGHUP.",
     ]
     section = ""
     for key in KEYS:
@@ -88,6 +106,12 @@ def config_page() -> str:
         values = [toml_value(changes.get(place, defaults[place])) for changes in PROFILES.values()]
         lines.append(f"| `{place}` | " + " | ".join(values) + " |")
     return "\n".join(lines) + "\n"
+
+
+def _key_link(name: str) -> str:
+    """Return a key's name as a link to its section; a key that does not exist is an error."""
+    (key,) = (each for each in KEYS if f"{each.section}.{each.name}" == name)
+    return f"[`{name}`](#{key.section})"
 
 
 def _number(value: int) -> str:
@@ -165,15 +189,23 @@ def verdicts_page() -> str:
 
 def command_page() -> str:
     """Return command.md: every subcommand with its options and its example."""
+    commands = list(_subcommands(build_parser(), []))
+    purposes = {" ".join(words): _sentence(parser.description) for words, parser in commands}
     lines = [
         "# The command\n",
+        "Most users need only these commands. `luxrelay --help` groups all of them by task.\n",
+        "| command | purpose |",
+        "|---|---|",
+        *(
+            f"| [`{name}`](#luxrelay-{name.replace(' ', '-')}) | {purposes[name]} |"
+            for name in USUAL_COMMANDS
+        ),
+        "\n`publish` and `subscribe` are the low-level forms of `pub` and `sub`. `--gateway` names",
+        "a relay's port for applications (9643), and `--relay` its sync port (9641).\n",
         "Exit codes: 0 success, 1 a clear error on standard error, 2 wrong usage, 130 Ctrl-C,",
-        "143 SIGTERM.\n",
-        "Start with `pub` and `sub`. `publish` and `subscribe` are their low-level forms, for",
-        "namespace ids, prepaid quotas, sidecars and filters. `--gateway` names a relay's port for",
-        "applications (9643), and `--relay` its sync port (9641).",
+        "143 SIGTERM.",
     ]
-    for words, parser in _subcommands(build_parser(), []):
+    for words, parser in commands:
         lines += [f"\n## luxrelay {' '.join(words)}\n", f"{_sentence(parser.description)}\n"]
         lines += ["| argument | meaning |", "|---|---|"]
         lines += [_argument(action) for action in parser._actions if action.dest != "help"]

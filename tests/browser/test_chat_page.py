@@ -318,7 +318,7 @@ def test_the_package_runs_and_has_types_outside_the_checkout(reader: Reader) -> 
 
 def test_the_page_has_at_most_40_lines_of_script() -> None:
     """The client does the work."""
-    page = (ROOT / "examples/browser_chat.html").read_text()
+    page = (ROOT / "examples/chat/index.html").read_text()
     (script,) = re.findall(r"<script.*?>\n(.*?)</script>", page, re.DOTALL)
 
     assert len(script.splitlines()) <= 40
@@ -378,10 +378,7 @@ def test_verified_names_through_tls_while_a_relay_is_killed(
         runtimes.append(node.start())
     with ExitStack() as stack:
         urls = ",".join(stack.enter_context(tls_proxy(x.gateway, certificate)) for x in runtimes)
-        client = "~/chat/node_modules/luxrelay/dist/luxrelay.min.js"
-        site = reader.begin(
-            f"python examples/login_chat.py ~/issuer.key {client} {urls} {port} a b"
-        )
+        site = reader.begin(f"env -C ~/chat python backend.py ~/issuer.key {urls} {port} a b")
         tabs = [browser, browser.new_tab()]
         for tab in tabs:
             tab.accept_any_certificate()

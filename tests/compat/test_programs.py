@@ -4,6 +4,7 @@ programs/RELEASE.tar.gz is ``git archive --format=tar.gz RELEASE README.md examp
 shallow clone can run them. A file that several releases share is run once.
 """
 
+import base64
 import json
 import os
 import re
@@ -13,11 +14,16 @@ import sys
 import tarfile
 import time
 import tomllib
+import urllib.request
+from contextlib import contextmanager
 from pathlib import Path
 
+import jwt
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.bus import SigningKey, prove_key, topic_namespace
 from luxrelay.client import LaneSigner, Publisher, connect
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import PublishError
@@ -38,8 +44,8 @@ RELEASES = {
     path.name.partition(".")[0]: files_of(path)
     for path in sorted(Path(__file__).with_name("programs").glob("*.tar.gz"))
 }
-UNCHANGED = ("fleet.py", "login_chat.py", "spark_fleet.py", "spark_window_counts.py", "web_chat.py")
-RUN_APART = {"file_provider.py", *UNCHANGED}
+UNCHANGED = ("fleet.py", "spark_fleet.py", "spark_window_counts.py")
+RUN_APART = {"file_provider.py", "login_chat.py", "web_chat.py", *UNCHANGED}
 """Modules, servers and jobs, which need more than a relay."""
 EXAMPLES = {
     (name, content): release
@@ -153,6 +159,62 @@ def test_the_other_examples_are_those_that_their_own_tests_run():
     for release, files in RELEASES.items():
         for name in files.keys() & {f"examples/{each}" for each in UNCHANGED}:
             assert (Path(__file__).parents[2] / name).read_bytes() == files[name], (release, name)
+
+
+@contextmanager
+def web_server(name, *arguments):
+    """Run a server of the last release in the current folder; yield the address that it prints."""
+    for file in (f"{name}.py", f"{name}.html"):
+        Path(file).write_bytes(RELEASES["f31dd203"][f"examples/{file}"])
+    command = [sys.executable, f"{name}.py", *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            yield re.search(r"http://\S+", server.stdout.readline())[0]
+        finally:
+            server.kill()
+
+
+def fetch(url, body=None, headers=None):
+    """Return the text of a successful answer."""
+    request = urllib.request.Request(url, body and body.encode(), headers or {})  # noqa: S310
+    with urllib.request.urlopen(request, timeout=DEADLINE_S) as response:  # noqa: S310  loopback
+        return response.read().decode()
+
+
+def test_the_web_chat(tmp_path, monkeypatch, eventually):
+    """What is posted to the server is in the event stream that its page reads."""
+    monkeypatch.chdir(tmp_path)
+    for name in ("XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    with subprocess.Popen([sys.executable, "-m", "luxrelay", "dev", "--port", "0"]) as dev:
+        try:
+            eventually(lambda: dev.poll() is not None or Contexts.read().current, DEADLINE_S)
+            with web_server("web_chat", connect().url, "0") as site:
+                fetch(site, '{"name": "a", "text": "hi"}', {"Content-Type": "application/json"})
+                (stream,) = re.findall(r'new URL\("(.+?)"', fetch(site))
+            events = map(json.loads, fetch(f"{stream}&follow=false").splitlines())
+        finally:
+            dev.kill()
+
+    assert [base64.b64decode(each["blob"]) for each in events if "blob" in each] == [b"a: hi"]
+
+
+def test_the_backend_of_the_login_chat(tmp_path, monkeypatch):
+    """It binds a proven key to its user, and names the key in that user's token."""
+    monkeypatch.chdir(tmp_path)
+    issuer = Ed25519PrivateKey.generate()
+    Path("key").write_bytes(issuer.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    Path("client.js").touch()
+    proof = prove_key(SigningKey.generate(), "alice at https://chat.example.org")
+
+    with web_server("login_chat", "key", "client.js", "127.0.0.1:9643", "0", "alice") as link:
+        site, session = link.split("#user=alice&session=")
+        token = fetch(f"{site}token", proof, {"Session": session})
+        (sender,) = jwt.decode(token, issuer.public_key(), ["EdDSA"], audience="luxrelay")[
+            "senders"
+        ]
+
+        assert fetch(f"{site}names/{sender}") == '"alice"'
 
 
 def test_the_provider_of_e2253339(new_node, tmp_path):

@@ -16,7 +16,8 @@ from luxrelay.node.settings import KEYS
 
 ROOT = Path(__file__).resolve().parents[2]
 PARSER = build_parser()
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+EXAMPLES = ROOT / "examples" / "README.md"
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", EXAMPLES, *sorted(ROOT.glob("docs/**/*.md"))]
 
 
 @pytest.mark.slow
@@ -51,6 +52,7 @@ def test_links_resolve(page: Path) -> None:
 
 TYPED = {
     "README.md": "client/test_get_started.py",
+    "examples/README.md": "manual/test_docs_commands.py",
     "docs/how-to/archive.md": "manual/test_docs_commands.py",
     "docs/how-to/operate-the-archive.md": "manual/test_docs_commands.py",
     "docs/how-to/archive-on-a-cluster.md": "archive/test_archive_cluster.py",
@@ -95,6 +97,13 @@ def test_every_page_with_commands_is_typed() -> None:
     assert pages == set(TYPED)
     for place in TYPED.values():
         assert (ROOT / "tests" / "integration" / place).exists()
+
+
+def test_the_index_of_the_examples_has_every_program() -> None:
+    """A new example gets a row in examples/README.md."""
+    programs = {path.name for path in EXAMPLES.parent.glob("*.py")}
+
+    assert not programs - set(re.findall(r"\]\((\w+\.py)\)", EXAMPLES.read_text()))
 
 
 def test_the_readme_is_short() -> None:

@@ -5,7 +5,6 @@ Ports and the peer id are the only things that differ: a test may not count on a
 
 from __future__ import annotations
 
-import base64
 import json
 import os
 import re
@@ -15,7 +14,6 @@ import signal
 import subprocess
 import sys
 import time
-import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -278,7 +276,7 @@ def test_how_to_operate(terminal: Terminal, eventually: Callable[..., Any]) -> N
     (new_token,) = typed("docs/how-to/write-a-client.md")
     terminal.type(f"{new_token} --out t")
     terminal.type("luxrelay pub /chat/1/room hello --gateway 127.0.0.1:9643 --token-file t")
-    events, _ = blocks("docs/how-to/write-a-client.md", "sh")
+    (events,) = blocks("docs/how-to/write-a-client.md", "sh")
     stored = events.replace("?", "?follow=false&")
     assert '"aGVsbG8="' in terminal.type(f"GATEWAY=127.0.0.1:9643 TOKEN=$(cat t); {stored}")
     for page in ("monitor", "sizing", "backup"):
@@ -598,46 +596,21 @@ def test_how_to_follow_many_topics(terminal: Terminal, eventually: Callable[...,
     assert line in terminal.type(topics)
 
 
-def test_how_to_build_a_web_chat(terminal: Terminal, eventually: Callable[..., Any]) -> None:
-    """What a page posts to the server, a page of that origin may read from the relay."""
-    page = "docs/how-to/write-a-client.md"
-    _, script = blocks(page, "sh")
-    _, program, _ = script.split()
-    assert program == "examples/web_chat.py"
-    port = terminal.port("8000")
-    origin = f"http://127.0.0.1:{port}"
+def test_the_first_examples(terminal: Terminal, eventually: Callable[..., Any]) -> None:
+    """The index begins with publisher.py, worker.py and service.py, which work together."""
+    (script,) = blocks("examples/README.md", "sh")
+    _, *servers, publish, request = script.replace("examples/", f"{ROOT}/examples/").splitlines()
     terminal.begin("luxrelay dev --port 0")
     eventually(lambda: "ready" in (terminal.folder / "log").read_text())
-    (gateway,) = re.findall(r"(?m)^gateway +(\S+)", (terminal.folder / "log").read_text())
-    terminal.python(str(ROOT / program), gateway, port, output="server")
-    eventually(lambda: origin in (terminal.folder / "server").read_text())
+    for line in servers:
+        terminal.python(*line.split()[1:], output="served")
 
-    def fetch(url: str, body: str | None = None, **headers: str) -> Any:
-        data = body and body.encode()
-        names = {name.replace("_", "-"): value for name, value in headers.items()}
-        request = urllib.request.Request(url, data, names)  # noqa: S310  our own address
-        try:
-            return urllib.request.urlopen(request, timeout=60)  # noqa: S310
-        except urllib.error.HTTPError as error:
-            return error
-
-    line = json.dumps({"name": "alice", "text": "grüß dich"})
-    for body, kind, status in (
-        (line, "application/json", 204),
-        (line, "text/plain", 415),
-        ("[]", "application/json", 400),
-    ):
-        with fetch(origin, body, Content_Type=kind) as response:
-            assert response.status == status
-    terminal.type('luxrelay pub /chat/1/room "carol: hello from a shell"')
-
-    with fetch(origin) as response:
-        (events_url,) = re.findall(r'new URL\("(.+?)"', response.read().decode())
-    with fetch(f"{events_url}&follow=false", Origin=origin) as response:
-        assert response.headers["Access-Control-Allow-Origin"] == origin
-        events = [json.loads(each) for each in response]
-    lines = [base64.b64decode(each["blob"]).decode() for each in events if "blob" in each]
-    assert sorted(lines) == ["alice: grüß dich", "carol: hello from a shell"]
+    assert terminal.python(*publish.split()[1:], output="published").wait(120) == 0
+    assert (terminal.folder / "published").read_text() == "stored apples\nstored pears\n"
+    shipped = "shipping apples\nshipping pears\n"
+    eventually(lambda: (terminal.folder / "served").read_text() == shipped)
+    eventually(lambda: "prices" in terminal.type("luxrelay group list"))
+    assert terminal.type(request).strip() == "1.20"
 
 
 def _archived(stack: ExitStack, terminal: Terminal, line: str) -> tuple[str, str]:

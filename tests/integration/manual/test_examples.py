@@ -40,11 +40,11 @@ def test_custom_policy() -> None:
     assert "policy hash" in run("custom_policy.py")
 
 
-def test_publish_and_read(new_node: Callable[[str], Any]) -> None:
+def test_sign_by_hand(new_node: Callable[[str], Any]) -> None:
     """An application publishes to a real relay and reads its lane back."""
     runtime = new_node("relay-1").start()
 
-    said = run("publish_and_read.py", runtime.sync, "/chat/1/room").splitlines()
+    said = run("sign_by_hand.py", runtime.sync, "/chat/1/room").splitlines()
 
     assert said == ["stored"] * 3 + ["1 hello", "2 is anybody here?", "3 good night"]
 
@@ -60,9 +60,9 @@ def test_every_example_is_run() -> None:
     assert all(path.name in text for path in EXAMPLES.glob("*.py"))
 
 
-def test_chat() -> None:
+def test_lossy_channel() -> None:
     """Two hear every line of each other over a bad network, and know that theirs arrived."""
-    said = run("chat.py")
+    said = run("lossy_channel.py")
     assert said.count(" hears ") == 4
     assert said.count(" has arrived") == 4
 

@@ -1,9 +1,10 @@
-"""The backend of a chat with verified names: it binds keys to users and signs their tokens.
+"""The chat's backend for logins: it binds keys to users, and signs their tokens.
 
-Usage: python login_chat.py ISSUER_KEY CLIENT_JS GATEWAY_URLS PORT USER...
+Usage: python backend.py ISSUER_KEY GATEWAY_URLS PORT USER...
 
-It prints a link for each user, which stands in for a login. The relays have the settings of
-docs/how-to/end-user-tokens.md, and this site in gateway.cors_origins.
+Run it in the site's folder of docs/tutorial/browser-chat.md. It prints a link for each user, which
+stands in for a login. The relays have the settings of docs/how-to/end-user-tokens.md, and this site
+in gateway.cors_origins.
 """
 
 import json
@@ -20,9 +21,9 @@ from luxrelay.bus import proven_sender
 
 SITE = "https://chat.example.org"
 PROOF_BYTES_MAX = 1024
-ISSUER_KEY, CLIENT_JS = (Path(name).read_text("utf-8") for name in sys.argv[1:3])
-GATEWAYS, PORT, *USERS = sys.argv[3:]
-PAGE = Path(__file__).with_suffix(".html").read_text("utf-8").replace("GATEWAY_URLS", GATEWAYS)
+ISSUER_KEY = Path(sys.argv[1]).read_text("utf-8")
+GATEWAYS, PORT, *USERS = sys.argv[2:]
+SCRIPTS = ("/login.js", "/node_modules/luxrelay/dist/luxrelay.min.js")
 SESSIONS = {secrets.token_urlsafe(): user for user in USERS}
 names: dict[str, str] = {}
 """The user of each key's address. A real site keeps this in its database."""
@@ -44,13 +45,15 @@ class Chat(BaseHTTPRequestHandler):
     timeout = 10
 
     def do_GET(self) -> None:
-        """Send the client, the name of an address, or the page."""
-        if self.path == "/luxrelay.min.js":
-            self._answer("text/javascript", CLIENT_JS)
+        """Send a script, the relays' addresses, the name of a sender, or the page."""
+        if self.path in SCRIPTS:
+            self._answer("text/javascript", Path(f".{self.path}").read_text("utf-8"))
+        elif self.path == "/relays":
+            self._answer("application/json", json.dumps(GATEWAYS.split(",")))
         elif self.path.startswith("/names/"):
             self._answer("application/json", json.dumps(names.get(self.path.rpartition("/")[2])))
         else:
-            self._answer("text/html", PAGE)
+            self._answer("text/html", Path("index.html").read_text("utf-8"))
 
     def do_POST(self) -> None:
         """Exchange a session and the proof of a key for a token."""

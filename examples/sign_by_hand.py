@@ -1,8 +1,10 @@
-"""An application beside a relay: publish in a lane, read it back, see what a receipt says.
+"""The low level: build and sign headers yourself, and publish and read them over the sync port.
+
+Applications use `Client` instead; see publisher.py.
 
 Start a relay with `sync.allow_publish = true` and the content topic of your choice, then
 
-    python examples/publish_and_read.py 127.0.0.1:9641 /chat/1/room
+    python examples/sign_by_hand.py 127.0.0.1:9641 /chat/1/room
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Two people talk over a network that loses a third of everything.
 
-Run it: `python examples/chat.py`. `docs/reference/channel-events.md` explains its events.
+Run it: `python examples/lossy_channel.py`. `docs/reference/channel-events.md` explains its events.
 """
 
 from __future__ import annotations
