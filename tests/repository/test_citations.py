@@ -25,7 +25,6 @@ ADR = re.compile(r"\bADR (\d{4})((?:,? §\d+)*)")
 NO_CITATIONS = {
     ("src/luxrelay/gossip/score", r"\bP[1-7]b?\b"): "gossipsub's names of the terms of a score",
     ("tests/unit/gossip/test_score", r"\bP[1-7]b?\b"): "the same",
-    ("docs/development/gossip.md", r"\| P[1-7]\b.*|P1 to P4"): "the same",
     ("docs/development/decisions/protocol.md", r"\(P[1-7](?: of gossipsub|, P3b)?\)"): "the same",
     ("src/luxrelay/sync/rpc/relay_gateway", r"(?://|\"\"\") ?P[1-7]\b"): "the same",
     ("src/luxrelay/bus/kzg.py", r"\bC1 ‖"): "the first commitment of several",

@@ -82,7 +82,6 @@ TYPED = {
     "docs/how-to/write-a-policy.md": "manual/test_docs_commands.py",
     "docs/reference/command.md": "manual/test_reference_commands.py",
     "docs/reference/fees-and-policies.md": "validity/test_sidecars.py",
-    "docs/reference/http.md": "manual/test_reference_commands.py",  # the examples of node token
     "docs/reference/text.md": "client/test_pipes.py",
     "docs/tutorial/get-started.md": "client/test_get_started.py",
     "docs/tutorial/browser-chat.md": "../browser/test_chat_page.py",

@@ -596,6 +596,26 @@ def test_how_to_follow_many_topics(terminal: Terminal, eventually: Callable[...,
     assert line in terminal.type(topics)
 
 
+def test_the_pages_of_the_client(terminal: Terminal, eventually: Callable[..., Any]) -> None:
+    """Each opens with a program, and the reader gets what the others have published."""
+    terminal.begin("luxrelay dev --port 0")
+    eventually(lambda: "ready" in (terminal.folder / "log").read_text())
+    programs = [
+        blocks(f"docs/reference/{page}.md", "python")[0]
+        for page in ("client", "publishing", "failover", "subscribing")
+    ]
+    one_relay = re.sub(r'\["127.*\]', "connect().url", programs[2]).replace("replicas=2", "replicas=1")
+    programs[2] = one_relay.replace(" token,", " connect().token,")
+    programs[3] = programs[3].replace("timeout_s=1)", "timeout_s=120)")
+    terminal.python("-u", "-c", "\n".join(programs), output="said")
+
+    def texts() -> list[str]:
+        return re.findall(r"(?m)^[a-z].*", (terminal.folder / "said").read_text())
+
+    eventually(lambda: len(texts()) == 51)
+    assert texts() == ["two crates", *(f"order {n}" for n in range(51, 100)), "two crates"]
+
+
 def test_the_first_examples(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """The index begins with publisher.py, worker.py and service.py, which work together."""
     (script,) = blocks("examples/README.md", "sh")

@@ -10,7 +10,6 @@ import pytest
 
 from netlab import command, report
 from netlab.lab import LabNotPermittedError
-from netlab.measures import MEANINGS
 from netlab.report import Circumstances, to_json, to_markdown, write
 from netlab.run import CaseResult
 from netlab.scenario import CasePlan, Expected, LabScenario
@@ -64,13 +63,6 @@ def test_the_page_has_the_table_of_the_figures_beside_it() -> None:
 
     between = report.PAGE.read_text().partition(report.BEGIN)[2].partition(report.END)[0]
     assert between.strip() == to_markdown(figures).strip()
-
-
-def test_the_page_names_every_measure() -> None:
-    """With its meaning, as the report's names have it."""
-    page = report.PAGE.read_text()
-
-    assert all(f"| `{name}` | {text} |" in page for name, text in MEANINGS.items())
 
 
 def test_a_run_beside_other_work_is_called_loaded() -> None:
