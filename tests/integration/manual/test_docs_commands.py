@@ -604,7 +604,9 @@ def test_the_pages_of_the_client(terminal: Terminal, eventually: Callable[..., A
         blocks(f"docs/reference/{page}.md", "python")[0]
         for page in ("client", "publishing", "failover", "subscribing")
     ]
-    one_relay = re.sub(r'\["127.*\]', "connect().url", programs[2]).replace("replicas=2", "replicas=1")
+    one_relay = re.sub(r'\["127.*\]', "connect().url", programs[2]).replace(
+        "replicas=2", "replicas=1"
+    )
     programs[2] = one_relay.replace(" token,", " connect().token,")
     programs[3] = programs[3].replace("timeout_s=1)", "timeout_s=120)")
     terminal.python("-u", "-c", "\n".join(programs), output="said")
