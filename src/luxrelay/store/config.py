@@ -86,7 +86,8 @@ class RelayStoreConfig:
     max_storage_bytes: int = setting(
         GIB, key="store.max_storage_bytes", unit="bytes", low=MIB, high=2**50
     )
-    """Maximum size of all stored messages, including their index rows (LP-6421 §1.1)."""
+    """Maximum size of all stored messages, including their index rows (LP-6421 §1.1). If a file of
+    the profile `relay` sets only a larger namespace_quota_bytes, it is four times that."""
     when_full: WhenFull = setting(WhenFull.EVICT, key="store.when_full")
     """What a full quota or store does: `evict` the oldest messages, or `refuse` new ones."""
     namespace_quota_bytes: int | None = setting(

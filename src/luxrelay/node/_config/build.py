@@ -33,6 +33,8 @@ from luxrelay.node.settings import SECTIONS
 _T = TypeVar("_T")
 _BLOB_RATES: Final = ("gossip.blob_bytes_per_s", "gossip.blob_requests_per_s")
 _PEER_RATES: Final = ("sync.peer_bytes_per_s", "sync.peer_requests_per_s")
+_QUOTAS_IN_STORE: Final = 4
+_STORE_BYTES_MAX: Final = 2**50
 
 
 def config_of(document: Document, base: Path) -> NodeConfig:
@@ -42,6 +44,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
     def build(owner: type[_T], **given: Any) -> _T:
         return owner(**arguments_for(owner, values, base) | given)
 
+    _fit_store(values, document)
     _check_ports(values, document)
     validators = _key_fields(values["validators.keys"], document, "validators")
     signers = _signers(values, document, validators)
@@ -82,6 +85,13 @@ def config_of(document: Document, base: Path) -> NodeConfig:
     _check_gossip(config, document)
     _check_headers_only(config, document)
     return replace(config, warnings=warnings_of(config, values, document))
+
+
+def _fit_store(values: dict[str, Any], document: Document) -> None:
+    """Raise the default size of the store if it would not hold the quota of one namespace."""
+    quota, key = values["store.namespace_quota_bytes"], "store.max_storage_bytes"
+    if quota > values[key] and values["node.profile"] == "relay" and not document.sets(key):
+        values[key] = min(_QUOTAS_IN_STORE * quota, _STORE_BYTES_MAX)
 
 
 def _net_bounds(values: Mapping[str, Any]) -> dict[str, Any]:

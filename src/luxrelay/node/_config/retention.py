@@ -13,13 +13,10 @@ from luxrelay.store.config import WhenFull
 from luxrelay.store.durability.folder import MARKER
 from luxrelay.store.maintenance._forecast import early_deletions
 
-A_DAY: Final = {
-    "ttl_ms": DAY_MS,
-    "max_storage_bytes": 8 * 1024 * MIB,
-    "namespace_quota_bytes": 2 * 1024 * MIB,
-}
+A_DAY: Final = {"ttl_ms": DAY_MS, "namespace_quota_bytes": 2 * 1024 * MIB}
 """The ``[store]`` of `luxrelay dev` and `cluster init`. A topic holds a day of 30 small messages a
-second. One that is flooded evicts only its own, because its quota is a quarter of the store."""
+second. One that is flooded evicts only its own, because its quota is a quarter of the store.
+``max_storage_bytes`` follows from that, and is left out so that operators' scripts can add it."""
 _SMALL_MESSAGE_BYTES: Final = 800
 """The stored size of a payload of 100 bytes, with its header and index rows."""
 

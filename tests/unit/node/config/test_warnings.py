@@ -37,7 +37,10 @@ def namespace(topic="/a/1/b", more=""):
             'store.blob_ttl_ms = "1h"',
             "blob_ttl_ms: 3,600,000 is limited to 600,000 by store.ttl_ms",
         ),
-        ('store.namespace_quota_bytes = "2GiB"', "by store.max_storage_bytes"),
+        (
+            'store.namespace_quota_bytes = "2GiB"\nstore.max_storage_bytes = "1GiB"',
+            "by store.max_storage_bytes",
+        ),
         (namespace(more='quota_bytes = "2GiB"'), "relay.toml:4 [namespace] quota_bytes"),
         ("gossip.outbound_target = 30", "30 is limited to 16"),
         ('gateway.listen = "127.0.0.1:0"\ngateway.event_id_lanes_max = 999', "limited to 167"),

@@ -73,6 +73,13 @@ def test_a_cluster_prints_both_bounds_and_one_topic_cannot_fill_its_store(tmp_pa
     assert store.default_quota_bytes() == store.max_storage_bytes // 4 == 2 * 2**30
 
 
+def test_the_size_of_the_store_can_be_added_to_a_generated_file(tmp_path):
+    assert main(["cluster", "init", "--pattern", "**", "--out", str(tmp_path / "cluster")]) == 0
+    path = tmp_path / "cluster" / "relay-1" / "relay.toml"
+    path.write_text(path.read_text().replace("[store]\n", '[store]\nmax_storage_bytes = "3GiB"\n'))
+    assert load_config(path).max_storage_bytes == 3 * 2**30
+
+
 @pytest.mark.parametrize(("edit", "gibibytes"), [("", 8), ("# mine\n", 1)])
 def test_dev_raises_the_bounds_of_an_earlier_file_unless_it_was_edited(tmp_path, edit, gibibytes):
     dev._configure(path := tmp_path / "relay.toml", 7000)
