@@ -54,7 +54,7 @@ class GatewayStats:
         labels=("code",),
     )
     busy: int = counter(
-        "luxrelay_gateway_busy", "Calls refused because too many were waiting for the store."
+        "luxrelay_gateway_busy", "Calls refused because too many waited for the store, or too long."
     )
     contained: dict[str, int] = field(default_factory=dict)
     """Failures that ended one connection, by kind."""
@@ -157,16 +157,17 @@ class GatewayService:
 
     def stats(self) -> GatewayStats:
         """Return the counters as they stand; blocks, for the lag of groups."""
+        relay = self._relay
         return GatewayStats(
             public=self.public.counters,
             admin=self.admin.counters,
             streams=self._streams.counters,
             refused=dict(self._public_app.refused),
-            busy=self._relay.work.refused + self._relay.history.refused,
+            busy=relay.work.refused + relay.history.refused + relay.parts.load.refused,
             contained=dict(
                 Counter(self.public.faults.counts()) + Counter(self.admin.faults.counts())
             ),
-            older=self._relay.history.stats(),
-            groups=self._relay.recent_groups(),
-            positions=self._relay.positions,
+            older=relay.history.stats(),
+            groups=relay.recent_groups(),
+            positions=relay.positions,
         )

@@ -179,7 +179,7 @@ class GatewayConfig:
     work_waiting_max: int = setting(
         256, key="gateway.work_waiting_max", unit="requests", low=1, high=65_536
     )
-    """Maximum requests waiting for the store; further ones get 503."""
+    """Maximum reads waiting for the store; further ones get 503."""
     requests_per_s: int = setting(
         100_000, key="gateway.requests_per_s", unit="requests/s", low=1, high=1_000_000
     )
@@ -316,6 +316,11 @@ class GatewayConfig:
         20_000, key="gateway.ping_ms", unit="milliseconds", low=100, high=600_000
     )
     """Interval between pings; a subscriber that misses two is disconnected."""
+    publish_wait_ms: int = setting(
+        1500, key="gateway.publish_wait_ms", unit="milliseconds", low=10, high=600_000
+    )
+    """Time for which a publish request waits behind others; it then gets 503 with a time to retry.
+    Keep it well below the clients' timeout, which is 5 s with several relays."""
 
     def __post_init__(self) -> None:
         """Reject settings that would leave the gateway open, or closed, by accident."""

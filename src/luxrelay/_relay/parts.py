@@ -15,6 +15,7 @@ from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.history.archive_fallback import OlderMessages
 from luxrelay._relay.ingest.clients import ClientIngest
+from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -97,6 +98,7 @@ class RelayParts:
     group_peers: GroupPeers | None = None
     queues: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The topics that are queues, each with the names of the groups that count."""
+    load: PublishLoad = field(default_factory=PublishLoad)
 
     @property
     def fitness(self) -> FitnessMonitor:

@@ -31,6 +31,7 @@ from luxrelay._relay.ingest.commit_queue import (
     PublishRequest,
     await_receipts,
 )
+from luxrelay._relay.ingest.commit_scheduler import QueueLimits
 from luxrelay._relay.ingest.repeats import RepeatedRequests
 from luxrelay._relay.limits.client_rates import Rates, payer_of
 from luxrelay._relay.limits.refusals import revoked
@@ -72,9 +73,9 @@ class Relay:
             clock_ms=parts.clock_ms,
             window_ms=min(parts.store.config.ttls_ms()),
         )
-        self._commits = CommitQueue(
-            parts.ingest, parts.names, self.work, config.work_max + config.work_waiting_max
-        )
+        # Waiting requests count among the bodies, and WebSockets are closed when those are full.
+        limits = QueueLimits(config.publish_wait_ms / 1000, config.bodies_bytes_max / 4)
+        self._commits = CommitQueue(parts.ingest, parts.names, self.work, limits, parts.load)
         self.repeats = RepeatedRequests()
         self.jwts = _jwt_verifier(parts)
         self.groups = Groups(parts, self.work, self.with_topics)
@@ -219,6 +220,7 @@ class Relay:
         *,
         prepaid: bool = False,
         hold: bool = True,
+        replicated: bool = False,
     ) -> PublishRequest:
         """Start to validate, store and gossip messages.
 
@@ -230,6 +232,7 @@ class Relay:
             done: Gets a receipt for each message once they are durable, or the error.
             prepaid: The transport has charged the CPU time of the signatures already.
             hold: A relay that has just started delays the request instead of refusing it.
+            replicated: It will wait for peers, so it is not stored while they are behind.
 
         Raises:
             GatewayError: the caller may not publish or is too fast, or the relay is busy; ``done``
@@ -251,7 +254,14 @@ class Relay:
 
         read, metered = partial(self._read, caller, decode), PAYER.get() is not None
         request = PublishRequest(
-            payer_of(caller), metered, size_bytes, caller.names, read, finish, hold=hold
+            payer_of(caller),
+            metered,
+            size_bytes,
+            caller.names,
+            read,
+            finish,
+            hold=hold,
+            replicated=replicated,
         )
         try:
             self._commits.submit(request)
@@ -286,10 +296,29 @@ class Relay:
 
         """
         authorize(caller, Scope.PUBLISH, topics=())  # `publish` checks those of the messages
-        publish = partial(self.publish, caller, size_bytes=size_bytes, prepaid=prepaid, hold=hold)
+        submit = partial(
+            self.submit, caller, prepaid=prepaid, hold=hold, replicated=request.replicas > 1
+        )
+        submitted, ends, confirmed = list[PublishRequest](), list[Callable[[bool], None]](), False
+
+        async def publish(items: Callable[[], Sequence[PublishItem]]) -> Sequence[PublishReceipt]:
+            def start(done: Callable[[PublishOutcome], None]) -> PublishRequest:
+                submitted.append(submit(items, size_bytes, done))
+                return submitted[0]
+
+            receipts = await await_receipts(start)
+            ends.extend(self._commits.await_replicas(x) for x in submitted if x.replicated)
+            return receipts
+
         # End users count as one caller, or two of them could leave the operator no slot.
         owner, user = (caller.key, b"") if caller.trusted else (b"end users", caller.key)
-        return await self.parts.replicas.publish(request, decode, publish, owner, user=user)
+        try:
+            answer = await self.parts.replicas.publish(request, decode, publish, owner, user=user)
+            confirmed = answer.copies >= request.replicas
+        finally:
+            for end in ends:
+                end(confirmed)
+        return answer
 
     async def publish_policy(
         self, caller: Caller, name: NamespaceId, documents: Sequence[bytes], *, backdate: bool

@@ -26,6 +26,7 @@ from luxrelay._relay.ingest.pipeline import Ingest
 from luxrelay._relay.ingest.receipts import ReceiptIssuer
 from luxrelay._relay.ingest.startup import StartupBarrier
 from luxrelay._relay.ingest.tracing import Traces
+from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -83,6 +84,7 @@ class Parts:
 
     identity: SigningKey
     store: RelayStore
+    load: PublishLoad
     guards: MessageLimits
     ingest: Ingest
     client_ingest: ClientIngest
@@ -189,6 +191,7 @@ def assemble(
     parts = Parts(
         identity=identity,
         store=store,
+        load=PublishLoad(),
         policies=policies,
         host=base.host,
         hosted=base.hosted,
@@ -263,7 +266,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         parts.network.problems,
         parts.first.problems,
         lambda: provider_problems(provider) if provider else (),
-        parts.catch_up.loop.behind.problems,
+        partial(parts.catch_up.loop.behind.problems, parts.load.is_high),
         Throttling(base.meters.peers.peers, parts.guards.rates.take_limited_peers).problems,
         parts.displacements.problems,
         Evictions(parts.store, parts.hosted).problems,

@@ -38,6 +38,7 @@ from luxrelay._relay.fitness.assessment import Offers
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.history.archive_fallback import OlderMessages
 from luxrelay._relay.ingest.validate import StoreKnowledge, ValidatorConfig
+from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import BannedPeer, PeerControl, RelayParts
 from luxrelay._relay.relay import Relay
@@ -115,6 +116,8 @@ class Stand:
         self.observed, self.offered = [], []
         """The problems that its checks see, and the services that a peer offers."""
         self.meter = meter
+        self.steady_s = 0.0
+        """The time by which publish requests wait; only a test advances it."""
         self.config = config
         self.folder = folder
         self.store = RelayStore.open(
@@ -211,6 +214,7 @@ class Stand:
             hosted=hosted,
             names=names,
             meter=self.meter,
+            load=PublishLoad(lambda: self.steady_s),
             config=self.config,
             clock_ms=now_ms,
             in_order=self.validator.in_order,

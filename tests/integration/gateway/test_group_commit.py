@@ -15,7 +15,8 @@ from luxrelay._limits.metering import PAYER, SharedMeter
 from luxrelay._relay.access.auth import Caller, Scope
 from luxrelay._relay.access.topic_limit import TopicLimit
 from luxrelay._relay.ingest.announce import LoopSpread
-from luxrelay._relay.ingest.commit_queue import REQUEST_BYTES_MAX, USER_BYTES, CommitQueue
+from luxrelay._relay.ingest.commit_queue import REQUEST_BYTES_MAX, CommitQueue
+from luxrelay._relay.ingest.commit_scheduler import USER_BYTES
 from luxrelay._relay.limits.client_rates import payer_of
 from luxrelay.bus import Code, MsgHeader, SigningKey
 from luxrelay.client import LaneSigner
@@ -228,28 +229,6 @@ def test_a_flood_of_one_end_user_leaves_room_for_the_operator_and_other_users(st
     assert flood[-1].answer[0].stored
     groups = [[each.blob for each in messages] for messages, _ in writes[1:]]
     assert groups == [[b"operator", b"flood"], [b"user"], [b"flood"], [b"flood"]]
-
-
-def test_waiting_requests_are_bounded_and_end_users_have_their_own_places(stand_with):
-    stand = stand_with(work_max=1, work_waiting_max=1)
-    with held(stand):
-        calls = [Call(stand, each, [item()]) for each in (end_user(), operator(), operator())]
-        for caller in (end_user("v"), operator("b")):
-            with pytest.raises(GatewayError) as refused:
-                Call(stand, caller, [item()])
-            assert refused.value.code == "gateway.busy"
-    assert all(each.answer[0].stored for each in calls)
-    assert stand.service.stats().busy == 2
-
-
-def test_one_end_user_cannot_take_all_their_places(stand_with):
-    stand = stand_with(work_max=4, work_waiting_max=4)
-    with held(stand):
-        calls = [Call(stand, end_user(), [item()]) for _ in range(2)]
-        with pytest.raises(GatewayError, match="busy"):
-            Call(stand, end_user(), [item()])
-        calls += [Call(stand, end_user(name), [item()]) for name in "vw"]
-    assert all(each.answer[0].stored for each in calls)
 
 
 @pytest.mark.parametrize("size_bytes", [300, REQUEST_BYTES_MAX + 1])

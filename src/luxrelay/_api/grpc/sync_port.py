@@ -16,6 +16,8 @@ from luxrelay._relay.ingest.commit_queue import (
     PublishRequest,
     await_receipts,
 )
+from luxrelay._relay.ingest.commit_scheduler import QueueLimits
+from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.replication.replicas import Decode, ReplicaCollector
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -23,7 +25,7 @@ from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.sync import PublishItem, PublishReceipt
 
 _PLACES_PER_STREAM: Final = 4
-"""Callers without a certificate get half of the queue, and each of them a quarter."""
+"""Callers without a certificate get a quarter of these for their slow requests."""
 
 
 class SyncPortPublisher:
@@ -43,7 +45,8 @@ class SyncPortPublisher:
         self.receipts, self.quotas = ingest.receipts, ingest.quotas
         places = _PLACES_PER_STREAM * max(1, streams_max)
         # Without a meter, because `NodeServicer` has charged each request.
-        self._commits = CommitQueue(ingest, names, WorkerPool(places, places), places)
+        work = WorkerPool(places, places)
+        self._commits = CommitQueue(ingest, names, work, QueueLimits(), PublishLoad())
         self._replicas = replicas
         self._loop = LoopBridge()
 

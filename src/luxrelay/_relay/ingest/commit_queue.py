@@ -5,20 +5,19 @@ stores it with one write and one sync, and signs one announcement for each topic
 sends these and answers each request. A request that finds the queue idle starts at once.
 
 The requests of one caller are validated as one batch, apart from those of others, so that its CPU
-time and any failure stay its own. A request that could keep others waiting is a group by itself,
-in a thread of its own: a large one, one with KZG proofs or a question to the provider, and any
-while the relay catches up.
+time and any failure stay its own. Requests that could keep others waiting have threads of their
+own: large ones, those with KZG proofs or a question to the provider, and any while the relay
+catches up. `CommitScheduler` forms the groups, and refuses what has waited too long.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -29,6 +28,8 @@ from luxrelay._model.fitness import Service
 from luxrelay._relay.batch import Batch, Checked
 from luxrelay._relay.fitness.assessment import Fitness
 from luxrelay._relay.ingest.clients import ClientIngest, Publication
+from luxrelay._relay.ingest.commit_scheduler import CommitScheduler, QueueLimits, RequestKind
+from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.threads import start_in_thread
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -40,17 +41,16 @@ if TYPE_CHECKING:
     from outcome import Outcome
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
-"""Largest request that shares a group: some 50 signatures, or a few milliseconds."""
-OPERATOR_BYTES: Final = 64 * 1024
-"""A group takes requests with the operator's tokens until it has this much of them."""
-USER_BYTES: Final = 16 * 1024
-"""The same for all end users together, so that the operator never waits long for them."""
+"""Largest request that is small: some 50 signatures, or a few milliseconds."""
 _REFUSING_THREADS: Final = 2
+_REFUSING_MAX: Final = 1024
 
 _FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 
 PublishOutcome = Sequence[PublishReceipt] | Exception
 """A receipt for each message of a request, or why it has failed."""
+_Ended = Callable[[], None]
+"""Gives the thread of a group to the next."""
 
 
 @dataclass(slots=True, eq=False)
@@ -71,10 +71,12 @@ class PublishRequest:
     """Set it to have the request fail unless a worker has begun with it."""
     hold: bool = True
     """Whether it may wait at the start barrier."""
-
-
-_Group = list[list[PublishRequest]]
-"""The requests of each caller."""
+    replicated: bool = False
+    """It asks for replicas, and so waits while the peers are behind."""
+    connection: Hashable = None
+    """The connections of one caller take turns; `CommitQueue.submit` sets it."""
+    kind: RequestKind = RequestKind.SMALL
+    """Set by the queue."""
 
 
 @dataclass(slots=True)
@@ -88,37 +90,6 @@ class _Result:
     publication: Publication | None = None
 
 
-class _Line:
-    """Waiting requests, which callers get to commit in turn."""
-
-    def __init__(self, group_bytes: int, requests_max: int) -> None:
-        self._group_bytes = group_bytes
-        self._by_caller: OrderedDict[tuple[Payer, bool], deque[PublishRequest]] = OrderedDict()
-        self.room = requests_max
-
-    def count(self, request: PublishRequest) -> int:
-        """Return how many requests of the same caller wait."""
-        return len(self._by_caller.get((request.payer, request.metered), ()))
-
-    def add(self, request: PublishRequest) -> None:
-        self._by_caller.setdefault((request.payer, request.metered), deque()).append(request)
-        self.room -= 1
-
-    def take(self) -> _Group:
-        group: _Group = []
-        left_bytes = self._group_bytes
-        while self._by_caller and left_bytes > 0:
-            waiting = self._by_caller.pop(caller := next(iter(self._by_caller)))
-            group.append([])
-            while waiting and left_bytes > 0:
-                group[-1].append(waiting.popleft())
-                left_bytes -= group[-1][-1].size_bytes
-                self.room += 1
-            if waiting:
-                self._by_caller[caller] = waiting
-        return group
-
-
 class CommitQueue:
     """Commits and answers publish requests; on the loop.
 
@@ -126,80 +97,94 @@ class CommitQueue:
         ingest: Validates, stores and announces.
         names: Learns the names of the topics.
         work: Has the threads for slow requests, and the CPU meter.
-        requests_max: May wait for a group; end users have half as many places of their own.
+        limits: When requests are refused.
+        load: Counts commits and refusals.
 
     """
 
     def __init__(
-        self, ingest: ClientIngest, names: TopicDirectory, work: WorkerPool, requests_max: int
+        self,
+        ingest: ClientIngest,
+        names: TopicDirectory,
+        work: WorkerPool,
+        limits: QueueLimits,
+        load: PublishLoad,
     ) -> None:
         self._ingest = ingest
         self._names = names
         self._work = work
-        self._operator = _Line(OPERATOR_BYTES, requests_max)
-        self._users = _Line(USER_BYTES, max(1, requests_max // 2))
-        self._busy = False
-        self._refusing = WorkerPool(_REFUSING_THREADS, requests_max, work.meter)
+        # Slow requests leave some of the threads to reads.
+        slow_at_once = max(1, work.at_once_max // 2)
+        self._scheduler = CommitScheduler(limits, load, slow_at_once, self._start, _finish)
+        self._refusing = WorkerPool(_REFUSING_THREADS, _REFUSING_MAX, work.meter)
         """Apart from ``work``, whose threads may be waiting for the disk."""
 
     def submit(self, request: PublishRequest) -> None:
         """Start a request, or queue it for the next group.
 
         Raises:
-            GatewayError: too many wait (``gateway.busy``); its ``done`` is not called.
+            GatewayError: too many wait (``gateway.busy``); its ``done`` is not called. That gets
+                the same error if the request waits too long.
 
         """
         if (fitness := self._ingest.fitness.current).refuses(Service.PUBLISH):
             trio.lowlevel.spawn_system_task(self._refuse, request, fitness)
             return
-        if request.size_bytes > REQUEST_BYTES_MAX or self._ingest.barrier.left_ms():
-            trio.lowlevel.spawn_system_task(self._commit_alone, request)
+        if self._ingest.barrier.left_ms():
+            trio.lowlevel.spawn_system_task(self._commit_alone, request, lambda: None)
             return
-        line = self._operator if request.payer.known else self._users
-        # An end user leaves as many places as it has. One token of the operator may be all clients.
-        if line.room <= (0 if request.payer.known else line.count(request)):
-            raise self._work.refusal("too many publish requests wait")
-        line.add(request)
-        if not self._busy:
-            self._start_next()
+        # Each HTTP connection and each WebSocket is read by one task, which calls this.
+        request.connection = id(trio.lowlevel.current_task())
+        if request.size_bytes > REQUEST_BYTES_MAX:
+            request.kind = RequestKind.LARGE
+        self._scheduler.add(request, request.kind)
 
-    def _start_next(self) -> None:
-        group = self._operator.take() + self._users.take()
-        self._busy = bool(group)
-        if group:
-            stored = partial(self._on_stored, group)
-            try:
-                start_in_thread(partial(self._store, group, shared=True), stored)
-            except RuntimeError as error:  # the system has no thread left
-                trio.lowlevel.current_trio_token().run_sync_soon(self._on_failed, group, error)
+    def await_replicas(self, request: PublishRequest) -> Callable[[bool], None]:
+        """Count a committed request as the peers' backlog, which delays others like it.
 
-    def _on_stored(self, group: _Group, outcome: Outcome[_Result]) -> None:
+        The result must be called in the end, with whether it has got its replicas.
+        """
+        return self._scheduler.await_replicas(request, request.kind)
+
+    def _start(self, group: list[PublishRequest], kind: RequestKind, ended: _Ended) -> None:
+        if kind >= RequestKind.SLOW:
+            trio.lowlevel.spawn_system_task(self._commit_alone, group[0], ended)
+            return
+        stored = partial(self._on_stored, group, ended)
+        try:
+            start_in_thread(partial(self._store, group, shared=True), stored)
+        except RuntimeError as error:  # the system has no thread left
+            trio.lowlevel.current_trio_token().run_sync_soon(self._on_failed, group, ended, error)
+
+    def _on_stored(
+        self, group: list[PublishRequest], ended: _Ended, outcome: Outcome[_Result]
+    ) -> None:
         try:
             result = outcome.unwrap()
             receipts = self._announce(result)
         except trio.WouldBlock:  # a peer's queue is full, which delays every publisher
-            trio.lowlevel.spawn_system_task(self._announce_later, result)
+            trio.lowlevel.spawn_system_task(self._announce_later, result, ended)
         except Exception as error:  # noqa: BLE001  it would end the loop
-            self._on_failed(group, error)
+            self._on_failed(group, ended, error)
         else:
-            self._start_next()
+            ended()
             self._answer(result, receipts)
 
-    def _on_failed(self, group: _Group, error: Exception) -> None:
-        self._start_next()
-        self._answer(_Result(failed=[(each, error) for each in chain(*group)]), ())
+    def _on_failed(self, group: list[PublishRequest], ended: _Ended, error: Exception) -> None:
+        ended()
+        self._answer(_Result(failed=[(each, error) for each in group]), ())
 
-    async def _announce_later(self, result: _Result) -> None:
+    async def _announce_later(self, result: _Result, ended: _Ended) -> None:
         answer = await self._announce_waiting(result)
-        self._start_next()
+        ended()
         self._answer(result, answer)
 
-    async def _commit_alone(self, request: PublishRequest) -> None:
+    async def _commit_alone(self, request: PublishRequest, ended: _Ended) -> None:
         PAYER.set(request.payer if request.metered else None)
 
         def store() -> _Result:
             PAYER.set(request.payer)  # in this thread only: no transport prepays KZG proofs
-            return self._store([[request]], shared=False)
+            return self._store([request], shared=False)
 
         answer: PublishOutcome = ()
         result = _Result(committed=[(request, 0)])
@@ -211,6 +196,7 @@ class CommitQueue:
                 answer = await self._announce_waiting(result)
             except Exception as error:  # noqa: BLE001  it would end the loop
                 answer = error
+        ended()
         self._answer(result, answer)
 
     async def _refuse(self, request: PublishRequest, fitness: Fitness) -> None:
@@ -244,19 +230,24 @@ class CommitQueue:
             receipts = iter(answer)
             answers += [(each, list(islice(receipts, count))) for each, count in result.committed]
         for request, own in answers:
-            try:
-                request.done(own)
-            except Exception as error:  # noqa: BLE001  the others must still be answered
-                _FAULTS.note("publish", error)
+            _finish(request, own)
         for request in result.slow:
-            trio.lowlevel.spawn_system_task(self._commit_alone, request)
+            small = request.kind is RequestKind.SMALL
+            request.kind = RequestKind.SLOW if small else RequestKind.SLOW_AND_LARGE
+            try:
+                self._scheduler.add(request, request.kind)
+            except GatewayError as error:
+                _finish(request, error)
 
     # In a worker thread.
 
-    def _store(self, group: _Group, *, shared: bool) -> _Result:
+    def _store(self, group: list[PublishRequest], *, shared: bool) -> _Result:
+        by_caller: dict[Hashable, list[PublishRequest]] = {}
+        for each in group:
+            by_caller.setdefault((each.payer.name, each.payer.share, each.metered), []).append(each)
         result, parts = _Result(), list[Checked]()
         with ExitStack() as giving:
-            for requests in group:
+            for requests in by_caller.values():
                 with self._charged(requests if shared else ()):
                     parts += self._check(requests, result, giving, shared=shared)
             if parts:
@@ -343,6 +334,13 @@ def _perhaps_stored() -> Iterator[None]:
         raise
     except LuxRelayError as error:
         raise RuntimeError(f"a commit has failed: {error}") from error
+
+
+def _finish(request: PublishRequest, answer: PublishOutcome) -> None:
+    try:
+        request.done(answer)
+    except Exception as error:  # noqa: BLE001  the others must still be answered
+        _FAULTS.note("publish", error)
 
 
 def _read(request: PublishRequest) -> Batch:

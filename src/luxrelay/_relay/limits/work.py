@@ -35,6 +35,7 @@ class WorkerPool:
         ``key`` is the setting that a refusal names.
         """
         self._key = key
+        self.at_once_max = at_once_max
         self.meter = meter
         """The CPU budget of callers; None sets no limit."""
         self._limiter = trio.CapacityLimiter(at_once_max)

@@ -62,15 +62,19 @@ class ReplicationLag:
         if not report.cancelled:
             self._note(parent, _why(report))
 
-    def problems(self) -> list[Problem]:
-        """Return the problem of the topic that has been behind longest, after `LASTING_MS`."""
+    def problems(self, loaded: Callable[[], bool] = bool) -> list[Problem]:
+        """Return the problem of the topic that has been behind longest, after `LASTING_MS`.
+
+        It only warns while the relay is ``loaded`` by its own clients. Then its peers usually are
+        too, and a load balancer would lose them all.
+        """
         with self._lock:
             spans = [(last - first, why) for first, last, why in self._behind.values()]
         lasted_ms, why = max(spans, default=(0, ""))
         if lasted_ms < LASTING_MS:
             return []
         text = f"this relay has been behind its peers for {lasted_ms // 1000:,} s: {why}"
-        return [Problem("behind-peers", text, _REMEDY)]
+        return [Problem("behind-peers", text, _REMEDY, failing=not loaded())]
 
     def _note(self, parent: NamespaceId | None, why: str) -> None:
         followed = set(self._parents()) if self._behind else ()

@@ -49,6 +49,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
     parts = RelayParts(
         store=node.store,
         ingest=node.client_ingest,
+        load=node.load,
         replicas=node.replicas,
         feed=node.feed,
         blocks=_block_calls(config, node),

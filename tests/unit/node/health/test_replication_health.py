@@ -139,4 +139,5 @@ def test_a_catch_up_that_does_not_end_is_behind_too():
     behind.progressed(None, CatchUpProgress(stored=900, namespaces=5, namespaces_done=1, **counts))
     (problem,) = behind.problems()
     assert problem.failing
+    assert not behind.problems(loaded=lambda: True)[0].failing
     assert "it has fetched 900 messages, and 4 lanes lack more" in problem.text
