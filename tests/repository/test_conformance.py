@@ -22,7 +22,8 @@ STATEMENTS = {
 """How many statements each document was read into; one that goes takes its number along."""
 LACKING_MAX = 8
 """Statements that a user cannot have at all; each is a decision."""
-THIN_MAX = 12
+THIN_MAX = 16
+"""Statements that are partly implemented, off by default, or need code of the operator."""
 
 
 class Row(NamedTuple):

@@ -109,6 +109,18 @@ def test_pages_tell_the_truth(
     status = json.loads(page(runtime.http, "/status"))
 
     assert "relay_store_messages 2.0" in metrics
+    of_persistence = (
+        "store_size_bytes",
+        "store_hit_rate",
+        "sync_requests_total",
+        "sync_latency_ms",
+    )
+    of_retention = (
+        "gc_cycle_duration_seconds", "gc_messages_deleted_total", "gc_namespaces_processed_total",
+        "retention_cutoff_ts_ms", "sync_messages_rejected_total",
+    )  # fmt: skip
+    assert all(f"# TYPE relay_{name} " in metrics for name in of_persistence)
+    assert all(f"# TYPE luxrelay_{name} " in metrics for name in of_retention)
     assert 'luxrelay_verdicts_total{code="ok",door="publish",verdict="accept"} 2.0' in metrics
     assert "luxda_peer_count 0.0" in metrics
     assert "luxda_headers_processed_total 2.0" in metrics

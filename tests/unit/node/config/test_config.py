@@ -38,6 +38,7 @@ def test_defaults() -> None:
     assert config.gossip_listen == ("/ip4/127.0.0.1/tcp/9640",)
     assert (config.sync_listen, config.allow_publish) == ("127.0.0.1:9641", False)
     assert config.namespaces == ()
+    assert config.connections_max == 50
 
 
 def test_every_default_passes_its_own_check() -> None:
