@@ -241,11 +241,15 @@ class Relay:
         """
         authorize(caller, Scope.PUBLISH, topics=())  # `_read` has the topics
         self.rates.publish(caller, size_bytes, trio.current_time())
-        advance_us = 0.0 if prepaid else self.rates.signatures(caller, size_bytes)
+        # The operator pays afterwards: only an untrusted caller would send forgeries in bulk.
+        advance_us = 0.0 if prepaid or caller.trusted else self.rates.signatures(caller, size_bytes)
 
         def settle(answer: PublishOutcome) -> None:
-            if not prepaid:  # only rejected and repeated messages stay charged
-                refused_us = 0.0 if isinstance(answer, Exception) else price_of_refused(answer)
+            # Only rejected and repeated messages stay charged.
+            refused_us = (
+                0.0 if prepaid or isinstance(answer, Exception) else price_of_refused(answer)
+            )
+            if refused_us != advance_us:
                 self.rates.account(caller).settle(refused_us - advance_us)
 
         def finish(answer: PublishOutcome) -> None:

@@ -95,7 +95,8 @@ class JsonObject:
         prefix, found = where and f"{where}.", {}
         for name, (field_name, kind) in cls.members.items():
             if name in value:
-                found[field_name] = _resolved(kind, config).decode(value[name], prefix + name)
+                fixed = kind if isinstance(kind, JsonType) else _resolved(kind, config)
+                found[field_name] = fixed.decode(value[name], prefix + name)
         for field_name, names in cls._collectors.items():
             taken = value.keys() - cls.names if names is None else value.keys() & names
             found[field_name] = {name: value[name] for name in taken}

@@ -76,8 +76,8 @@ class PaidReads(trio.abc.Stream):
     async def _read(self, max_bytes: int) -> bytes:
         # trio would try to read first, in vain for a client that awaits each answer.
         fileno = self._raw.socket.fileno
-        while fileno() >= 0:
-            await trio.lowlevel.wait_readable(fileno())
+        while (descriptor := fileno()) >= 0:
+            await trio.lowlevel.wait_readable(descriptor)
             try:
                 return os.read(fileno(), max_bytes)
             except BlockingIOError:

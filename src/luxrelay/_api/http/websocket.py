@@ -240,10 +240,10 @@ class WebSocket:
         """Read and parse a little; a caller over its CPU budget waits before it is parsed."""
         reader = self._reader
         while True:
-            if not self._prepaid and reader.unread_bytes:
-                self._prepaid = 1 + reader.unread_bytes // FRAME_BYTES_MIN
+            if (unread_bytes := reader.unread_bytes) and not self._prepaid:
+                self._prepaid = 1 + unread_bytes // FRAME_BYTES_MIN
                 await self._account.charge(self._prepaid * Price.FRAME)
-            if (piece := reader.next()) is not None:
+            if unread_bytes and (piece := reader.next()) is not None:
                 self._prepaid -= 1
                 self._answered = trio.current_time()
                 return piece

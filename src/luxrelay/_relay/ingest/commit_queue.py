@@ -17,7 +17,8 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import groupby, islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -293,9 +294,9 @@ class CommitQueue:
         if self._work.meter is None or not requests:
             return nullcontext()
         weights: dict[Payer | None, int] = {}
-        for each in requests:
-            payer = each.payer if each.metered else None
-            weights[payer] = weights.get(payer, 0) + max(1, each.size_bytes)
+        for (payer, metered), run in groupby(requests, attrgetter("payer", "metered")):
+            key, sizes = payer if metered else None, [each.size_bytes or 1 for each in run]
+            weights[key] = weights.get(key, 0) + sum(sizes)
         return self._work.meter.divided(weights)
 
 

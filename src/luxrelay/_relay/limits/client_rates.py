@@ -2,6 +2,7 @@
 
 Each token or address has one bucket of requests and one of published bytes. WebSocket messages
 count as requests, and a request that is refused before its caller is known counts for its address.
+A token of the operator takes from its buckets in advance, for many requests at once.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from luxrelay._limits.metering import PAYER, SharedMeter
 from luxrelay._model.rates import Exceeded
 from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.limits.cpu_account import CpuAccount, UserInDebtError
+from luxrelay._relay.limits.cpu_account import CpuAccount, OperatorAccount, UserInDebtError
 from luxrelay._relay.limits.refusals import RefusalLog
 from luxrelay.bus.constants import MIN_HEADER_BYTES
 from luxrelay.bus.limits import LimitConfig, Rate, RateLimiter
@@ -32,6 +33,8 @@ _PREFIX_BYTES: Final = 8
 """Bytes of an IPv6 /64."""
 PAYERS_KEPT: Final = 4_096
 """Callers whose payer is not made again for each charge."""
+_ADVANCE_S: Final = 0.001
+"""An advance is what a rate allows in this time, so a low rate has none and stays exact."""
 
 
 class Rates:
@@ -42,6 +45,8 @@ class Rates:
         self._config = config
         self._meter = meter
         self._limiters: dict[tuple[float, float], RateLimiter] = {}
+        self._operators: dict[str, OperatorAccount] = {}
+        """By the names of their payers."""
         self.refusals = RefusalLog()
         """Logs why callers were refused, over HTTP and gRPC."""
 
@@ -57,8 +62,19 @@ class Rates:
         untrusted = not (caller.trusted or caller.requests_per_s)
         if untrusted and self._config.anonymous_requests_per_s < per_s:
             per_s, limit = self._config.anonymous_requests_per_s, "gateway.anonymous_requests_per_s"
-        self._take((per_s, math.inf), caller, 0, now, limit)
+        limiter = self._take((per_s, math.inf), caller, 0, now, limit)
         self._charge(caller, cost_us)
+        own, advance = self._operator(caller), int(per_s * _ADVANCE_S)
+        if own and advance > 1 > own.requests and limiter.admit_all(caller.key, advance, 0, now):
+            own.requests = advance
+
+    def prepaid_request(self, caller: Caller, cost_us: float) -> bool:
+        """Do as `request` does if that is covered by an advance; return whether it was."""
+        own = self._operator(caller)
+        if own is None or not own.requests or own.try_charge(cost_us):
+            return False
+        own.requests -= 1
+        return True
 
     def request_of(self, address: bytes) -> None:
         """Charge one request to a caller known only by its address; raises as `request`."""
@@ -66,7 +82,17 @@ class Rates:
 
     def account(self, caller: Caller) -> CpuAccount:
         """Return where a caller's CPU time is charged."""
-        return CpuAccount(self._meter, payer_of(caller))
+        return self._operator(caller) or CpuAccount(self._meter, payer_of(caller))
+
+    def _operator(self, caller: Caller) -> OperatorAccount | None:
+        if not caller.name or caller.topics is not None:
+            return None
+        payer = _payer(caller.key, known=True)
+        if (own := self._operators.get(payer.name)) is None:
+            if len(self._operators) >= PAYERS_KEPT:
+                self._operators.clear()
+            own = self._operators[payer.name] = OperatorAccount(self._meter, payer)
+        return own
 
     def _charge(self, caller: Caller, cost_us: float) -> None:
         wait_s = self.account(caller).try_charge(cost_us)
@@ -111,6 +137,8 @@ class Rates:
     def read(self, payer: Payer, count: int) -> float:
         """Charge reads; if their payer was in debt, return the seconds until it is not."""
         cost_us = count * Price.READ
+        if count > 0 and (own := self._operators.get(payer.name)) and not own.try_charge(cost_us):
+            return 0.0
         if self._meter is None or (count > 0 and not self._meter.take(payer, cost_us)):
             return 0.0
         # `charge_refused` caps the debt. The first reads of each request never wait, so uncapped
@@ -141,13 +169,20 @@ class Rates:
             GatewayError: there are not as many left (``gateway.rate``).
 
         """
+        if (own := self._operator(caller)) and size <= own.size_bytes:
+            own.size_bytes -= size
+            return
         bytes_per_s = caller.publish_bytes_per_s or self._config.publish_bytes_per_s
         whose = "the token's " if caller.publish_bytes_per_s else "gateway."
-        self._take((math.inf, bytes_per_s), caller, size, now, f"{whose}publish_bytes_per_s")
+        limit = f"{whose}publish_bytes_per_s"
+        limiter = self._take((math.inf, bytes_per_s), caller, size, now, limit)
+        advance = int(bytes_per_s * _ADVANCE_S)
+        if own and size < advance and limiter.admit_all(caller.key, 0, advance, now):
+            own.size_bytes += advance
 
     def _take(
         self, rate: tuple[float, float], caller: Caller, size: int, now: float, limit: str
-    ) -> None:
+    ) -> RateLimiter:
         """Charge the bucket for ``rate`` (requests, bytes); ``limit`` names it in a refusal."""
         limiter = self._limiters.get(rate)
         if limiter is None:
@@ -162,6 +197,7 @@ class Rates:
             again = f"again in {wait_ms:,} ms" if wait_ms else f"{size:,} never fit"
             why = f"too many {what} a second: {allowed}; {again}"
             raise _too_fast(why, short.wait_s, what if wait_ms else Exceeded.BURST, limit)
+        return limiter
 
 
 def _too_fast(why: str, wait_s: float, exceeded: Exceeded, limit: str = "") -> GatewayError:
@@ -173,7 +209,7 @@ def _too_fast(why: str, wait_s: float, exceeded: Exceeded, limit: str = "") -> G
 
 def payer_of(caller: Caller) -> Payer:
     """Return what a caller's work is charged to: its token, or its address."""
-    if caller.user:
+    if caller.topics is not None:
         return _user_payer(caller.key, caller.share)
     return _payer(caller.key, bool(caller.name), caller.share)
 

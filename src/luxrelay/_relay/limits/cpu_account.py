@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
@@ -14,6 +15,8 @@ from luxrelay.errors import GatewayError
 _RETRY_S: Final = 1.0
 """Longest sleep in debt: new messages may pay the debt sooner than time does."""
 _PAY_OFF_S: Final = 2.0
+_UNSETTLED_S: Final = 0.01
+"""An operator's charges reach the meter when they amount to its budget for this time."""
 
 
 class CpuAccount:
@@ -62,6 +65,44 @@ class CpuAccount:
         """Credit the delivery of new messages of one lane."""
         if self._meter is not None:
             self._meter.notified(self._payer, messages, size_bytes, turns)
+
+
+class OperatorAccount(CpuAccount):
+    """The account of one of the operator's tokens, which is charged once for many requests.
+
+    The meter's lock and buckets would otherwise cost a request half as much as its message. The
+    token can overdraw its budget by a hundredth; while it is in debt, every charge is checked.
+    """
+
+    def __init__(self, meter: SharedMeter | None, payer: Payer) -> None:
+        super().__init__(meter, payer)
+        rate = 0.0 if meter is None else meter.config.known_us_per_s
+        self._unsettled_max_us = rate * _UNSETTLED_S or math.inf
+        self._unsettled_us = self._room_us = 0.0
+        self.requests = self.size_bytes = 0
+        """Taken from its rates in advance, and not used yet."""
+
+    def try_charge(self, cost_us: float) -> float:
+        """See `CpuAccount`."""
+        if self._unsettled_us + cost_us < self._room_us and self._room_us:
+            self._unsettled_us += cost_us
+            return 0.0
+        self._flush()
+        wait_s = super().try_charge(cost_us)
+        self._room_us = 0.0 if wait_s or super().try_charge(0) else self._unsettled_max_us
+        return wait_s
+
+    def settle(self, more_us: float) -> None:
+        """See `CpuAccount`."""
+        self._unsettled_us += more_us
+        if abs(self._unsettled_us) >= self._room_us:
+            self._flush()
+            self._room_us = 0.0  # it may be in debt now
+
+    def _flush(self) -> None:
+        unsettled_us, self._unsettled_us = self._unsettled_us, 0.0
+        if unsettled_us:
+            super().settle(unsettled_us)
 
 
 class UserInDebtError(GatewayError):

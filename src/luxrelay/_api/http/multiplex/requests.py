@@ -61,6 +61,8 @@ class MultiplexRequests:
         """Says who pays; a commit calls back without it."""
         self._submitted: set[PublishRequest] = set()
         self._finished: trio.Event | None = None
+        self._named: tuple[Caller, Caller] | None = None
+        """The last caller, without and with the topics of its request."""
 
     async def finish(self) -> None:
         """Withdraw the publishes that still wait, and return when the others are announced."""
@@ -168,7 +170,7 @@ class MultiplexRequests:
         receipts = members.get("receipts", ())
         self._counters.published += len(receipts)
         conflict = isinstance(error, GatewayError) and error.code == _CONFLICT
-        stored = all(each["stored"] for each in receipts)
+        stored = not lanes or all(each["stored"] for each in receipts)
         # Heads wait at the start barrier, and would hold the receipts there.
         if not lanes or (not conflict and (stored or self._relay.parts.ingest.barrier.left_ms())):
             reply(error, members)
@@ -197,7 +199,14 @@ class MultiplexRequests:
     def _naming(
         self, caller: Caller, lanes: Sequence[LaneEntry], topics: Sequence[str] = ()
     ) -> Caller:
-        return self._relay.with_topics(caller, [*topics, *(each.topic for each in lanes)])
+        names = (*topics, *[each.topic for each in lanes]) if lanes else tuple(topics)
+        last = self._named
+        # An end user's limit depends on what the relay knows at the time.
+        if last and last[0] is caller and last[1].names == names and caller.topics is None:
+            self._relay.parts.names.mention(names)
+        else:
+            last = self._named = caller, self._relay.with_topics(caller, names)
+        return last[1]
 
     async def _describe(self, caller: Caller, lanes: Sequence[LaneEntry]) -> Members:
         async with self._scheduler.turn():

@@ -50,9 +50,10 @@ _DELAYED: Final = frozenset(
 """A client would not repeat these, so above its rate they wait instead of being refused."""
 
 
-def _price(value: Any, json_bytes: int, caller: Caller) -> float:
+def _price(
+    kind: type[frames.ClientFrame] | None, value: Any, json_bytes: int, caller: Caller
+) -> float:
     """Return what a frame costs the loop, in microseconds; threads are metered apart."""
-    kind = frames.type_of(value)
     names_us = Price.NAME * frames.name_count(value)
     if (
         kind is frames.Credit
@@ -95,6 +96,7 @@ class MultiplexSession:
         self._faults = faults
         self._caller = caller
         self._socket = socket
+        self._account = relay.rates.account(caller)
         self._writer = MultiplexWriter(socket)
         self._parts = parts
         socket.on_ping, socket.on_pong = self._writer.pong, self._on_pong
@@ -155,18 +157,26 @@ class MultiplexSession:
 
     async def _receive(self, message: str | bytes) -> None:
         value: Any = None
-        text = b""
+        text, relay, caller = b"", self._relay, self._caller
         try:
             try:
                 text, body = frames.split(message)
-                value = await parse_message(self._relay, self._caller, text, wait=True)
+                value = await parse_message(relay, caller, text, wait=True)
             finally:  # also what cannot be parsed counts
-                wait = frames.type_of(value) in _DELAYED
-                if frames.type_of(value) in {frames.Publish, frames.Open}:
-                    await self._await_budget()
-                cost_us = _price(value, len(text), self._caller)
-                await count_request(self._relay, self._caller, wait=wait, cost_us=cost_us)
-            await self._handle(frames.decode(value, binary=body is not None), body, len(message))
+                kind = frames.type_of(value)
+                cost_us = _price(kind, value, len(text), caller)
+                if not (prepaid := relay.rates.prepaid_request(caller, cost_us)):
+                    if kind in {frames.Publish, frames.Open}:
+                        await self._await_budget()
+                    await count_request(relay, caller, wait=kind in _DELAYED, cost_us=cost_us)
+            frame = frames.decode(value, binary=body is not None)
+            if not isinstance(frame, frames.Publish):
+                await self._handle(frame, len(message))
+                return
+            if not prepaid:
+                await self._await_budget()
+            reply = self._admit(frame.id, len(message))
+            self._requests.publish(caller, frame, body, len(message), reply)
         except LuxRelayError as error:
             self._refuse(value, error)
 
@@ -176,17 +186,11 @@ class MultiplexSession:
         Otherwise a frame that costs more than is left would be refused for its own debt, each time.
         """
         if self._caller.user:
-            await self._relay.rates.account(self._caller).pay_off()
+            await self._account.pay_off()
 
-    async def _handle(  # noqa: C901  one case for each type of frame
-        self, frame: frames.ClientFrame, body: memoryview | None, size_bytes: int
-    ) -> None:
+    async def _handle(self, frame: frames.ClientFrame, size_bytes: int) -> None:
         caller, streams = self._caller, self._streams
         match frame:
-            case frames.Publish():
-                await self._await_budget()
-                reply = self._admit(frame.id, size_bytes)
-                self._requests.publish(caller, frame, body, size_bytes, reply)
             case frames.Credit():
                 streams.grant(frame.stream, frame.bytes)
             case frames.Report():
@@ -254,6 +258,7 @@ class MultiplexSession:
     async def _refresh(self, frame: frames.Refresh) -> None:
         before, self._caller = self._caller, self._relay.renew(self._caller, frame.token)
         self._socket.renew(self._caller)
+        self._account = self._relay.rates.account(self._caller)
         self.on_renewed(self._caller)
         await self._streams.authorize_again(before, self._caller)
         self._answer(frame.id, None, self._terms())
@@ -277,5 +282,7 @@ class MultiplexSession:
         return problem(GatewayError("see the node's log", code="gateway.fault"))
 
     def _send(self, kind: str, **members: object) -> None:
-        size = self._writer.answer({"type": kind, "time": self._relay.parts.clock_ms(), **members})
-        self._relay.rates.account(self._caller).settle(price_of_bytes(size))
+        value = {"type": kind, "time": self._relay.parts.clock_ms(), **members}
+        # Other requests may be answered by the same commit, and then share a write.
+        size = self._writer.answer(value, more=self._unanswered > 0)
+        self._account.settle(price_of_bytes(size))

@@ -32,10 +32,13 @@ class MultiplexWriter:
         self._due = trio.Event()
         self._changed = trio.Event()
 
-    def put(self, *pieces: bytes | memoryview, answer: bool = False) -> None:
-        """Send pieces of whole frames without waiting; a large one is not copied."""
+    def put(self, *pieces: bytes | memoryview, answer: bool = False, more: bool = False) -> None:
+        """Send pieces of whole frames without waiting; a large one is not copied.
+
+        With ``more``, they leave in the loop's next turn, together with what is put until then.
+        """
         size = sum(map(len, pieces))
-        if not self.queued_bytes and size <= WRITE_BYTES and self._socket.idle:
+        if not (more or self.queued_bytes) and size <= WRITE_BYTES and self._socket.idle:
             if self._socket.offer(b"".join(pieces)):
                 return
         else:
@@ -44,10 +47,10 @@ class MultiplexWriter:
             self._answer_bytes += size * answer
         self._due.set()
 
-    def answer(self, value: dict[str, Any]) -> int:
+    def answer(self, value: dict[str, Any], *, more: bool = False) -> int:
         """Send a frame that belongs to no stream's events; return its size."""
         data = framed(json_text(value))
-        self.put(data, answer=True)
+        self.put(data, answer=True, more=more)
         return len(data)
 
     async def pong(self, payload: bytes) -> None:

@@ -1,0 +1,72 @@
+"""What a publish request costs the relay beyond its message: calls of Python functions, writes."""
+
+import json
+import threading
+from collections import Counter
+
+import pytest
+from wsproto.events import BytesMessage
+
+from luxrelay._api.http.paid_reads import PaidReads
+from luxrelay._limits.metering import SharedMeter
+from luxrelay.bus import SigningKey
+from luxrelay.client import LaneSigner
+
+from .conftest import PARENT, TOPIC, now_ms
+from .test_group_commit import held, spy
+from .test_multiplexing import dial, signed  # noqa: F401  a fixture
+
+WIDTH = 32
+REQUEST_CALLS_MAX = 205
+"""It takes about 180, of which a third are trio's and the resuming of coroutines."""
+
+
+@pytest.fixture
+def calls():
+    """Count the calls in all threads that start from now on."""
+    found = Counter()
+
+    def profile(frame, event, _):
+        if event == "call":
+            found[frame.f_code] += 1
+
+    threading.setprofile(profile)
+    yield found
+    threading.setprofile(None)
+
+
+def publish_frame(client, messages):
+    head = json.dumps({"type": "publish", "id": 1, "topics": [TOPIC]}).encode()
+    body = b"".join(each.encode() for each in messages)
+    return client._frames.send(BytesMessage(len(head).to_bytes(4) + head + body))
+
+
+def test_a_request_among_32_costs_little_more_than_its_message(calls, stand_with, dial):  # noqa: F811
+    stand = stand_with(SharedMeter(), requests_per_s=100_000, publish_bytes_per_s=2**30)
+    token = stand.token("publish")
+    clients = [dial(stand, token) for _ in range(WIDTH)]
+    signers = [LaneSigner(SigningKey.generate(), PARENT) for _ in clients]
+
+    def calls_of_a_message(senders):
+        messages = [each.sign(bytes(100), now_ms()) for each in signers]
+        frames = {x: publish_frame(x, messages[n :: len(senders)]) for n, x in enumerate(senders)}
+        calls.clear()
+        # Sent from the loop, which therefore finds them all in its next turn.
+        stand.on_loop(lambda: [each._socket.sendall(data) for each, data in frames.items()])
+        assert all(x["stored"] for each in senders for x in each.answer(1)["receipts"])
+        stand.on_loop(bool)
+        return calls.copy().total() / WIDTH
+
+    # The least of several, because timers of the relay fire during some.
+    alone, shared = (min(calls_of_a_message(x) for _ in range(5)) for x in (clients, clients[:1]))
+    assert alone - shared <= REQUEST_CALLS_MAX
+
+
+def test_the_answers_of_one_group_leave_in_one_write(stand, dial, monkeypatch):  # noqa: F811
+    writes = spy(monkeypatch, PaidReads, "send_now")
+    client = dial(stand)
+    with held(stand):
+        numbers = [client.start("publish", signed(b"x")) for _ in range(WIDTH)]
+        client.ask("ping")
+    assert all(client.answer(each)["receipts"][0]["stored"] for each in numbers)
+    assert sum(b"receipts" in data for _, data in writes) == 1
