@@ -52,9 +52,10 @@ export class GapSearch {
     try {
       if (!gateway.http.state.silent) {
         const { boundNetwork, hasArchive } = await this.relays.knownLimits(gateway);
-        const { floorSeq = 0, latestSeq = 0 } = (await this.#heads.head(gateway, gap.lane)) ?? {};
-        floor = floorSeq;
-        for (let more = hasArchive || (floor < gap.last && next <= latestSeq); more;) {
+        const { floorSeq = 0, contiguousSeq = 0, latestSeq = 0 } = (await this.#heads.head(gateway, gap.lane)) ?? {};
+        // A queue deletes above the floor, and expects nothing below its head again.
+        floor = gap.reason === "evicted" ? Math.max(floorSeq, contiguousSeq) : floorSeq;
+        for (let more = hasArchive || (floorSeq < gap.last && next <= latestSeq); more;) {
           const from = next;
           const page = await gateway.page(gap.lane, [from, gap.last], "", boundNetwork);
           if (page.unanswered) floor = 0;

@@ -1212,29 +1212,35 @@ Global___GroupLane: _TypeAlias = GroupLane  # noqa: Y015
 
 @_typing.final
 class GroupDeleted(_message.Message):
-    """The beginning of a lane that the group has finished, and that has left the relay's store."""
+    """What the group has finished of a lane, and has left the relay's store."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SEQ_FIELD_NUMBER: _builtins.int
     HEADER_HASH_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
+    RUNS_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
-    """its last sequence"""
+    """the last sequence of the lane's beginning; 0 without one"""
     header_hash: _builtins.bytes
     """of that message; empty if the receiver must skip nothing"""
     since_ms: _builtins.int
     """it may skip only messages that are dated later"""
+    @_builtins.property
+    def runs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """behind unfinished jobs, ascending: first, last, newest timestamp"""
+
     def __init__(
         self,
         *,
         seq: _builtins.int = ...,
         header_hash: _builtins.bytes = ...,
         since_ms: _builtins.int = ...,
+        runs: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header_hash", b"header_hash", "seq", b"seq", "since_ms", b"since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header_hash", b"header_hash", "runs", b"runs", "seq", b"seq", "since_ms", b"since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,15 +4,41 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus.seq_ranges import SeqRanges, minus
 from luxrelay.store.namespaces import NamespaceHead
+
+
+class Releasable(NamedTuple):
+    """What the groups of a queue no longer need of one lane."""
+
+    last: int = 0
+    """The floor may rise to this sequence."""
+    known_ms: int = 0
+    """A message that arrived later, in Unix milliseconds, may be unknown to the groups."""
+    finished: SeqRanges = ()
+    """All that is finished, also behind unfinished messages."""
+    elsewhere: SeqRanges = ()
+    """What peers have finished, whether or not it ever arrived here."""
+    settled_ms: int = 0
+    """No peer will fill a hole below a message that arrived before this time."""
+
+    def shared_with(self, other: Releasable) -> Releasable:
+        """Return what neither of two groups needs."""
+        return Releasable(
+            min(self.last, other.last),
+            min(self.known_ms, other.known_ms),
+            minus(self.finished, minus(self.finished, other.finished)),
+            minus(self.elsewhere, minus(self.elsewhere, other.elsewhere)),
+            min(self.settled_ms, other.settled_ms),
+        )
 
 
 @dataclass(slots=True)
 class QueueReleases:
     """Connects the store with the consumer groups of its queues; without them nothing may go."""
 
-    released: Callable[[NamespaceId, NamespaceHead], tuple[int, int]] = lambda _queue, _lane: (0, 0)
-    """Returns the sequence up to which a lane is finished, and the Unix milliseconds after which an
-    arrival may be unknown to the groups. It is called under the writer's lock."""
+    released: Callable[[NamespaceId, NamespaceHead], Releasable] = lambda _queue, _: Releasable()
+    """Answers for a queue and one of its lanes; it is called under the writer's lock."""

@@ -55,6 +55,14 @@ class HeldRuns:
             firsts.insert(at, seq)
             lasts.insert(at, seq)
 
+    def add_run(self, first: int, last: int) -> None:
+        """Hold a range, joined to the runs it touches."""
+        firsts, lasts = self._firsts, self._lasts
+        start, stop = bisect_left(lasts, first - 1), bisect_right(firsts, last + 1)
+        if start < stop:
+            first, last = min(first, firsts[start]), max(last, lasts[stop - 1])
+        firsts[start:stop], lasts[start:stop] = [first], [last]
+
     def prepend(self, first: int, last: int) -> None:
         """Hold a run that lies below all others and touches none."""
         self._firsts.insert(0, first)

@@ -51,6 +51,7 @@ default               ``layout``                             version, u32
                                                              its latest message is not the newest
                       ``mark/``…                             see `luxrelay.store._horizons`
                       ``hold/``…                             see `luxrelay.store._handoff`
+                      ``released/``…                         see `luxrelay.store._released`
                       ``displaced``…                         see `luxrelay.store.displaced.rows`
 slice-indexed         no rows                                exists while the ``topics`` rows are
                                                              complete: `maintenance.topic_index`
@@ -118,6 +119,7 @@ TOPIC_PREFIX: Final = b"topic/"
 PAST_PREFIX: Final = b"lane/"
 MARK_PREFIX: Final = b"mark/"
 HOLD_PREFIX: Final = b"hold/"
+RELEASED_PREFIX: Final = b"released/"
 
 SLOT_BYTES: Final = c.NAMESPACE_BYTES + 8
 MESSAGE_KEY_BYTES: Final = SLOT_BYTES + c.HASH_BYTES
@@ -485,7 +487,7 @@ def encode_state(state: NamespaceState) -> bytes:
 
 def has_past(state: NamespaceState) -> bool:
     """Return whether a state needs a ``lane/`` row."""
-    return bool(state.floor) or state.newest_ms > state.latest_timestamp
+    return bool(state.floor or state.evicted) or state.newest_ms > state.latest_timestamp
 
 
 def encode_past(state: NamespaceState) -> bytes:

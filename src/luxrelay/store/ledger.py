@@ -22,6 +22,7 @@ from luxrelay.store._head_log import HeadLog
 from luxrelay.store._horizons import Horizons
 from luxrelay.store._hot_cache import HotCache
 from luxrelay.store._quotas import QuotaAccounts
+from luxrelay.store._released import ReleasedRuns
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced.index import DisplacedIndex
 from luxrelay.store.merkle import MerkleTree
@@ -49,6 +50,7 @@ class Ledger:
         "lock",
         "messages",
         "quotas",
+        "released",
         "returning",
         "size_bytes",
         "slices",
@@ -63,6 +65,8 @@ class Ledger:
         """The messages."""
         self.displaced = DisplacedIndex()
         """The messages that lost their slot."""
+        self.released = ReleasedRuns(slices.database)
+        """What queues have deleted above the floors."""
         self.states: dict[NamespaceId, NamespaceState] = {}
         """The listed namespaces."""
         self.empty: OrderedDict[NamespaceId, None] = OrderedDict()
@@ -131,10 +135,11 @@ class Ledger:
         slices = Slices.load(database, config, trees=trees or {}, read_only=read_only)
         ledger = cls(slices, config)
         states = [read_state(database, *row) for row in database.scan(layout.NAMESPACES, b"", b"")]
+        ledger.released.load({x.namespace_id: x for x in states}, read_only=read_only)
         # Eviction and unlisting take the lanes in the order of their last change.
         for state in sorted(states, key=lambda each: each.newest_ms):
             if state.latest > state.contiguous:
-                _find_runs(ledger.slices, state)
+                _find_runs(ledger, state)
             ledger.publish([state], state.messages, state.size_bytes)
         ledger.holds.load(database)
         ledger.horizons.load(database)
@@ -161,6 +166,15 @@ class Ledger:
             return state.watermark
         parent = self.states.get(state.parent)
         return None if parent is None or parent.watermark is None else 0
+
+    def is_released(self, state: NamespaceState, seq: int, timestamp: int) -> bool:
+        """Return whether a queue has deleted this message; a newer one reuses the sequence."""
+        if state.parent not in self._config.queues:
+            return False
+        if seq <= min(state.evicted, state.floor) and timestamp <= state.floor_ms:
+            return True
+        runs = self.released.within(state.namespace_id, seq, seq)
+        return any(timestamp <= run.newest_ms for run in runs)
 
     def tree_nodes(self) -> list[bytes]:
         """Return a snapshot of the level-1 hashes; writers wait only for a copy, not the hashing.
@@ -238,9 +252,14 @@ class Ledger:
         if size_bytes > quota:
             return f"the message takes {size_bytes:,} bytes, its namespace's quota is {quota:,}"
         if held + size_bytes > quota and account in self._config.queues:
+            jobs, remedy = "unfinished jobs", "add workers"
+            state = self.find(namespace) or NamespaceState(namespace_id=namespace, parent=parent)
+            if self.watermark(state) is not None:
+                jobs = "jobs that are unfinished or not archived yet"
+                remedy = "check the archive, add workers"
             return (
-                f"the queue is full: it holds {held:,} of {quota:,} bytes of unfinished jobs; "
-                "add workers, or raise the topic's quota_bytes"
+                f"the queue is full: it holds {held:,} of {quota:,} bytes of {jobs}; "
+                f"{remedy}, or raise the topic's quota_bytes"
             )
         if held + size_bytes > quota:
             what, of = f"its namespace holds {held:,}", quota
@@ -307,7 +326,9 @@ def _is_held(database: Database, ledger: Ledger, family: str, key: bytes) -> boo
     raise StoreError("a namespace has no state", where=namespace.hex(), code="store.corrupt")
 
 
-def _find_runs(slices: Slices, state: NamespaceState) -> None:
+def _find_runs(ledger: Ledger, state: NamespaceState) -> None:
     start = layout.slot_key(state.namespace_id, state.contiguous + 1)
-    for key in slices.keys(layout.HEADERS, start, layout.after(state.namespace_id)):
+    for key in ledger.slices.keys(layout.HEADERS, start, layout.after(state.namespace_id)):
         state.runs.add(layout.split_slot(key)[1])
+    for run in ledger.released.within(state.namespace_id, state.contiguous + 1, state.latest):
+        state.stop_expecting(run.first, run.last)

@@ -55,12 +55,12 @@ class NamespaceHead:
     floor_ms: int = field(default=0, compare=False)
     """No deleted message is dated later, milliseconds; 0 if that is not known."""
     evicted_seq: int = field(default=0, compare=False)
-    """Highest sequence that was deleted before it expired."""
+    """Highest sequence that was deleted before it expired; in a queue it may be above the floor."""
     newest_ms: int = field(default=0, compare=False)
     """The newest timestamp of any message, which need not be that of the latest."""
 
     def deleted(self, after: int, last: int) -> list[Gap]:
-        """Return the gaps from above ``after`` to ``last``, which is at or below the floor."""
+        """Return the gaps from above ``after`` to ``last``, which were all deleted."""
         evicted = min(max(after, self.evicted_seq), last)
         parts = (after + 1, evicted, "evicted"), (evicted + 1, last, "expired")
         return [
@@ -107,7 +107,7 @@ class NamespaceState:
     watermark: int | None = None
     """The sequence up to which the archive has read; None if no archive reads the namespace."""
     runs: HeldRuns = field(default_factory=HeldRuns)
-    """The stored sequences above ``contiguous``; rebuilt from the rows at start."""
+    """The stored or released sequences above ``contiguous``; rebuilt from the rows at start."""
     gone: tuple[int, list[tuple[int, int]]] | None = field(default=None, compare=False)
     """A cache of the gaps below the contiguous head: the limit of the last search, and its result.
     None before the first search and after each change in that range."""
@@ -155,6 +155,13 @@ class NamespaceState:
             self.runs.add(seq)
         else:
             self.gone = None
+
+    def stop_expecting(self, first: int, last: int) -> None:
+        """Count a range without messages as held, because a queue has released it."""
+        self.gone, self.evicted = None, max(self.evicted, last)
+        if last > self.contiguous:
+            self.runs.add_run(first, last)
+            self.contiguous = self.runs.take_from(self.contiguous)
 
     def saw(self, timestamp: int, received_at: int) -> None:
         """Record the times of a new message."""

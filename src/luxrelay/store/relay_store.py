@@ -373,6 +373,16 @@ class RelayStore(StoreReading):
             self._writer.skip_to(namespace_id, parent, seq)
             self._make_durable()
 
+    def close_finished_holes(self, lane: NamespaceId) -> None:
+        """Stop expecting the jobs of a lane that peers have finished and no longer have.
+
+        Raises:
+            StoreError: ``store.io`` or ``store.closed``.
+
+        """
+        with self._gate.passage():
+            self._writer.close_finished_holes(lane)
+
     def states(self) -> list[NamespaceState]:
         """Return the state of every known namespace, listed or not, for a backup (P68)."""
         with self._gate.passage():

@@ -255,7 +255,7 @@ class LaneRecord:
         head = peer.heads[self.namespace_id]
         inner = [h.span for h in self.holes if h.last < self.proven and not h.tried & peer.bit]
         # Still request what its head claims, because that is how withholding is detected.
-        claim = SeqRange(head.floor_seq + 1, head.contiguous_seq)
+        claim = SeqRange(_unclaimed(head) + 1, head.contiguous_seq)
         if minus(inner, union(held, [claim]) if claim.size > 0 else held) == inner:
             self.holes.mark(inner, peer.bit)
             self.disowned.setdefault(peer.bit, inner[:_DISOWNED_MAX])
@@ -330,8 +330,7 @@ class LaneRecord:
         if head is None or not status.earliest_seq:
             return
         earliest = max(head.earliest_seq, status.earliest_seq)
-        # A contiguous head claims nothing at or below its floor (P53).
-        first = max(earliest, head.floor_seq + 1, covered.first)
+        first = max(earliest, _unclaimed(head) + 1, covered.first)
         claim = SeqRange(first, min(asked.claimed, covered.last))
         if claim.first <= claim.last:
             kept = [overlap(hole.span, claim) for hole in self.holes]
@@ -385,9 +384,17 @@ class LaneRecord:
                 seq = min(seq, head.earliest_seq - 1)
             elif not hole.tried & peer.bit:
                 return 0
+            elif head.floor_seq < hole.first <= min(head.evicted_seq, head.contiguous_seq):
+                forgetful += 1  # its queue has deleted them behind an unfinished job
+                seq = min(seq, head.evicted_seq, head.contiguous_seq)
             else:  # it has older messages, but a gap below its floor will never be filled there
                 for gap in self.disowned.get(peer.bit, ()):
                     if gap.first <= hole.first <= min(gap.last, head.floor_seq):
                         forgetful += 1
                         seq = min(seq, gap.last, head.floor_seq)
         return seq if forgetful >= peers_min else 0
+
+
+def _unclaimed(head: PeerHead) -> int:
+    """Return up to where a contiguous head promises nothing (P53); a queue deletes in between."""
+    return max(head.floor_seq, head.evicted_seq)

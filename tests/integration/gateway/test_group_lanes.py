@@ -23,6 +23,7 @@ from luxrelay._relay.groups.values import FinishedMessage, SavedLane
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey
 from luxrelay.client import Gap, LaneSigner, Outgoing
 from luxrelay.store import RelayStoreConfig
+from luxrelay.store._queues import Releasable
 from luxrelay.store.slices import Slices
 from luxrelay.sync import WireMessage
 
@@ -382,7 +383,7 @@ def test_a_new_message_is_not_named_to_a_peer_before_its_notice(
     relay.stand.on_loop(relay.stand.feed._listeners.clear)
     copy(relay, [sender(one).sign(b"new", now_ms())])
     assert relay.on_loop(relay.group.progress.contents, one.namespace_id, [(1, 1)], 9) == ([], 0)
-    assert relay.group.released(relay.stand.store.head(one.namespace_id)) == (0, 0)
+    assert relay.group.released(relay.stand.store.head(one.namespace_id)) == Releasable()
 
 
 # A released lane that lives at a peer.

@@ -31,6 +31,7 @@ from luxrelay.node._catch_up.sink import StoreSink
 from luxrelay.node._catch_up.state import CatchUpState
 from luxrelay.node._catch_up.sync_peers import SyncPeers
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig, WhenFull
+from luxrelay.store._queues import Releasable
 from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig, SyncStore
 from luxrelay.sync.handover import GossipHandover
 from luxrelay.sync.postponed import PostponedMessages
@@ -196,7 +197,7 @@ def test_released_jobs_do_not_come_back_from_a_peer(harbour, nodes, tmp_path):
     node = OwnNode(tmp_path / "own", peers, namespaces_max=2, queues=frozenset({PARENT}))
     nodes.append(node)
     node.reconciler._plan = replace(node.reconciler._plan, without_max=1)
-    node.store.queues.released = lambda _queue, head: (head.latest_seq, NOW)
+    node.store.queues.released = lambda _queue, head: Releasable(head.latest_seq, NOW)
     node.store.put_many(jobs, NOW)
     node.store.expire(NOW)
     before = node.store.tree_root()
@@ -207,6 +208,40 @@ def test_released_jobs_do_not_come_back_from_a_peer(harbour, nodes, tmp_path):
     node.reconciler.reconcile()
 
     assert node.store.tree_root() == before
+
+
+def _release_behind_the_first(store: RelayStore) -> None:
+    store.queues.released = lambda _queue, head: Releasable(0, NOW, [(2, head.latest_seq)])
+    store._writer.release_finished()
+
+
+def test_jobs_released_behind_an_unfinished_one_do_not_come_back(harbour, nodes, tmp_path):
+    sender = Sender()
+    jobs = [sender.message(seq) for seq in range(1, 11)]
+    peers = [harbour.serve(harbour.store([*jobs[:2], *jobs[3:]]), now_ms=NOW)]
+    nodes.append(node := OwnNode(tmp_path / "own", peers, queues=frozenset({PARENT})))
+    node.store.put_many([*jobs[:2], *jobs[3:]], NOW)  # some are released above a hole
+    _release_behind_the_first(node.store)
+
+    node.loop.once()
+    node.reconciler.reconcile()
+
+    assert node.store.head(sender.lane).messages == 2
+    assert node.state.received.pages <= 1  # the question for the hole
+    assert node.state.totals()["received"] == 0
+
+
+def test_a_peer_that_has_released_jobs_withholds_nothing(harbour, nodes, tmp_path):
+    sender = Sender()
+    nodes.append(peer := OwnNode(tmp_path / "peer", [], queues=frozenset({PARENT})))
+    peer.store.put_many([sender.message(seq) for seq in range(1, 11)], NOW)
+    _release_behind_the_first(peer.store)
+    nodes.append(node := OwnNode(tmp_path / "own", [harbour.serve(peer.store, now_ms=NOW)]))
+
+    for _ in range(2):
+        node.loop.once()
+        assert (node.state.complete, node.state.expects(PARENT)) == (True, False)
+    assert (node.store.head(sender.lane).messages, node.state.totals()["withheld"]) == (2, 0)
 
 
 def test_lanes_that_a_peer_only_remembers_are_not_reported_as_lacking(

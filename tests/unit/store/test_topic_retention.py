@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from luxrelay.store import Lack, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.store._queues import Releasable
 
 STORED, FULL = PutOutcome.STORED, PutOutcome.FULL
 HOUR_MS = 3_600_000
@@ -53,9 +54,9 @@ def test_a_full_queue_deletes_only_finished_jobs(forge, open_store, parent, size
     )
     assert store.put_many(jobs(forge, 1, 12), now) == [STORED] * 10 + [FULL] * 2
     assert "the queue is full" in store.why_full(forge.in_lane(11, 1))
-    store.queues.released = lambda _queue, _head: (3, now - 1)  # these came after the groups' look
+    store.queues.released = lambda _queue, _head: Releasable(3, now - 1)  # they came too late
     assert store.put_many(jobs(forge, 11, 11), now) == [FULL]
-    store.queues.released = lambda _queue, _head: (3, now)
+    store.queues.released = lambda _queue, _head: Releasable(3, now)
     assert store.put_many(jobs(forge, 11, 14), now) == [STORED] * 3 + [FULL]
     assert store.put_many(jobs(forge, 14, 30, replicated=True), now) == [STORED] * 17
     store.expire(now)

@@ -123,6 +123,8 @@ def _rewound(
     name, (seq, content_id, newest_ms) = head.namespace_id, checkpoint
     if head.floor >= seq or content_id in store.slot_holders(name, seq).values():
         return None
+    if store.released_runs(name, seq, seq, 1):
+        return None
     if same_store and store.losers.entry(ContentId(content_id), now_ms):  # it has arrived
         return None
     # Only a store's own history shows which earlier messages are those that the group has read.

@@ -26,6 +26,7 @@ from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import FrameError
+from luxrelay.store._released import ReleasedRun
 
 GROUPS: Final = "/lux/relay/groups/1.0.0"
 FRAME_BYTES_MAX: Final = 1024 * 1024
@@ -33,6 +34,8 @@ LANES_MAX: Final = 64
 """Lanes in one frame, and groups."""
 RANGES_MAX: Final = 512
 """Most ranges of one lane in a frame; the lowest are sent."""
+RUNS_MAX: Final = 128
+"""Most released runs of one lane in a frame; the lowest that the peer lacks are sent."""
 CONTENTS_MAX: Final = 2048
 """Slots whose contents one frame names."""
 _NUMBER_MAX: Final = 2**53
@@ -85,7 +88,7 @@ def _from_group(offer: GroupOffer) -> pb.GroupState:
             seqs=[each.seq for each in lane.contents],
             content_ids=b"".join(each.content_id for each in lane.contents),
             newest_ms=lane.newest_ms,
-            deleted=lane.deleted and pb.GroupDeleted(**lane.deleted._asdict()),
+            deleted=lane.deleted and _from_deleted(lane.deleted),
         )
         for lane in offer.lanes
     )
@@ -103,6 +106,11 @@ def _from_group(offer: GroupOffer) -> pb.GroupState:
         lanes=lanes,
         **asdict(record.settings),
     )
+
+
+def _from_deleted(deleted: Deleted) -> pb.GroupDeleted:
+    runs = [number for run in deleted.runs for number in run]
+    return pb.GroupDeleted(**deleted._asdict() | {"runs": runs})
 
 
 def decode(data: bytes) -> Frame:
@@ -151,6 +159,8 @@ def _to_group(state: pb.GroupState) -> GroupOffer:
 def _to_lane(lane: pb.GroupLane) -> LaneOffer:
     name, bounds, ids = NamespaceId(lane.namespace_id), list(lane.ranges), lane.content_ids
     ranges = list(zip(bounds[::2], bounds[1::2], strict=False))
+    gone, numbers = lane.deleted, list(lane.deleted.runs)
+    runs = list(map(ReleasedRun, numbers[::3], numbers[1::3], numbers[2::3]))
     if not (
         len(name) == NAMESPACE_BYTES
         and len(bounds) == 2 * len(ranges) <= 2 * RANGES_MAX
@@ -159,14 +169,17 @@ def _to_lane(lane: pb.GroupLane) -> LaneOffer:
         and len(ids) == HASH_BYTES * len(lane.seqs)
         and all(lane.seqs)
         and len(lane.deleted.header_hash) in (0, HASH_BYTES)
+        and len(numbers) == 3 * len(runs) <= 3 * RUNS_MAX
+        and all(0 < run.first <= run.last for run in runs)
+        and all(before.last < after.first for before, after in pairwise(runs))
     ):
         raise _malformed()
     contents = [
         FinishedMessage(name, seq, ContentId(ids[at * HASH_BYTES : (at + 1) * HASH_BYTES]))
         for at, seq in enumerate(lane.seqs)
     ]
-    deleted = Deleted(lane.deleted.seq, lane.deleted.header_hash, lane.deleted.since_ms)
-    return LaneOffer(name, ranges, contents, lane.newest_ms, deleted if deleted.seq else None)
+    deleted = Deleted(gone.seq, gone.header_hash, gone.since_ms, runs or ())
+    return LaneOffer(name, ranges, contents, lane.newest_ms, deleted if gone.seq or runs else None)
 
 
 def _malformed() -> FrameError:

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from luxrelay._relay.groups import reading
 from luxrelay._relay.groups.dispatch import GroupJob
 from luxrelay._relay.groups.lane_table import HeadsSurvey
 from luxrelay._relay.groups.state import GroupMachine
+from luxrelay._relay.groups.values import Checkpoint
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
+from luxrelay.bus.seq_ranges import SeqRanges, minus, union
+from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceHead, RelayStore
+from luxrelay.store._released import spans
+
+_RUNS_MAX: Final = 4096
+"""Released runs of one lane that a check reads."""
 
 
 class Findings(NamedTuple):
@@ -49,6 +57,31 @@ class Expiry:
         self._asked: set[NamespaceId] = set()
         """The lanes with a loss that were offered in the last check."""
         self._asking: set[NamespaceId] = set()
+
+    def find_released(self) -> dict[NamespaceId, SeqRanges]:
+        """Return what a queue has released of the sequences that its group still awaits; blocks.
+
+        These are holes that were finished at peers, and ranges that were joined at their limit.
+        """
+        store, found = self._store, dict[NamespaceId, SeqRanges]()
+        for name, lane in self._state.lanes.items():
+            progress = lane.progress
+            if progress.elsewhere and store.expected(name, 1):
+                with suppress(StoreError):  # a full disk must not stop the group that empties it
+                    store.close_finished_holes(name)
+            if awaited := union(progress.unread, progress.missing):
+                runs = store.released_runs(name, awaited[0][0], awaited[-1][1], _RUNS_MAX)
+                if minus(awaited, spans(runs)) != awaited:
+                    found[name] = spans(runs)
+        return found
+
+    def pass_released(self, found: Mapping[NamespaceId, SeqRanges]) -> None:
+        """Count the result of `find_released` as finished."""
+        lanes = self._state.lanes
+        for name, released in found.items():
+            lanes[name].progress.skip(released, Checkpoint())
+            lanes[name].forget_read()
+            lanes.changed.add(name)
 
     def look(self, jobs: Sequence[GroupJob], now_ms: int) -> Findings:
         """Begin a check, while no lane is added to the group; blocks."""

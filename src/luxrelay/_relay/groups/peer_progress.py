@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from luxrelay._relay.groups import comparison, reading
-from luxrelay._relay.groups.exchange import LaneOffer
+from luxrelay._relay.groups.exchange import RUNS_MAX, LaneOffer
 from luxrelay._relay.groups.lane_table import gone_up_to
 from luxrelay._relay.groups.state import GroupMachine
 from luxrelay._relay.groups.values import Deleted, FinishedMessage, Known, StoredSlots
@@ -18,7 +18,8 @@ from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
-from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, of_seqs, within
+from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, of_seqs, union, within
+from luxrelay.store._released import ReleasedRun, spans
 
 _AHEAD: Final = 1024
 """Sequences above the store's latest whose content ids a peer is asked for."""
@@ -91,18 +92,21 @@ class PeerProgress:
         # An offer without a date is about messages that were signed by now.
         offers = [x._replace(newest_ms=x.newest_ms or now_ms + LIVE_TOLERANCE_MS) for x in offers]
 
-        def read(offer: LaneOffer) -> tuple[StoredSlots, bool]:
+        def read(offer: LaneOffer) -> tuple[StoredSlots, bool, list[ReleasedRun]]:
             name, ranges, contents, newest_ms, _ = offer
             stored = reading.stored_slots(store, name, (x.seq for x in contents), now_ms)
             again = partial(comparison.has_begun_again, store, stored.head)
-            return stored, bool(ranges) and not again(ranges[-1][1], newest_ms)
+            is_current = bool(ranges) and not again(ranges[-1][1], newest_ms)
+            return stored, is_current, self._released(offer)
 
         answers, moved = [], []
         async with self._compared():
             found = await self._work.wait_and_run(lambda: list(map(read, offers)))
-            for offer, (stored, is_current) in zip(offers, found, strict=True):
+            for offer, (stored, is_current, runs) in zip(offers, found, strict=True):
                 before = state.finished(name := offer.namespace_id)
                 deleted = self._deleted(offer, stored)
+                if runs:
+                    deleted = (deleted or Deleted(0))._replace(runs=runs)
                 if is_current:
                     state.hear(name, offer.ranges, offer.newest_ms)
                 if offer.contents:
@@ -118,6 +122,16 @@ class PeerProgress:
             self._moved(moved)
         return answers
 
+    def _released(self, offer: LaneOffer) -> list[ReleasedRun]:
+        """Return the runs that the queue has released and the peer has not finished; blocks."""
+        if offer.contents or not self._releases:
+            return []
+        found: list[ReleasedRun] = []
+        for span in minus([(1, MAX_U64)], offer.ranges):
+            if len(found) < RUNS_MAX:
+                found += self._parts.store.released_runs(offer.namespace_id, *span, RUNS_MAX)
+        return list(dict.fromkeys(found))[:RUNS_MAX]
+
     def _deleted(self, offer: LaneOffer, stored: StoredSlots) -> Deleted | None:
         """Return what the peer has not finished of a lane, and can learn in no other way."""
         if offer.contents:
@@ -132,18 +146,21 @@ class PeerProgress:
         def named(answer: LaneOffer) -> LaneOffer:
             name, wanted, _, newest_ms, deleted = answer
             assert deleted is not None
-            same = deleted.header_hash and reading.has_same(store, name, deleted, now_ms)
+            runs = (x for x in deleted.runs if reading.has_same_run(store, name, x, now_ms))
+            same = spans(runs)
+            if deleted.header_hash and reading.has_same(store, name, deleted, now_ms):
+                same = union([(1, deleted.seq)], same)
             found = reading.contents(
-                store, name, wanted if same else (), _DELETED_SLOTS_MAX, now_ms
+                store, name, minus(wanted, minus(wanted, same)), _DELETED_SLOTS_MAX, now_ms
             )
             contents = [FinishedMessage(name, seq, x) for seq, ids in found.items() for x in ids]
-            return LaneOffer(name, [(1, deleted.seq)], contents, newest_ms)
+            return LaneOffer(name, deleted.ranges, contents, newest_ms)
 
         answers = [
             each._replace(ranges=wanted)
             for each in answers
             if each.deleted
-            and (wanted := self._state.wanted(each.namespace_id, [(1, each.deleted.seq)]))
+            and (wanted := self._state.wanted(each.namespace_id, each.deleted.ranges))
         ]
         while answers:
             offers = await self._work.wait_and_run(partial(list[LaneOffer], map(named, answers)))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Final
 
 from luxrelay._relay.groups.values import Checkpoint, GroupPage, GroupRead, Known, LaneExtent
@@ -12,6 +14,7 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union, within
 from luxrelay.store import NamespaceHead, StoredMessage
+from luxrelay.store._released import spans
 
 RANGES_MAX: Final = 256
 """The most ranges in each of a lane's lists."""
@@ -139,6 +142,8 @@ class LaneProgress:
         taken, reached, floor = list[StoredMessage](), read.after, page.head.floor
         deleted, missing = list[tuple[int, int]](), list[tuple[int, int]]()
 
+        runs = spans(page.released)
+
         def pass_gap(last: int, ranges: list[tuple[int, int]]) -> None:
             nonlocal reached
             if last > reached:
@@ -148,7 +153,7 @@ class LaneProgress:
         for message in page.messages:
             if (seq := message.seq) > reached + 1:
                 pass_gap(min(floor, seq - 1), deleted)
-                if seq > reached + 1 and not read.to and waits(message):
+                if seq > _past_run(runs, reached) + 1 and not read.to and waits(message):
                     break
                 pass_gap(seq - 1, missing)
             taken.append(message)
@@ -158,12 +163,14 @@ class LaneProgress:
             if not (page.more and page.messages):
                 pass_gap(min(floor, read.to or floor), deleted)
             if not page.more:
-                pass_gap(read.to, missing)
-        told = self.missing
+                pass_gap(read.to or _past_run(runs, reached), missing)
+        absent, missing, told = missing, minus(missing, runs), self.missing
         self._reach(read.after + 1, reached, taken, missing)
-        if not (deleted or missing):
+        if not (deleted or absent):
             return taken, []
-        self.extend(0, 0, page.head.floor_ms)
+        passed_ms = (run.newest_ms for run in page.released if run.first <= reached)
+        self.extend(0, 0, max([page.head.floor_ms, *passed_ms]))
+        deleted = deleted if page.is_queue else union(deleted, minus(absent, missing))
         new = minus(missing, union(told, self.elsewhere))
         holes = [Gap(self.namespace_id, *each, "missing", None, page.head.parent) for each in new]
         return taken, [*self.lose(deleted, page.head), *holes]
@@ -181,6 +188,12 @@ class LaneProgress:
             seq, content_id = last, taken[-1].header.content_id if at_end else b""
         newest_ms = max([newest_ms, *(each.header.timestamp for each in taken)])
         self.checkpoint = Checkpoint(seq, content_id, newest_ms)
+
+
+def _past_run(runs: SeqRanges, seq: int) -> int:
+    """Return the end of the run that has the next sequence, or else ``seq``."""
+    at = bisect_right(runs, seq, key=itemgetter(1))
+    return runs[at][1] if at < len(runs) and runs[at][0] <= seq + 1 else seq
 
 
 def _bounded(*lists: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:

@@ -10,6 +10,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import minus, within
 from luxrelay.store import NamespaceHead
+from luxrelay.store._queues import Releasable
 
 
 class QueueRelease:
@@ -19,7 +20,7 @@ class QueueRelease:
         self._lanes: dict[NamespaceId, tuple[SavedLane, int]] = {}
         """Each lane's state, and the time up to which it includes all arrivals."""
         self.settled_ms = 0
-        """No peer has the beginning of a lane whose first message here came before this time."""
+        """No peer has what is missing below a message that came before this time."""
 
     def saved(self, lanes: Mapping[NamespaceId, SavedLane], checked_ms: int) -> None:
         """Learn of durable states."""
@@ -30,22 +31,25 @@ class QueueRelease:
         for name in list(self._lanes) if names is None else names:
             self._lanes.pop(name, None)
 
-    def released(self, head: NamespaceHead) -> tuple[int, int]:
-        """Return up to where a lane may go, and what must have arrived by when; any thread."""
+    def released(self, head: NamespaceHead) -> Releasable:
+        """Return what may go of a lane; any thread."""
         if (found := self._lanes.get(head.namespace_id)) is None:
-            return 0, 0
+            return Releasable()
         lane, checked_ms = found
         (position, _, read_ms), (first, last, newest_ms) = lane.checkpoint, lane.extent
         goes_on = head.latest_seq > max(position, last) and head.latest_timestamp == head.newest_ms
         is_lane = head.parent != head.namespace_id
         if is_lane and head.newest_ms > max(read_ms, newest_ms) and not goes_on:
-            return 0, 0  # it may have begun again
+            return Releasable()  # it may have begun again
+        finished = minus([(1, position)], lane.unfinished) if position else ()
+        free = Releasable(position, checked_ms, finished, lane.elsewhere, self.settled_ms)
         if not lane.unfinished:
-            return position, checked_ms
+            return free
         absent = within(lane.elsewhere, 1, head.earliest_seq - 1)
         unfinished = within(minus(lane.unfinished, absent), gone_up_to(head) + 1, MAX_U64)
         if unfinished and unfinished[0][0] < first == head.earliest_seq and not head.floor:
             # The sender continues a lane that the store had forgotten, and would fill the queue.
             unfinished = within(unfinished, first, MAX_U64)
             checked_ms = min(checked_ms, self.settled_ms)
-        return unfinished[0][0] - 1 if unfinished else position, checked_ms
+        last = unfinished[0][0] - 1 if unfinished else position
+        return free._replace(last=last, known_ms=checked_ms)

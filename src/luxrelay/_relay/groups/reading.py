@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from hashlib import sha3_256
 
+from luxrelay._relay.groups.progress import RANGES_MAX
 from luxrelay._relay.groups.values import (
     Checkpoint,
     Deleted,
@@ -17,11 +18,12 @@ from luxrelay._relay.groups.values import (
     SavedLane,
     StoredSlots,
 )
-from luxrelay._relay.subscriptions.reading import READ_BYTES, all_heads
+from luxrelay._relay.subscriptions.reading import READ_BYTES, all_heads, released_in
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, inside, of_seqs
 from luxrelay.store import NamespaceHead, NamespaceQuery, RelayStore, StoredMessage
+from luxrelay.store._released import ReleasedRun, spans
 from luxrelay.store.reading.merge import LaneFrom
 
 
@@ -43,6 +45,7 @@ def starts(
         head.namespace_id: SavedLane(
             checkpoint_at(store, head, head.latest_seq if latest else 0),
             lost=[(1, head.floor)] if head.floor else (),
+            elsewhere=spans(store.released_runs(head.namespace_id, 1, MAX_U64, RANGES_MAX)),
             extent=LaneExtent(
                 1 if head.floor else head.earliest_seq, head.latest_seq, head.newest_ms
             ),
@@ -106,8 +109,22 @@ def has_same(store: RelayStore, name: NamespaceId, deleted: Deleted, now_ms: int
     return last[0].header.header_hash == deleted.header_hash
 
 
+def has_same_run(store: RelayStore, name: NamespaceId, run: ReleasedRun, now_ms: int) -> bool:
+    """Return whether the messages here in a run are those that a peer has released.
+
+    No hash can show it, since a relay that was away has only the run's beginning. So the test is
+    the one by which the peer refuses copies: a sender that signs a sequence again dates it later.
+    """
+    if store.head(name).parent == name:
+        return False
+    if any(run.first <= x.seq <= run.last for x in store.losers.entries(now_ms, name)):
+        return False
+    last = store.predecessor(name, min(run.last + 1, MAX_U64))
+    return last is not None and last[0] >= run.first and last[1] <= run.newest_ms
+
+
 def pages(
-    store: RelayStore, topic: NamespaceId, turn: GroupTurn, now_ms: int
+    store: RelayStore, topic: NamespaceId, turn: GroupTurn, now_ms: int, *, is_queue: bool = False
 ) -> dict[NamespaceId, GroupPage]:
     """Return the pages of a turn; a lane that was not needed has none."""
     reads, until, rows = turn
@@ -118,6 +135,7 @@ def pages(
         _ = message.header.content_id  # decoded and hashed here, not on the loop
         messages[message.header.namespace_id].append(message)
     found, has_losers = {}, store.losers.has_changed(topic, 0)
+    released = released_in(store, lanes, merged)
     for read in reads:
         if (end := merged.ends.get(name := read.namespace_id)) is None:
             continue
@@ -132,6 +150,8 @@ def pages(
             passed = end.first_seq - 1 if end.first_seq else end.expired_seq
             head = replace(head, floor=passed) if passed < head.floor else head
         page = GroupPage(messages[name], head, end.next_ms, stalled=bool(end.cursor))
+        if name in released:
+            page = page._replace(released=released[name], is_queue=is_queue)
         found[name] = _with_losers(store, read, page, now_ms) if has_losers else page
     return found
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -47,6 +47,7 @@ from luxrelay.errors import GatewayError, NodeError
 from luxrelay.net.guarded import Faults
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.store import NamespaceHead
+from luxrelay.store._queues import Releasable
 
 _LOGGER: Final = logging.getLogger("luxrelay.node.gateway")
 log = field_log(_LOGGER)
@@ -311,12 +312,12 @@ class Groups:
     def _carries(self, topic: str) -> bool:
         return self._parts.hosted.carries_name(topic)
 
-    def released(self, queue: NamespaceId, head: NamespaceHead) -> tuple[int, int]:
+    def released(self, queue: NamespaceId, head: NamespaceHead) -> Releasable:
         """Return `GroupRunner.released` for all the groups of a queue; any thread may call it."""
         topic = self._queues[queue]
         runners = [self.runners.get((topic, name)) for name in self._parts.queues[topic]]
-        found = [(0, 0) if each is None else each.released(head) for each in runners]
-        return min(seq for seq, _ in found), min(at_ms for _, at_ms in found)
+        found = [Releasable() if each is None else each.released(head) for each in runners]
+        return reduce(Releasable.shared_with, found)
 
     # Administration.
 

@@ -8,7 +8,8 @@ content ids from the store. Its last frame says how many members each changed gr
 A peer finishes only contents that are named to it. What a relay has finished and deleted it cannot
 name, and may have dropped from its groups. It says so in its answer when a peer offers such a lane,
 with the hash of the last header, and a peer that has that message finishes the lane up to it.
-Otherwise the peer may repeat messages, and skips none. Relays of 0.1.0 decline the protocol.
+Otherwise the peer may repeat messages, and skips none. What a queue has deleted behind unfinished
+jobs is named by runs, each with its newest timestamp. Relays of 0.1.0 decline the protocol.
 """
 
 from __future__ import annotations

@@ -45,6 +45,7 @@ from luxrelay.bus.answers import DisplacedLoss, Gap
 from luxrelay.errors import GatewayError, StoreError
 from luxrelay.net.guarded import Faults
 from luxrelay.store import NamespaceHead
+from luxrelay.store._queues import Releasable
 
 log = field_log(logging.getLogger("luxrelay.node.gateway"))
 
@@ -369,7 +370,8 @@ class GroupRunner:
         if not state.wants_read:  # it was due before this task had the lock
             return
         turn, pages = state.next_reads(), dict[NamespaceId, GroupPage]()
-        read = partial(reading.pages, parts.store, self._topic, turn, parts.clock_ms())
+        now_ms, is_queue = parts.clock_ms(), self._release is not None
+        read = partial(reading.pages, parts.store, self._topic, turn, now_ms, is_queue=is_queue)
         try:
             pages = await self._work.wait_and_run(read)
         finally:
@@ -385,6 +387,8 @@ class GroupRunner:
         if lost := [each.gap for each in records if isinstance(each, DisplacedLoss)]:
             state.tell(lost)
             self._warn("displaced messages were dropped; their group may not have had them")
+        if self._release is not None:  # first, or what the floor passes next would count as lost
+            self._expiry.pass_released(await self._work.wait_and_run(self._expiry.find_released))
         look = partial(self._expiry.look, state.expirable(), now_ms)
         survey, gone, lag = await self._work.wait_and_run(look)
         await self._in_slices(survey.news, self._expiry.account)
@@ -474,10 +478,10 @@ class GroupRunner:
                 await self._compare()
             yield
 
-    def released(self, head: NamespaceHead) -> tuple[int, int]:
+    def released(self, head: NamespaceHead) -> Releasable:
         """Return `QueueRelease.released`; any thread may call it."""
         if self._release is None or self._unchecked_since is not None:
-            return 0, 0
+            return Releasable()
         return self._release.released(head)
 
     # Administration.

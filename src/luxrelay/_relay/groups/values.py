@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from luxrelay._model.groups import Blocked
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.store import NamespaceHead, StoredMessage
+from luxrelay.store._released import ReleasedRun, spans
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,14 +201,21 @@ class FinishedMessage(NamedTuple):
 
 
 class Deleted(NamedTuple):
-    """A relay's word that the beginning of a lane was finished, and has left its store."""
+    """A relay's word that messages of a lane were finished, and have left its store."""
 
     seq: int
-    """The last sequence of that beginning."""
+    """The last sequence of the lane's deleted beginning; 0 without one."""
     header_hash: bytes = b""
     """Of the message at ``seq``; empty if the word is only good for not counting a loss."""
     since_ms: int = 0
     """With the hash, it holds for the messages that are dated later."""
+    runs: Sequence[ReleasedRun] = ()
+    """What its queue has deleted behind unfinished messages."""
+
+    @property
+    def ranges(self) -> SeqRanges:
+        """All its sequences."""
+        return union([(1, self.seq)] if self.seq else (), spans(self.runs))
 
 
 class StoredSlots(NamedTuple):
@@ -256,6 +264,10 @@ class GroupPage(NamedTuple):
     """The read ended among expired rows."""
     displaced: frozenset[ContentId] = frozenset()
     """Those of the messages that have lost their slot."""
+    released: Sequence[ReleasedRun] = ()
+    """What a queue has deleted above the floor."""
+    is_queue: bool = False
+    """The queue waits for this group, which has therefore finished what was released."""
 
     @property
     def more(self) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from bisect import bisect_right
+from dataclasses import dataclass, replace
 
 from luxrelay._relay.subscriptions.gaps import ReportedGaps
 from luxrelay._relay.subscriptions.lane_table import LaneHead
@@ -10,6 +11,7 @@ from luxrelay._relay.subscriptions.values import ReadPage
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.store import NamespaceHead
+from luxrelay.store._released import ReleasedRun
 
 
 @dataclass(slots=True)
@@ -88,7 +90,21 @@ class LaneCursor:
         return gap
 
     def skip_deleted(self, page: ReadPage, last: int) -> list[Gap]:
-        """Move the position up to the floor, and to ``last`` at most; return the events."""
+        """Move the position past what was deleted, to ``last`` at most; return the events."""
+        gaps = self._skip_to_floor(page, last)
+        run = self.next_released(page)
+        if run is not None and run.first <= self.position + 1 <= last:
+            gap = self.skip_to(min(run.last, last), "evicted")
+            self.newest_ms = max(self.newest_ms, run.newest_ms)
+            gaps.append(replace(gap, newest_ms=run.newest_ms))
+        return gaps
+
+    def next_released(self, page: ReadPage) -> ReleasedRun | None:
+        """Return the first released run that ends above the position."""
+        at = bisect_right(page.released, self.position, key=lambda run: run.last)
+        return page.released[at] if at < len(page.released) else None
+
+    def _skip_to_floor(self, page: ReadPage, last: int) -> list[Gap]:
         after, last, head = self.position, min(page.floor, last), page.head
         if last <= after:
             return []

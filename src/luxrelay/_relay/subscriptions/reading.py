@@ -11,13 +11,17 @@ from luxrelay._relay.subscriptions.lane_table import LaneHead
 from luxrelay._relay.subscriptions.resume import unchanged_up_to
 from luxrelay._relay.subscriptions.values import LaneRead, MergedPages, ReadPage, Reads
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.store import NamespaceHead, NamespaceQuery, QueryPage, RelayStore, StoredMessage
-from luxrelay.store.reading.merge import LaneFrom
+from luxrelay.store._released import ReleasedRun
+from luxrelay.store.reading.merge import LaneFrom, MergedPage
 
 READ_BYTES: Final = 1024 * 1024
 """Bytes of messages read for a subscriber at once; one message always fits."""
 _ROWS_MIN: Final = 8
 """No further page is begun with room for fewer rows: it could split the candidates of a slot."""
+_SPARE_RUNS: Final = 1024
+"""A page has one run below each message, and more only where runs alternate with holes."""
 
 
 class QueriedPage(NamedTuple):
@@ -64,8 +68,8 @@ def read_merged(
             found.append(MergedPages((), rewound))
             continue
         lanes = [LaneFrom(x.from_ms, x.namespace_id, x.after, x.cursor) for x in reads]
-        messages, ends = store.merge(lanes, until, rows, size, now_ms)
-        pages = {}
+        messages, ends = merged = store.merge(lanes, until, rows, size, now_ms)
+        pages, released = {}, released_in(store, lanes, merged)
         for name, end in ends.items():
             head = _head_after_read(store, name, end.expired_seq, end.expired_ms, now_ms)
             pages[name] = ReadPage(
@@ -78,12 +82,30 @@ def read_merged(
                 next_ms=end.next_ms,
                 first_seq=end.first_seq,
                 expired_seq=end.expired_seq,
+                released=released.get(name, ()),
             )
         found.append(MergedPages(messages, pages))
         rows -= len(messages)
         size -= sum([len(each.header_bytes) + len(each.blob or b"") for each in messages])
         if rows <= 0 or size < size_max // 2 or any(x.next_cursor for x in pages.values()):
             break
+    return found
+
+
+def released_in(
+    store: RelayStore, lanes: Iterable[LaneFrom], page: MergedPage
+) -> dict[NamespaceId, list[ReleasedRun]]:
+    """Return the released runs in the holes of a page, by lane; call it before reading heads."""
+    found, seqs = {}, dict[NamespaceId, list[int]]()
+    for lane in lanes:
+        name, first = lane.lane, lane.after + 1
+        if (end := page.ends.get(name)) is None or not store.released_runs(name, first, MAX_U64, 1):
+            continue
+        for message in () if seqs else page.messages:
+            seqs.setdefault(message.namespace_id, []).append(message.seq)
+        own = seqs.get(name, [])
+        last = (lane.to or MAX_U64) if end.next_ms is None else max([end.first_seq, *own])
+        found[name] = store.released_runs(name, first, last, len(own) + _SPARE_RUNS)
     return found
 
 

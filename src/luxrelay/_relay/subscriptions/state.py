@@ -14,9 +14,9 @@ that waits leaves the merge. `ordered_view` has the stricter rules for validator
 *Gaps.* A message above a missing one waits until ``gap_wait_ms`` after it was received. Then the
 gap is reported and the lane continues, because a slow link must not stop new messages. While a
 catch-up may fill the gap it is reported as coming; what remains is reported as missing when the
-catch-up ends, or after ``CATCH_UP_WAIT_S``. A gap below the namespace's floor is reported at once.
-If peers have messages beyond the end of a lane, that is reported once the lane is read; their claim
-moves no position.
+catch-up ends, or after ``CATCH_UP_WAIT_S``. A gap below the namespace's floor, or one that a queue
+has released, is reported at once. If peers have messages beyond the end of a lane, that is reported
+once the lane is read; their claim moves no position.
 
 *Late messages.* A message that arrives in a reported gap (`gaps`) is sent out of order, marked as
 late. So is another candidate for one of the last ``RECENT_MAX`` slots (`late`). Positions do not go
@@ -452,7 +452,7 @@ class SubscriptionMachine:
             self.lanes.queue(lane, page.next_ms or 0)
             return
         lane.waits_until, lane.cursor, latest = None, b"", page.latest_seq
-        self._outbox.events += lane.skip_deleted(page, page.floor)
+        self._outbox.events += lane.skip_deleted(page, max(page.floor, latest or 0))
         if latest is not None and latest < lane.position and not lane.beyond:
             # The position comes from another relay, or from this one before it lost its store.
             lane.beyond = True
@@ -469,6 +469,13 @@ class SubscriptionMachine:
         if lane.start_waiting(now, now_ms, above.received_at, self._gap_wait_ms) > now:
             lane.gap_end = last
             return False
+        while lane.position < last:
+            run = lane.next_released(page)
+            self._skip_missing(lane, min(last, run.first - 1) if run else last, above, now)
+            self._outbox.events += lane.skip_deleted(page, last)
+        return True
+
+    def _skip_missing(self, lane: LaneCursor, last: int, above: StoredMessage, now: float) -> None:
         first, gaps = lane.position + 1, lane.gaps or ReportedGaps()
         lane.gaps, gaps.above_ms = gaps, max(gaps.above_ms, above.timestamp)
         if coming := self._expects(lane.parent):
@@ -479,7 +486,6 @@ class SubscriptionMachine:
         if lane.namespace_id in self.lanes.backlog:  # a message arrived after the page was read
             self.lanes.mark_gap_dirty(lane, first, last)
         self._losses.late += gaps.trim()
-        return True
 
     # Timers and output.
 

@@ -13,6 +13,7 @@ from luxrelay.bus import MsgHeader, NamespaceId, Verdict, VerifyKey, sender_addr
 from luxrelay.bus import constants as c
 from luxrelay.errors import BusArgumentError, KeyFormatError
 from luxrelay.store import NamespaceHead, QueryPage, StoredMessage
+from luxrelay.store._released import ReleasedRun
 from luxrelay.store.reading.merge import MergeKey
 
 
@@ -136,6 +137,8 @@ class ReadPage(NamedTuple):
     """In a merged read: the lowest served sequence above the position; 0 if unknown."""
     expired_seq: int = 0
     """In a merged read: the highest sequence that was skipped as expired."""
+    released: Sequence[ReleasedRun] = ()
+    """In a merged read: what a queue has deleted among the page's sequences, above the floor."""
 
     @classmethod
     def of(cls, page: QueryPage, head: NamespaceHead) -> ReadPage:

@@ -68,13 +68,8 @@ def _messages(ledger: Ledger) -> Iterator[str]:
         if counted is None or counted.namespace_id != namespace:
             if counted is not None:
                 yield from _sums(counted, ledger)
-            counted = NamespaceState(namespace_id=namespace, parent=namespace)
+            counted = _without_messages(ledger, namespace)
             seen.add(namespace)
-            for slot in ledger.slices.keys(layout.THINNED, namespace, layout.after(namespace)):
-                counted.runs.add(layout.split_slot(slot)[1])
-            known = ledger.states.get(namespace)
-            if known is not None:
-                counted.raise_floor(known.floor)
         try:
             row = layout.decode_row(value)
         except StoreError as error:
@@ -89,6 +84,18 @@ def _messages(ledger: Ledger) -> Iterator[str]:
     for namespace, state in ledger.states.items():
         if namespace not in seen and (state.messages or state.size_bytes or state.earliest):
             yield f"namespaces {namespace.hex()}: counts messages, has none"
+
+
+def _without_messages(ledger: Ledger, namespace: NamespaceId) -> NamespaceState:
+    """Return a state that holds only the sequences which were deleted on purpose."""
+    counted = NamespaceState(namespace_id=namespace, parent=namespace)
+    for slot in ledger.slices.keys(layout.THINNED, namespace, layout.after(namespace)):
+        counted.runs.add(layout.split_slot(slot)[1])
+    if (known := ledger.states.get(namespace)) is not None:
+        counted.raise_floor(known.floor)
+        for run in ledger.released.within(namespace, known.floor + 1, known.latest):
+            counted.runs.add_run(run.first, run.last)
+    return counted
 
 
 def _message(where: Slice | None, key: bytes, row: MessageRow) -> Iterator[str]:

@@ -36,6 +36,7 @@ from luxrelay.bus._kzg_blob import wire_len
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import HeaderError, StoreArgumentError, StoreError
 from luxrelay.store import layout
+from luxrelay.store._released import salvage_runs
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced import rows as displaced
 from luxrelay.store.durability.folder import Folder
@@ -46,6 +47,7 @@ from luxrelay.store.maintenance.upgrade import bring_up_to_date
 from luxrelay.store.messages import IncomingMessage
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database, RocksTable, rebuild
+from luxrelay.store.writing._releasing import ReleaseGroup
 from luxrelay.store.writing.batch import PendingWrite
 
 ROWS_PER_BATCH: Final = 1_000
@@ -181,7 +183,7 @@ def _fill(database: Database, fresh: Database, config: RelayStoreConfig, result:
                 _put(fresh, ledger, config, waiting)
                 waiting.clear()
     _put(fresh, ledger, config, waiting)
-    _restore_heads(fresh, ledger, config, states)
+    _restore_heads(database, fresh, ledger, config, states)
     result.messages = ledger.messages
     _copy_documents(database, fresh)
 
@@ -298,15 +300,17 @@ def _put(
 
 
 def _restore_heads(
+    database: Database,
     fresh: Database,
     ledger: Ledger,
     config: RelayStoreConfig,
     states: dict[NamespaceId, NamespaceState],
 ) -> None:
-    """Raise heads and archive watermarks to their values in the damaged store."""
+    """Raise heads and archive watermarks to their old values, and keep what queues released."""
     for namespace, old in states.items():
-        group = PendingWrite(fresh, ledger, config)
+        group = ReleaseGroup(fresh, ledger, config)
         group.resume(namespace, old)
+        group.record(namespace, salvage_runs(database, namespace))
         group.commit()
 
 

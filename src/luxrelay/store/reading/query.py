@@ -21,6 +21,7 @@ from luxrelay.bus.seq_ranges import gaps_begin, union
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import blobs, layout
 from luxrelay.store._hot_cache import HotCache
+from luxrelay.store._released import ReleasedRuns, spans
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.layout import BlobLocation, MessageRow, RowParts
 from luxrelay.store.messages import StoredMessage, require_ms
@@ -334,7 +335,11 @@ def _scan_plain(
 
 
 def read_gaps(
-    slices: Slices, state: NamespaceState, config: RelayStoreConfig, limit: int
+    slices: Slices,
+    released: ReleasedRuns,
+    state: NamespaceState,
+    config: RelayStoreConfig,
+    limit: int,
 ) -> list[tuple[int, int]]:
     """Return the lowest ``limit`` gaps of a namespace, expected or not.
 
@@ -346,6 +351,7 @@ def read_gaps(
         state.gone = limit, gone
     known = [(first, min(last, state.latest)) for first, last in gone[:limit]]
     known += state.gaps(1, state.latest, limit + 1)
+    known += spans(islice(released.within(state.namespace_id, 1, state.latest), limit + 1))
     return union([(first, last) for first, last in known if first <= last])[:limit]
 
 
@@ -354,8 +360,8 @@ def _gone(
 ) -> list[tuple[int, int]]:
     """Return the lowest gaps whose messages are no longer expected, about ``most``.
 
-    Every deletion except thinning raises the floor. So only the rows up to the floor are read, and
-    a namespace that loses its oldest messages first has none there.
+    Every deletion without a record of its own raises the floor. So only the rows up to the floor
+    are read, and a namespace that loses its oldest messages first has none there.
     """
     name, reached = state.namespace_id, state.earliest
     if not reached:

@@ -21,6 +21,7 @@ from luxrelay.store._head_log import Changed
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT
+from luxrelay.store._released import ReleasedRun
 from luxrelay.store.blobs import (
     header_lacking,
     holds_blob,
@@ -660,8 +661,28 @@ class StoreReading:
         """
         bound = self._gaps_bound(limit)
         with self._gate.passage():
-            state = self._ledger.states.get(namespace_id)
-            return read_gaps(self._ledger.slices, state, self.config, bound) if state else []
+            ledger = self._ledger
+            if (state := ledger.states.get(namespace_id)) is None:
+                return []
+            return read_gaps(ledger.slices, ledger.released, state, self.config, bound)
+
+    def released_runs(
+        self, lane: NamespaceId, first: int, last: int, limit: int
+    ) -> list[ReleasedRun]:
+        """Return the lowest runs that a queue has deleted above the floor and that meet a range.
+
+        Read them after a page and before the head: a run is deleted when the floor passes it.
+        """
+        if lane not in self._ledger.released.lanes:
+            return []
+        with self._gate.passage():
+            return list(islice(self._ledger.released.within(lane, first, last), limit))
+
+    def is_released(self, lane: NamespaceId, seq: int, timestamp: int) -> bool:
+        """Return whether a queue has deleted this job as finished, and so refuses a peer's copy."""
+        with self._gate.passage():
+            state = self._ledger.find(lane)
+            return state is not None and self._ledger.is_released(state, seq, timestamp)
 
     def expected(self, namespace_id: NamespaceId, limit: int = 0) -> list[tuple[int, int]]:
         """Return the lowest gaps above the contiguous head; arguments as in `gaps`.

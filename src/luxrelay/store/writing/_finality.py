@@ -44,7 +44,8 @@ class FinalGroup(PendingWrite):
             if header.header_hash == statement_row.header_hash:
                 break
         else:
-            return seq <= state.floor or self._is_thinned(slot)
+            deleted = seq <= state.floor or self._released.at(namespace, seq) is not None
+            return deleted or self._is_thinned(slot)
         final = statement_row.state is FinalityState.FINALIZED
         if row.finality != statement_row.state:
             row = row._replace(finality=int(statement_row.state))

@@ -34,6 +34,7 @@ from luxrelay.bus.finality import FinalityState
 from luxrelay.errors import StoreError
 from luxrelay.store import blobs, layout
 from luxrelay.store._quotas import Lack, Shortage
+from luxrelay.store._released import RunChanges
 from luxrelay.store._slots import Equivocation, SlotCandidate, settle
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.displaced.changes import DisplacedChanges
@@ -377,6 +378,7 @@ class PendingWrite:
         self._forgotten: list[NamespaceState] = []
         """The states whose gaps readers can no longer learn."""
         self._touched = TouchedSlots(ledger.slices)
+        self._released = RunChanges(ledger.released, self._batch)
         self._messages = 0
         self._size_bytes = 0
         self._accounts: dict[NamespaceId, NamespaceId] = {}
@@ -456,7 +458,7 @@ class PendingWrite:
         slot = layout.slot_key(header.namespace_id, header.seq)
         rows = self._touched.read(state, slot, header.seq)
         content = header.content_id
-        if not rows and header.seq <= state.contiguous and self._stays_empty(state, slot, message):
+        if not rows and state.holds(header.seq) and self._stays_empty(state, slot, message):
             return PutOutcome.LOST_SLOT
         leaving: list[ContentId] = []
         known_equivocations = self.equivocations
@@ -534,6 +536,7 @@ class PendingWrite:
         slot, content = layout.slot_key(namespace, header.seq), header.content_id
         if not rows and state.begins_again(header.seq, header.timestamp):
             self._begin_again(state, header.seq)
+        self._released.take_out(namespace, header.seq)
         self._change(state)
         chosen = self._slice
         if chosen is None or not chosen.first_ms <= expires_at < chosen.end_ms:
@@ -705,6 +708,7 @@ class PendingWrite:
         for state in changed:
             if self._touched.rows.get(layout.slot_key(state.namespace_id, state.earliest)) == {}:
                 state.earliest = self._next_earliest(state)
+            self._released.absorb(state, self._ledger.states.get(state.namespace_id))
             self._batch.put(layout.NAMESPACES, state.namespace_id, layout.encode_state(state))
             self._stage_past(state)
         ledger = self._ledger
@@ -723,6 +727,7 @@ class PendingWrite:
             ledger.forget(self._unlisted)
             ledger.forgotten -= len(revived)
             ledger.returning = {}
+        self._released.publish()
         self._rows.warm(ledger.hot, self._touched.rows)
         ledger.held += self._held
         ledger.holding |= self._holding
@@ -822,13 +827,10 @@ class PendingWrite:
         """Return whether a slot was emptied on purpose: thinned, or released by a queue."""
         header = message.header
         # A peer may keep a finished job for longer, and the groups have forgotten it by now.
-        released = (
-            message.replicated
-            and state.parent in self._config.queues
-            and header.seq <= state.evicted
-            and header.timestamp <= state.floor_ms
+        is_copy = message.replicated and self._ledger.is_released(
+            state, header.seq, header.timestamp
         )
-        return released or self._is_thinned(slot)
+        return is_copy or (header.seq <= state.contiguous and self._is_thinned(slot))
 
     def _is_thinned(self, slot: bytes) -> bool:
         return self._slices.get(layout.THINNED, slot) is not None

@@ -4,9 +4,8 @@ The order is: expired messages, then the oldest of accounts above their quota, t
 the store. A full quota evicts from its own account only. A message older than everything that could
 be evicted for it is refused, because it would be the next to go.
 
-A queue gives up only the finished beginning of each lane, since a floor cannot rise past an
-unfinished message. A full store spares the rest of it while the queue is within its quota. When
-lanes get short, queues give up the lanes that are finished and archived to their end.
+A queue gives up only what is finished (`_releasing`). A full store spares the rest of it while the
+queue is within its quota.
 
 The writer asks for up to ``gc_chunk_size`` victims under its lock and commits them as one batch. A
 put evicts only what it needs; the deletion cycle continues down to the low-water mark.
@@ -28,17 +27,13 @@ from typing import Final
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.store import layout
-from luxrelay.store._queues import QueueReleases
-from luxrelay.store._quotas import RELEASE_LANES_PERCENT, Lack, Shortage, low_water
+from luxrelay.store._quotas import Lack, Shortage, low_water
 from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.slices import NEVER, Slice, Slices
 
 ROWS_PER_MESSAGE: Final = 8
 """Rows that a chunk may scan for each message of its limit."""
-_SEARCH_AGAIN_MS_PER_LANE: Final = 0.05
-"""How long puts do not repeat a search for finished lanes that found none. A search takes some
-microseconds a lane, and every refused message would otherwise start one."""
 
 
 class Sweep:
@@ -86,77 +81,12 @@ class Sweep:
 class Evictor:
     """Chooses the messages to evict; delete them before asking again."""
 
-    def __init__(self, ledger: Ledger, config: RelayStoreConfig, queues: QueueReleases) -> None:
-        self._queues = queues
+    def __init__(self, ledger: Ledger, config: RelayStoreConfig) -> None:
         self._slices: Slices = ledger.slices
         self._ledger = ledger
         self._config = config
         self._pressed: set[NamespaceId] = set()
         self._store_pressed = ledger.size_bytes > config.max_storage_bytes
-        self._searched_ms = 0
-
-    def finished_for(self, shortage: Shortage, now_ms: int) -> list[bytes]:
-        """Return finished messages of the queues that could make room for a put."""
-        queues, limit = self._config.queues, self._config.gc_chunk_size
-        if shortage.lack is Lack.NAMESPACES:
-            pause_ms = int(_SEARCH_AGAIN_MS_PER_LANE * self._ledger.quotas.lanes)
-            if 0 <= now_ms - self._searched_ms < pause_ms:
-                return []
-            found = self.finished_lanes(limit)
-            self._searched_ms = 0 if found else now_ms
-            return found
-        if shortage.lack is not Lack.STORE:
-            queues &= {shortage.account} if shortage.lack is Lack.ACCOUNT else set()
-        return next(filter(None, (self._finished(each, limit) for each in sorted(queues))), [])
-
-    def finished_lanes(self, limit: int) -> list[bytes]:
-        """Return up to ``limit`` messages in finished lanes of queues, if lanes are short."""
-        ledger = self._ledger
-        excess = ledger.quotas.lanes - self._config.namespaces_max * RELEASE_LANES_PERCENT // 100
-        found: list[bytes] = []
-        for queue in sorted(self._config.queues) if excess > 0 else ():
-            for lane in ledger.quotas.namespaces(queue):
-                state = ledger.states[lane]
-                last, known_ms = self._queues.released(queue, state.head())
-                if (watermark := ledger.watermark(state)) is not None:
-                    last = min(last, watermark)
-                if last < state.latest or state.arrived_ms > known_ms:
-                    continue
-                keys = self._slices.keys(layout.HEADERS, lane, layout.after(lane))
-                found += islice(keys, limit - len(found))
-                if not (excess := excess - 1) or len(found) == limit:
-                    return found
-        return found
-
-    def finished(self, limit: int) -> list[bytes]:
-        """Return up to ``limit`` messages of a queue that no group or archive waits for."""
-        found = (self._finished(x, limit, for_disk=True) for x in sorted(self._config.queues))
-        return next(filter(None, found), [])
-
-    def _finished(self, queue: NamespaceId, limit: int, *, for_disk: bool = False) -> list[bytes]:
-        """Return up to ``limit`` messages of a queue that all its groups have finished."""
-        found: list[bytes] = []
-        quotas = self._ledger.quotas
-        kept_bytes = 0 if for_disk else low_water(quotas.quota(queue))
-        needed = max(1, quotas.size_bytes(queue) - kept_bytes)
-        for lane in quotas.namespaces(queue):
-            state = self._ledger.states[lane]
-            last, known_ms = self._queues.released(queue, state.head())
-            # Another program may have filled the disk, which must not cost the archive a message.
-            if for_disk and (watermark := self._ledger.watermark(state)) is not None:
-                last = min(last, watermark)
-            if last < state.earliest:
-                continue
-            start, stop = layout.slot_key(lane, state.earliest), layout.slot_key(lane, last)
-            stored = self._slices.scan(layout.HEADERS, start, layout.after(stop))
-            for key, value in stored:
-                if (row := layout.decode_row(value)).received_at > known_ms:
-                    break
-                found.append(key)
-                needed -= layout.charge_bytes(row)
-                if needed <= 0 or len(found) == limit:
-                    return found
-        return found
 
     def victims_for(self, shortage: Shortage, header: MsgHeader) -> list[bytes]:
         """Return messages to evict so that ``header`` may fit; none if it must be refused."""

@@ -43,6 +43,7 @@ from luxrelay.store.writing._blob_cache import BlobCapacity, BlobGroup
 from luxrelay.store.writing._empty_heads import EmptyHeads
 from luxrelay.store.writing._finality import FinalGroup
 from luxrelay.store.writing._losers import LoserGroup
+from luxrelay.store.writing._releasing import ReleaseGroup, Releaser, Victims
 from luxrelay.store.writing._thinning import ThinGroup, Thinner
 from luxrelay.store.writing.batch import PendingWrite
 from luxrelay.store.writing.eviction import Evictor, Sweep
@@ -143,7 +144,8 @@ class StoreWriter:
         self._database = database
         self._ledger = ledger
         self._config = config
-        self._evictor = Evictor(ledger, config, queues)
+        self._evictor = Evictor(ledger, config)
+        self._releaser = Releaser(ledger, config, queues)
         self._blobs = BlobCapacity(ledger, config)
         self._bounds_blobs = config.bounds_blobs()
         self._thinner = Thinner(ledger, config)
@@ -374,16 +376,20 @@ class StoreWriter:
     def release_lanes(self, limit: int) -> WriterRun:
         """Delete up to ``limit`` messages in finished lanes of queues, if lanes are short."""
         with self.lock:
-            keys = self._evictor.finished_lanes(limit)
-            self.counters.removed += len(keys)
-            return self._forget(keys, done=not keys, evicted=True)
+            return self._release(self._releaser.for_lanes(limit))
 
     def release_finished(self) -> WriterRun:
         """Delete one chunk of the queue messages that no consumer group still needs."""
         with self.lock:
-            keys = self._evictor.finished(self._config.gc_chunk_size)
-            self.counters.removed += len(keys)
-            return self._forget(keys, done=not keys, evicted=True)
+            return self._release(self._releaser.for_disk(self._config.gc_chunk_size))
+
+    def close_finished_holes(self, lane: NamespaceId) -> None:
+        """Stop expecting what a queue's groups have finished at peers; not yet durable."""
+        with self.lock:
+            if runs := self._releaser.finished_holes(lane):
+                group = self._begin_release()
+                group.record(lane, runs)
+                self._commit(group)
 
     def unlist_heads(self, now_ms: int | None, limit: int) -> WriterRun:
         """Move up to ``limit`` empty heads to the disk; with None, only those above the limit."""
@@ -448,6 +454,10 @@ class StoreWriter:
         self._require_changeable()
         return PendingWrite(self._database, self._ledger, self._config)
 
+    def _begin_release(self) -> ReleaseGroup:
+        self._require_changeable()
+        return ReleaseGroup(self._database, self._ledger, self._config)
+
     def _require_changeable(self) -> None:
         if self.read_only:
             raise StoreArgumentError("the store was opened for reading only", where="RelayStore")
@@ -478,7 +488,7 @@ class StoreWriter:
             if shortage.account in group.overfull if queue else not (evicts or self._config.queues):
                 break
             self._commit(group)
-            relieved = self._release(shortage, now_ms) or (
+            relieved = self._release(self._releaser.for_put(shortage, now_ms)).removed or (
                 evicts and self._evict_for(shortage, message, now_ms)
             )
             group, overfull = self._begin(), group.overfull
@@ -495,12 +505,12 @@ class StoreWriter:
             self.counters.refused[shortage.lack] += 1
         return group, outcome
 
-    def _release(self, shortage: Shortage, now_ms: int) -> bool:
-        """Delete finished messages of the queues that could make room; return whether any went."""
-        keys = self._evictor.finished_for(shortage, now_ms)
-        self._forget(keys, done=False, evicted=True)
-        self.counters.removed += len(keys)
-        return bool(keys)
+    def _release(self, victims: Victims) -> WriterRun:
+        group, count = self._begin_release(), len(victims.keys)
+        group.release(victims)
+        self._commit(group)
+        self.counters.removed += count
+        return WriterRun(count, count, frozenset(group.changed), done=not count)
 
     def _evict_for(self, shortage: Shortage, message: IncomingMessage, now_ms: int) -> bool:
         """Evict one run of messages; return False if nothing can be evicted for this message."""

@@ -416,7 +416,10 @@ class _ReconcileRun:
             # has in their slots then belongs to a lane that has begun again.
             if isinstance(head, NamespaceHead) and 0 < head.floor_ms < from_ms:
                 first = max(first, head.floor + 1)
-            gone = named(minus([(first, head.contiguous_seq)], held))
+            # A queue also releases above a hole. The list of holes ends at its limit.
+            holes = store.expected(name, limit)
+            last = head.contiguous_seq if len(holes) >= limit else head.latest_seq
+            gone = named(minus([(first, last)], union(held, holes)))
             spans += gone[:_UNWANTED_GAPS]
             if rest := gone[_UNWANTED_GAPS:]:
                 spans.append(SeqRange(rest[0].first, rest[-1].last))

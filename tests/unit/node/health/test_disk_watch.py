@@ -13,6 +13,7 @@ from luxrelay._os.files import DISK
 from luxrelay.node._health import disk
 from luxrelay.node._health.disk import RESERVE_BYTES, WRITE_S, DiskWatch
 from luxrelay.store import RelayStore, RelayStoreConfig
+from luxrelay.store._queues import Releasable
 from luxrelay.store.rocks import Database
 
 
@@ -123,7 +124,7 @@ def test_room_is_made_of_what_is_finished_and_archived_only(bench):
     store, some = bench.store, messages([b"job"] * 10)
     store.put_many(some, now_ms())
     lane = some[0].header.namespace_id
-    store.queues.released = lambda _queue, _head: (6, now_ms())
+    store.queues.released = lambda _queue, _head: Releasable(6, now_ms())
     store.set_watermark(lane, PARENT, 4)
 
     def first_after_making_room(free):

@@ -4,6 +4,7 @@ import pytest
 
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.store import PutOutcome, layout
+from luxrelay.store._queues import Releasable
 from luxrelay.store._topic_rules import TopicRule, TopicRules
 
 STORED, FULL = PutOutcome.STORED, PutOutcome.FULL
@@ -305,7 +306,7 @@ def test_a_message_of_a_forgotten_lane_cannot_be_replayed(forge, open_store, now
 def test_a_queue_lets_finished_lanes_go_when_lanes_get_short(forge, open_store, parent, now):
     store = open_store(namespaces_max=10, queues=frozenset({parent}))
     finished = {forge.lane(each) for each in range(3, 30)}
-    store.queues.released = lambda _queue, head: (int(head.namespace_id in finished), now)
+    store.queues.released = lambda _queue, head: Releasable(int(head.namespace_id in finished), now)
     put(store, forge, range(1, 7), now)
     store.set_watermark(forge.lane(3), parent, 0)
     store.expire(now)

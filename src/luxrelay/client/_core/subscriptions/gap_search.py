@@ -17,7 +17,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.bus.seq_ranges import SeqRanges, ToldGaps, inside
+from luxrelay.bus.seq_ranges import SeqRanges, ToldGaps, inside, within
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.ports import ReadRelay, Runtime
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
@@ -113,7 +113,10 @@ class GapSearch:
                 page = await patiently(self._runtime, partial(relay.page, query))
                 usable = [each for each in page.messages if self._is_usable(each, gap)]
                 if not page.unanswered and len(usable) == len(page.messages):
-                    not_expired = [*page.gaps, (head.latest_seq + 1, MAX_U64)]
+                    # A queue deletes above the floor, and expects nothing below its head again.
+                    lowest = head.contiguous_seq + 1 if gap.reason == "evicted" else 1
+                    expected = within(page.gaps, lowest, MAX_U64)
+                    not_expired = [*expected, (head.latest_seq + 1, MAX_U64)]
                 for message in usable:
                     if message.header.seq > seq:
                         yield _part(gap, seq, message.header.seq - 1, not_expired)
