@@ -25,7 +25,8 @@ class PublisherConfig:
     batch_bytes_max: int = 1024 * 1024
     """Size in bytes at which a request stops taking more messages."""
     wait_s: float = WAIT_S
-    """Seconds that a call waits without progress; ``math.inf`` for no limit."""
+    """Seconds that a call waits without progress; ``math.inf`` for no limit. The default grows to
+    five minutes while the relay answers that it is busy."""
     clock_ms: Callable[[], int] = _wall_ms
     """The wall clock, Unix milliseconds."""
     remember: bool | None = None

@@ -322,7 +322,7 @@ async def test_the_wait_for_replicas_grows_until_a_busy_relay_can_meet_it():
 
     _, lanes = await opened(Busy(), replicas=2)
     receipt = await lanes.lane(TOPIC).publish(b"x")
-    assert (len(receipt.stored_by), waits) == (2, [2, 4, 8])
+    assert (len(receipt.stored_by), waits) == (2, [2, 15])
 
 
 @virtual

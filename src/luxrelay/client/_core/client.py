@@ -18,6 +18,7 @@ from luxrelay.bus._topic_warning import carried_summary, carry_hint
 from luxrelay.client._core.activity import LOG, FairSemaphore, Signal
 from luxrelay.client._core.backoff import RETRY, WAIT_S
 from luxrelay.client._core.clock import RelayClocks
+from luxrelay.client._core.lanes.congestion import Congestion
 from luxrelay.client._core.lanes.outage import OutagePauses
 from luxrelay.client._core.lanes.uplink import Uplink
 from luxrelay.client._core.moving import BackgroundCheck, leave_if_impaired
@@ -86,6 +87,7 @@ class ClientCore(Generic[Port]):
         self.batches = FairSemaphore(runtime, _BATCHES_MAX)
         """A lane takes one before it signs."""
         self.outage = OutagePauses(runtime)
+        self.congestion = Congestion(runtime)
         self.senders_check = BackgroundCheck(runtime)
         self.uplinks: list[Uplink] = [
             getattr(each, "uplink", None) or Uplink(runtime, measured=False)

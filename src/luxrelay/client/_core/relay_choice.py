@@ -94,13 +94,18 @@ def is_over_budget(error: Exception) -> bool:
     return exceeded(error) is not Exceeded.REQUESTS
 
 
+def is_busy(error: Exception) -> bool:
+    """Return whether a relay has refused a request for its load, and so has stored nothing."""
+    return isinstance(error, ClientRefusedError) and error.problem.get("code") == "gateway.busy"
+
+
 def may_have_stored(fault: Fault) -> bool:
     """Return whether a relay may have stored the messages of a publish that has failed."""
     if isinstance(fault, ClientRemoteError):
         return True
     # A proxy may answer 408 or 5xx for a request that it has passed on.
     refused = isinstance(fault, ClientRefusedError) and fault.status < 500 and fault.status != 408
-    return not (refused or fault.unsent)
+    return not (refused or fault.unsent or is_busy(fault))
 
 
 def _another_may_serve(error: Fault) -> bool:

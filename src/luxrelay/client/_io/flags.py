@@ -42,7 +42,8 @@ class _Waits:
             return
         now, following = max(at, loop.time()), math.inf  # a timer may fire a little early
         for future, due in self.due.items():
-            if due > now:
+            # Not by ``now``: a loop that is late has not read its sockets since ``at``.
+            if due > at:
                 following = min(following, due)
             elif not future.done():
                 future.set_result(None)

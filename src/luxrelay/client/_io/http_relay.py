@@ -151,11 +151,12 @@ class HttpRelay(HttpProbe):
         """Post messages."""
         publish = partial(self._client.publish, messages)
         if replicas is not None:
+            stall = self._shared._stall  # noqa: SLF001  nothing shows meanwhile that the relay lives
             publish = partial(
                 publish,
                 replicas=replicas.count,
                 trusted_relays=replicas.trusted_relays,
-                wait_s=replicas.wait_s,
+                wait_s=min(replicas.wait_s, stall.seconds() / 2) if stall else replicas.wait_s,
             )
         size_bytes = sum([each._size_bytes for each in messages])  # noqa: SLF001
         return await self._in_turn(partial(self._post, publish, size_bytes))

@@ -265,10 +265,10 @@ class MultiplexedRelay(HttpRelay):
     async def _submit(
         self, messages: Sequence[Outgoing], replicas: ReplicaRequirement | None
     ) -> list[Receipt]:
-        if await self._dialler.socket() is None:
+        if (socket := await self._dialler.socket()) is None:
             return await super().submit(messages, replicas)
         if replicas is not None:
-            wait_s = min(replicas.wait_s, self._shared._timeout_s / 2)  # noqa: SLF001
+            wait_s = min(replicas.wait_s, socket.answer_s() / 2)
             replicas = ReplicaRequirement(replicas.count, tuple(replicas.trusted_relays), wait_s)
         batch = LaneBatch(messages, self._topics, None, replicas, self._lacked_replicas)
         try:

@@ -7,7 +7,11 @@ an error, and each decides for itself where to go on.
 An answer is late only by the time that the relay has had. On a slow link the request may still be
 on its way, or the answer behind a long message. A ping travels behind both, so its pong tells when
 the request has arrived, and a second pong that no answer has left. While a pong is due, any bytes
-count as progress.
+count as progress. Time for which this process's own loop is late does not count either.
+
+A relay that answers pings is busy and not dead, and the next one would get the same work. So a
+request has `_LIVE_FACTOR` times the limit of a silent relay, provided that this one would report a
+stalled disk, and has not.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
+from luxrelay._model.fitness import Service
 from luxrelay._model.pacing import LEAST_BYTES, MIN_BYTES_PER_S
 from luxrelay.client._core.activity import FairSemaphore, Signal
 from luxrelay.client._core.lanes.uplink import Uplink
@@ -39,6 +44,7 @@ _PROMPT_S: Final = 1.0
 """An answer within this time, or a quarter of its limit, takes no ping."""
 _LOOK_S: Final = 0.25
 """Seconds between two checks for a pong, while a request also waits for its answer."""
+_LIVE_FACTOR: Final = 4
 
 
 class MultiplexedSocket:
@@ -71,6 +77,8 @@ class MultiplexedSocket:
         self._slots, self._turn = FairSemaphore(runtime, _REQUESTS_MAX), FairSemaphore(runtime, 1)
         self._free_bytes = self._bytes_max = float(_BODY_BYTES_MAX)
         self._to_write, self._freed = Signal(runtime), Signal(runtime)
+        self._is_watched = False
+        """The relay reports when it becomes impaired."""
         self._reader: Task | None = None
         self._writer: Task | None = None
 
@@ -88,6 +96,13 @@ class MultiplexedSocket:
     def is_idle(self) -> bool:
         """Whether it has neither a stream nor an unanswered request."""
         return self._mux.is_idle
+
+    def answer_s(self) -> float:
+        """Return how long a request may take at a relay that answers pings."""
+        stall, timeout_s = self._client._stall, self._client._timeout_s  # noqa: SLF001
+        if stall is None:
+            return timeout_s
+        return min(timeout_s, stall.seconds() * (_LIVE_FACTOR if self._is_watched else 1))
 
     async def start(self) -> None:
         """Wait for the relay's ``hello``; errors are those of a call."""
@@ -107,7 +122,7 @@ class MultiplexedSocket:
         self._bytes_max = Limits(self.limits or {}).number("bodyBytesMax", _BODY_BYTES_MAX)
         self._free_bytes = self._bytes_max
         if self._client._stall is not None:  # noqa: SLF001  it is one of several relays
-            self._mux.watch()
+            self._is_watched = self._mux.watch()
             self._flush()
         self._reader = self._runtime.spawn(self._run)
         self._mark()  # measures the round trip while nothing is ahead
@@ -228,7 +243,7 @@ class MultiplexedSocket:
         answered, patience = self._runtime.flag(), self._patience("the answer")
         pending, began = PendingRequest(answered.set), self._runtime.now()
         self._send(size_bytes, lambda: self._mux.request(frame, body, pending))
-        await self._await_answer(answered, patience, size_bytes)
+        await self._await_answer(answered, patience, size_bytes, is_request=True)
         if pending.answer is not None:
             patience.moved(0)
             self._window.round_trip_within(self._runtime.now() - began)
@@ -268,7 +283,7 @@ class MultiplexedSocket:
         self._marked_at = now = self._runtime.now()
         self._mux.frames.ping(self._window.mark(now).to_bytes(8))
 
-    async def _await_answer(self, answered: Flag, patience: Patience, size_bytes: int = 0) -> None:
+    async def _await_answer(self, answered: Flag, patience: Patience, size_bytes: int = 0, *, is_request: bool = False) -> None:
         """Return when it has come, the connection has ended, or the relay has had its time."""
         limit_s = patience.waits()
         prompt_s = min(_PROMPT_S, limit_s / 4)
@@ -276,8 +291,13 @@ class MultiplexedSocket:
             return
         self._uplink.count_delivered(size_bytes)
         try:
-            if not await answered.wait(limit_s - prompt_s):
-                await self._round_trip(limit_s, answered)
+            step_s, more_s = limit_s - prompt_s, self.answer_s() - limit_s if is_request else 0.0
+            while not await answered.wait(step_s) and await self._round_trip(limit_s, answered):
+                if more_s <= 0 or Service.PUBLISH in self.impaired:
+                    return
+                step_s = min(limit_s / 4, more_s)
+                more_s -= step_s + _LOOK_S  # seeing the pong takes that long
+                patience.prolong(step_s + _LOOK_S)
         finally:
             self._uplink.count_delivered(-size_bytes)
 
@@ -289,15 +309,19 @@ class MultiplexedSocket:
             self._mark()
             self._flush()
         number, ahead_bytes = window.last_mark, window.unconfirmed_bytes
+        late_s = 0.0
         while window.last_answered < number:
             moved_s = (ahead_bytes + self._heard_bytes - heard_bytes) / MIN_BYTES_PER_S
-            due = min(max(began, self._heard_at), began + moved_s) + silence_s
-            if self.ended or (left_s := due - runtime.now()) <= 0:
+            due = min(max(began, self._heard_at), began + moved_s) + silence_s + late_s
+            now = runtime.now()
+            # The millisecond, because rounding would leave a rest each time that the loop is late.
+            if self.ended or (step_s := min(due - now, _LOOK_S)) < 1e-3:
                 return False
             if answered is None:
-                await self._ponged.wait(left_s)
-            elif await answered.wait(min(left_s, _LOOK_S)):
+                await self._ponged.wait(step_s)
+            elif await answered.wait(step_s):
                 return False
+            late_s += max(0.0, runtime.now() - now - step_s)
             if self._heard_at > began and window.last_answered < number:
                 self._uplink.moved_at = self._heard_at
         return True

@@ -334,17 +334,23 @@ class AsyncLine:
 
     async def receive(self) -> bytes:
         """Return what comes next; empty at the end."""
-        if (data := await self._receive(self.patience.waits())) is None:
-            raise self.patience.late()
-        return data
+        data = await self._receive(timeout_s := self.patience.waits())
+        return await self._receive_overdue(timeout_s) if data is None else data
 
     async def receive_frames(self) -> bytes | None:
         """Return what comes next on a stream, or None when it is time to ping the relay."""
         quiet_s, timeout_s = self.patience.quiet_s() or math.inf, self.patience.waits()
         if (data := await self._receive(min(quiet_s, timeout_s))) is None:
             if timeout_s < quiet_s:
-                raise self.patience.late()
+                return await self._receive_overdue(timeout_s)
             self.patience.pinged(quiet_s)
+        return data
+
+    async def _receive_overdue(self, timeout_s: float) -> bytes:
+        """Wait as much longer as this loop was late, which is not the relay's fault."""
+        late_s = min(self.patience.waiting_s - timeout_s, timeout_s)
+        if late_s <= 0 or (data := await self._receive(late_s)) is None:
+            raise self.patience.late()
         return data
 
     async def _receive(self, timeout_s: float) -> bytes | None:

@@ -123,7 +123,7 @@ class Patience:
         self._moved = 0
         self._unanswered = 0
         """Bytes that were sent since the last came."""
-        self._since = 0.0
+        self._since = self._prolonged_s = 0.0
 
     def begin(self, what: str, least_s: float = 0.0) -> None:
         """Begin a step; ``least_s`` seconds it has at least."""
@@ -154,6 +154,15 @@ class Patience:
         if limit_s < left:
             self._stall_s = left = limit_s
         return left
+
+    @property
+    def waiting_s(self) -> float:
+        """The seconds since `waits`."""
+        return self._clock() - self._since
+
+    def prolong(self, seconds: float) -> None:
+        """Note that the relay was given more time than `waits` had allowed."""
+        self._prolonged_s += seconds
 
     def moved(self, count: int) -> None:
         """Note the end of a wait, and how many bytes came or went."""
@@ -189,7 +198,7 @@ class Patience:
 
     def late(self) -> ClientUnreachableError:
         """Return the error of a step that has had its time."""
-        waited_s = self._stall_s or self._allowed_s()
+        waited_s = (self._stall_s or self._allowed_s()) + self._prolonged_s
         if self._stall is not None:
             self._stall.exceeded(min(self._stall_s, self._stall.seconds()))
         return LateError(

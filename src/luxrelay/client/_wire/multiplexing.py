@@ -88,15 +88,16 @@ class Multiplexer:
             head = encode_json({**frame, "id": number}).encode()
             self.frames.send_bytes((len(head).to_bytes(4, "big"), head, *body))
 
-    def watch(self) -> None:
-        """Ask the relay to report each change of `impaired`, if it supports that."""
+    def watch(self) -> bool:
+        """Ask the relay to report each change of `impaired`; return whether it supports that."""
 
         def answered() -> None:
             self.impaired = impairments_of(pending.members)
 
         features = (self.hello or {}).get("features")
-        if isinstance(features, list) and "fitness" in features:
+        if supported := isinstance(features, list) and "fitness" in features:
             self.request({"type": "watch"}, None, pending := PendingRequest(answered))
+        return supported
 
     def pad(self, size_bytes: int) -> None:
         """Send a ping padded to ``size_bytes``; the answer is ignored."""

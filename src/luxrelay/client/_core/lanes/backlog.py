@@ -215,6 +215,14 @@ class PublishBacklog:
         self._drafts.clear()
         return True
 
+    def unsign_aged(self, now_ms: int) -> None:
+        """Free the sequences of messages that have waited long for a busy relay, if none has them.
+
+        They might grow too old in its queue, and it would verify them only to refuse them.
+        """
+        if self.signed and now_ms - MsgHeader.decode(self.signed[0].header).timestamp > _AGED_MS:
+            self.unsign_from(self.signed[0])
+
     def follow(self, head: Head) -> None:
         """Continue after the relay's head, or after the last signed message if that is higher."""
         self._head_ms = head.latest_timestamp

@@ -16,7 +16,9 @@ Unless its key is new too, its first batch is stored only on the condition that 
        └─────▶ CONDITIONAL ─▶ UNCONFIRMED ──────┘       a review leads from any state to KNOWN
 
 *A batch* is no larger than the relay's rate (`LanePace`), the link (`Uplink`) and the last answers
-(`Submitter`) allow. `LaneEnd` finds its first sequence, and `Timestamps` dates it.
+(`Submitter`, `Congestion`) allow. `LaneEnd` finds its first sequence, and `Timestamps` dates it.
+*An overloaded relay* is kept, unless it stores nothing for `_OVERLOAD_FAILOVERS` times
+``failover_s``.
 
 Source: docs/reference/publishing.md; P73; user-05, user-07, user-09.
 """
@@ -28,7 +30,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from luxrelay._model.fitness import Service
 from luxrelay.bus import Code, MsgHeader, NamespaceId
@@ -47,10 +49,13 @@ from luxrelay.client._core.lanes.submitter import Submitter
 from luxrelay.client._core.lanes.timestamps import Timestamps
 from luxrelay.client._core.lanes.uplink import Uplink
 from luxrelay.client._core.ports import LaneRelay, Limits
-from luxrelay.client._core.relay_choice import FAULTS, Fault, RelayChoice, Round, may_retry
+from luxrelay.client._core.relay_choice import FAULTS, Fault, RelayChoice, Round, is_busy, may_retry
 from luxrelay.client.calls import Query
 from luxrelay.client.lane import LaneSigner
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
+
+_OVERLOAD_FAILOVERS: Final = 3
+"""By default 15 s, so that the next relay still accepts the timestamps."""
 
 
 class Courier:
@@ -63,7 +68,7 @@ class Courier:
         parent: The topic's namespace.
         settled: Is given the messages that have come to an outcome, after each answer.
         departing: Is called when a batch leaves while more messages wait.
-        reports_outages: Log when all relays fail; False if the caller raises that instead.
+        retries: Its caller waits out outages and overload; False if that raises them instead.
     """
 
     def __init__(
@@ -75,10 +80,10 @@ class Courier:
         *,
         settled: Callable[[Sequence[QueuedMessage]], None],
         departing: Callable[[], None],
-        reports_outages: bool = True,
+        retries: bool = True,
     ) -> None:
         self._core, self._runtime, self._sender = core, core.runtime, sender
-        self._settled, self._reports_outages = settled, reports_outages
+        self._settled, self._is_retried = settled, retries
         self._start, self.state = StartStep.NEW, CourierState()
 
         self.relays: RelayChoice[LaneRelay] = core.relays_for(
@@ -88,6 +93,8 @@ class Courier:
         self._relay = self.relays.current
         self._failing: set[int] = set()
         """The relays, by index, whose last call has failed."""
+        self._overloaded: tuple[LaneRelay, float] | None = None
+        """The relay that has been too busy for this lane since its last outcome, and since when."""
 
         self.backlog = PublishBacklog(
             LaneSigner(sender.key, parent), reserve, len(self.relays.clients)
@@ -221,10 +228,40 @@ class Courier:
             if not may_retry(error, known=True):
                 raise error
             retry_after_s = error.retry_after or 0.0
-        if self._reports_outages and not self.trouble and not retry_after_s:
+        if self._is_retried and not self.trouble and not retry_after_s:
             self._core.report_outage(error)
         self.trouble, self.fault = error.what, error
         return retry_after_s
+
+    def _stays(self, since: float, *, progress_at: float = -math.inf) -> bool:
+        """Return whether to wait on for an overloaded relay, which has had a request ``since``."""
+        if self._overloaded is None or self._overloaded[0] is not self._relay:
+            self._overloaded = self._relay, since
+        waited_s = self._runtime.now() - max(self._overloaded[1], progress_at)
+        if self.relays.several and waited_s >= _OVERLOAD_FAILOVERS * self.relays.failover_s:
+            self._overloaded = None
+        return self._overloaded is not None
+
+    def _busy(self, refusal: ClientRefusedError) -> float | None:
+        """Return what `attempt` returns after a busy refusal."""
+        congestion = self._core.congestion
+        # A relay that does not even describe the lane may only lack a connection, or be starting.
+        overloaded = self.state.holds_at(self._relay) or congestion.has_signs()
+        if not overloaded:
+            congestion.note_sign()
+            return self._failed(refusal)
+        pause_s = congestion.note_busy(refusal.retry_after or 0.0)
+        if not self._stays(self._runtime.now(), progress_at=self._sender.progress_at):
+            return self._failed(refusal)
+        self.trouble = refusal.what
+        return pause_s
+
+    def _lacks_replicas(self) -> bool:
+        """Note that the last batch does; return whether to ask the same relay again."""
+        congestion = self._core.congestion
+        overloaded = self._is_retried and congestion.has_signs()
+        congestion.note_sign()
+        return overloaded and self._stays(self.submitter.sent_at)
 
     # One batch.
 
@@ -243,6 +280,8 @@ class Courier:
             await self.use_current()
             return await self._send_batch()
         except FAULTS as fault:
+            if self._is_retried and isinstance(fault, ClientRefusedError) and is_busy(fault):
+                return self._busy(fault)
             self._failing.add(self._index)
             self.recorder.look_soon()  # a process with this key may have died with the relay
             return None if self._park() else self._failed(fault)
@@ -253,26 +292,31 @@ class Courier:
         wanted = self.submitter.window
         while not (allowed := self._pace.allowed(wanted, runtime.now()))[0]:
             await runtime.sleep(allowed[1])
-        uplink, bytes_max = self.uplink, self._sender.config.batch_bytes_max
-        count, size = self.backlog.fitting(allowed[0], uplink.window.size_bytes)
+        congestion, uplink, count = self._core.congestion, self.uplink, allowed[0]
+        if congestion.window < math.inf:
+            count = await congestion.admit(count)
+            self.backlog.unsign_aged(self.timestamps.now_ms())
+        count, size = self.backlog.fitting(count, uplink.window.size_bytes)
         # The batch ends with the message that reaches its own limit.
-        room = await uplink.take(size if count == 1 else min(size, bytes_max))
-        try:
-            fits = room.size_bytes <= self.submitter.body_bytes_max  # or it never leaves
-            lead_ms = await uplink.lead_ms(room.size_bytes) if fits else 0
-            await self._core.batches.acquire()
-        except BaseException:
-            uplink.give_back(room)
-            raise
-        self.has_batch = True
+        size = size if count == 1 else min(size, self._sender.config.batch_bytes_max)
+        congestion.depart(count)
+        room = answer = None
         try:
             try:
+                room = await uplink.take(size)
+                fits = size <= self.submitter.body_bytes_max  # or it never leaves
+                lead_ms = await uplink.lead_ms(size) if fits else 0
+                await self._core.batches.acquire()
+                self.has_batch = True
                 # The client may have left the relay while this lane waited.
-                moved = self._attempts.next_relay() is not self._relay
-                answer = None if moved else await self._sign_and_send(count, lead_ms)
+                if not self.relays.several or self._attempts.next_relay() is self._relay:
+                    answer = await self._sign_and_send(count, lead_ms)
             finally:
-                self._core.batches.release()
-                uplink.give_back(room)
+                if self.has_batch:
+                    self._core.batches.release()
+                if room is not None:
+                    uplink.give_back(room)
+                congestion.arrive(count, stored=answer is not None)
             return None if answer is None else await self._answered(*answer)
         finally:
             self.has_batch = False
@@ -332,11 +376,13 @@ class Courier:
         if (shortfall := self.submitter.shortfall) is not None and not refused:
             self.trouble = shortfall.what
         self._settle()
+        stays = shortfall is not None and self._lacks_replicas()
         if unclear:
             await self._review(unclear)
         if all(each.outcome for each in batch) or self._park():
             return None
-        if self.relays.several and (answer := self.backlog.needs_another_relay(batch)) is not None:
+        answer = self.backlog.needs_another_relay(batch) if self.relays.several else None
+        if answer is not None and not (stays and answer.stored):
             # It answers but does not store. There is a pause once all have been tried.
             reason = answer.reason if not answer.stored else self.trouble
             return self._failed(
@@ -415,6 +461,7 @@ class Courier:
         self.recorder.settled(max((x.seq for x in ended if x.outcome != "refused"), default=0))
         if ended:
             self.progress_at = self._sender.progress_at = self._runtime.now()
+            self._overloaded = None
             stored = (each.seq for each in ended if each.outcome == "stored")
             self.end.last_seq = max([self.end.last_seq, *stored])
             if worked:

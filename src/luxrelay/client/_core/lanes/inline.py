@@ -46,7 +46,7 @@ class InlineLane:
             parent,
             settled=self._settled,
             departing=lambda: None,
-            reports_outages=False,
+            retries=False,
         )
         self._backlog = self._courier.backlog
         self.id: NamespaceId = self._backlog.signer.namespace_id

@@ -28,6 +28,7 @@ from luxrelay.client._core.activity import (
     not_open,
     raises_to_application,
 )
+from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.backlog import QueuedMessage
 from luxrelay.client._core.lanes.courier import Courier
@@ -50,7 +51,7 @@ _WITHDRAWN: Final = "no relay will store it: it is safe to publish it again"
 _OVERTIME_S: Final = 0.25
 """Most time, and a tenth of a call's timeout, for the answer that is under way at its end."""
 _IN_TRANSIT_S: Final = MAX_BLOB_BYTES / MIN_BYTES_PER_S
-"""Most time for which moving bytes count as progress while nothing is stored."""
+"""Most time for which moving bytes or busy refusals count as progress while nothing is stored."""
 _DRAFTS_AT_ONCE: Final = 16
 """Signatures between two turns of the event loop, which has the request to write."""
 _WANTED_EVERY_S: Final = 0.25
@@ -361,8 +362,10 @@ class PublishLane(Activity):
             # A lane that has not had its turn yet waits as long as the others make progress.
             others_at = -math.inf if courier.trouble else self._sender.progress_at
             since = max(began, courier.progress_at, others_at)
+            # A time that the application has chosen is kept, however busy the relay is.
+            busy_at = self._core.congestion.busy_at if wait_s == WAIT_S else -math.inf
             # Not for ever, since an upload may begin again and again.
-            since = max(since, min(courier.uplink.moved_at, since + _IN_TRANSIT_S))
+            since = max(since, min(max(courier.uplink.moved_at, busy_at), since + _IN_TRANSIT_S))
             left_s = since + wait_s - runtime.now()
             if left_s <= 0:
                 self.gave_up = True

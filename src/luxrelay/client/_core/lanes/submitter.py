@@ -4,8 +4,9 @@
 ones that it may have.
 *The window* is how many messages the next batch may have. It doubles with each success, and falls
 to what the relay has stored after a refusal. It is halved after a timeout, for a request that is
-too large, and while requests exceed the caller's budget.
-*Replicas*: each time that a relay's wait for them runs out, the next wait is twice as long.
+too large, while requests exceed the caller's budget, and while replicas are missing.
+*Replicas*: a relay waits briefly for them, so that one which is cut off is left soon. After a sign
+of overload it waits long, because a request that is repeated only adds to the load.
 """
 
 from __future__ import annotations
@@ -18,15 +19,18 @@ from luxrelay._model.rates import Exceeded
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.backlog import PublishBacklog, QueuedMessage, too_large
+from luxrelay.client._core.lanes.congestion import WINDOW_MIN
 from luxrelay.client._core.lanes.sender import REPLICAS_WAIT_S, SenderContext
 from luxrelay.client._core.ports import ConditionalRelay, LaneRelay, Limits, ReplicaRequirement
 from luxrelay.client._core.relay_choice import RelayChoice, is_over_budget, may_have_stored
 from luxrelay.client._wire.refusals import exceeded
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, ReplicationError
-from luxrelay.pause import doubled
 
 _FIRST_WINDOW: Final = 256
+_LONG_WAIT_S: Final = 15.0
+_LONG_WAIT_FAILOVERS: Final = 1.5
+"""The long wait with several relays, in units of ``failover_s``."""
 
 
 class Submitter:
@@ -49,8 +53,8 @@ class Submitter:
         self.in_flight: Sequence[QueuedMessage] = ()
         self.shortfall: ReplicationError | None = None
         """Set while the last answer lacks storage receipts."""
-        self._shortfalls = 0
-        """Such answers in a row."""
+        self.sent_at = -math.inf
+        """When the last request for replicas left."""
 
     @property
     def window(self) -> int:
@@ -64,8 +68,12 @@ class Submitter:
 
     def answered(self, stored: int, refused: int) -> None:
         """Set the window by the receipts of a batch."""
-        # No more than were stored: a batch that is refused costs the relay its checks.
-        self._window = max(1, stored) if refused else min(2 * self._window, self.window_max)
+        if refused:  # no more than were stored: a batch that is refused costs the relay its checks
+            self._window = max(1, stored)
+        elif self.shortfall is not None:
+            self._window = min(self._window, max(WINDOW_MIN, stored // 2))
+        else:
+            self._window = min(2 * self._window, self.window_max)
 
     async def submit(
         self, relay: LaneRelay, batch: Sequence[QueuedMessage], *, if_empty: bool = False
@@ -80,7 +88,8 @@ class Submitter:
             words = f"{size:,} bytes, and gateway.body_bytes_max is {self.body_bytes_max:,}"
             return self._too_large(batch, words)
         self.in_flight, certain, repeated = batch, False, relay.posts_repeated
-        if len(self._backlog) > len(batch):
+        # Behind a slow answer, what is signed ahead would grow too old to be used.
+        if len(self._backlog) > len(batch) and not self._core.congestion.has_signs():
             self._departing()
         try:
             receipts = await self._request(relay, messages, if_empty=if_empty)
@@ -127,14 +136,15 @@ class Submitter:
             return await cast("ConditionalRelay", relay).submit_if_empty(messages, lane)
         if not sender.wants_receipts:
             return await relay.submit(messages, None)
-        # Busy relays may need longer, and a request that is repeated too early only adds to that.
-        wait_s = doubled(REPLICAS_WAIT_S, 1 + self._shortfalls, sender.config.wait_s / 4)
+        congestion, runtime = self._core.congestion, self._core.runtime
+        is_long = congestion.has_signs()
+        wait_s = min(_LONG_WAIT_S if is_long else REPLICAS_WAIT_S, sender.config.wait_s / 4)
         if self._relays.several:
-            wait_s = min(wait_s, self._relays.failover_s / 2)
-        shortfall = None
+            wait_s = min(wait_s, self._relays.failover_s * (_LONG_WAIT_FAILOVERS if is_long else 0.5))
+        shortfall, self.sent_at = None, runtime.now()
         try:
             wanted = ReplicaRequirement(sender.replicas, sender.trusted_relays, wait_s)
-            return await relay.submit(messages, wanted)
+            receipts = await relay.submit(messages, wanted)
         except ReplicationError as error:
             if self.shortfall is None:
                 self._core.report_outage(error)
@@ -142,4 +152,6 @@ class Submitter:
             return list(error.receipts)
         finally:
             self.shortfall = shortfall
-            self._shortfalls = self._shortfalls + 1 if shortfall else 0
+        if runtime.now() - self.sent_at > REPLICAS_WAIT_S / 2:
+            congestion.note_sign()
+        return receipts
