@@ -120,7 +120,8 @@ def test_the_next_run_sends_the_same_bytes(machine: Machine, shape: dict[str, An
     machine.links[0].cut()
     with machine.open() as publisher:
         publisher.publish("next")
-        assert not machine.files("*.json")  # a process may end here without notice
+        # A process may end here without notice.
+        assert not any(each.stat().st_size for each in machine.files("*.json"))
     found = machine.links[1].lane(publisher.lane)
     assert (found[1].header, found[2].blob, machine.files()) == (header, b"next", [])
 
@@ -312,3 +313,41 @@ def test_the_wait_ends_when_enough_relays_are_ready(machine: Machine, eventually
     machine.open().close()
     assert (machine.links[2].state, "ready relays" in caplog.text) == ("open", False)
     thread.join()
+
+
+@pytest.mark.parametrize("kind", [Client, Publisher])
+def test_the_record_of_a_busy_lane_takes_one_sync_for_a_batch(
+    machine: Machine, monkeypatch: Any, kind: type
+) -> None:
+    syncs, fsync, submit, recorded = [], os.fsync, MultiplexedRelay.submit, []
+
+    async def check_record(port: Any, messages: Any, replicas: Any) -> Any:
+        (path,) = machine.files("*.json")
+        recorded.append(messages[0].header.hex() in path.read_text())
+        return await submit(port, messages, replicas)
+
+    monkeypatch.setattr("luxrelay.client._core.lanes.lane._IDLE_S", PATIENCE_S)
+    monkeypatch.setattr(MultiplexedRelay, "submit", check_record)
+    is_client = kind is Client
+    sender = Client(machine.connect(), key="key.pem", replicas=2) if is_client else machine.open()
+    with sender:
+        sender.publish(*[ROOM] * is_client, "first")
+        monkeypatch.setattr(os, "fsync", lambda handle: syncs.append(fsync(handle)))
+        for _ in range(5):
+            sender.publish(*[ROOM] * is_client, "more")
+        assert len(syncs) == 5
+        for path in machine.files("*.json"):  # as another process with the key may
+            path.unlink()
+        sender.publish(*[ROOM] * is_client, "last")
+        assert len(syncs) == 7
+    assert (set(recorded), machine.files()) == ({True}, [])
+
+
+@pytest.mark.parametrize("size", [0, 5, 200])
+def test_a_record_whose_write_was_cut_is_deleted(machine: Machine, size: int, caplog: Any) -> None:
+    machine.die()
+    os.truncate(*machine.files("*.json"), size)
+    with machine.open() as publisher:
+        publisher.publish("new")
+    assert (machine.stored(), machine.files()) == ({1: b"new"}, [])
+    assert "not sent" not in caplog.text

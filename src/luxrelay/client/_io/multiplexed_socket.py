@@ -283,7 +283,9 @@ class MultiplexedSocket:
         self._marked_at = now = self._runtime.now()
         self._mux.frames.ping(self._window.mark(now).to_bytes(8))
 
-    async def _await_answer(self, answered: Flag, patience: Patience, size_bytes: int = 0, *, is_request: bool = False) -> None:
+    async def _await_answer(
+        self, answered: Flag, patience: Patience, size_bytes: int = 0, *, is_request: bool = False
+    ) -> None:
         """Return when it has come, the connection has ended, or the relay has had its time."""
         limit_s = patience.waits()
         prompt_s = min(_PROMPT_S, limit_s / 4)

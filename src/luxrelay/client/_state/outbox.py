@@ -3,7 +3,11 @@
 Each publisher has a record of its own, ``LANE.RANDOM.json`` in the format of a state file, and
 holds the lock on ``LANE.RANDOM.lock`` while it is open. A record whose lock is free was left by a
 process that has ended. Any publisher of that lane and network takes it over, and deletes it once
-its own record has the messages. A record without messages is deleted.
+its own record has the messages.
+
+Between the batches of a busy lane the record is an empty file. Its name is on the disk already, so
+the next batch is written into it with one sync. If that write is cut, nothing is lost: the batch
+has not left. A record that still has messages is replaced atomically, and an idle lane has none.
 
 A key or a topic may never be used again, so each of the 256 folders keeps `_SHARD_RECORDS_MAX`
 records. Beyond that, those of ended processes go: first the empty ones, then the oldest, with a
@@ -24,7 +28,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from luxrelay._os.files import make_folder, read_bounded, write_whole
-from luxrelay._os.system import FileLock, open_file
+from luxrelay._os.system import FileLock, open_file, sync
 from luxrelay._parsing.text import parse_json
 from luxrelay.bus import NamespaceId
 from luxrelay.client._core.network import NetworkIdentity
@@ -38,6 +42,12 @@ _TAKEN_BYTES_MAX: Final = 32 * 1024 * 1024
 """Bytes of records after which no more are taken over at once."""
 _SHARD_RECORDS_MAX: Final = 256
 _NAME: Final = re.compile(r"([0-9a-f]{40}\.[0-9a-f]{16})\.(?:json|lock)")
+_BEGINNING: Final = b'{"version": 1,'
+
+
+def _is_unfinished(data: bytes) -> bool:
+    """Return whether a record is empty, or its writer ended before it had written all."""
+    return _BEGINNING.startswith(data[: len(_BEGINNING)]) and not data.endswith(b"}")
 
 
 class _Record:
@@ -62,6 +72,18 @@ class _Record:
                 lock.close()
         return cls(stem, lock) if held else None
 
+    def fill(self, data: bytes) -> bool:
+        """Write into the empty file, durably; False if another process has deleted that."""
+        try:
+            handle = open_file(self.path, os.O_WRONLY | os.O_TRUNC, follow_links=False)
+        except FileNotFoundError:
+            return False
+        with open(handle, "wb") as file:  # noqa: PTH123  a descriptor
+            file.write(data)
+            file.flush()
+            sync(handle)
+        return True
+
     def release(self) -> None:
         """Leave it to others, with any draft of a killed process removed."""
         with suppress(OSError):
@@ -83,6 +105,8 @@ class PublisherOutbox:
         self._network = network
         self._folder = (state_folder() or Path("~")) / "outbox" / lane.hex()[:2]
         self._own: _Record | None = None
+        self._emptied: Path | None = None
+        """The own record while it is an empty file, which needs no lock."""
         self._taken: list[_Record] = []
         """Records of others whose messages are not in the own one yet."""
         self._passed: set[str] = set()
@@ -123,9 +147,14 @@ class PublisherOutbox:
         def write() -> None:
             if state is not None:
                 data = StateFile(None, _WHAT, self._lane).encode(state | self._network.to_json())
-                write_whole(self._own_record().path, data)
-            elif self._own is not None:  # not synced: what comes back is a duplicate
-                self._own.path.unlink(missing_ok=True)
+                own = self._own_record()
+                # After a failure, the file's name may not be on the disk.
+                is_empty, self._emptied = self._emptied == own.path and not self.has_failed, None
+                if not (is_empty and own.fill(data)):
+                    write_whole(own.path, data)
+            elif path := self._own.path if self._own else self._emptied:
+                path.unlink(missing_ok=True)  # not synced: what comes back is a duplicate
+                self._emptied = None
                 self._let_go()
             while self._taken:
                 self._taken[-1].path.unlink(missing_ok=True)
@@ -135,10 +164,11 @@ class PublisherOutbox:
         await self._do(write)
 
     def clear(self) -> None:
-        """Delete the own record at once; `save` reports a failure."""
+        """Empty the own record at once; `save` reports a failure."""
         if self._own is not None:
             with suppress(OSError):
-                self._own.path.unlink()
+                os.truncate(self._own.path, 0)
+                self._emptied = self._own.path
                 self._let_go()
 
     def _let_go(self) -> None:
@@ -157,6 +187,9 @@ class PublisherOutbox:
             raise OSError(0, "there is no home folder")
         make_folder(self._folder.parent)
         make_folder(self._folder)
+        if self._own is None and self._emptied is not None:
+            self._passed.add(self._emptied.stem)
+            self._own = _Record.claim(self._emptied.with_suffix(""))
         while self._own is None:
             name = f"{self._lane.hex()}.{secrets.token_hex(8)}"
             self._passed.add(name)
@@ -168,13 +201,17 @@ class PublisherOutbox:
         names = {each[1] for each in matches if each}
         own = {each for each in names if each.startswith(self._lane.hex())}
         self._trim(names - own, len(names) - _SHARD_RECORDS_MAX)
-        for name in sorted(own - self._passed):
+        for name in sorted(own - self._passed - {self._emptied.stem if self._emptied else ""}):
             if sum(len(data) for _, data in found) >= _TAKEN_BYTES_MAX:
                 return
             if (record := _Record.claim(self._folder / name)) is None:
                 continue
             try:
-                found.append((record, read_bounded(record.path, STATE_BYTES_MAX)))
+                if _is_unfinished(data := read_bounded(record.path, STATE_BYTES_MAX)):
+                    record.path.unlink()
+                    record.release()
+                    continue
+                found.append((record, data))
             except FileNotFoundError:  # it had no messages when it ended
                 record.release()
                 continue
@@ -188,17 +225,22 @@ class PublisherOutbox:
 
         def written_at(name: str) -> float:
             try:
-                return (self._folder / f"{name}.json").stat().st_mtime
+                found = (self._folder / f"{name}.json").stat()
             except OSError:
                 return 0.0
+            return found.st_mtime if found.st_size else 0.0
 
         for name in sorted(names, key=written_at) if excess > 0 else ():
             if excess and (record := _Record.claim(self._folder / name)) is not None:
                 excess -= 1
                 with suppress(OSError):
+                    had_messages = record.path.stat().st_size > 0
                     record.path.unlink()
-                    words = "%s: deleted unsent, as the oldest of too many records of ended runs"
-                    _LOG.warning(words, record.path)
+                    if had_messages:
+                        words = (
+                            "%s: deleted unsent, as the oldest of too many records of ended runs"
+                        )
+                        _LOG.warning(words, record.path)
                 record.release()
 
     async def _do(self, work: Callable[[], object]) -> None:

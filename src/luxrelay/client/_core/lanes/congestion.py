@@ -5,8 +5,8 @@ Theory of operation
 Every relay of a cluster stores every message, so an overload is the cluster's, and work that is
 sent to a second relay only adds to it. All lanes and relays of a client therefore share this state.
 *A busy refusal* pauses all lanes for as long as the relay asks, and halves the *window*: the
-messages that they may have under way together. Stored messages widen it again, and after `_MEMORY_S`
-without a refusal it is gone.
+messages that they may have under way together. Stored messages widen it again, and after
+`_MEMORY_S` without a refusal it is gone.
 *Signs of overload* are a busy refusal, a slow answer with replicas, and an answer that lacks some.
 Without an earlier sign, a relay that lacks replicas is taken to be cut off from its peers.
 *Does not know* relays or lanes; `Courier` decides when to leave a relay all the same.

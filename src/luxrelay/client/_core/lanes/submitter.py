@@ -140,7 +140,9 @@ class Submitter:
         is_long = congestion.has_signs()
         wait_s = min(_LONG_WAIT_S if is_long else REPLICAS_WAIT_S, sender.config.wait_s / 4)
         if self._relays.several:
-            wait_s = min(wait_s, self._relays.failover_s * (_LONG_WAIT_FAILOVERS if is_long else 0.5))
+            wait_s = min(
+                wait_s, self._relays.failover_s * (_LONG_WAIT_FAILOVERS if is_long else 0.5)
+            )
         shortfall, self.sent_at = None, runtime.now()
         try:
             wanted = ReplicaRequirement(sender.replicas, sender.trusted_relays, wait_s)
