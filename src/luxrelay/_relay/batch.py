@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from luxrelay._relay.replication.claims import Claim
 from luxrelay.bus import Code, MsgHeader, NamespaceId, Verdict
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.structure import structure_verdict
@@ -62,6 +63,10 @@ class Batch:
     """History from a peer that the configuration does not list; it must be admitted too."""
     own: bool = False
     """The relay has signed the messages itself, and pays itself no fee."""
+    fresh: bool = False
+    """A link has brought the messages soon after their commit, so they are passed on at once."""
+    claims: Sequence[Claim] = ()
+    """The requests among its inputs that want replicas."""
 
     def __len__(self) -> int:
         return len(self.headers)
@@ -77,6 +82,7 @@ class Batch:
         if len(batches) == 1:
             return batches[0]
         whole = batches[0].select(())
+        whole.claims = [claim for each in batches for claim in each.claims]
         for each in batches:
             if each.charged or each.malformed:
                 rows, inputs = len(whole), whole.input_count
@@ -175,6 +181,8 @@ class Batch:
             borrows_sidecars=self.borrows_sidecars,
             unlisted=self.unlisted,
             own=self.own,
+            fresh=self.fresh,
+            claims=self.claims,
         )
 
     def without(self, refused: Mapping[int, Verdict]) -> Batch:

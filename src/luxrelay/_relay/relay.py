@@ -38,6 +38,7 @@ from luxrelay._relay.limits.refusals import revoked
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.queries import Policies, Queries
+from luxrelay._relay.replication.replicas import Claiming, Decode, ReplicaOutcome
 from luxrelay._relay.subscriptions.budget import Owner
 from luxrelay._relay.subscriptions.patterns.subscriber import PatternSubscriptions
 from luxrelay._relay.subscriptions.sink import Sink
@@ -221,6 +222,7 @@ class Relay:
         prepaid: bool = False,
         hold: bool = True,
         replicated: bool = False,
+        claiming: Claiming | None = None,
     ) -> PublishRequest:
         """Start to validate, store and gossip messages.
 
@@ -233,6 +235,7 @@ class Relay:
             prepaid: The transport has charged the CPU time of the signatures already.
             hold: A relay that has just started delays the request instead of refusing it.
             replicated: It will wait for peers, so it is not stored while they are behind.
+            claiming: Given for a request that wants replicas.
 
         Raises:
             GatewayError: the caller may not publish or is too fast, or the relay is busy; ``done``
@@ -256,7 +259,7 @@ class Relay:
             settle(answer)
             done(answer)
 
-        read, metered = partial(self._read, caller, decode), PAYER.get() is not None
+        read, metered = partial(self._read, caller, decode, claiming), PAYER.get() is not None
         request = PublishRequest(
             payer_of(caller),
             metered,
@@ -274,14 +277,14 @@ class Relay:
             raise
         return request
 
-    def _read(self, caller: Caller, decode: Callable[[], Sequence[PublishItem]]) -> Batch:
+    def _read(self, caller: Caller, decode: Decode, claiming: Claiming | None) -> Batch:
         """Return the batch of a request, unless a message is of a topic that is not allowed."""
         batch = Batch.from_items(decode(), trusted=caller.trusted)
         authorize(caller, Scope.PUBLISH, topics=_topics_of(batch))
         authorize_senders(caller, (header.sender_pub_key for header in batch.headers))
         # A header that borrows a stored sidecar would make that of another topic readable.
         batch.borrows_sidecars = caller.topics is None
-        return batch
+        return batch if claiming is None else claiming(batch)
 
     async def publish_replicated(
         self,
@@ -293,36 +296,56 @@ class Relay:
         prepaid: bool = False,
         hold: bool = True,
     ) -> ReplicatedAnswer:
-        """Publish as `publish` does, then wait for the storage receipts of enough relays.
+        """Return the answer of `submit_replicated`, or raise its error; see `await_receipts`."""
+        submit = partial(self.submit_replicated, caller, decode, size_bytes, request)
+        return await await_receipts(lambda done: submit(done, prepaid=prepaid, hold=hold))
+
+    def submit_replicated(
+        self,
+        caller: Caller,
+        decode: Decode,
+        size_bytes: int,
+        request: ReplicaRequest,
+        done: Callable[[ReplicaOutcome], None],
+        *,
+        prepaid: bool = False,
+        hold: bool = True,
+    ) -> PublishRequest:
+        """Do as `submit` does, but call ``done`` with the storage receipts of enough relays.
 
         Raises:
-            GatewayError: as `publish`; or this relay names too few peers, or too many wait.
+            GatewayError: as `submit`; or this relay names too few peers, or too many wait.
 
         """
-        authorize(caller, Scope.PUBLISH, topics=())  # `publish` checks those of the messages
-        submit = partial(
-            self.submit, caller, prepaid=prepaid, hold=hold, replicated=request.replicas > 1
-        )
-        submitted, ends, confirmed = list[PublishRequest](), list[Callable[[bool], None]](), False
+        authorize(caller, Scope.PUBLISH, topics=())  # `_read` has the topics
+        replicated, ends = request.replicas > 1, list[Callable[[bool], None]]()
 
-        async def publish(items: Callable[[], Sequence[PublishItem]]) -> Sequence[PublishReceipt]:
-            def start(done: Callable[[PublishOutcome], None]) -> PublishRequest:
-                submitted.append(submit(items, size_bytes, done))
-                return submitted[0]
+        def submit(claiming: Claiming, stored: Callable[[PublishOutcome], None]) -> PublishRequest:
+            def wait(outcome: PublishOutcome) -> None:
+                if replicated and not isinstance(outcome, Exception):
+                    ends.append(self._commits.await_replicas(submitted))
+                stored(outcome)
 
-            receipts = await await_receipts(start)
-            ends.extend(self._commits.await_replicas(x) for x in submitted if x.replicated)
-            return receipts
+            submitted = self.submit(
+                caller,
+                decode,
+                size_bytes,
+                wait,
+                prepaid=prepaid,
+                hold=hold,
+                replicated=replicated,
+                claiming=claiming,
+            )
+            return submitted
+
+        def finish(outcome: ReplicaOutcome) -> None:
+            for end in ends:
+                end(not isinstance(outcome, Exception) and outcome.copies >= request.replicas)
+            done(outcome)
 
         # End users count as one caller, or two of them could leave the operator no slot.
         owner, user = (caller.key, b"") if caller.trusted else (b"end users", caller.key)
-        try:
-            answer = await self.parts.replicas.publish(request, decode, publish, owner, user=user)
-            confirmed = answer.copies >= request.replicas
-        finally:
-            for end in ends:
-                end(confirmed)
-        return answer
+        return self.parts.replicas.submit(request, submit, finish, owner, user=user)
 
     async def publish_policy(
         self, caller: Caller, name: NamespaceId, documents: Sequence[bytes], *, backdate: bool

@@ -1,6 +1,7 @@
 """Storage receipts: a relay's signature for the messages that it has synced with their blobs.
 
-    signature := Ed25519 over SHA3-256(tag ‖ nonce ‖ the content id of each message that it covers)
+    statement := SHA3-256(tag ‖ nonce ‖ the content id of each message that it covers)
+    signature := Ed25519 over the statement, or over the root to which a path leads from it
 
 The client chooses the nonce, so a receipt from before a relay lost its disk proves nothing later.
 """
@@ -16,6 +17,7 @@ from itertools import pairwise
 from typing import Any, Final, Self
 
 from luxrelay._parsing.wire import from_hex, to_hex
+from luxrelay.bus._storage_proof import PATH_BYTES, root_of
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.keys import SigningKey, VerifyKey
 from luxrelay.bus.schemes import SignatureScheme
@@ -79,6 +81,8 @@ class ReplicaRequest:
     relays: tuple[str, ...] = ()
     """The peer ids that count; empty for those that the client's relay names."""
     timeout_ms: int = TIMEOUT_MS
+    proof: bool = False
+    """Whether the client verifies a path, so that its receipts may share a signature."""
 
     def __post_init__(self) -> None:
         if type(self.replicas) is not int or not 1 <= self.replicas <= REPLICAS_MAX:
@@ -125,6 +129,8 @@ class StorageReceipt:
     messages: tuple[int, ...]
     """Their positions in the batch, from 0, ascending."""
     signature: bytes
+    path: bytes = b""
+    """From its statement to what is signed; empty if the statement itself is."""
 
     @classmethod
     def signed(
@@ -134,7 +140,7 @@ class StorageReceipt:
         return cls(
             relay=peer_text(identity.public_field[1:]),
             messages=tuple(messages),
-            signature=identity.sign(_statement(nonce, ids, messages)),
+            signature=identity.sign(statement(nonce, [ids[each] for each in messages])),
         )
 
     def verify(self, nonce: bytes, ids: Sequence[bytes]) -> bool:
@@ -144,16 +150,16 @@ class StorageReceipt:
         # A malformed header has no id, and would leave no trace in the statement.
         if not self.messages or not all(ids[each] for each in self.messages):
             return False
-        try:
-            key = VerifyKey.from_field(bytes([SignatureScheme.ED25519]) + peer_key(self.relay))
-        except ValueError:
+        if len(self.path) not in {0, PATH_BYTES}:
             return False
-        return key.verify(_statement(nonce, ids, self.messages), self.signature)
+        leaf = statement(nonce, [ids[each] for each in self.messages])
+        return is_signed(self.relay, root_of(leaf, self.path), self.signature)
 
     def to_json(self) -> dict[str, Any]:
         """Return it as JSON."""
         signature = to_hex(self.signature)
-        return {"relay": self.relay, "messages": list(self.messages), "signature": signature}
+        members = {"relay": self.relay, "messages": list(self.messages), "signature": signature}
+        return members | {"path": to_hex(self.path)} if self.path else members
 
     @classmethod
     def of(cls, value: Mapping[str, Any]) -> Self:
@@ -162,6 +168,7 @@ class StorageReceipt:
             relay=str(value["relay"]),
             messages=tuple(int(each) for each in value["messages"]),
             signature=from_hex(value["signature"]),
+            path=from_hex(value["path"]) if "path" in value else b"",
         )
 
 
@@ -241,5 +248,19 @@ def _content_id(header: bytes) -> bytes:
         return b""
 
 
-def _statement(nonce: bytes, ids: Sequence[bytes], messages: Sequence[int]) -> bytes:
-    return hashlib.sha3_256(b"".join([TAG, nonce, *[ids[each] for each in messages]])).digest()
+def statement(nonce: bytes, ids: Sequence[bytes]) -> bytes:
+    """Return the digest by which a relay says that it has synced these messages."""
+    return hashlib.sha3_256(b"".join([TAG, nonce, *ids])).digest()
+
+
+def is_signed(relay: str, digest: bytes, signature: bytes) -> bool:
+    """Return whether the relay with a peer id has signed a digest; never raises."""
+    try:
+        return _key_of(relay).verify(digest, signature)
+    except ValueError:
+        return False
+
+
+@lru_cache(maxsize=_KEYS_MAX)
+def _key_of(relay: str) -> VerifyKey:
+    return VerifyKey.from_field(bytes([SignatureScheme.ED25519]) + peer_key(relay))

@@ -1,4 +1,4 @@
-"""The asking side of the storage protocol: one stream to each peer, opened on first use.
+"""The asking side of the storage protocol: one stream to each peer, kept while it is used.
 
 Every request of this relay shares that stream, because a peer admits few streams a second. A peer
 of an earlier release declines the protocol, and so gets no frame. One task writes, so a caller may
@@ -22,16 +22,13 @@ from luxrelay.errors import FrameError, NetError
 from luxrelay.gossip import PeerId
 from luxrelay.net._storage_wire import ANSWER_BYTES_MAX, STORAGE, Answer, Ask, Copy, FrameSource
 from luxrelay.net.config import COALESCED_BYTES
-from luxrelay.net.host import RelayHost, declined
+from luxrelay.net.host import RelayHost
+from luxrelay.net.peer_streams import Obstacle, OutboundStream
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.net.streams import RelayStream, encode_frame
 
 IDLE_S: Final = 30.0
 """A stream without a request for this long is closed."""
-_DECLINED_S: Final = 5.0
-"""How long a peer that lacks the protocol is not asked again."""
-_BROKEN_S: Final = 0.1
-"""The same after a stream has failed, so that many callers do not open many streams."""
 _NOT_CONNECTED: Final = "is not connected"
 
 
@@ -48,10 +45,28 @@ class _StorageLink:
     calls: dict[int, _PendingAsk] = field(default_factory=dict)
     unsent: OrderedDict[int, _PendingAsk] = field(default_factory=OrderedDict)
     queued: trio.Event = field(default_factory=trio.Event)
+    in_use: trio.CancelScope = field(default_factory=trio.CancelScope)
     owed: int = 0
     """Requests without an answer; a peer that sends more answers loses the stream."""
     failure: str = ""
-    """Why the peer cannot be asked; the link is forgotten soon after."""
+    """Why the peer cannot be asked until its next stream."""
+
+    def ended(self, obstacle: Obstacle | None) -> None:
+        """Fail the calls that wait, and further ones."""
+        self.failure = (
+            "is of a release without storage receipts" if obstacle else "has ended the stream"
+        )
+        self.owed = 0
+        for call in self.calls.values():
+            call.done.set()
+
+    async def talk(self, stream: RelayStream) -> None:
+        """Use one stream; it ends only by failing."""
+        self.failure = ""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_write, stream, self)
+            await _read(stream, self)
+            raise trio.BrokenResourceError
 
 
 class StorageLinks:
@@ -86,12 +101,12 @@ class StorageLinks:
             NetError: no answer; ``what`` is the reason, phrased to follow the peer's id.
 
         """
-        link = self._links.get(peer)
-        if link is None:
-            if self._nursery is None or not self._host.is_connected(peer):
-                raise NetError(_NOT_CONNECTED)
+        if self._nursery is None or not self._host.is_connected(peer):
+            raise NetError(_NOT_CONNECTED)
+        if (link := self._links.get(peer)) is None:
             link = self._links[peer] = _StorageLink()
             self._host.faults.start(self._nursery, "storage link", self._keep, peer, link)
+        link.in_use.deadline = trio.current_time() + IDLE_S
         if link.failure:
             raise NetError(link.failure)
         number = next(self._numbers) % 2**32
@@ -108,49 +123,29 @@ class StorageLinks:
         return call.answer
 
     async def _keep(self, peer: PeerId, link: _StorageLink) -> None:
-        failure, pause_s = "has ended the stream", _BROKEN_S
         try:
-            try:
-                await self._talk(await self._host.open_stream(peer, STORAGE), link)
-            except NetError as error:
-                if declined(error):
-                    failure, pause_s = "is of a release without storage receipts", _DECLINED_S
-            finally:
-                link.failure = failure
-                for call in link.calls.values():
-                    call.done.set()
-            await trio.sleep(pause_s)
+            with link.in_use:
+                await OutboundStream(self._host, peer, [STORAGE], link.talk, ended=link.ended).keep()
         finally:
+            link.ended(None)
             del self._links[peer]
 
-    async def _talk(self, stream: RelayStream, link: _StorageLink) -> None:
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_write, stream, link, nursery.cancel_scope)
-                await _read(stream, link)
-                nursery.cancel_scope.cancel()
-        finally:
-            await stream.reset()
 
-
-async def _write(stream: RelayStream, link: _StorageLink, scope: trio.CancelScope) -> None:
+async def _write(stream: RelayStream, link: _StorageLink) -> None:
     """Send the calls in order, many in one write, which fails if the peer stalls."""
-    with suppress(trio.BrokenResourceError, trio.TooSlowError):
-        while True:
-            while not link.unsent:
-                link.queued = trio.Event()
-                with trio.fail_after(IDLE_S):
-                    await link.queued.wait()
-            asks = bytearray()
-            while link.unsent and len(asks) < COALESCED_BYTES:
-                _, call = link.unsent.popitem(last=False)
-                for copy in call.copies:
-                    await stream.send_all(bytes(asks) + encode_frame(copy.encode()))
-                    asks.clear()
-                link.owed += 1
-                asks += encode_frame(call.ask.encode())
-            await stream.send_all(bytes(asks))
-    scope.cancel()
+    while True:
+        while not link.unsent:
+            link.queued = trio.Event()
+            await link.queued.wait()
+        asks = bytearray()
+        while link.unsent and len(asks) < COALESCED_BYTES:
+            _, call = link.unsent.popitem(last=False)
+            for copy in call.copies:
+                await stream.send_all(bytes(asks) + encode_frame(copy.encode()))
+                asks.clear()
+            link.owed += 1
+            asks += encode_frame(call.ask.encode())
+        await stream.send_all(bytes(asks))
 
 
 async def _read(stream: RelayStream, link: _StorageLink) -> None:

@@ -61,7 +61,7 @@ class OutboundStream:
         protocols: In the order of preference; `RelayStream.protocol` says which the peer chose.
         talk: Uses one stream, which is reset afterwards. It raises one of `BROKEN` if the stream
             fails, and returns `Obstacle.REFUSED` if the peer refuses.
-        ended: Called when there is no stream: at first, and after each stream or attempt.
+        ended: Called after each stream or attempt, and with None when an obstacle is forgotten.
         rest: Awaited after ``talk`` has returned None, for a protocol of separate exchanges.
 
     """
@@ -92,7 +92,6 @@ class OutboundStream:
     async def keep(self) -> None:
         """Open streams until cancelled."""
         host, peer, failures = self._host, self._peer, 0
-        self._ended(None)
         while True:
             while not host.is_connected(peer):
                 failures = 0

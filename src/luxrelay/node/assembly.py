@@ -71,8 +71,8 @@ from luxrelay.node._parts.ingest import admission_rules_of, client_ingest_of, in
 from luxrelay.node._parts.message_limits import MessageLimits, make_guards
 from luxrelay.node._parts.replicas import replicas_of
 from luxrelay.node._parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
-from luxrelay.node._topic_stream.assembly import topic_streams_of
-from luxrelay.node._topic_stream.links import TopicStreams
+from luxrelay.node._link.assembly import topic_streams_of
+from luxrelay.node._link.links import TopicStreams
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.store import RelayStore
@@ -254,7 +254,8 @@ def _feed(base: BaseParts, catch_up: CatchUpState, topic_streams: TopicStreams) 
 def _subscribe(parts: Parts) -> None:
     """Subscribe the observers of commits, in the order in which they are called."""
     parts.ingest.commits.subscribe(parts.feed.committed)
-    parts.ingest.commits.subscribe(parts.topic_streams.committed)
+    parts.ingest.commits.subscribe(parts.replicas.committed)
+    parts.replicas.commits.subscribe(parts.topic_streams.committed)
     parts.ingest.commits.subscribe(parts.replicas.signer.committed)
     parts.topic_streams.compared.subscribe(parts.displaced_sync.start_over)
 

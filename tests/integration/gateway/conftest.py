@@ -161,7 +161,7 @@ class Stand:
             clock_ms=now_ms,
             fitness=self.ingest.fitness,
         )
-        return ReplicaCollector(signer, StorageLinks(host), [host.peer_text])
+        return ReplicaCollector(signer, StorageLinks(host), [host.peer_text], bytes)
 
     async def _serve(self) -> None:
         self._token = trio.lowlevel.current_trio_token()

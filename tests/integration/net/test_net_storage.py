@@ -13,10 +13,11 @@ import pytest
 import trio
 import trio.testing
 
-from luxrelay._limits.cost import CostConfig
+from luxrelay._limits.cost import UNKNOWN, CostConfig, Payer
 from luxrelay._limits.peer_meter import PeerMeter, peer_payer
 from luxrelay._relay.batch import Batch, Commit, Origin
 from luxrelay._relay.fitness.monitor import FitnessMonitor
+from luxrelay._relay.ingest.commit_queue import PublishRequest, await_receipts
 from luxrelay._relay.replication import replicas as collecting
 from luxrelay._relay.replication import storage_signer as signing
 from luxrelay._relay.replication.replicas import ReplicaCollector
@@ -100,13 +101,18 @@ class Relay:
         """Store `MESSAGES` and collect two receipts."""
         items = [PublishItem(header=each.header.encode(), blob=each.blob) for each in MESSAGES]
 
-        async def store(decode: Any) -> list[Receipt]:
-            for each in decode():
-                self.put(MsgHeader.decode(each.header), each.blob)
-            return [Receipt(verdict=0, stored=True)] * len(items)
+        def store(claiming: Any, done: Any) -> PublishRequest:
+            batch = claiming(Batch.from_items(items))
+            for header, blob in zip(batch.headers, batch.blobs, strict=True):
+                self.put(header, blob)
+            receipts = [Receipt(verdict=0, stored=True)] * len(items)
+            trio.lowlevel.current_trio_token().run_sync_soon(done, receipts)
+            return PublishRequest(Payer(UNKNOWN), False, 0, (), Batch, done)
 
         request = ReplicaRequest(replicas=2, nonce=NONCE, timeout_ms=timeout_ms)
-        return await self.replicas.publish(request, lambda: items, store, caller, user=user)
+        return await await_receipts(
+            lambda done: self.replicas.submit(request, store, done, caller, user=user)
+        )
 
 
 @asynccontextmanager
@@ -140,7 +146,7 @@ async def pair(
                 )
                 host.handle(STORAGE, signer.serve)
                 ids = [host.peer_text, *(each.peer_text for each in hosts.values())]
-                relay.replicas = ReplicaCollector(signer, StorageLinks(host), ids)
+                relay.replicas = ReplicaCollector(signer, StorageLinks(host), ids, bytes)
                 await nursery.start(relay.replicas.links.run)
                 relays.append(relay)
             await hosts["asker"].dial(hosts["peer"].addresses[0])
@@ -159,7 +165,7 @@ async def test_a_relay_signs_only_for_what_it_has_with_its_blob(world: Any, tmp_
         peer.put(MESSAGES[0].header, MESSAGES[0].blob)
         peer.put(MESSAGES[1].header, None)
         assert await asker.ask(peer) == [SYNCED, WANTED, WANTED]
-        peer.fetching.add(MESSAGES[1].header.blob_commitment)
+        peer.fetching.add(IDS[1])
         assert await asker.ask(peer) == [SYNCED, MISSING, WANTED]
         peer.put(MESSAGES[1].header, MESSAGES[1].blob)
         assert await asker.ask(peer) == [SYNCED, SYNCED, WANTED]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from luxrelay._api.grpc.loop_bridge import LoopBridge
@@ -19,7 +20,7 @@ from luxrelay._relay.ingest.commit_queue import (
 from luxrelay._relay.ingest.commit_scheduler import QueueLimits
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.replication.replicas import Decode, ReplicaCollector
+from luxrelay._relay.replication.replicas import Claiming, ReplicaCollector
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.sync import PublishItem, PublishReceipt
@@ -52,27 +53,29 @@ class SyncPortPublisher:
 
     def publish(self, items: Sequence[PublishItem]) -> Sequence[PublishReceipt]:
         """Return the receipts once the messages are durable."""
-        return self._loop.run(self._publish, lambda: items)
+        submit = partial(self._submit, items, lambda batch: batch)
+        return self._loop.run(await_receipts, submit)
 
     def publish_replicated(
         self, items: Sequence[PublishItem], request: ReplicaRequest
     ) -> ReplicatedAnswer:
         """Publish with replicas; all callers of the port count as one."""
-        return self._loop.run(self._replicas.publish, request, lambda: items, self._publish, self)
+        submit = partial(self._replicas.submit, request, partial(self._submit, items), caller=self)
+        return self._loop.run(await_receipts, submit)
 
-    async def _publish(self, decode: Decode) -> Sequence[PublishReceipt]:
-        items = decode()
-
-        def submit(done: Callable[[PublishOutcome], None]) -> PublishRequest:
-            request = PublishRequest(
-                payer=PAYER.get() or Payer(UNKNOWN),
-                metered=False,
-                size_bytes=sum(len(x.header) + len(x.blob) + len(x.sidecar) for x in items),
-                names={each.topic for each in items},
-                read=lambda: Batch.from_items(items),
-                done=done,
-            )
-            self._commits.submit(request)
-            return request
-
-        return await await_receipts(submit)
+    def _submit(
+        self,
+        items: Sequence[PublishItem],
+        claiming: Claiming,
+        done: Callable[[PublishOutcome], None],
+    ) -> PublishRequest:
+        request = PublishRequest(
+            payer=PAYER.get() or Payer(UNKNOWN),
+            metered=False,
+            size_bytes=sum(len(x.header) + len(x.blob) + len(x.sidecar) for x in items),
+            names={each.topic for each in items},
+            read=lambda: claiming(Batch.from_items(items)),
+            done=done,
+        )
+        self._commits.submit(request)
+        return request

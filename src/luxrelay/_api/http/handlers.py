@@ -89,7 +89,7 @@ class Handlers:
                 error = _refusal(receipts, fitness)
             else:
                 answer = await self._relay.publish_replicated(caller, decode, size_bytes, wanted)
-                members = answer_json(replace(answer, receipts=corrected(answer.receipts)))
+                members = answer_json(answer, corrected(answer.receipts))
                 error = _refusal(answer.receipts, fitness) or shortfall_error(answer, wanted)
         return as_json(members) if error is None else failure(error, **members)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from luxrelay._api.http.json_objects import JsonObject, json_field
-from luxrelay._api.http.json_types import HEX, checked, unchecked
+from luxrelay._api.http.json_types import BOOLEAN, HEX, checked, unchecked
 from luxrelay._api.http.parameters import Param, ParameterForm, hex_of, whole
 from luxrelay.bus._storage_receipt import (
     NONCE_BYTES,
@@ -17,6 +17,7 @@ from luxrelay.bus._storage_receipt import (
     ReplicaRequest,
     ReplicatedAnswer,
 )
+from luxrelay.bus.verdict import Receipt
 from luxrelay.errors import GatewayError
 
 _PEER_IDS: Final = ParameterForm(
@@ -74,6 +75,7 @@ class ReplicaMembers(JsonObject):
     nonce: bytes = json_field(HEX, bytes(NONCE_BYTES))
     replicas: object = json_field(unchecked(), None)
     timeout_ms: object = json_field(unchecked(), TIMEOUT_MS)
+    proof: bool = json_field(BOOLEAN, False)
 
 
 def request_of_json(message: Mapping[str, Any]) -> ReplicaRequest:
@@ -94,10 +96,10 @@ def _request(fields: Mapping[str, Any]) -> ReplicaRequest:
         raise GatewayError(f"expected {error}", where="replicas") from None
 
 
-def answer_json(answer: ReplicatedAnswer) -> dict[str, Any]:
-    """Return the members of a response, of a WebSocket message or of a problem."""
+def answer_json(answer: ReplicatedAnswer, receipts: Sequence[Receipt]) -> dict[str, Any]:
+    """Return the members of a response or of a problem, with the corrected ``receipts``."""
     return {
-        "receipts": [each.to_json() for each in answer.receipts],
+        "receipts": [each.to_json() for each in receipts],
         "storageReceipts": [each.to_json() for each in answer.storage_receipts],
         "relays": list(answer.relays),
     }

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
@@ -48,6 +48,7 @@ _REFUSING_MAX: Final = 1024
 
 _FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 
+_Answer = TypeVar("_Answer")
 PublishOutcome = Sequence[PublishReceipt] | Exception
 """A receipt for each message of a request, or why it has failed."""
 _Ended = Callable[[], None]
@@ -301,16 +302,16 @@ class CommitQueue:
 
 
 async def await_receipts(
-    submit: Callable[[Callable[[PublishOutcome], None]], PublishRequest],
-) -> Sequence[PublishReceipt]:
+    submit: Callable[[Callable[[_Answer | Exception], None]], PublishRequest],
+) -> _Answer:
     """Return the receipts of a request, or raise its error; ``submit`` gets the request's ``done``.
 
     A cancelled task waits for a request that is being stored, and withdraws any other.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
-    task, answers = trio.lowlevel.current_task(), list[PublishOutcome]()
+    task, answers = trio.lowlevel.current_task(), list[_Answer | Exception]()
 
-    def done(answer: PublishOutcome) -> None:
+    def done(answer: _Answer | Exception) -> None:
         answers.append(answer)
         trio.lowlevel.reschedule(task)
 

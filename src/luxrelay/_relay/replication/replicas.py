@@ -1,27 +1,34 @@
 """Collects storage receipts for what a client publishes with ``replicas``.
 
-The batch is published as any other. Then this relay signs for it, and asks every peer that counts
-at once, again and again, until each stored message has enough signatures or the time is over. The
-client verifies them itself; they are verified here too, so that a lying peer cannot end the wait.
+The batch is published as any other, with a `Claim`. This relay signs for the commit's claims in the
+thread that synced it, and each linked peer in its answer to the commit's frame. So the usual request
+has no task and asks nobody.
 
-Nothing is remembered between requests, so a message that is published again, here or elsewhere,
-collects its receipts in the same way.
+What that leaves open is asked for, again and again, until each stored message has enough signatures
+or the time is over: a message that was stored before, a large payload, a peer without a link. The
+client verifies the receipts itself; they are verified here too, so that a lying peer cannot end the
+wait. Nothing is remembered between requests.
 """
 
 from __future__ import annotations
 
+import logging
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count
 from typing import Final
 
 import trio
 
 from luxrelay._metrics import counter
+from luxrelay._observers import Observers
+from luxrelay._relay.batch import Batch, Commit
+from luxrelay._relay.ingest.commit_queue import PublishOutcome, PublishRequest
+from luxrelay._relay.replication.claims import SEED_BYTES, Claim, CommitClaims
 from luxrelay._relay.replication.storage_signer import StorageSigner
-from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus._storage_receipt import (
     MESSAGES_MAX,
     ReplicaRequest,
@@ -34,6 +41,7 @@ from luxrelay.errors import GatewayError, NetError
 from luxrelay.gossip import peer_id_of
 from luxrelay.net._storage_links import StorageLinks
 from luxrelay.net._storage_wire import Copy, Holding, copies
+from luxrelay.net.guarded import Faults
 from luxrelay.pause import doubled
 from luxrelay.sync import PublishItem, PublishReceipt, WireMessage
 
@@ -41,6 +49,11 @@ REQUESTS_MAX: Final = 1024
 """Requests that wait for replicas; one caller has half of them at most."""
 USER_REQUESTS_MAX: Final = 32
 """Most concurrent requests of one end user, or of one address without a token."""
+_PATIENCE_S: Final = 0.5
+"""How long a request relies on links that could give it enough copies, before it asks the others."""
+_SWEEP_S: Final = 0.05
+"""One timer serves all requests, and a timeout is late by this at most."""
+_IDLE_SWEEPS: Final = 20
 _PAUSE_S: Final = 0.1
 """Least time between two questions to one peer about one request; it doubles with each."""
 _PAUSE_MAX_S: Final = 1.0
@@ -49,10 +62,14 @@ _COPIES_MAX: Final = 8
 
 The pauses between them outlast a provider's default timeout.
 """
+_FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 
 Decode = Callable[[], Sequence[PublishItem]]
-Publish = Callable[[Decode], Awaitable[Sequence[PublishReceipt]]]
-"""Stores and gossips the messages that its argument returns in a worker thread."""
+Claiming = Callable[[Batch], Batch]
+"""Returns a request's batch with its claim; call it in the worker that has decoded the batch."""
+Submit = Callable[[Claiming, Callable[[PublishOutcome], None]], PublishRequest]
+"""Starts to store and pass on a request's messages."""
+ReplicaOutcome = ReplicatedAnswer | Exception
 
 
 @dataclass(slots=True, kw_only=True)
@@ -65,111 +82,162 @@ class ReplicaCounters:
         series=("outcome", "replicated"),
     )
     timed_out: int = counter("luxrelay_replica_requests", series=("outcome", "timeout"))
+    asked: int = counter(
+        "luxrelay_replica_questions",
+        "Questions to peers for a storage receipt that no link has brought.",
+    )
 
 
 class _Collection:
     """The stored messages of one request, and the receipts for them so far."""
 
-    def __init__(self, request: ReplicaRequest, counted: Sequence[str]) -> None:
-        self.request = request
-        self.counted = counted
-        """The relays whose receipts count."""
-        self.items: Sequence[PublishItem] = ()
-        self.positions: list[int] = []
-        """Where each stored message is in ``items``; the next two lists run alongside."""
-        self.parents: list[NamespaceId] = []
-        self.ids: list[ContentId] = []
-        self.receipts: dict[str, StorageReceipt] = {}
+    def __init__(
+        self,
+        request: ReplicaRequest,
+        claim: Claim,
+        places: Sequence[Hashable],
+        done: Callable[[ReplicaOutcome], None],
+    ) -> None:
+        self.request, self.claim, self.places, self.done = request, claim, places, done
+        self.submitted: PublishRequest | None = None
+        self.batch = Batch()
+        """Once it is committed, the stored messages."""
+        self.published: Sequence[PublishReceipt] = ()
+        self.positions: list[int] | None = None
+        """Where each stored message is in the request; None if all are stored."""
+        self.stored_at = math.inf
         self.troubles: dict[str, str] = {}
-        self.copies = 0
-        """The number of copies of the message that has the fewest."""
-        self.wait: trio.CancelScope
+        self.asking: dict[str, trio.CancelScope] = {}
+        self.unheard = 0
+        """Tasks whose first result a timeout must report."""
+
+    def claiming(self, batch: Batch) -> Batch:
+        """See `Claiming`."""
+        if batch.input_count > MESSAGES_MAX:
+            what = f"more than {MESSAGES_MAX} messages with replicas"
+            raise GatewayError(what, where="messages", code="gateway.size")
+        self.batch, self.claim.ids = batch, [each.content_id for each in batch.headers]
+        if batch and not batch.malformed:
+            batch.claims = [self.claim]
+        return batch
 
     def list_stored(self, receipts: Sequence[PublishReceipt]) -> None:
-        """Keep those items that the receipts report as stored."""
-        for position, (item, receipt) in enumerate(zip(self.items, receipts, strict=True)):
-            if receipt.stored:
-                header = MsgHeader.decode(item.header)
-                self.positions.append(position)
-                self.parents.append(NamespaceId(item.parent_id or header.namespace_id))
-                self.ids.append(header.content_id)
+        """Keep those messages that the receipts report as stored."""
+        self.published, self.stored_at = receipts, trio.current_time()
+        if not all([each.stored for each in receipts]):  # noqa: C419  a generator costs more
+            inputs = enumerate(self.batch.inputs())
+            rows = {at: row for at, row in inputs if isinstance(row, int) and receipts[at].stored}
+            self.positions, self.batch = list(rows), self.batch.select(list(rows.values()))
+            self.claim.ids = [each.content_id for each in self.batch.headers]
+            self.claim.receipts.clear()
+            self.claim.awaited.clear()
 
-    def add(self, receipt: StorageReceipt) -> None:
-        """Count a valid receipt, and end the wait if it is the last that was needed."""
-        self.receipts[receipt.relay] = receipt
-        counts = Counter(at for each in self.receipts.values() for at in each.messages)
-        self.copies = min(counts.values()) if len(counts) == len(self.ids) else 0
-        if self.copies >= self.request.replicas:
-            self.wait.cancel()
+    def whole(self) -> list[str]:
+        """Return the relays that have signed for every message."""
+        size = len(self.claim.ids)
+        return [relay for relay, x in self.claim.receipts.items() if len(x.messages) == size]
+
+    def copies(self) -> int:
+        """Return the number of copies of the message that has the fewest."""
+        receipts = self.claim.receipts
+        if len(self.whole()) == len(receipts):
+            return len(receipts)
+        counts = Counter(at for each in receipts.values() for at in each.messages)
+        return min(counts.values()) if len(counts) == len(self.claim.ids) else 0
 
     def copies_of(self, wanted: Iterable[int]) -> Iterator[Copy]:
         """Return the frames that bring a peer some of the stored messages."""
-        items = ((self.parents[at], self.items[self.positions[at]]) for at in wanted)
-        return copies(
-            (parent, WireMessage(header=each.header, blob=each.blob, sidecar=each.sidecar))
-            for parent, each in items
-        )
+        batch = self.batch
 
-    def for_client(self) -> list[StorageReceipt]:
+        def message(row: int) -> WireMessage:
+            blob, sidecar = batch.blobs[row] or b"", batch.sidecars[row] or b""
+            return WireMessage(header=batch.headers[row].encode(), blob=blob, sidecar=sidecar)
+
+        return copies((batch.parents[row], message(row)) for row in wanted)
+
+    def answer(self, relays: Sequence[str]) -> ReplicatedAnswer:
         """Return the receipts with the positions that their messages have in the request."""
-        return [
-            StorageReceipt(
-                relay=each.relay,
-                messages=tuple([self.positions[at] for at in each.messages]),
-                signature=each.signature,
-            )
-            for each in self.receipts.values()
-        ]
-
-    def shortfall(self) -> str:
-        """Return which relays lack a message, and why; empty if enough have each."""
-        if not self.ids or self.copies >= self.request.replicas:
-            return ""
-        lacking = (
-            f"{relay} {self.troubles.get(relay, 'has not answered')}"
-            for relay in self.counted
-            if relay not in self.receipts or len(self.receipts[relay].messages) < len(self.ids)
+        receipts, fewest = list(self.claim.receipts.values()), self.copies()
+        if (positions := self.positions) is not None:
+            receipts = [
+                replace(each, messages=tuple([positions[at] for at in each.messages]))
+                for each in receipts
+            ]
+        short = self.claim.ids and fewest < self.request.replicas
+        return ReplicatedAnswer(
+            receipts=self.published,
+            storage_receipts=receipts,
+            relays=relays,
+            shortfall=self._shortfall() if short else "",
+            copies=fewest,
         )
-        return "; ".join(lacking)
+
+    def _shortfall(self) -> str:
+        lacking = [each for each in self.claim.counted if each not in self.whole()]
+        return "; ".join(f"{x} {self.troubles.get(x, 'has not answered')}" for x in lacking)
 
 
 class ReplicaCollector:
-    """Publishes with replicas, for every transport; on the loop.
+    """Publishes with replicas, for every transport; on the loop, but for `committed`.
 
     Args:
         signer: Signs this relay's own receipts.
         links: Asks peers for theirs.
         relays: This relay's peer id, then those that its configuration names.
+        random: Returns so many unpredictable bytes.
 
     """
 
-    def __init__(self, signer: StorageSigner, links: StorageLinks, relays: Sequence[str]) -> None:
+    def __init__(
+        self,
+        signer: StorageSigner,
+        links: StorageLinks,
+        relays: Sequence[str],
+        random: Callable[[int], bytes],
+    ) -> None:
         self.counters = ReplicaCounters()
         self.signer = signer
         self.links = links
         self.relays = tuple(dict.fromkeys(relays))
-        self._waiting: Counter[Hashable] = Counter()
-        self._total = 0
+        self.commits: Observers[Commit, CommitClaims | None] = Observers()
+        """Notified of each commit with its claims, in the thread that wrote it."""
+        self._random = random
+        self._places: Counter[Hashable] = Counter()
+        self._waiting: dict[Claim, _Collection] = {}
+        """Those that are stored, the oldest first."""
+        self._sweeping = False
 
-    async def publish(
+    def committed(self, commit: Commit) -> None:
+        """Have the links send a commit, and sign for its claims; any thread."""
+        claims = None
+        if commit.batch.claims:
+            stored = {each.content_id for each in commit.stored.headers}
+            if new := [each for each in commit.batch.claims if stored.issuperset(each.ids)]:
+                claims = CommitClaims(new, self._random(SEED_BYTES))
+        self.commits.notify(commit, claims)
+        if claims is not None:
+            claims.add(self.relays[0], self.signer.sign_claims(claims.statements))
+
+    def submit(
         self,
         request: ReplicaRequest,
-        decode: Decode,
-        publish: Publish,
+        submit: Submit,
+        done: Callable[[ReplicaOutcome], None],
         caller: Hashable,
         *,
         user: bytes = b"",
-    ) -> ReplicatedAnswer:
-        """Publish messages, and answer when enough relays have signed or the time is over.
+    ) -> PublishRequest:
+        """Publish messages; call ``done`` when enough relays have signed or the time is over.
 
-        If ``caller`` stands for many untrusted ones, ``user`` says which of them this is.
+        If ``caller`` stands for many untrusted ones, ``user`` says which of them this is. To
+        withdraw the returned request also ends its wait.
 
         Raises:
-            GatewayError: this relay names too few peers, too many requests wait, or ``publish``
-                refuses; nothing was stored.
+            GatewayError: this relay names too few peers, too many requests wait, or ``submit``
+                refuses; nothing was stored, and ``done`` is not called.
 
         """
-        counted = tuple(dict.fromkeys(request.relays)) or self.relays
+        counted = tuple(dict.fromkeys(request.relays)) if request.relays else self.relays
         if len(counted) < request.replicas:
             raise GatewayError(
                 f"{request.replicas} replicas were asked for, but this relay names only "
@@ -177,82 +245,126 @@ class ReplicaCollector:
                 where="replicas",
                 hint="add relays to its gossip.peers, or give the peer ids that you trust",
             )
-        collection = _Collection(request, counted)
+        limits: dict[Hashable, int] = {None: REQUESTS_MAX, caller: REQUESTS_MAX // 2}
+        if user:
+            limits[caller, user] = USER_REQUESTS_MAX
+        for place, most in limits.items():
+            if self._places[place] >= most:
+                what = "too many requests wait for replicas"
+                raise GatewayError(what, where="replicas", code="gateway.busy")
+        claim = Claim(request.nonce, request.proof, counted, self._on_changed)
+        collection = _Collection(request, claim, list(limits), done)
+        collection.submitted = submit(collection.claiming, partial(self._on_stored, collection))
+        for place in limits:
+            self._places[place] += 1
+        return collection.submitted
 
-        def items() -> Sequence[PublishItem]:
-            collection.items = decode()
-            if len(collection.items) > MESSAGES_MAX:
-                what = f"more than {MESSAGES_MAX} messages with replicas"
-                raise GatewayError(what, where="messages", code="gateway.size")
-            return collection.items
+    def _on_stored(self, collection: _Collection, outcome: PublishOutcome) -> None:
+        if isinstance(outcome, Exception):
+            self._finish(collection, outcome)
+            return
+        collection.list_stored(outcome)
+        self._waiting[collection.claim] = collection
+        self._advance(collection)
+        if self._waiting and not self._sweeping:
+            self._sweeping = True
+            trio.lowlevel.spawn_system_task(self._sweep)
 
-        with self._slot(caller, user):
-            receipts = await publish(items)
-            collection.list_stored(receipts)
-            if collection.ids:
-                await self._collect(collection)
-        shortfall = collection.shortfall()
-        self.counters.timed_out += bool(shortfall)
-        self.counters.replicated += bool(collection.ids) and not shortfall
-        return ReplicatedAnswer(
-            receipts=receipts,
-            storage_receipts=collection.for_client(),
-            relays=self.relays,
-            shortfall=shortfall,
-            copies=collection.copies,
-        )
+    def _on_changed(self, claim: Claim) -> None:
+        if (collection := self._waiting.get(claim)) is not None:
+            self._advance(collection)
 
-    @contextmanager
-    def _slot(self, caller: Hashable, user: bytes) -> Iterator[None]:
-        own = caller, user
-        if (
-            self._total >= REQUESTS_MAX
-            or self._waiting[caller] >= REQUESTS_MAX // 2
-            or (user and self._waiting[own] >= USER_REQUESTS_MAX)
-        ):
-            raise GatewayError(
-                "too many requests wait for replicas", where="replicas", code="gateway.busy"
-            )
-        self._total += 1
-        self._waiting.update((caller, own))
+    def _advance(self, collection: _Collection, *, patient: bool = True) -> None:
+        """Answer a request that has its copies, or ask those from which none is on its way."""
+        claim, wanted = collection.claim, collection.request.replicas
+        if not claim.ids or (len(claim.receipts) >= wanted and collection.copies() >= wanted):
+            self._finish(collection)
+            return
+        settled = {*collection.whole(), *claim.awaited}
+        if patient and len(settled) >= wanted:
+            return
+        for relay in claim.counted:
+            if relay not in settled and relay not in collection.asking:
+                collection.asking[relay] = trio.CancelScope()
+                collection.unheard += 1
+                work = self._sign if relay == self.relays[0] else self._ask
+                trio.lowlevel.spawn_system_task(self._run, work, collection, relay)
+
+    def _finish(self, collection: _Collection, error: Exception | None = None) -> None:
+        claim = collection.claim
+        if claim.over:
+            return
+        claim.over = True
+        self._waiting.pop(claim, None)
+        for scope in collection.asking.values():
+            scope.cancel()
+        for place in collection.places:
+            self._places[place] -= 1
+            if not self._places[place]:
+                del self._places[place]
+        outcome = error or collection.answer(self.relays)
+        if isinstance(outcome, ReplicatedAnswer):
+            self.counters.timed_out += bool(outcome.shortfall)
+            self.counters.replicated += bool(claim.ids) and not outcome.shortfall
+        collection.submitted = None  # it refers back, and would keep the payloads until a full GC
         try:
-            yield
+            collection.done(outcome)
+        except Exception as fault:  # noqa: BLE001  the others must still be answered
+            _FAULTS.note("publish", fault)
+
+    async def _sweep(self) -> None:
+        """End the waits that are over; it outlasts a short lull, to spare the next request."""
+        idle = 0
+        try:
+            while idle < _IDLE_SWEEPS:
+                await trio.sleep(_SWEEP_S)
+                idle = 0 if self._waiting else idle + 1
+                now = trio.current_time()
+                for each in list(self._waiting.values()):
+                    waited_s = now - each.stored_at
+                    timed_out = 1000 * waited_s >= each.request.timeout_ms and not each.unheard
+                    if timed_out or (each.submitted is not None and each.submitted.withdrawn):
+                        self._finish(each)
+                    elif waited_s >= _PATIENCE_S:
+                        self._advance(each, patient=False)
         finally:
-            self._total -= 1
-            for each in (caller, own):
-                self._waiting[each] -= 1
-                if not self._waiting[each]:
-                    del self._waiting[each]
+            self._sweeping = False
 
-    async def _collect(self, collection: _Collection) -> None:
-        own = self.relays[0]
-        async with trio.open_nursery() as asking:
-            collection.wait = asking.cancel_scope
-            collection.wait.deadline = trio.current_time() + collection.request.timeout_ms / 1000
-            for relay in collection.counted:
-                if relay != own:
-                    asking.start_soon(self._ask, collection, relay)
-            if own in collection.counted:
-                with trio.CancelScope(shield=True):  # a timeout must count this copy
-                    await self._sign(collection)
+    async def _run(
+        self,
+        work: Callable[[_Collection, str], Awaitable[None]],
+        collection: _Collection,
+        relay: str,
+    ) -> None:
+        with collection.asking[relay], _FAULTS.contained("replicas"):
+            await work(collection, relay)
 
-    async def _sign(self, collection: _Collection) -> None:
-        receipt = await self.signer.sign(collection.request.nonce, collection.ids)
-        collection.troubles[self.relays[0]] = "has not kept the message with its blob"
+    def _add(self, collection: _Collection, receipt: StorageReceipt) -> None:
+        collection.claim.receipts[receipt.relay] = receipt
+        self._on_changed(collection.claim)
+
+    async def _sign(self, collection: _Collection, relay: str) -> None:
+        try:
+            receipt = await self.signer.sign(collection.claim.nonce, collection.claim.ids)
+        finally:
+            collection.unheard -= 1
+        collection.troubles[relay] = "has not kept the message with its blob"
         if receipt is not None:
-            collection.add(receipt)
+            self._add(collection, receipt)
 
     async def _ask(self, collection: _Collection, relay: str) -> None:
         """Ask one peer until it has signed for everything."""
-        peer, nonce, ids = peer_id_of(peer_key(relay)), collection.request.nonce, collection.ids
+        collection.unheard -= 1  # that it is not connected is known without a wait
+        peer, nonce, ids = peer_id_of(peer_key(relay)), collection.claim.nonce, collection.claim.ids
         wanted: list[int] = []
         sent: Counter[int] = Counter()
         for attempt in count(1):
             # A client may name relays that never sign, and nobody pays for these turns of the loop.
             again_at = trio.current_time() + doubled(_PAUSE_S, attempt, _PAUSE_MAX_S)
+            self.counters.asked += 1
             try:
                 answer = await self.links.ask(
-                    peer, nonce, collection.parents, ids, collection.copies_of(wanted)
+                    peer, nonce, collection.batch.parents, ids, collection.copies_of(wanted)
                 )
             except NetError as error:
                 collection.troubles[relay], wanted = error.what, []
@@ -266,7 +378,7 @@ class ReplicaCollector:
                     if not receipt.verify(nonce, ids):
                         collection.troubles[relay] = "has sent an invalid storage receipt"
                         return
-                    collection.add(receipt)
+                    self._add(collection, receipt)
                     if len(synced) == len(ids):
                         return
                 wanted = [at for at in answer.positions(Holding.WANTED) if sent[at] < _COPIES_MAX]

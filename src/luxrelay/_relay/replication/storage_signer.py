@@ -1,8 +1,9 @@
 """Signs storage receipts for what this relay has synced, for its own clients and for its peers.
 
-A peer asks right after it has gossiped the messages, so the answer waits up to `GRACE_S` for them.
-What is still missing then is wanted from a peer that the configuration names, which sends a copy;
-that enters as history. So replication does not depend on the mesh or on the next catch-up.
+`sign_claims` answers a commit, in the thread that synced it. The rest answers questions. A peer
+without a link asks right after it has gossiped the messages, so the answer waits up to `GRACE_S`
+for them. What is still missing then is wanted from a peer that the configuration names, which sends
+a copy; that enters as history. So replication does not depend on the mesh or on the next catch-up.
 
 Any connected peer may ask. One that is not named pays with its CPU budget, and all such peers
 together have half of the table and of the threads.
@@ -27,9 +28,10 @@ from luxrelay._relay.batch import Batch, Commit
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.limits.threads import SharedThread
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay.bus import ContentId, MsgHeader, NamespaceId, SigningKey, Verdict
+from luxrelay._relay.replication.claims import Signed, Statements
+from luxrelay.bus import ContentId, NamespaceId, SigningKey, Verdict
 from luxrelay.bus._storage_receipt import StorageReceipt
-from luxrelay.errors import FrameError, StoreError
+from luxrelay.errors import StoreError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
 from luxrelay.net._storage_links import IDLE_S
@@ -43,6 +45,7 @@ from luxrelay.net._storage_wire import (
     Holding,
 )
 from luxrelay.net.addresses import peer_text
+from luxrelay.net.peer_streams import InboundStreams
 from luxrelay.net.streams import RelayStream, encode_frame
 from luxrelay.store import RelayStore
 from luxrelay.sync.rpc.stream_kinds import PREFIX
@@ -87,8 +90,8 @@ class CopyIntake:
     """Whether it follows a namespace's topic already, so that gossip is worth waiting for."""
     accepts: Callable[[NamespaceId], bool]
     """Whether it stores a namespace's messages with blobs; an open relay begins to follow it."""
-    fetching: Callable[[bytes], bool]
-    """Whether the blob of a commitment is on its way."""
+    fetching: Callable[[ContentId], bool]
+    """Whether a message's payload is on its way; a copy would halve a slow link for it."""
     ingest: Callable[[Batch, str], Sequence[Verdict]]
 
 
@@ -122,13 +125,22 @@ class StorageSigner:
         self._work = WorkerPool(_THREADS, ASKS_MAX, meter)
         self._shared = SharedThread()
         self._soon = trio.lowlevel.current_trio_token().run_sync_soon
-        self._streams: dict[PeerId, trio.CancelScope] = {}
+        self._streams = InboundStreams()
         self._asks = 0
         self._awaited: dict[ContentId, list[trio.Event]] = {}
 
     async def sign(self, nonce: bytes, ids: Sequence[ContentId]) -> StorageReceipt | None:
         """Return the receipt for those messages that are whole and synced, if any is."""
         return await self._look(lambda: self._sign(nonce, ids, self._synced(ids)), ids, free=True)
+
+    def sign_claims(self, statements: Statements) -> Signed:
+        """Sign for those claims of a commit whose messages are all whole and synced; it blocks."""
+        ids = [each for claim in statements.claims for each in claim.ids]
+        synced = {ids[at] for at in self._synced(ids)}
+        held = bytes([bool(x.ids) and synced.issuperset(x.ids) for x in statements.claims])
+        signatures = [self._identity.sign(each.root) for each in statements.trees(held)]
+        self.counters.signed += len(signatures)
+        return Signed(held, signatures)
 
     async def _look(
         self, call: Callable[[], _Result], ids: Sequence[ContentId], *, free: bool
@@ -179,18 +191,10 @@ class StorageSigner:
 
     async def serve(self, stream: RelayStream) -> None:
         """Answer a peer's stream, which replaces any earlier one of that peer."""
-        peer = stream.peer
-        if peer in self._streams:
-            self._streams[peer].cancel()
-        async with trio.open_nursery() as nursery:
-            scope = self._streams[peer] = nursery.cancel_scope
-            try:
-                with suppress(FrameError, trio.BrokenResourceError):
-                    await self._read(stream, nursery)
-            finally:
-                scope.cancel()
-                if self._streams.get(peer) is scope:
-                    del self._streams[peer]
+        with self._streams.serving(stream):
+            async with trio.open_nursery() as nursery:
+                await self._read(stream, nursery)
+                nursery.cancel_scope.cancel()
 
     async def _read(self, stream: RelayStream, nursery: trio.Nursery) -> None:
         named, writing = self._meter.is_named(stream.peer), trio.Lock()
@@ -306,7 +310,7 @@ class StorageSigner:
         accepted = set(filter(self._intake.accepts, set(ask.parents))) if takes_copies else set()
         with suppress(StoreError):
             for position in set(range(len(ask.ids))).difference(synced):
-                if ask.parents[position] in accepted and not self._is_coming(ask.ids[position]):
+                if ask.parents[position] in accepted and not self._intake.fetching(ask.ids[position]):
                     holdings[position] = Holding.WANTED
         return self._signed(ask, synced, holdings)
 
@@ -317,10 +321,3 @@ class StorageSigner:
         for position in synced:
             holdings[position] = Holding.SYNCED
         return Answer(ask.number, bytes(holdings), receipt.signature)
-
-    def _is_coming(self, content_id: ContentId) -> bool:
-        """Whether a message's blob is being fetched; a copy would halve a slow link for it."""
-        header = self._store.encoded_header(content_id)
-        return header is not None and self._intake.fetching(
-            MsgHeader.decode(header).blob_commitment
-        )

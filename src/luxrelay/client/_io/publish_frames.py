@@ -97,6 +97,8 @@ class PublishFrames:
         self._socket, self._runtime, self._where = socket, runtime, where
         limits = Limits(socket.limits or {})
         self._messages_max = min(_MESSAGES_MAX, limits.number("publishItemsMax", _MESSAGES_MAX))
+        features = socket.hello.get("features")
+        self._proof = {"proof": True} if isinstance(features, list) and "proof" in features else {}
         self._affordable = self._messages_max
         self._bytes_max = min(_BYTES_MAX, limits.number("bodyBytesMax", 2 * _BYTES_MAX) / 2)
         self._queues: dict[tuple[ReplicaRequirement | None, bool], _Queue] = {}
@@ -193,6 +195,7 @@ class PublishFrames:
             fields |= {"replicas": wanted.replicas, "nonce": wanted.nonce.hex()}
             fields |= {"timeoutMs": wanted.timeout_ms}
             fields |= {"relays": list(wanted.relays)} if wanted.relays else {}
+            fields |= self._proof
         call = publish_call(messages, wanted)  # the answers are those of HTTP
         answered = await self._socket.exchange(fields, [call.body], size_bytes)
         assert answered.answer is not None

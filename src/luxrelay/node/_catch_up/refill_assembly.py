@@ -19,7 +19,7 @@ from luxrelay.node._catch_up.side import CatchUpSide
 from luxrelay.node._catch_up.state import PAUSE_MIN_S
 from luxrelay.node._lifecycle.rounds import Rounds
 from luxrelay.node._parts.foundation import BaseParts
-from luxrelay.node._topic_stream.links import TopicStreams
+from luxrelay.node._link.links import TopicStreams
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 

@@ -15,7 +15,7 @@ from luxrelay.node._metrics.families import (
     gauge_family,
     histogram_family,
 )
-from luxrelay.node._topic_stream.parts import StreamMetrics
+from luxrelay.node._link.parts import StreamMetrics
 
 
 def _no_blocks() -> dict[str, int]:

@@ -29,7 +29,7 @@ from luxrelay.node._parts.message_limits import MessageLimits
 from luxrelay.node._parts.peering import (
     verifies_kzg,
 )
-from luxrelay.node._topic_stream.links import TopicStreams
+from luxrelay.node._link.links import TopicStreams
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.store import RelayStore

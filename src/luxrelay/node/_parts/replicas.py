@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import secrets
 from contextlib import suppress
 
 from luxrelay._relay.ingest.pipeline import Ingest
 from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.replication.storage_signer import CopyIntake, StorageSigner
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.errors import GatewayError
 from luxrelay.gossip import peer_id_of
@@ -32,8 +33,11 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
         # The name of a new topic, by which a pattern would match, comes only with its message.
         return parent in hosted or bool(hosted.patterns)
 
+    def fetching(content_id: ContentId) -> bool:
+        return any(ingest.wanted.is_awaited((content_id, sidecar)) for sidecar in (False, True))
+
     intake = CopyIntake(
-        follows=follows, accepts=accepts, fetching=ingest.wanted.coming, ingest=ingest.history_batch
+        follows=follows, accepts=accepts, fetching=fetching, ingest=ingest.history_batch
     )
     signer = StorageSigner(
         base.identity,
@@ -48,4 +52,4 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
     peers = [host.peer_id, *(parse_peer_address(each)[1] for each in config.gossip_peers)]
     # Only a peer id that contains an Ed25519 key lets a client verify a receipt.
     relays = [peer_text(each[-32:]) for each in peers if peer_id_of(each[-32:]) == each]
-    return ReplicaCollector(signer, StorageLinks(host), relays)
+    return ReplicaCollector(signer, StorageLinks(host), relays, secrets.token_bytes)

@@ -1,7 +1,7 @@
 """`MultiplexRequests`: answers the ``publish`` and ``lanes`` frames of one multiplexed WebSocket.
 
-A publish is answered by the commit that stores it. Only a request that waits for more, replicas or
-the state of its lanes, gets a task.
+A publish is answered by the commit that stores it, or by the last of its storage receipts. Only a
+request that waits for the state of its lanes gets a task.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -27,9 +26,11 @@ from luxrelay._api.http.stream_counters import StreamCounters
 from luxrelay._limits.cost import Price
 from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.ingest.commit_queue import PublishOutcome, PublishRequest
+from luxrelay._relay.ingest.repeats import Receipts
 from luxrelay._relay.queries import LaneState
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.replication.replicas import Decode, shortfall_error
+from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.sync import PublishItem
 
@@ -91,12 +92,9 @@ class MultiplexRequests:
             if body is None:
                 body = memoryview(ascii(frame.messages).encode() if frame.publisher else b"")
             stored = partial(self._on_stored, caller, frame.lanes, reply)
-            if frame.replication:
-                self._start(
-                    partial(self._replicate, caller, frame, decode, body, size_bytes), stored
-                )
-            else:
-                self._submit(caller, frame.publisher, decode, body, size_bytes, reply=stored)
+            wanted = request_of_json(frame.replication) if frame.replication else None
+            corrected = self._relay.repeats.begin(caller.key, frame.publisher, body)
+            self._submit(caller, decode, size_bytes, wanted, corrected=corrected, reply=stored)
         except Exception as error:  # noqa: BLE001  even a bug fails only its own request
             reply(error, {})
 
@@ -122,41 +120,39 @@ class MultiplexRequests:
     def _submit(
         self,
         caller: Caller,
-        publisher: str,
         decode: Decode,
-        body: memoryview,
         size_bytes: int,
+        wanted: ReplicaRequest | None,
         *,
+        corrected: Callable[[Receipts], Receipts],
         reply: Reply,
     ) -> None:
-        corrected = self._relay.repeats.begin(caller.key, publisher, body)
-
-        def done(answer: PublishOutcome) -> None:
+        def done(answer: PublishOutcome | ReplicatedAnswer) -> None:
             self._submitted.remove(request)
             if self._finished is not None and not self._submitted:
                 self._finished.set()
-            if not isinstance(answer, Exception):
+            if isinstance(answer, ReplicatedAnswer):
+                assert wanted is not None
+                members = answer_json(answer, corrected(answer.receipts))
+                reply(shortfall_error(answer, wanted), members)
+            elif isinstance(answer, Exception):
+                if isinstance(answer, GatewayError):  # refused before anything was stored
+                    corrected(())
+                reply(answer, {})
+            else:
                 reply(None, {"receipts": [each.to_json() for each in corrected(answer)]})
-                return
-            if isinstance(answer, GatewayError):  # refused before anything was stored
-                corrected(())
-            reply(answer, {})
 
+        relay = self._relay
         try:
-            request = self._relay.submit(caller, decode, size_bytes, done, hold=False)
+            request = (
+                relay.submit(caller, decode, size_bytes, done, hold=False)
+                if wanted is None
+                else relay.submit_replicated(caller, decode, size_bytes, wanted, done, hold=False)
+            )
             self._submitted.add(request)
         except GatewayError:
             corrected(())
             raise
-
-    async def _replicate(
-        self, caller: Caller, frame: Publish, decode: Decode, body: memoryview, size_bytes: int
-    ) -> Outcome:
-        relay, wanted = self._relay, request_of_json(frame.replication)
-        with relay.repeats.attempt(caller.key, frame.publisher, body) as corrected:
-            answer = await relay.publish_replicated(caller, decode, size_bytes, wanted, hold=False)
-            answer = replace(answer, receipts=corrected(answer.receipts))
-        return shortfall_error(answer, wanted), answer_json(answer)
 
     def _on_stored(
         self,

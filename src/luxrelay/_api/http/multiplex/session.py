@@ -57,7 +57,7 @@ def _price(
     names_us = Price.NAME * frames.name_count(value)
     if (
         kind is frames.Credit
-        or (kind is frames.Publish and "replicas" not in value)
+        or kind is frames.Publish
         or (kind is frames.Report and caller.trusted)  # nobody pays for the save that it causes
     ):
         # These start no task. The price of a call includes the JSON that the loop parses.
@@ -133,7 +133,7 @@ class MultiplexSession:
             "hello",
             **self._relay.parts.fitness.current.to_json(),
             requestsMax=self._relay.config.socket_requests_max,
-            features=["progress", "fitness", "pacing"],
+            features=["progress", "fitness", "pacing", "proof"],
             **self._terms(),
         )
         try:

@@ -15,10 +15,10 @@ from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.client import LaneSigner
-from luxrelay.node._topic_stream import wire
-from luxrelay.node._topic_stream.parts import StreamParts
-from luxrelay.node._topic_stream.receiver import Receiver
-from luxrelay.node._topic_stream.wire import Entry, Kind
+from luxrelay.node._link import wire
+from luxrelay.node._link.parts import StreamParts
+from luxrelay.node._link.receiver import Receiver
+from luxrelay.node._link.wire import Entry, Kind
 from luxrelay.store import RelayStore, RelayStoreConfig
 from luxrelay.store._topic_rules import TopicRule, TopicRules
 from luxrelay.sync import WireMessage

@@ -12,8 +12,8 @@ from luxrelay.bus import constants as c
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.client import LaneSigner
 from luxrelay.errors import FrameError
-from luxrelay.node._topic_stream import backlog, wire
-from luxrelay.node._topic_stream.backlog import PeerBacklog, WorkKind
+from luxrelay.node._link import backlog, wire
+from luxrelay.node._link.backlog import PeerBacklog, WorkKind
 from luxrelay.sync import WireMessage
 
 NOW, PEER = 1_700_000_000_000, b"peer"

@@ -33,11 +33,11 @@ from luxrelay.net.host import declined
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.node._catch_up.refill import Attempt
 from luxrelay.node._health.problems import Problem
-from luxrelay.node._topic_stream import wire
-from luxrelay.node._topic_stream.parts import StreamMetrics, StreamParts
-from luxrelay.node._topic_stream.receiver import Receiver
-from luxrelay.node._topic_stream.sender import TopicSender
-from luxrelay.node._topic_stream.wire import Kind
+from luxrelay.node._link import wire
+from luxrelay.node._link.parts import StreamMetrics, StreamParts
+from luxrelay.node._link.receiver import Receiver
+from luxrelay.node._link.sender import TopicSender
+from luxrelay.node._link.wire import Kind
 from luxrelay.pause import doubled
 
 log = field_log(logging.getLogger("luxrelay.node._topic_stream"))
@@ -130,7 +130,7 @@ class TopicStreams:
 
     # Sending.
 
-    def committed(self, commit: Commit) -> None:
+    def committed(self, commit: Commit, _claims: object) -> None:
         """Pass on the messages that a commit has stored."""
         batch, published = commit.stored, commit.origin is Origin.CLIENT
         for sender in self._senders.values() if batch else ():

@@ -27,10 +27,10 @@ from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import StoreError
 from luxrelay.net.addresses import peer_text
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
-from luxrelay.node._topic_stream import wire
-from luxrelay.node._topic_stream.backlog import PeerBacklog, WorkKind
-from luxrelay.node._topic_stream.parts import StreamParts
-from luxrelay.node._topic_stream.wire import Entry, Kind
+from luxrelay.node._link import wire
+from luxrelay.node._link.backlog import PeerBacklog, WorkKind
+from luxrelay.node._link.parts import StreamParts
+from luxrelay.node._link.wire import Entry, Kind
 from luxrelay.store import StoredMessage
 from luxrelay.sync import WireMessage
 

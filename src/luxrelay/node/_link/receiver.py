@@ -17,9 +17,9 @@ from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import PeerId
 from luxrelay.net.addresses import peer_text
-from luxrelay.node._topic_stream import wire
-from luxrelay.node._topic_stream.parts import StreamParts
-from luxrelay.node._topic_stream.wire import Entry, Kind
+from luxrelay.node._link import wire
+from luxrelay.node._link.parts import StreamParts
+from luxrelay.node._link.wire import Entry, Kind
 from luxrelay.store.config import WhenFull
 
 log = field_log(logging.getLogger("luxrelay.node._topic_stream"))

@@ -19,7 +19,7 @@ from typing import Final
 from luxrelay._relay.batch import Batch
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._patterns import PatternIndex, TopicPattern
-from luxrelay.node._topic_stream.wire import ENTRIES_MAX, MESSAGES_MAX, NAMES_MAX, Entry
+from luxrelay.node._link.wire import ENTRIES_MAX, MESSAGES_MAX, NAMES_MAX, Entry
 from luxrelay.pause import doubled
 from luxrelay.sync import WireMessage
 
