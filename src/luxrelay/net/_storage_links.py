@@ -125,7 +125,9 @@ class StorageLinks:
     async def _keep(self, peer: PeerId, link: _StorageLink) -> None:
         try:
             with link.in_use:
-                await OutboundStream(self._host, peer, [STORAGE], link.talk, ended=link.ended).keep()
+                await OutboundStream(
+                    self._host, peer, [STORAGE], link.talk, ended=link.ended
+                ).keep()
         finally:
             link.ended(None)
             del self._links[peer]

@@ -65,14 +65,14 @@ from luxrelay.node._health.problems import Health
 from luxrelay.node._health.provider import provider_problems
 from luxrelay.node._health.throttling import Throttling
 from luxrelay.node._lifecycle.rounds import Rounds
+from luxrelay.node._link.assembly import topic_streams_of
+from luxrelay.node._link.links import TopicStreams
 from luxrelay.node._parts.foundation import BaseParts, base_of
 from luxrelay.node._parts.gossip import driver_of, gossip_ingest_of
 from luxrelay.node._parts.ingest import admission_rules_of, client_ingest_of, ingest_of
 from luxrelay.node._parts.message_limits import MessageLimits, make_guards
 from luxrelay.node._parts.replicas import replicas_of
 from luxrelay.node._parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
-from luxrelay.node._link.assembly import topic_streams_of
-from luxrelay.node._link.links import TopicStreams
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.store import RelayStore

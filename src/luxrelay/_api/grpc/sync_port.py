@@ -61,7 +61,8 @@ class SyncPortPublisher:
     ) -> ReplicatedAnswer:
         """Publish with replicas; all callers of the port count as one."""
         submit = partial(self._replicas.submit, request, partial(self._submit, items), caller=self)
-        return self._loop.run(await_receipts, submit)
+        answer: ReplicatedAnswer = self._loop.run(await_receipts, submit)
+        return answer
 
     def _submit(
         self,

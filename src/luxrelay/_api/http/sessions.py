@@ -147,7 +147,9 @@ class WebSocketSession:
         answer = await relay.publish_replicated(self._caller, decode, size_bytes, wanted)
         self._counters.published += len(answer.receipts)
         if (error := shortfall_error(answer, wanted)) is None:
-            await self._send({"type": "receipts", "id": given_id, **answer_json(answer, answer.receipts)})
+            await self._send(
+                {"type": "receipts", "id": given_id, **answer_json(answer, answer.receipts)}
+            )
         else:
             details = problem(error, **answer_json(answer, answer.receipts))
             await self._send({"type": "error", "id": given_id, "problem": details})

@@ -1,8 +1,8 @@
 """Collects storage receipts for what a client publishes with ``replicas``.
 
 The batch is published as any other, with a `Claim`. This relay signs for the commit's claims in the
-thread that synced it, and each linked peer in its answer to the commit's frame. So the usual request
-has no task and asks nobody.
+thread that synced it, and each linked peer in its answer to the commit's frame. So the usual
+request has no task and asks nobody.
 
 What that leaves open is asked for, again and again, until each stored message has enough signatures
 or the time is over: a message that was stored before, a large payload, a peer without a link. The
@@ -50,7 +50,7 @@ REQUESTS_MAX: Final = 1024
 USER_REQUESTS_MAX: Final = 32
 """Most concurrent requests of one end user, or of one address without a token."""
 _PATIENCE_S: Final = 0.5
-"""How long a request relies on links that could give it enough copies, before it asks the others."""
+"""How long a request relies on links that could give it enough copies, before it asks others."""
 _SWEEP_S: Final = 0.05
 """One timer serves all requests, and a timeout is late by this at most."""
 _IDLE_SWEEPS: Final = 20
@@ -108,6 +108,8 @@ class _Collection:
         self.stored_at = math.inf
         self.troubles: dict[str, str] = {}
         self.asking: dict[str, trio.CancelScope] = {}
+        self.exhausted: set[str] = set()
+        """The relays that it is pointless to ask again."""
         self.unheard = 0
         """Tasks whose first result a timeout must report."""
 
@@ -338,6 +340,9 @@ class ReplicaCollector:
     ) -> None:
         with collection.asking[relay], _FAULTS.contained("replicas"):
             await work(collection, relay)
+            collection.exhausted.add(relay)
+            if collection.exhausted.union(collection.whole()).issuperset(collection.claim.counted):
+                self._finish(collection)
 
     def _add(self, collection: _Collection, receipt: StorageReceipt) -> None:
         collection.claim.receipts[receipt.relay] = receipt

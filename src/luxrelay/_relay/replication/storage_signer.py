@@ -310,7 +310,9 @@ class StorageSigner:
         accepted = set(filter(self._intake.accepts, set(ask.parents))) if takes_copies else set()
         with suppress(StoreError):
             for position in set(range(len(ask.ids))).difference(synced):
-                if ask.parents[position] in accepted and not self._intake.fetching(ask.ids[position]):
+                if ask.parents[position] in accepted and not self._intake.fetching(
+                    ask.ids[position]
+                ):
                     holdings[position] = Holding.WANTED
         return self._signed(ask, synced, holdings)
 

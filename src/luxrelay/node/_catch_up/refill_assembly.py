@@ -18,8 +18,8 @@ from luxrelay.node._catch_up.refill_steps import ContentsStep, Payloads, Sequenc
 from luxrelay.node._catch_up.side import CatchUpSide
 from luxrelay.node._catch_up.state import PAUSE_MIN_S
 from luxrelay.node._lifecycle.rounds import Rounds
-from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._link.links import TopicStreams
+from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from luxrelay._relay.ingest.pipeline import Ingest
 from luxrelay._relay.ingest.startup import StartupBarrier
 from luxrelay.node._catch_up.listed_peers import listed_peers
-from luxrelay.node._parts.foundation import BaseParts
-from luxrelay.node._parts.subscription_config import headers_only_of
 from luxrelay.node._link.links import TopicStreams
 from luxrelay.node._link.parts import StreamParts
+from luxrelay.node._parts.foundation import BaseParts
+from luxrelay.node._parts.subscription_config import headers_only_of
 
 
 def topic_streams_of(base: BaseParts, ingest: Ingest, barrier: StartupBarrier) -> TopicStreams:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from luxrelay._relay.ingest.latency import LatencyHistogram
 from luxrelay._relay.topics.policy_store import PolicyMetrics
 from luxrelay.net._stats import BlobCounters
+from luxrelay.node._link.parts import StreamMetrics
 from luxrelay.node._metrics.families import (
     Families,
     counter_family,
@@ -15,7 +16,6 @@ from luxrelay.node._metrics.families import (
     gauge_family,
     histogram_family,
 )
-from luxrelay.node._link.parts import StreamMetrics
 
 
 def _no_blocks() -> dict[str, int]:

@@ -24,12 +24,12 @@ from luxrelay.bus.kzg import load_kzg_setup
 from luxrelay.node._catch_up.first import FirstCatchUp
 from luxrelay.node._catch_up.listed_peers import is_unlisted, listed_peers
 from luxrelay.node._catch_up.state import CatchUpState
+from luxrelay.node._link.links import TopicStreams
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.message_limits import MessageLimits
 from luxrelay.node._parts.peering import (
     verifies_kzg,
 )
-from luxrelay.node._link.links import TopicStreams
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.store import RelayStore
