@@ -35,13 +35,12 @@ from luxrelay._relay.parts import GroupPeers
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, within
-from luxrelay.errors import FrameError, LuxRelayError, NetError
+from luxrelay.errors import FrameError
 from luxrelay.gossip import PeerId
 from luxrelay.net.addresses import peer_text
 from luxrelay.net.guarded import Faults
-from luxrelay.net.host import declined
+from luxrelay.net.peer_streams import BROKEN, InboundStreams, Obstacle, OutboundStream, refuse
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
-from luxrelay.pause import doubled
 
 log = field_log(logging.getLogger("luxrelay.node.gateway"))
 
@@ -58,15 +57,13 @@ UNSETTLED_MAX: Final = 131_072
 _CALL_S: Final = 30.0
 _FLUSH_S: Final = 2.0
 _PULL_S: Final = 2.0
-_DECLINED_S: Final = 60.0
-_BROKEN: Final = (
-    LuxRelayError,
-    trio.BrokenResourceError,
-    trio.ClosedResourceError,
-    trio.TooSlowError,
-)
+_IDLE_S: Final = 60.0
 
 _Wanted = tuple[GroupKey, NamespaceId, SeqRanges]
+
+
+class _RefusedError(FrameError):
+    """The peer does not list this relay."""
 
 
 class Replica(Protocol):
@@ -102,7 +99,10 @@ class _ReplicationPeer:
     everything: bool = True
     again_at: float = 0.0
     due: trio.Event = field(default_factory=trio.Event)
-    stream: RelayStream | None = None
+    begun: int = 0
+    ended: int = 0
+    """The numbers of the last round that was begun, and of the last that the peer has answered."""
+    has_ended: trio.Event = field(default_factory=trio.Event)
     declines: bool = False
     asks: int = 0
     """Its last request for everything."""
@@ -113,7 +113,6 @@ class _ReplicationPeer:
     members: dict[GroupKey, int] = field(default_factory=dict)
     heard_at: float = -math.inf
     answered_at: float = -math.inf
-    serving: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
 class Replication:
@@ -122,6 +121,18 @@ class Replication:
     def __init__(self, groups: Replica, peers: GroupPeers | None, now_ms: int) -> None:
         self._groups, self._peers = groups, peers
         self._links = {x: _ReplicationPeer(PeerId(x)) for x in (peers.listed if peers else ())}
+        self._outbound = {
+            link.peer: OutboundStream(
+                peers.host,
+                link.peer,
+                [exchange.GROUPS],
+                partial(self._talk, link),
+                ended=partial(self._ended, link),
+            )
+            for link in self._links.values()
+            if peers is not None
+        }
+        self._inbound = InboundStreams()
         self._asks = now_ms
         self._pulling = False
         self._now: Callable[[], float] = trio.current_time
@@ -181,6 +192,14 @@ class Replication:
                 await trio.sleep(ROUND_S / 10)
         return "a peer has not sent the progress of its groups" if self._links else ""
 
+    async def flush(self, peer: bytes) -> None:
+        """Return once a peer has what is finished here by now; the caller sets the deadline."""
+        link = self._links[peer]
+        wanted, link.again_at = link.begun + 1, 0.0
+        link.due.set()
+        while link.ended < wanted and not link.declines:
+            await link.has_ended.wait()
+
     async def run(self, faults: Faults) -> None:
         """Exchange until cancelled, and then send what is left."""
         if (peers := self._peers) is None:
@@ -189,62 +208,64 @@ class Replication:
         peers.host.handle(exchange.GROUPS, self._serve)
         try:
             async with trio.open_nursery() as nursery:
-                for link in self._links.values():
-                    nursery.start_soon(faults.keep, "group", partial(self._keep, peers, link))
+                for outbound in self._outbound.values():
+                    nursery.start_soon(faults.keep, "group", outbound.keep)
                 await trio.sleep_forever()
         finally:
             peers.host.unhandle(exchange.GROUPS)
-            for link in self._links.values():
-                link.serving.cancel()
+            self._inbound.close()
             with trio.CancelScope(shield=True), trio.move_on_after(_FLUSH_S):
                 async with trio.open_nursery() as nursery:
                     for link in self._connected():
-                        nursery.start_soon(self._flush, peers, link)
+                        nursery.start_soon(self._send_last, peers, link)
 
     # Sending.
 
-    async def _keep(self, peers: GroupPeers, link: _ReplicationPeer) -> None:
-        failures = 0
-        while True:
-            while not peers.host.is_connected(link.peer):
-                link.declines = False  # it may come back upgraded
-                await peers.host.wait_changed()
-            link.due = trio.Event()
-            failures = 0 if await self._try_round(peers, link) else failures + 1
-            await trio.sleep(doubled(ROUND_S, failures, SILENT_S) if failures else ROUND_S)
-            busy = link.unsettled or any(x.members for x in self._groups.runners.values())
-            if link.declines or not failures:
-                with trio.move_on_after(AGAIN_S if busy and not link.declines else _DECLINED_S):
+    async def _talk(self, link: _ReplicationPeer, stream: RelayStream) -> Obstacle | None:
+        link.declines = False
+        with suppress(_RefusedError):
+            while True:
+                link.due = trio.Event()
+                await self._round(link, stream, leaving=False)
+                await trio.sleep(ROUND_S)
+                busy = link.unsettled or any(x.members for x in self._groups.runners.values())
+                with trio.move_on_after(AGAIN_S if busy else _IDLE_S):
                     await link.due.wait()
+        return Obstacle.REFUSED
 
-    async def _flush(self, peers: GroupPeers, link: _ReplicationPeer) -> None:
+    def _ended(self, link: _ReplicationPeer, obstacle: Obstacle | None) -> None:
+        link.declines = obstacle is not None
+        if link.declines:
+            link.everything = True
+            link.journal.clear()
+
+    async def _send_last(self, peers: GroupPeers, link: _ReplicationPeer) -> None:
+        if link.declines:
+            return
         link.again_at = 0.0
-        if not link.declines and not await self._try_round(peers, link, leaving=True):
-            log(logging.WARNING, "a peer lacks progress of groups", peer=peer_text(link.peer))
-        if link.stream is not None:
-            await link.stream.reset()
-
-    async def _try_round(
-        self, peers: GroupPeers, link: _ReplicationPeer, *, leaving: bool = False
-    ) -> bool:
-        stream, link.stream = link.stream, None
         try:
-            stream = stream or await peers.host.open_stream(link.peer, exchange.GROUPS)
-            await self._round(link, stream, leaving=leaving)
-            link.stream = stream
-        except _BROKEN as error:
-            link.declines |= isinstance(error, NetError) and declined(error)
-            if link.declines:
-                link.journal.clear()
-        finally:
-            if link.stream is None:  # what the round had taken is unknown to the peer
-                link.everything = True
-                if stream is not None:
-                    with trio.CancelScope(shield=True), trio.move_on_after(ROUND_S):
-                        await stream.reset()
-        return link.stream is not None
+            stream = await peers.host.open_stream(link.peer, exchange.GROUPS)
+            try:
+                await self._round(link, stream, leaving=True)
+            finally:
+                await stream.reset()
+        except BROKEN:
+            log(logging.WARNING, "a peer lacks progress of groups", peer=peer_text(link.peer))
 
     async def _round(self, link: _ReplicationPeer, stream: RelayStream, *, leaving: bool) -> None:
+        link.begun += 1
+        try:
+            await self._send_due(link, stream, leaving=leaving)
+        except BaseException:
+            link.everything = True  # what the round had taken is unknown to the peer
+            raise
+        link.ended = link.begun
+        link.has_ended.set()
+        link.has_ended = trio.Event()
+
+    async def _send_due(
+        self, link: _ReplicationPeer, stream: RelayStream, *, leaving: bool
+    ) -> None:
         runners, answers, lanes = self._groups.runners, link.asks, []
         changed, link.changed, offered = link.changed, set(), link.offered
         if link.everything:
@@ -341,26 +362,24 @@ class Replication:
         with trio.fail_after(_CALL_S):
             await stream.send_all(encode_frame(exchange.encode(frame._replace(asks=self._asks))))
             answer = exchange.decode(await read_frame(stream, exchange.FRAME_BYTES_MAX))
-        link.declines = answer.refused
         if answer.refused:
-            raise FrameError("the peer does not list this relay", where=peer_text(link.peer))
+            raise _RefusedError("the peer does not list this relay", where=peer_text(link.peer))
         return answer
 
     # Receiving.
 
     async def _serve(self, stream: RelayStream) -> None:
-        with suppress(*_BROKEN):
-            if (link := self._links.get(stream.peer)) is None:
-                await _refuse(stream)
-                return
-            link.serving.cancel()
-            with trio.CancelScope() as link.serving:
-                while True:
-                    frame = exchange.decode(await read_frame(stream, exchange.FRAME_BYTES_MAX))
-                    with trio.CancelScope(shield=True):  # a merge must not end halfway
-                        answer = await self._answer(link, frame)
-                    with trio.fail_after(_CALL_S):
-                        await stream.send_all(encode_frame(exchange.encode(answer)))
+        if (link := self._links.get(stream.peer)) is None:
+            await refuse(stream, exchange.encode(Frame(refused=True)))
+            return
+        self._outbound[link.peer].retry()  # its gateway starts later than its connections
+        with self._inbound.serving(stream):
+            while True:
+                frame = exchange.decode(await read_frame(stream, exchange.FRAME_BYTES_MAX))
+                with trio.CancelScope(shield=True):  # a merge must not end halfway
+                    answer = await self._answer(link, frame)
+                with trio.fail_after(_CALL_S):
+                    await stream.send_all(encode_frame(exchange.encode(answer)))
 
     async def _answer(self, link: _ReplicationPeer, frame: Frame) -> Frame:
         link.heard_at, answers = trio.current_time(), []
@@ -380,10 +399,3 @@ class Replication:
                 link.members.pop(key, None)
         link.answers = frame.answers or link.answers
         return Frame(answers)
-
-
-async def _refuse(stream: RelayStream) -> None:
-    """Tell a relay that is no configured peer so; nothing of its frame is parsed."""
-    with trio.fail_after(SILENT_S):
-        await stream.send_all(encode_frame(exchange.encode(Frame(refused=True))))
-        await trio.sleep_forever()  # a reset could overtake the answer
