@@ -305,7 +305,7 @@ class NetConfig:
 
     # Streams and frames of one connection.
     connection_streams_max: int = setting(
-        16, key="gossip.connection_streams_max", unit="streams", low=4, high=1_024
+        24, key="gossip.connection_streams_max", unit="streams", low=4, high=1_024
     )
     """Maximum open streams on one connection, opened by either side."""
     gossip_streams_max: int = setting(

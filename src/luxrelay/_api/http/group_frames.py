@@ -39,7 +39,7 @@ from luxrelay._model.groups import (
 )
 from luxrelay._parsing.wire import to_hex
 from luxrelay._relay.groups.dispatch import Delivery, Output
-from luxrelay._relay.groups.membership import Membership
+from luxrelay._relay.groups.membership import Member
 from luxrelay._relay.groups.values import GroupRecord
 from luxrelay._relay.limits.cpu_account import CpuAccount
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
@@ -94,7 +94,7 @@ class ReportMessage(SocketMessage, MemberReport):
     sync: bool = json_field(BOOLEAN.or_null(False), False)
 
 
-def apply_report(membership: Membership | None, account: CpuAccount, value: dict[str, Any]) -> None:
+def apply_report(membership: Member | None, account: CpuAccount, value: dict[str, Any]) -> None:
     """Decode a report, charge it and apply it; raises `GatewayError`."""
     if membership is None:
         raise GatewayError("a report needs a join before it", where="report")

@@ -30,20 +30,22 @@ _BLOCKED_SHOWN: Final = 8
 
 def group_json(status: GroupStatus) -> dict[str, Any]:
     """Return a group as any reader of the whole relay may see it."""
+    counts = status.at_coordinator or status
     return {
         "topic": status.topic,
         "group": status.name,
         "members": status.members,
         "lag": status.lag,
         "unacknowledged": status.unacknowledged,
-        "redelivered": status.redelivered,
-        "deadLettered": status.dead_lettered,
+        "redelivered": counts.redelivered,
+        "deadLettered": counts.dead_lettered,
         "expired": status.expired,
         "ordered": status.ordered,
         "ackWaitMs": status.ack_wait_ms,
         "maxAttempts": status.max_attempts,
         "deadLetters": status.dead_letters,
         "peerMembers": status.peer_members,
+        "coordinator": status.coordinator or None,
         "blocked": len(status.blocked),
         "oldest": status.oldest and _job_json(status.oldest),
         "overdue": status.overdue and _job_json(status.overdue),

@@ -364,6 +364,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "maxAttempts": _COUNT,
             "deadLetters": _TEXT,
             "peerMembers": _COUNT,
+            "coordinator": {"type": ["string", "null"]},
             "blocked": _COUNT,
             "blockedBy": list_of(ref("BlockedMessage")),
             "oldest": {"oneOf": [ref("UnfinishedJob"), {"type": "null"}]},

@@ -34,7 +34,7 @@ from luxrelay._api.http.websocket import CROWDED, REFUSED, SocketOverError, WebS
 from luxrelay._limits.cost import Price
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.access.auth import Caller
-from luxrelay._relay.groups.membership import Membership
+from luxrelay._relay.groups.membership import Member
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.replication.replicas import shortfall_error
 from luxrelay.errors import GatewayError, LuxRelayError
@@ -87,7 +87,7 @@ class WebSocketSession:
         self._caller = request.caller
         self._socket = socket
         self._subscribed = False
-        self._membership: Membership | None = None
+        self._membership: Member | None = None
 
     async def run(self, nursery: trio.Nursery, on_subscribed: Callable[[], None]) -> None:
         """Serve until the client leaves or breaks the protocol."""

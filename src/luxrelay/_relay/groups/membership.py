@@ -8,6 +8,7 @@ from typing import Final, Protocol
 import trio
 
 from luxrelay._model.groups import JoinRequest, MemberReport
+from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.groups.dispatch import Output
 from luxrelay._relay.groups.runner import GroupRunner
 from luxrelay._relay.groups.values import GroupRecord
@@ -26,6 +27,23 @@ def cannot_read(code: str) -> GatewayError:
     return GatewayError(what, where="group", hint=hint, code="gateway.busy")
 
 
+def rejoin_error(what: str) -> GatewayError:
+    """Return the error after which a member joins again, at any relay."""
+    return GatewayError(what, where="group", hint="join again", code="gateway.busy")
+
+
+class Member(Protocol):
+    """What a transport can do with a membership, whichever relay serves it."""
+
+    def report(
+        self, report: MemberReport, report_id: int | None = None, *, urgent: bool = False
+    ) -> None:
+        """Apply a report; one with an id is confirmed once it is durable, ``urgent`` at once."""
+
+    def renew(self, caller: Caller) -> None:
+        """Replace its token."""
+
+
 class MemberSink(Protocol):
     """A transport's end of a membership."""
 
@@ -39,12 +57,17 @@ class MemberSink(Protocol):
 class Membership:
     """Joins at once; `serve` must follow, since only its end leaves the group."""
 
-    def __init__(self, runner: GroupRunner, request: JoinRequest) -> None:
+    def __init__(self, runner: GroupRunner, caller: Caller, request: JoinRequest) -> None:
         self._runner = runner
         self._wake = trio.Event()
         self._member = runner.join(request, lambda: self._wake.set())  # noqa: PLW0108  the event is replaced
         self._unconfirmed: deque[tuple[int, int]] = deque(maxlen=_UNCONFIRMED_MAX)
         """The number of a save, and the id of the last report that it covers."""
+        self.renew(caller)
+
+    def renew(self, caller: Caller) -> None:
+        """Replace its token."""
+        self._runner.callers[self._member] = caller
 
     def report(
         self, report: MemberReport, report_id: int | None = None, *, urgent: bool = False
@@ -58,7 +81,7 @@ class Membership:
             self._unconfirmed.append((save, report_id))
             self._member.awaits_save = True
 
-    async def serve(self, sink: MemberSink, joined: ReadyReport[Membership]) -> None:
+    async def serve(self, sink: MemberSink, joined: ReadyReport[Member]) -> None:
         """Send the member's output until cancelled."""
         runner = self._runner
         try:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial, reduce
 from pathlib import Path
@@ -16,6 +17,7 @@ from luxrelay._model.groups import JoinRequest
 from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.fitness.rules import REFILL
 from luxrelay._relay.groups import access
+from luxrelay._relay.groups.coordination.driver import Coordination
 from luxrelay._relay.groups.dead_letters import DeadLetters
 from luxrelay._relay.groups.exchange import GroupOffer, LaneOffer
 from luxrelay._relay.groups.file import (
@@ -27,7 +29,7 @@ from luxrelay._relay.groups.file import (
     read_group,
     write_deleted,
 )
-from luxrelay._relay.groups.membership import Membership, MemberSink, cannot_read
+from luxrelay._relay.groups.membership import Member, Membership, MemberSink, cannot_read
 from luxrelay._relay.groups.replication import Replication
 from luxrelay._relay.groups.runner import GroupRunner
 from luxrelay._relay.groups.values import (
@@ -82,6 +84,11 @@ class Groups:
         self.runners: dict[GroupKey, GroupRunner] = {}
         self.deleted: dict[GroupKey, Generation] = {}
         self._replication = Replication(self, parts.group_peers, parts.clock_ms())
+        self._coordination = (
+            Coordination(self, parts, parts.group_peers, self._replication)
+            if parts.group_peers is not None and parts.group_peers.listed
+            else None
+        )
         self._queues = {topic_namespace(topic): topic for topic in parts.queues}
         self._started_at = 0.0
         self._changing = trio.Lock()
@@ -110,13 +117,21 @@ class Groups:
                     await self._create(self._new_record(key))
             parts.store.queues.released = self.released
             self._nursery.start_soon(self._replication.run, self._faults)
+            if self._coordination is not None:
+                self._nursery.start_soon(self._coordination.run, self._faults)
             task_status.started(None)
             await trio.sleep_forever()
 
     def _start(self, saved: SavedGroup) -> GroupRunner:
         file = GroupFile(self._parts.groups_folder, *saved.record.key)
         runner = self.runners[saved.record.key] = GroupRunner(
-            self._parts, self._work, self._letters, file, saved, peers=self._replication
+            self._parts,
+            self._work,
+            self._letters,
+            file,
+            saved,
+            peers=self._replication,
+            role=self._coordination,
         )
         self._nursery.start_soon(runner.run, self._faults)
         return runner
@@ -129,26 +144,55 @@ class Groups:
         request: JoinRequest,
         sink: MemberSink,
         *,
-        task_status: ReadyReport[Membership],
+        task_status: ReadyReport[Member],
+        hops: int = 0,
     ) -> None:
         """Be a member of a group, which is created if need be, until cancelled.
 
+        Args:
+            caller: Whose token it has.
+            request: Which group.
+            sink: Gets its messages.
+            task_status: Gets what takes its reports.
+            hops: How many relays have passed it on; 0 for a client of this one.
+
         Raises:
-            GatewayError: the caller may not join, a limit is reached, the disk refuses, or the
-                relay refuses members, now or later.
+            GatewayError: the caller may not join, a limit is reached, the disk refuses, the relay
+                refuses members, now or later, or the group's coordinator changes.
 
         """
         access.require_reader(self._with_topics(caller, [request.topic]), request.topic)
-        await self._wait_for_refill()
-        with self._parts.fitness.serving(Service.GROUPS):
-            async with self._changing:
-                runner = await self._admit(caller, request)
-                runner.tokens.add(caller)
-                membership = Membership(runner, request)
-            await membership.serve(sink, task_status)
+        key, coordination = (request.topic, request.group), self._coordination
+        if not hops:
+            await self._wait_for_refill()
+        # An unfit relay gives up its groups, but may be the only way between two others.
+        with nullcontext() if hops else self._parts.fitness.serving(Service.GROUPS):
+            if coordination is None:
+                await self._serve_here(caller, request, sink, task_status)
+                return
+            if not hops:  # a join that will be refused must not make this relay the coordinator
+                await self._settings(caller, request)
+            with coordination.seat(key, hops) as seat:
+                if (upstream := await coordination.place(key, seat)) is None:
+                    await self._serve_here(caller, request, sink, task_status)
+                else:
+                    await upstream.serve(caller, request, sink, hops, task_status)
 
-    def renew(self, before: Caller, caller: Caller, request: JoinRequest) -> None:
+    async def _serve_here(
+        self, caller: Caller, request: JoinRequest, sink: MemberSink, joined: ReadyReport[Member]
+    ) -> None:
+        async with self._changing:
+            runner = await self._admit(caller, request)
+            runner.tokens.add(caller)
+            membership = Membership(runner, caller, request)
+        await membership.serve(sink, joined)
+
+    def renew(
+        self, before: Caller, caller: Caller, request: JoinRequest, member: Member | None
+    ) -> None:
         """Replace the token of a member; raises `GatewayError` if the new one could not join."""
+        if member is not None:  # first, so that the old token ends whatever follows
+            member.renew(caller)
         if (runner := self.runners.get((request.topic, request.group))) is not None:
             runner.tokens.discard(before)
         access.require_reader(self._with_topics(caller, [request.topic]), request.topic)
@@ -177,7 +221,8 @@ class Groups:
             code="gateway.busy",
         )
 
-    async def _admit(self, caller: Caller, request: JoinRequest) -> GroupRunner:
+    async def _settings(self, caller: Caller, request: JoinRequest) -> GroupSettings:
+        """Return the settings that a join would leave; raises `GatewayError` to refuse it."""
         runner = self.runners.get((request.topic, request.group))
         record, most = (
             None if runner is None else runner.record,
@@ -194,9 +239,11 @@ class Groups:
         caller = self._with_topics(caller, access.topics_named(request, record))
         before = GroupSettings() if record is None else record.settings
         hosts = partial(self._parts.hosted.asked, trusted=caller.trusted)
-        settings = await self._work.run(
-            partial(access.settings_for, caller, request, before, hosts)
-        )
+        return await self._work.run(partial(access.settings_for, caller, request, before, hosts))
+
+    async def _admit(self, caller: Caller, request: JoinRequest) -> GroupRunner:
+        settings = await self._settings(caller, request)
+        runner = self.runners.get((request.topic, request.group))
         now_ms, owner = self._parts.clock_ms(), access.owner_of(caller)
         if runner is None:
             new = self._new_record((request.topic, request.group))
@@ -206,7 +253,7 @@ class Groups:
         record = runner.record
         if not record.created_ms:
             record = replace(record, owner=owner, settings=settings, created_ms=now_ms)
-        elif settings != before:
+        elif settings != record.settings:
             configured_ms = max(now_ms, record.configured_ms + 1)
             record = replace(record, settings=settings, configured_ms=configured_ms)
         if record.latest and 0 < request.member_since_ms < record.created_ms:
@@ -325,7 +372,11 @@ class Groups:
         """Return every group, ordered by topic and name; blocks, and any thread may call it."""
         return [runner.status() for _, runner in sorted(self.runners.copy().items())]
 
-    async def reset(self, topic: str, name: str, to: object) -> None:
+    def splits(self) -> Mapping[GroupKey, bool]:
+        """Return `Coordination.splits`; any thread may call it."""
+        return {} if self._coordination is None else self._coordination.splits
+
+    async def reset(self, topic: str, name: str, to: object, *, hops: int = 0) -> None:
         """Have a group go on from the ``earliest`` or the ``latest`` stored messages, durably.
 
         Raises:
@@ -334,6 +385,16 @@ class Groups:
         """
         if to not in ("earliest", "latest"):
             raise GatewayError("expected earliest or latest", where="to")
+        # A peer learns of a reset before it learns what is skipped, and would hand that out.
+        key, coordination = (topic, name), self._coordination
+        if coordination is not None and (upstream := coordination.upstream(key, hops)):
+            await upstream.reset(key, hops, latest=to == "latest")
+        else:
+            await self._reset_here(topic, name, to)
+        if coordination is not None:
+            await coordination.spread(key)
+
+    async def _reset_here(self, topic: str, name: str, to: object) -> None:
         async with self._changing:
             runner = self._find(topic, name)
             generation = runner.record.generation.after(self._parts.info.get("peerId", ""))
@@ -350,7 +411,7 @@ class Groups:
         """
         async with self._changing:
             runner = self._find(topic, name)
-            if members := runner.members + self._replication.members((topic, name)):
+            if members := runner.members + runner.members_elsewhere:
                 raise GatewayError(
                     f"the group has {members} connected members",
                     where=name,

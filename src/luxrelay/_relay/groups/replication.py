@@ -158,9 +158,16 @@ class Replication:
             link.due.set()
 
     def members(self, key: GroupKey) -> int:
-        """Return how many members a group has at the peers that are up."""
+        """Return how many members of a group the peers that are up serve."""
+        return sum(self._members(key))
+
+    def relays_serving(self, key: GroupKey) -> int:
+        """Return how many of those peers serve members of a group."""
+        return len(self._members(key))
+
+    def _members(self, key: GroupKey) -> list[int]:
         counts = [(x.members.get(key, 0), x.heard_at) for x in self._links.values()]
-        return sum(count for count, at in counts if count and self._now() - at < SILENT_S)
+        return [count for count, at in counts if count and self._now() - at < SILENT_S]
 
     def connected(self) -> tuple[int, int]:
         """Return how many of the configured peers are connected, and how many there are."""

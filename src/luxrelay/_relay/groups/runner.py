@@ -13,6 +13,7 @@ from typing import Final, Protocol, TypeVar
 import trio
 
 from luxrelay._model.groups import Blocked, JoinRequest, MemberReport
+from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.feed import PENDING_MAX, CommitNotice
 from luxrelay._relay.groups import comparison, reading
 from luxrelay._relay.groups.access import MemberTokens
@@ -29,6 +30,7 @@ from luxrelay._relay.groups.state import GroupLimits, GroupMachine
 from luxrelay._relay.groups.values import (
     Arrival,
     FinishedMessage,
+    GroupActivity,
     GroupKey,
     GroupPage,
     GroupRecord,
@@ -53,9 +55,10 @@ EXPIRY_CHECK_S: Final = 5.0
 _LOG_S: Final = 60.0
 _FAILED_S: Final = 60.0
 HANDOVER_S: Final = 8.0
-"""How long the first members wait for those at a peer to follow them."""
+"""How long the first members wait for those that a peer still serves to follow them."""
 _HANDOVER_POLL_S: Final = 0.05
 _PAYLOAD_RETRY_S: Final = 2.0
+_BLOCKED_SENT_MAX: Final = 256
 _SLICE: Final = 1024
 """Lanes that are handled in one turn of the loop."""
 _EXPIRY_PAUSE_FACTOR: Final = 20
@@ -81,6 +84,22 @@ class Peers(Protocol):
         """Return how many are connected, and how many are configured."""
 
 
+class Role(Protocol):
+    """This relay's part in a group that other relays share; see `Coordination`."""
+
+    def may_deliver(self, key: GroupKey) -> bool:
+        """Return whether it may hand out jobs, and make dead letters."""
+
+    def clients(self, key: GroupKey) -> int:
+        """Return how many members are connected to it."""
+
+    def coordinator(self, key: GroupKey) -> str:
+        """Return the id of the coordinator."""
+
+    def activity(self, key: GroupKey) -> GroupActivity | None:
+        """Return what the coordinator says, if that is another relay."""
+
+
 class GroupRunner:
     """One group at run time; all methods but `status` are called on the loop."""
 
@@ -93,13 +112,16 @@ class GroupRunner:
         saved: SavedGroup,
         *,
         peers: Peers,
+        role: Role | None,
     ) -> None:
-        self._peers = peers
+        self._peers, self._role = peers, role
         self._parts, self._work, self._letters = parts, work, letters
         self._clock = trio.lowlevel.current_clock()
         """The loop's, for other threads."""
         self.record = saved.record
         self.tokens = MemberTokens()
+        self.callers: dict[MemberRecord, Caller] = {}
+        """The present token of each member."""
         self._topic = topic_namespace(saved.record.topic)
         config = parts.config
         limits = GroupLimits(
@@ -153,8 +175,20 @@ class GroupRunner:
 
     @property
     def members(self) -> int:
-        """How many are connected."""
+        """How many it serves, including those that peers pass on."""
         return len(self._members)
+
+    @property
+    def members_elsewhere(self) -> int:
+        """How many other relays serve."""
+        shared = self._at_coordinator()
+        return max(self._peers.members(self.record.key), shared.members if shared else 0)
+
+    def _at_coordinator(self) -> GroupActivity | None:
+        return self._role.activity(self.record.key) if self._role else None
+
+    def _may_deliver(self) -> bool:
+        return self._role is None or self._role.may_deliver(self.record.key)
 
     async def run(self, faults: Faults) -> None:
         """Serve the group until cancelled, and save it then."""
@@ -189,7 +223,7 @@ class GroupRunner:
 
     def leave(self, member: MemberRecord) -> None:
         """Remove a member."""
-        del self._members[member]
+        del self._members[member], self.callers[member]
         self._peers.changed(self.record, (), ())
         # Its jobs may fail in the timer's task, which no longer runs if it is the relay that stops.
         member.window = 0
@@ -210,7 +244,8 @@ class GroupRunner:
         """Deliver what can be delivered, and wake the tasks that have something to do."""
         state, now = self._state, trio.current_time()
         # Two relays that both deliver would repeat each other's work.
-        if self._members and now < self._handover_until and self._peers.members(self.record.key):
+        hands_over = now < self._handover_until and self._peers.members(self.record.key)
+        if waits := bool(self._members) and (hands_over or not self._may_deliver()):
             self._timer.deadline = min(self._timer.deadline, now + _HANDOVER_POLL_S)
         else:
             self._handover_until = 0.0
@@ -225,7 +260,11 @@ class GroupRunner:
             self._payload_due.set()
         if state.lanes.changed:
             self.saver.request()
-        if (wake_at := state.wake_at()) is not None and wake_at < self._timer.deadline:
+        if (
+            not waits
+            and (wake_at := state.wake_at()) is not None
+            and wake_at < self._timer.deadline
+        ):
             self._timer.deadline = wake_at
         if self._next_use() is not None:
             self._work_due.set()
@@ -296,7 +335,7 @@ class GroupRunner:
             return self._compare
         if self._search:
             return self._search_lanes
-        if self._state.dispatcher.dead:
+        if self._state.dispatcher.dead and self._may_deliver():
             return self._publish_dead_letters
         if self._expiry_at <= trio.current_time():
             return self._expire
@@ -399,7 +438,7 @@ class GroupRunner:
         self._settle_holes(now_ms)
         if (shrinks := self._dropped > len(state.lanes)) or state.lanes.extended:
             self.saver.request(whole=shrinks)
-        unattended = lag and not (self._members or self._peers.members(self.record.key))
+        unattended = lag and not (self._members or self.members_elsewhere)
         self.unattended_since_ms = (self.unattended_since_ms or now_ms) if unattended else 0
         self._expiry_at = max(self._expiry_at, now + _EXPIRY_PAUSE_FACTOR * (now - began))
 
@@ -445,6 +484,9 @@ class GroupRunner:
     async def _publish_dead_letters(self) -> None:
         jobs = list(self._state.dispatcher.dead)
         faults = ["no member has shown a valid token that may publish there"] * len(jobs)
+        # A peer may have stopped vouching for a token that a member elsewhere still uses.
+        for caller in self.callers.values():
+            self.tokens.add(caller)
         if self.tokens.allow(self.record.settings.dead_letters):
             publish = partial(self._letters.publish, self.record, jobs)
             faults = await self._work.wait_and_run(publish)
@@ -532,30 +574,50 @@ class GroupRunner:
 
     def blocked(self) -> list[Blocked]:
         """Return the messages that it can neither deliver nor finish."""
+        if shared := self._at_coordinator():
+            return list(shared.blocked)
         return list(self._state.dispatcher.blocked.copy().values())
 
     def overdue(self) -> JobStatus | None:
         """Return a job that a member has held so long that its handler may hang."""
+        if shared := self._at_coordinator():
+            return shared.overdue
         return overdue_job(self._state, self._clock.current_time(), self._parts.clock_ms())
+
+    def activity(self) -> GroupActivity:
+        """Return what its coordinator sends to the other relays; it reads no store."""
+        state, now, now_ms = self._state, self._clock.current_time(), self._parts.clock_ms()
+        return GroupActivity(
+            members=self.members,
+            unacknowledged=state.unacknowledged,
+            redelivered=state.counts.redelivered,
+            dead_lettered=state.counts.dead_lettered,
+            blocked=self.blocked()[:_BLOCKED_SENT_MAX],
+            oldest=oldest_job(state, self._parts.store, (), now, now_ms),
+            overdue=self.overdue(),
+        )
 
     def status(self) -> GroupStatus:
         """Return its numbers; blocks."""
         state, record, store = self._state, self.record, self._parts.store
-        heads = reading.heads_of(store, self._topic)
+        heads, shared = reading.heads_of(store, self._topic), self._at_coordinator()
         now, now_ms = self._clock.current_time(), self._parts.clock_ms()
+        clients = self._role.clients(record.key) if self._role else self.members
         return GroupStatus(
             topic=record.topic,
             name=record.name,
             owner=record.owner,
-            members=self.members,
+            members=clients,
             lag=state.lag(heads),
-            unacknowledged=state.unacknowledged,
+            unacknowledged=(shared or state).unacknowledged,
             redelivered=state.counts.redelivered,
             dead_lettered=state.counts.dead_lettered,
             expired=state.counts.expired,
-            peer_members=self._peers.members(record.key),
+            peer_members=max(0, self.members + self.members_elsewhere - clients),
             blocked=self.blocked(),
-            oldest=oldest_job(state, store, heads, now, now_ms),
-            overdue=overdue_job(state, now, now_ms),
+            oldest=(shared and shared.oldest) or oldest_job(state, store, heads, now, now_ms),
+            overdue=self.overdue(),
+            coordinator=self._role.coordinator(record.key) if self._role else "",
+            at_coordinator=shared,
             **asdict(record.settings),
         )

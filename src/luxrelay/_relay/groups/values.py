@@ -95,6 +95,20 @@ class JobStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class GroupActivity:
+    """What only a group's coordinator knows; `GroupStatus` explains the fields."""
+
+    members: int
+    """At all relays."""
+    unacknowledged: int
+    redelivered: int
+    dead_lettered: int
+    blocked: Sequence[Blocked]
+    oldest: JobStatus | None
+    overdue: JobStatus | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class GroupStatus:
     """A group as an operator sees it."""
 
@@ -103,6 +117,7 @@ class GroupStatus:
     owner: str
     """Empty for the operator's tokens that may read and publish; else the token or user."""
     members: int
+    """Connected to this relay."""
     lag: int
     """Stored messages that are not acknowledged yet, including ``unacknowledged``."""
     unacknowledged: int
@@ -122,6 +137,10 @@ class GroupStatus:
     """The oldest unfinished job."""
     overdue: JobStatus | None = None
     """The job that a member has held longest, if that is so long that its handler may hang."""
+    coordinator: str = ""
+    """The id of the relay that hands out its jobs; empty while none does, and at a lone relay."""
+    at_coordinator: GroupActivity | None = None
+    """If that is another relay. The counters above are this relay's, so that they only rise."""
 
 
 class Checkpoint(NamedTuple):

@@ -38,6 +38,18 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
             "restart that worker and give its handler a time limit; for long jobs raise ack_wait_s"
         )
         yield Problem("group-overdue", text, remedy, failing=False)
+    splits = groups.splits()
+    if split := [x for x in runners if splits.get(x.record.key)]:
+        text = f"{_named(split)} is split: several relays hand out its jobs, so they run twice"
+        remedy = "upgrade all relays, and let each name the others in gossip.peers"
+        yield Problem("group-split", text, remedy, failing=False)
+    elif split := [x for x in runners if x.record.key in splits]:
+        text = (
+            f"{_named(split)} is split if the peers that this relay cannot reach have workers too: "
+            "its jobs then run twice"
+        )
+        remedy = "start those peers, or repair the network; the group then becomes one again"
+        yield Problem("group-split", text, remedy, failing=False)
     if idle := [x for x in runners if 0 < x.unattended_since_ms <= now_ms - UNATTENDED_MS]:
         text = f"{_named(idle)} has a backlog and no members"
         remedy = "start its workers before the messages expire, or delete the group"

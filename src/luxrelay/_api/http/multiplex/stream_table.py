@@ -20,7 +20,7 @@ from luxrelay._api.http.sinks import WebSocketSink
 from luxrelay._api.http.stream_counters import StreamCounters
 from luxrelay._api.http.subscribe_request import SubscribeMessage, decode_subscribe
 from luxrelay._relay.access.auth import Caller
-from luxrelay._relay.groups.membership import Membership
+from luxrelay._relay.groups.membership import Member
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.errors import GatewayError, LuxRelayError
@@ -38,13 +38,13 @@ class _StreamEntry:
     socket: StreamSocket
     starting: trio.CapacityLimiter
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    membership: Membership | None = None
+    membership: Member | None = None
     upload: PositionUpload | None = None
     """While it waits for more positions."""
     is_starting: bool = False
     """It has a place of ``starting``."""
 
-    def started(self, value: Membership | None = None) -> None:
+    def started(self, value: Member | None = None) -> None:
         """Let the next stream start; this makes it the ``task_status`` of its own task."""
         self.membership = value
         if self.is_starting:
@@ -169,7 +169,7 @@ class StreamTable:
                     naming = self._relay.with_topics(caller, stream.topics)
                     await self._relay.queries(naming).require(request.namespaces)
                 else:
-                    self._relay.groups.renew(before, caller, request)
+                    self._relay.groups.renew(before, caller, request, stream.membership)
             except LuxRelayError as error:
                 self._fail(stream, error)
 

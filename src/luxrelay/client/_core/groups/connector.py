@@ -1,8 +1,9 @@
 """`GroupConnector`: finds the relay at which a member joins its group.
 
-Members at two relays may repeat each other's work, as each relay deals out the jobs itself. So all
-members follow one rule, whatever each has met before: use the first relay of the list that is
-neither impaired nor behind. Of two that each lack messages of the other, neither is behind.
+Relays pass their members on to one of them, unless they cannot reach each other or are of an
+earlier release. For those cases all members follow one rule, whatever each has met before: use the
+first relay of the list that is neither impaired nor behind. Of two that each lack messages of the
+other, neither is behind.
 
 Unlike other clients, a member therefore returns to an earlier relay, and waits ``failover_s`` for
 its own before it tries a later one. It leaves a relay that answers only once it has joined another,

@@ -1,0 +1,1 @@
+"""How relays choose the one that hands out the jobs of a group, and pass members on to it."""
