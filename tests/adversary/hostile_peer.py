@@ -30,6 +30,7 @@ from libp2p.exceptions import BaseLibp2pError
 
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.rpc_pb2 import RPC
+from luxrelay._relay.groups.coordination.frames import MEMBERS
 from luxrelay._relay.groups.exchange import GROUPS
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.client import Outgoing
@@ -305,7 +306,7 @@ class PeerAttack:
     ) -> None:
         choice = (RECONCILE,) if door == "reconcile" else (
             *MESHSUB, *MESHSUB, *MESHSUB, HELLO, IDENTIFY, IDENTIFY_PUSH, PING, BLOBS, BLOB_RANGES,
-            PEERS, STORAGE, POLICIES, GROUPS,
+            PEERS, STORAGE, POLICIES, GROUPS, MEMBERS,
         )  # fmt: skip
         sent = 0
         if door == "reconcile":
