@@ -8,13 +8,12 @@ from itertools import count
 import pytest
 from forked import run_command
 from tests.history.relays import Cluster
+from tests.integration.gateway.test_multiplexing import Client as Socket
 
 from luxrelay import Client, connect
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 from luxrelay.node.folder import read_runtime
-
-from ..gateway.test_multiplexing import Client as Socket
 
 pytestmark = pytest.mark.slow
 TOPICS = [f"/jobs/1/{number}" for number in range(12)]
@@ -159,7 +158,10 @@ def test_a_reset_and_a_deletion_work_at_a_relay_that_forwards(jobs, eventually):
     admin = ["--gateway", read_runtime(jobs.relays[1].data).admin, "--token-file"]
     (file := jobs.relays[1].folder / "admin.token").write_text(jobs.token(1, "admin")[0])
 
-    assert "connected members" in run_command("group", "delete", *admin, file, jobs.topic, "workers").stderr
+    assert (
+        "connected members"
+        in run_command("group", "delete", *admin, file, jobs.topic, "workers").stderr
+    )
     done = run_command("group", "reset", *admin, file, jobs.topic, "workers", "--to", "latest")
     assert done.returncode == 0, done.stderr
     assert jobs.status(0)["lag"] == 0
@@ -229,7 +231,7 @@ def test_a_killed_coordinator_is_replaced_and_takes_nothing_back(jobs, eventuall
     assert jobs.status(0)["coordinator"] == successor
 
 
-def test_a_thawed_coordinator_repeats_nothing_that_was_finished_meanwhile(jobs, eventually):
+def test_a_thawed_coordinator_repeats_nothing_that_was_finished_meanwhile(jobs):
     jobs.submit(range(5))
     stayer, worker = jobs.worker(0).enter(), jobs.worker(1).enter()
     jobs.relays[0].send_signal(signal.SIGSTOP)
