@@ -539,6 +539,7 @@ class Queries:
         parts = self._parts
         limits = {**parts.info, **limits_report(parts.config), **parts.message_rates()}
         limits["positionsMax"] = positions_max(parts.store.config.listed_heads_max())
+        limits["envelopes"] = True  # its groups honour ids and delays
         limits["replicaRelays"] = list(parts.replicas.relays)
         return limits if self._caller.topics is None else user_limits(limits, self._caller)
 

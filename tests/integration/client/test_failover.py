@@ -338,6 +338,19 @@ def test_a_relay_without_a_working_provider_is_left(retry_ms: int, *, moves: boo
     assert (backlog.needs_another_relay(batch) is not None, backlog.signed) == (moves, batch)
 
 
+def test_a_relay_that_refuses_one_delay_and_the_rest_of_its_batch_is_not_left() -> None:
+    signer = LaneSigner(SigningKey.generate(), topic_namespace(CARRIED[0]))
+    backlog = PublishBacklog(signer, relays=2)
+    for payload in (b"stored", b"late", b"next"):
+        backlog.add(QueuedMessage(payload))
+    backlog.answered(backlog.batch(1, 9999, 1), [Receipt(verdict=VerdictKind.ACCEPT, stored=True)])
+    batch, codes = backlog.batch(2, 9999, 1), (Code.POLICY_VIOLATION, Code.SEQUENCE_GAP)
+    refused = backlog.answered(batch, [Receipt(verdict=VerdictKind.IGNORE, code=x) for x in codes])
+    backlog.review(refused, Head(namespace_id=signer.namespace_id, parent_id=signer.parent), [], 1)
+    assert backlog.needs_another_relay(batch) is None
+    assert [(x.payload, x.seq) for x in backlog.batch(2, 9999, 1)] == [(b"next", 2)]
+
+
 def test_a_relay_of_another_network_gets_no_message(pair: Pair) -> None:
     """The publisher waits for its own."""
     pair.b.forges = (b'"test"', b'"prod"')

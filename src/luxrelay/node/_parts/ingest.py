@@ -10,6 +10,7 @@ from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.ingest.announce import Audience, MeshAnnouncer, Spread
 from luxrelay._relay.ingest.clients import AdmissionRule, ClientIngest
+from luxrelay._relay.ingest.delay_limit import within_half_the_ttl
 from luxrelay._relay.ingest.lane_reserve import within_reserve
 from luxrelay._relay.ingest.payload_limit import PayloadLimit
 from luxrelay._relay.ingest.pipeline import Ingest
@@ -151,9 +152,13 @@ def admission_rules_of(
             return _without_topics(batch, hosted.by_pattern)
         return batch
 
-    if not hosted.patterns:
-        return [signed_topics_wait]
-    return [signed_topics_wait, patterns_wait, partial(within_reserve, base.store, hosted)]
+    def ttl_ms_of(topic: NamespaceId) -> int:
+        return base.store.config.ttl_ms_of(topic, base.names.get(topic))
+
+    rules: list[AdmissionRule] = [signed_topics_wait, partial(within_half_the_ttl, ttl_ms_of)]
+    if hosted.patterns:
+        rules += [patterns_wait, partial(within_reserve, base.store, hosted)]
+    return rules
 
 
 def _without_topics(batch: Batch, waits: Callable[[NamespaceId], bool]) -> Batch:

@@ -427,6 +427,8 @@ class PublishBacklog:
             receipt = message.receipt
             if receipt is None or message.outcome or receipt.code == Code.RATE_LIMITED:
                 continue
+            if receipt.code == Code.SEQUENCE_GAP and message.recorded:
+                continue  # it followed a refused message, whose sequence it now takes
             if receipt.stored or receipt.code in _TRANSIENT or message.refusals:
                 return receipt
             if receipt.code == Code.UNCHECKABLE and receipt.retry_after_ms >= _PROVIDER_FAILING_MS:
