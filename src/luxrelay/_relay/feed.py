@@ -19,6 +19,7 @@ from typing import Final, Protocol
 
 from luxrelay._relay.batch import Batch, Commit
 from luxrelay.bus import ContentId, NamespaceId, sender_address
+from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, MARKER
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.sync.report import ClaimedTail
 
@@ -29,7 +30,7 @@ EVERY_TOPIC: Final = NamespaceId(b"")
 RECENT_MAX: Final = 64
 """Messages remembered for the dashboard."""
 PREVIEW_BYTES: Final = 160
-"""Bytes of a blob that are remembered with them."""
+"""Bytes of a blob that are remembered with them, beside its envelope."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -288,6 +289,8 @@ def _notices(batch: Batch, *, blob: bool = False) -> list[CommitNotice]:
 
 def _preview(commit: Commit, row: int, now_ms: int) -> Preview:
     header, blob = commit.stored.headers[row], commit.stored.blobs[row]
+    # An envelope is read only while somebody watches.
+    size = PREVIEW_BYTES + (ENVELOPE_BYTES_MAX if blob and blob.startswith(MARKER) else 0)
     return Preview(
         namespace_id=header.namespace_id,
         parent=commit.stored.parents[row],
@@ -296,6 +299,6 @@ def _preview(commit: Commit, row: int, now_ms: int) -> Preview:
         stored_at=now_ms,
         sender_pub_key=header.sender_pub_key,
         blob_len=header.blob_len,
-        preview=None if blob is None else blob[: min(PREVIEW_BYTES, header.blob_len)],
+        preview=None if blob is None else blob[: min(size, header.blob_len)],
         door=commit.origin.value,
     )

@@ -57,7 +57,15 @@ WATCHERS_MAX: Final = 32
 """Dashboards open at once."""
 LOOK_MS: Final = 200
 """Milliseconds between two looks at the feed for a watcher."""
-_SCRIPTS: Final = ("script.js", "dom.js", "groups.js", "messages.js", "relay.js", "topics.js")
+_SCRIPTS: Final = (
+    "script.js",
+    "dom.js",
+    "envelope.js",
+    "groups.js",
+    "messages.js",
+    "relay.js",
+    "topics.js",
+)
 PAGE_FILES: Final = {
     "/": ("page.html", "text/html; charset=utf-8"),
     "/dashboard/style.css": ("style.css", "text/css; charset=utf-8"),

@@ -1,6 +1,7 @@
 // The live view of the messages that the relay stores, of all topics.
 
 import { at, clock, make, say, short, size, swatch, topicLink, visible, whole } from "./dom.js";
+import { envelopeNodes, envelopeTexts } from "./envelope.js";
 
 const MESSAGES_MAX = 200;
 
@@ -15,7 +16,7 @@ function messageRow(message) {
   time.dateTime = new Date(message.storedAt).toISOString();
   let text = make("p", "text", visible(message.text ?? ""));
   if (message.text === null) text = message.hex === null ? make("p", "text none", `${size(message.bytes)}, not here yet`) : make("p", "text bytes mono", message.bytes ? `${message.hex}${message.bytes > 32 ? "…" : ""}  (${size(message.bytes)})` : "(empty)");
-  row.append(swatch(message.sender), by, time, text);
+  row.append(swatch(message.sender), by, time, ...envelopeNodes(message.envelope), text);
   return row;
 }
 
@@ -28,7 +29,7 @@ export function showMessages({ messages: fresh, first }) {
 
 function wanted(message) {
   const words = at("filter").value.trim().toLowerCase();
-  return !words || [message.text, message.topic, message.sender, message.id].some((each) => (each || "").toLowerCase().includes(words));
+  return !words || [message.text, message.topic, message.sender, message.id, ...envelopeTexts(message.envelope)].some((each) => (each || "").toLowerCase().includes(words));
 }
 
 export function drawMessages(fresh) {

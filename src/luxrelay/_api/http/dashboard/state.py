@@ -16,18 +16,20 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
 from luxrelay._api.http.dashboard.troubles import troubles
 from luxrelay._api.http.group_routes import group_json
 from luxrelay._parsing.wire import to_hex
-from luxrelay._relay.feed import Preview
+from luxrelay._relay.feed import PREVIEW_BYTES, Preview
 from luxrelay._relay.groups.values import GroupStatus
 from luxrelay._relay.ingest.latency import LatencyHistogram
 from luxrelay._relay.ingest.verdict_counts import VerdictCounts
 from luxrelay._relay.reports import peer_rows
 from luxrelay._relay.topics.hosted import HostedNamespace
 from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace
+from luxrelay.bus._envelope import MessageEnvelope, read_envelope
 from luxrelay.gossip import PeerId
 from luxrelay.net import NetStats
 from luxrelay.store import RelayStore
@@ -47,6 +49,7 @@ PEERS_MAX: Final = 200
 """Peers shown."""
 GAPS_MAX: Final = 1000
 """Gaps counted of one namespace."""
+_ATTRIBUTES_SHOWN: Final = 8
 ORIGINS: Final = ("gossip", "publish", "sync")
 
 
@@ -198,14 +201,15 @@ def groups_state(statuses: Sequence[GroupStatus]) -> dict[str, Any]:
 
 def preview_json(message: Preview, name_of: Callable[[NamespaceId], str]) -> dict[str, Any]:
     """Return a stored message as the live view shows it: text where it is text."""
-    preview = message.preview
+    envelope, size = read_envelope(message.preview or b"") or (None, 0)
+    preview = message.preview and message.preview[size : size + PREVIEW_BYTES]
     text: str | None = None
     if preview is not None:
         try:
             text = preview.decode()
         except UnicodeDecodeError as error:
             # A cut inside the last letter is no reason to show hex.
-            cut = len(preview) - error.start < 4 and message.blob_len > len(preview)
+            cut = len(preview) - error.start < 4 and message.blob_len > size + len(preview)
             text = preview[: error.start].decode() if cut else None
         if text is not None and not all(c.isprintable() or c in "\n\t" for c in text):
             text = None
@@ -217,8 +221,20 @@ def preview_json(message: Preview, name_of: Callable[[NamespaceId], str]) -> dic
         "timestamp": message.timestamp,
         "storedAt": message.stored_at,
         "sender": to_hex(message.sender),
-        "bytes": message.blob_len,
+        "bytes": message.blob_len - size,
         "text": text,
         "hex": None if preview is None or text is not None else preview[:32].hex(),
         "door": message.door,
+        **({"envelope": _envelope_json(envelope)} if envelope else {}),
+    }
+
+
+def _envelope_json(envelope: MessageEnvelope) -> dict[str, Any]:
+    """Return the beginning of an envelope; a topic's history has all of it."""
+    first = islice(envelope.attributes.items(), _ATTRIBUTES_SHOWN)
+    return {
+        "id": envelope.id,
+        "delayMs": envelope.delay_ms,
+        "retry": envelope.retry,
+        "attributes": [[name, value[:PREVIEW_BYTES]] for name, value in first],
     }

@@ -1,6 +1,7 @@
 // The search for topics, and one topic with its history. Both use the public API with the user's token.
 
 import { ago, at, counted, make, numberCell, say, short, size, swatch, topicLink, update, visible, whole } from "./dom.js";
+import { contentOf, envelopeNodes, envelopeTexts } from "./envelope.js";
 
 const FOUND_MAX = 50;
 const PAGE_MESSAGES = 50;
@@ -110,13 +111,6 @@ function cursorOf({ header, contentId }) {
 /** A page holds what is below its cursor, so this is the cursor of the page that begins with a message. */
 const above = (cursor) => (BigInt("0x" + cursor) + 1n).toString(16).padStart(cursor.length, "0");
 
-/** Returns a payload as text, also if it is binary: an id in it can still be found. */
-function decoded(blob) {
-  const raw = atob(blob), bytes = new Uint8Array(raw.length);
-  for (let i = 0; i < raw.length; i += 1) bytes[i] = raw.charCodeAt(i);
-  return new TextDecoder().decode(bytes);
-}
-
 /** Returns what a dead letter's first line says, and the original payload; undefined for another message. */
 function deadLetter(text) {
   if (!text.startsWith('{"deadLetter": 1,')) return undefined;
@@ -140,7 +134,7 @@ function payloadNodes(text, wanted) {
   return [excerpt, make("details", "", make("summary", "", label), make("p", "text mono", visible(text.slice(0, PAYLOAD_CHARS_MAX))))];
 }
 
-function historyRow(message, text, wanted) {
+function historyRow(message, { envelope, text }, wanted) {
   const { header, sender, contentId } = message;
   const by = make("span", "by", `${short(sender)} · message ${whole.format(header.seq)} · ${size(header.blobLen)}`);
   by.title = `sender ${sender}\ncontent id ${contentId}`;
@@ -152,8 +146,9 @@ function historyRow(message, text, wanted) {
     row.append(make("p", "label", "The job that you chose"));
   }
   if (letter) row.append(make("p", "label", visible(letter[0])));
+  row.append(...envelopeNodes(envelope));
   if (text) row.append(...payloadNodes(letter ? letter[1] : text, wanted));
-  else row.append(make("p", "text none", header.blobLen ? "The payload has not reached this relay." : "(empty)"));
+  else row.append(make("p", "text none", header.blobLen && !envelope ? "The payload has not reached this relay." : "(empty)"));
   return row;
 }
 
@@ -173,12 +168,12 @@ const showHistory = oneAtATime("history-note", async (signal, before = "", more 
     const page = await get("v1/history", { ...opened, before: reached.cursor, limit: wanted ? SEARCH_PAGE_MESSAGES : PAGE_MESSAGES }, signal);
     [reached.cursor, impaired] = [page.nextCursor, impaired || Boolean(page.impaired?.history)];
     for (const message of page.messages.reverse()) {
-      const payload = decoded(message.blob ?? "");
-      [read, readBytes] = [read + 1, readBytes + payload.length];
+      const content = contentOf(message), texts = [content.text, ...envelopeTexts(content.envelope)];
+      [read, readBytes] = [read + 1, readBytes + content.text.length + (content.envelope?.size ?? 0)];
       reached.count += 1;
-      if (wanted && !wanted.test(payload) && ![message.sender, message.contentId].includes(text)) continue;
+      if (wanted && !texts.some((each) => wanted.test(each)) && ![message.sender, message.contentId].includes(text)) continue;
       senders.set(message.header.namespaceId, message.sender);
-      list.append(historyRow(message, payload, wanted));
+      list.append(historyRow(message, content, wanted));
       if (list.children.length > SHOWN_MAX) list.firstElementChild.remove();
       if ((found += 1) === PAGE_MESSAGES && message !== page.messages.at(-1)) {
         reached.cursor = cursorOf(message);
