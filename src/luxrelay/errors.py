@@ -847,6 +847,8 @@ class PublishError(RemoteError):
     """The messages that the publisher has given up with this error, and sends no more."""
     topics: Sequence[str] = ()
     """The topic of each of ``payloads``."""
+    options: Sequence[Mapping[str, Any]] = ()
+    """The ``attributes``, ``id`` and ``delay_s`` of each, as keyword arguments of ``publish``."""
     withdrawn: bool = False
     """From ``publish``: its message is not stored and never will be, so publishing it again makes
     no duplicate. If False, it may be stored already, or later."""

@@ -461,6 +461,28 @@ def test_what_others_say_stays_words(node: Any, browser: Browser) -> None:
     assert browser.errors == []
 
 
+def test_attributes_are_shown_as_text_and_found(node: Any, browser: Browser) -> None:
+    markup = "<img src=x onerror=window.hacked=1>\u202e"
+    runtime = node.start()
+    browser.open(f"http://{runtime.gateway}/", dark=False)
+    browser.until(READY)
+    with Client(runtime.gateway, token_of(node, "read", "publish")) as client:
+        client.publish(TOPICS[0], "plain")
+        client.publish(TOPICS[0], "apples", attributes={"note": markup}, id="order-17", delay_s=5)
+    shown = ["id order-17", "delay 5 s", f"note={markup[:-1]}\\u202e"]
+
+    browser.until(shows("apples"))
+    assert browser.evaluate(texts("#messages .envelope span")) == shown
+    click(browser, "#messages a")
+    browser.until(says("history", "plain"))
+    type_into(browser, "find", "order-17")
+    browser.until(says("history-note", "1 found"))
+    assert browser.evaluate(texts("#history .envelope span")) == shown
+    assert browser.evaluate(texts("#history .text")) == ["apples"]
+    assert browser.evaluate("document.querySelectorAll('main img').length") == 0
+    assert browser.errors == []
+
+
 def test_keyboard_and_filter(node: Any, browser: Browser) -> None:
     """Everything is reached with Tab; the filter and the pause button do what they say."""
     runtime = node.start()

@@ -41,6 +41,7 @@ from luxrelay.bus import (
     sha3_commitment,
     topic_namespace,
 )
+from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus.policy import EncryptionMode
 from luxrelay.channel import Channel, Counting, RateLimitConfig
 from luxrelay.cli.main import main
@@ -377,6 +378,55 @@ def test_a_participant_of_a_release_reads_messages_with_rate_proofs(
         ) as new:
             new.send("hello")
         assert reader.stdout.read() == "hello\n"
+
+
+OLD_SUBSCRIBER = """
+import itertools, sys
+from luxrelay import Subscriber, connect
+with Subscriber("/chat/1/room", relay=connect(*sys.argv[1:])) as subscriber:
+    for message in itertools.islice(subscriber, 2):
+        print(message.payload.hex())
+"""
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_attributes_pass_a_relay_of_a_release_and_stop_none_of_its_readers(
+    release: str,
+    new_node: Callable[[str], Any],
+    eventually: Callable[..., Any],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Its readers get the envelope with the payload, and its groups ignore ids and delays."""
+    topic, relays, peers = "/chat/1/room", [], []
+    for name, source in (("old", source_of(release)), ("new", None)):
+        node = configured(new_node, name, source)
+        node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
+        node.sections["gossip"] |= {"peers": [each.gossip[0] for each in peers]}
+        DataFolder(node.folder / "data").identity()
+        token, _ = TokenFile(node.folder / "data", 8).new("app", ["read", "publish"], 0)
+        peers.append(node.start())
+        relays.append((peers[-1].gateway, token))
+    options = {"attributes": {"a": "1"}, "id": "17", "delay_s": 120}
+    with Client(*relays[0]) as at_old, Client(*relays[1]) as at_new:
+        readers = [each.subscribe(topic) for each in (at_old, at_new)]
+        eventually(lambda: all(map(meshed, peers)))
+        at_new.publish(topic, "job", **options)
+        assert "earlier release" not in caplog.text
+        at_old.publish(topic, "job", **options)
+        assert "its groups ignore ids and delays" in caplog.text
+        if release in LATER_RELEASES:
+            readers.append(at_old.subscribe(topic, group="workers"))
+        for reader in readers:
+            got = [reader.receive(60) for _ in relays]
+            assert [(x.text, x.attributes, x.id) for x in got] == [("job", {"a": "1"}, "17")] * 2
+    if release != OLD:  # it has no `Subscriber`
+        read = subprocess.run(
+            [sys.executable, "-c", OLD_SUBSCRIBER, *relays[1]],
+            env={"PYTHONPATH": str(source_of(release))},
+            capture_output=True, text=True, timeout=120, check=True,
+        )  # fmt: skip
+        blob = wrap(b"job", MessageEnvelope({"a": "1"}, "17", 120_000))
+        assert read.stdout.split() == [blob.hex()] * 2
 
 
 def meshed(runtime: RuntimeInfo) -> bool:

@@ -177,6 +177,10 @@ class Receipt:
     """Content id of the message that won its slot, 32 bytes; sign again at ``expected_seq``."""
     stored_by: tuple[str, ...] = ()
     """With ``replicas``: the peer ids of the relays whose storage receipts the client verified."""
+    seq: int = 0
+    """From ``publish`` of a `Client` or `Publisher`: the message's sequence in its lane."""
+    content_id: bytes = b""
+    """From the same: the ``header.content_id`` that its readers see, 32 bytes."""
 
     @property
     def retry_after(self) -> float | None:

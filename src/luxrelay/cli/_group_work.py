@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import shutil
 import signal
@@ -39,7 +40,8 @@ def register(actions: SubParsers) -> None:
         nargs="+",
         metavar="PROGRAM",
         help="with its arguments, after --; it gets the payload on standard input, and the "
-        "variables JOB_ID and JOB_ATTEMPT",
+        "variables JOB_ID (the content id), JOB_ATTEMPT, JOB_MESSAGE_ID (the id that it was "
+        "published with, or empty) and JOB_ATTRIBUTES (JSON)",
     )
     add_gateway(parser)
     add_first_contact(parser, int(CONNECT_S))
@@ -68,7 +70,13 @@ class _Program:
         self._running: set[subprocess.Popen[bytes]] = set()
 
     def __call__(self, job: TopicMessage) -> None:
-        known = {"JOB_ID": to_hex(job.header.content_id), "JOB_ATTEMPT": str(job.attempt)}
+        known = {
+            "JOB_ID": to_hex(job.header.content_id),
+            "JOB_ATTEMPT": str(job.attempt),
+            "JOB_MESSAGE_ID": os.fsdecode((job.id or "").encode()),  # UTF-8 in any locale
+            # One variable for all, so that a sender cannot choose the names of variables.
+            "JOB_ATTRIBUTES": json.dumps(job.attributes),
+        }
         # In a session of its own its children can be killed with it, and Ctrl-C lets it finish.
         with subprocess.Popen(  # noqa: S603  the user's own program
             self._words,

@@ -19,10 +19,13 @@ from luxrelay._model.events import Live
 from luxrelay._model.groups import ATTEMPTS_MAX, WAIT_MS_MAX
 from luxrelay._model.requests import LAST_MAX
 from luxrelay._os.files import make_folder, read_bounded
+from luxrelay._parsing.text import json_text
 from luxrelay.bus import SigningKey
+from luxrelay.bus._envelope import DELAY_MS_MAX
 from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_U64
 from luxrelay.cli._dates import moment_ms
+from luxrelay.cli._envelope import add_attributes, chosen_attributes
 from luxrelay.cli._input import add_raw, payload_batches
 from luxrelay.cli._stopping import READER_CHECK_S, reader_gone, sigterm_interrupts
 from luxrelay.cli.arguments import (
@@ -96,6 +99,11 @@ def register(commands: SubParsers) -> None:
         help="write the exact bytes of each message with nothing between them (default: one line "
         "for each, with escapes for line breaks, control characters and what is not UTF-8)",
     )
+    forms.add_argument(
+        "--attributes",
+        action="store_true",
+        help="put each message's id and attributes before it, as JSON and a tab",
+    )
     add_raw(pub)
     text = pub.add_argument(
         "text", nargs="+", metavar="TEXT", help="messages (default: the lines of standard input)"
@@ -112,6 +120,19 @@ def register(commands: SubParsers) -> None:
         (sub, "--position", "save the position in FILE and resume from it on the next run"),
     ):
         parser.add_argument(name, type=local_path, metavar="FILE", help=words)
+    add_attributes(pub)
+    pub.add_argument(
+        "--id",
+        metavar="ID",
+        help="a group runs one job for this id, so the command can be repeated; for one message",
+    )
+    pub.add_argument(
+        "--delay-s",
+        type=whole_number(0, DELAY_MS_MAX // 1000),
+        default=0,
+        metavar="N",
+        help="a group delivers the jobs after N seconds, at most half of their time to live",
+    )
     add_passphrase_file(pub)
     add_quota(pub)
     add_sidecar(pub)
@@ -182,6 +203,7 @@ def _add_request(commands: SubParsers) -> None:
         ("--key", "key file of the sender (default: sender.pem next to the contexts file)"),
     ):
         parser.add_argument(name, type=local_path, metavar="FILE", help=words)
+    add_attributes(parser)
     add_passphrase_file(parser)
     add_quota(parser)
     add_sidecar(parser)
@@ -315,11 +337,19 @@ def _read(path: Path) -> bytes:
         return read_bounded(path, MAX_BLOB_BYTES)
 
 
+def _require_one_message(arguments: argparse.Namespace, noun: str, option: str) -> None:
+    if arguments.file is None and len(arguments.text or ()) != 1:
+        hint = "give one TEXT, or --file"
+        raise UsageError(f"{noun} needs exactly one message", where=option, hint=hint)
+
+
 def _pub(arguments: argparse.Namespace) -> int:
     ciphertext = chosen_ciphertext(arguments)
-    if ciphertext is not None and arguments.file is None and len(arguments.text or ()) != 1:
-        hint = "give one TEXT, or --file"
-        raise UsageError("a sidecar needs exactly one message", where="--sidecar", hint=hint)
+    if ciphertext is not None:
+        _require_one_message(arguments, "a sidecar", "--sidecar")
+    if arguments.id is not None:  # a group would run only the first of several
+        _require_one_message(arguments, "an id", "--id")
+    attributes, job_id, delay_s = chosen_attributes(arguments), arguments.id, arguments.delay_s
     batches, key = _payloads(arguments), chosen_key(arguments)
     config = PublisherConfig(wait_s=arguments.wait_max_s, remember=True)
     with sigterm_interrupts(), relay_with_warnings(arguments) as relay:
@@ -340,7 +370,13 @@ def _pub(arguments: argparse.Namespace) -> int:
                 for batch in batches:
                     read += len(batch)
                     for payload in batch:
-                        publisher.send(payload, ciphertext=ciphertext)
+                        publisher.send(
+                            payload,
+                            ciphertext=ciphertext,
+                            attributes=attributes,
+                            id=job_id,
+                            delay_s=delay_s,
+                        )
                     publisher.flush()  # while input is waited for, nobody would notice a failure
         except BaseException as error:
             if isinstance(error, PublishError):
@@ -365,9 +401,10 @@ def _pub(arguments: argparse.Namespace) -> int:
 
 def _show_earlier(error: PublishError, own: Container[bytes]) -> None:
     """Print the recorded messages that were given up: no input has them any more."""
-    for payload in error.payloads:
+    for payload, options in zip(error.payloads, error.options, strict=True):
         if payload not in own:
-            print(f"luxrelay: from an earlier run: {payload_line(payload)}", file=sys.stderr)
+            line = payload_line(payload) + (f"  {json_text(options)}" if options else "")
+            print(f"luxrelay: from an earlier run: {line}", file=sys.stderr)
 
 
 def _unsent(read: int, before: PublisherStats, after: PublisherStats) -> str:
@@ -384,7 +421,7 @@ def _request(arguments: argparse.Namespace) -> int:
     if (arguments.text is None) == (arguments.file is None):
         raise UsageError("give either TEXT or --file")
     payload = os.fsencode(arguments.text) if arguments.file is None else _read(arguments.file)
-    ciphertext = chosen_ciphertext(arguments)
+    ciphertext, attributes = chosen_ciphertext(arguments), chosen_attributes(arguments)
     key, config = chosen_key(arguments), PublisherConfig(remember=True)
     with (
         sigterm_interrupts(),
@@ -393,12 +430,18 @@ def _request(arguments: argparse.Namespace) -> int:
     ):
         wanted = {"responders": arguments.responder, "reply_topic": arguments.reply_topic}
         reply = client.request(
-            arguments.topic, payload, arguments.wait_s, ciphertext=ciphertext, **wanted
+            arguments.topic,
+            payload,
+            arguments.wait_s,
+            ciphertext=ciphertext,
+            attributes=attributes,
+            **wanted,
         )
     if arguments.raw:
         sys.stdout.buffer.write(reply.payload)
     elif arguments.json:
-        print_json({"header": reply.header.to_json(), "blob": b64encode(reply.payload).decode()})
+        blob = b64encode(reply.payload).decode()
+        print_json({"header": reply.header.to_json(), "blob": blob, "attributes": reply.attributes})
     else:
         print(payload_line(reply.payload))
     return 0
@@ -459,11 +502,17 @@ def _write(message: TopicMessage, arguments: argparse.Namespace) -> None:
     else:
         several = arguments.pattern or len(arguments.topic) > 1
         topic = f"{payload_line(message.topic.encode())}\t" if several else ""
-        print(topic + payload_line(message.payload), flush=True)
+        envelope = f"{json_text(_envelope(message))}\t" if arguments.attributes else ""
+        print(topic + envelope + payload_line(message.payload), flush=True)
 
 
 def _as_json(message: TopicMessage) -> str:
     header, blob = message.header.to_json(), b64encode(message.payload).decode()
     return json.dumps(
         {"header": header, "blob": blob, "late": message.late, "topic": message.topic}
+        | _envelope(message)
     )
+
+
+def _envelope(message: TopicMessage) -> dict[str, object]:
+    return {"id": message.id, "attributes": message.attributes}

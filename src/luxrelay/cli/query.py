@@ -10,6 +10,7 @@ from typing import Any
 
 from luxrelay._deprecated import with_earlier_head_keys
 from luxrelay.bus import MsgHeader, NamespaceId, check_sidecar
+from luxrelay.cli._envelope import envelope_json, labelled
 from luxrelay.cli.arguments import (
     SubParsers,
     add_command,
@@ -235,6 +236,7 @@ def _as_json(header: MsgHeader, message: WireMessage) -> dict[str, Any]:
         "blob": "0x" + message.blob.hex() if held else None,
         "receivedAt": message.received_at,
         "expiresAt": message.expires_at,
+        **envelope_json(message.blob[: header.blob_len]),
     }
     if header.tfhe_sidecar is not None:
         shown["sidecarHeld"] = message.sidecar_len > 0
@@ -253,7 +255,8 @@ def _moment(ms: int) -> str:
 def _payload(header: MsgHeader, message: WireMessage) -> str:
     if header.blob_len and not message.blob:
         return "(the relay has only the header)"
-    return _preview(message.blob[: header.blob_len])
+    payload, label = labelled(message.blob[: header.blob_len])
+    return _preview(payload) + label
 
 
 def _preview(blob: bytes) -> str:

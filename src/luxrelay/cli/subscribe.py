@@ -22,6 +22,7 @@ from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.cli._envelope import envelope_json, labelled
 from luxrelay.cli._stopping import while_read
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -306,10 +307,10 @@ def _beside(event: Event) -> dict[str, Any]:
 
 
 def _line(message: Message) -> str:
-    header, blob = message.header, message.payload
+    header, (payload, label) = message.header, labelled(message.payload or b"")
     moment = datetime.fromtimestamp(min(header.timestamp, 2**47) / 1000, UTC)
     absent = "(needs luxrelay[kzg])" if unverifiable(header) else "(not here yet)"
-    text = absent if blob is None else printable(blob.decode(errors="replace"))
+    text = absent if message.blob is None else printable(payload.decode(errors="replace")) + label
     late = " late" * message.late + " regressed" * message.regressed
     return f"{moment:%H:%M:%S} {header.namespace_id.hex()[:12]} {header.seq}{late}  {text}"
 
@@ -325,6 +326,7 @@ def _as_json(message: Message) -> dict[str, Any]:
         "regressed": message.regressed,
         "completes": message.completes,
         **sidecar,
+        **envelope_json(message.payload),
     }
 
 

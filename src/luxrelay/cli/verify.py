@@ -9,6 +9,7 @@ from typing import Final
 from luxrelay._parsing.textfile import read_utf8
 from luxrelay._parsing.wire import to_hex
 from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
+from luxrelay.cli._envelope import labelled
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path
 from luxrelay.cli.output import print_json, printable
 from luxrelay.errors import InputError, ProofError
@@ -76,10 +77,9 @@ def _print(proof: MessageProof, *, compared: bool) -> None:
     network = f" for the network {proof.bound_network}" if proof.bound_network else ""
     payload = f"left out; its commitment is {header.blob_commitment.hex()}"
     if proof.blob is not None:
-        more = "…" if header.blob_len > _TEXT_SHOWN else ""
-        payload = (
-            repr(proof.blob[: min(header.blob_len, _TEXT_SHOWN)].decode(errors="replace")) + more
-        )
+        data, label = labelled(proof.blob[: header.blob_len])
+        more = "…" if len(data) > _TEXT_SHOWN else ""
+        payload = repr(data[:_TEXT_SHOWN].decode(errors="replace")) + more + label
     relays = ", ".join(each.relay for each in proof.receipts) or "none"
     rows = {
         "signed by": header.sender_address.hex() + network,

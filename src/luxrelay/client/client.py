@@ -6,7 +6,7 @@ Source: docs/tutorial/get-started.md, docs/development/architecture.md.
 from __future__ import annotations
 
 import threading
-from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from luxrelay.client._arguments import as_bytes, optional_timeout
 from luxrelay.client._blocking.form import FORKED_SEND_S, BlockingForm
 from luxrelay.client._core.activity import FairSemaphore
 from luxrelay.client._core.backoff import patiently
+from luxrelay.client._core.envelope import PayloadWrapper, with_attributes
 from luxrelay.client._core.groups.member import GroupMember
 from luxrelay.client._core.history import HistoryPage, read_history
 from luxrelay.client._core.lanes.lane import PublishLane
@@ -199,6 +200,7 @@ class AsyncClient(_OpensOnUse):
         self._parts: dict[_ClientPart, None] = {}
         """Its open subscribers and responders."""
         self._lanes = PublishLaneTable(self._core, sender)
+        self._wrapper = PayloadWrapper(self._core)
         self._callers = Callers(self._core, self._lanes.lane, self.address)
 
     @property
@@ -218,6 +220,9 @@ class AsyncClient(_OpensOnUse):
         *,
         ciphertext: TFHECiphertext | None = None,
         timeout_s: float | None = None,
+        attributes: Mapping[str, str] | None = None,
+        id: str | None = None,  # noqa: A002
+        delay_s: float = 0.0,
     ) -> Receipt:
         """Publish a payload and return its receipt once the relay has stored it.
 
@@ -230,6 +235,12 @@ class AsyncClient(_OpensOnUse):
             ciphertext: Content for a TFHE sidecar, which normally needs bound signatures.
             timeout_s: Seconds for the whole call, in place of ``wait_s``. Then the message is
                 withdrawn unless a relay may have it; the error's ``withdrawn`` says which.
+            attributes: Text that is signed with the payload and counts against its limit: up to 64
+                values and 16 KiB. A name is visible ASCII without ``=``.
+            id: A group runs one job for the messages with this id, so a job can be submitted again
+                after any error; 255 bytes at most.
+            delay_s: Seconds before a group delivers the job. The relay refuses more than half of
+                the topic's time to live. Other subscribers get the message at once.
 
         Raises:
             PublishError: the message or the token was refused, ``timeout_s`` has passed, or there
@@ -238,13 +249,23 @@ class AsyncClient(_OpensOnUse):
         """
         await anyio.lowlevel.checkpoint_if_cancelled()
         self._require_open()
+        blob = self._wrapper.blob(as_bytes(payload), attributes, id, delay_s)
         lane, timeout_s = self._lanes.lane(topic), optional_timeout(timeout_s)
-        return await lane.publish(as_bytes(payload), ciphertext, timeout_s=timeout_s)
+        return await lane.publish(blob, ciphertext, timeout_s=timeout_s)
 
     async def send(
-        self, topic: str, payload: bytes | str, *, ciphertext: TFHECiphertext | None = None
+        self,
+        topic: str,
+        payload: bytes | str,
+        *,
+        ciphertext: TFHECiphertext | None = None,
+        attributes: Mapping[str, str] | None = None,
+        id: str | None = None,  # noqa: A002
+        delay_s: float = 0.0,
     ) -> None:
         """Queue a payload without waiting for its receipt; waits only while the queue is full.
+
+        The arguments are those of `publish`.
 
         Raises:
             PublishError: an earlier message to this topic was refused, or the queue stayed full;
@@ -253,7 +274,8 @@ class AsyncClient(_OpensOnUse):
         """
         await self._core.runtime.share()
         self._require_open()
-        await self._lanes.lane(topic).send(as_bytes(payload), ciphertext)
+        blob = self._wrapper.blob(as_bytes(payload), attributes, id, delay_s)
+        await self._lanes.lane(topic).send(blob, ciphertext)
 
     async def flush(self) -> None:
         """Wait until every queued message is stored.
@@ -295,6 +317,7 @@ class AsyncClient(_OpensOnUse):
         responders: Iterable[bytes | str] | None = None,
         reply_topic: str | None = None,
         ciphertext: TFHECiphertext | None = None,
+        attributes: Mapping[str, str] | None = None,
     ) -> Reply:
         """Publish a request and return the first reply; see `AsyncRequester`.
 
@@ -308,7 +331,7 @@ class AsyncClient(_OpensOnUse):
         namespace_of(topic)
         return await self._callers.request(
             topic,
-            as_bytes(payload),
+            with_attributes(as_bytes(payload), attributes),
             checked_timeout(timeout_s),
             addresses(responders),
             reply_topic,
@@ -552,13 +575,30 @@ class Client(BlockingForm[AsyncClient]):
         *,
         ciphertext: TFHECiphertext | None = None,
         timeout_s: float | None = None,
+        attributes: Mapping[str, str] | None = None,
+        id: str | None = None,  # noqa: A002
+        delay_s: float = 0.0,
     ) -> Receipt:
         """Return the receipt of a payload once it is stored; see `AsyncClient.publish`."""
-        call = partial(self._inner.publish, ciphertext=ciphertext, timeout_s=timeout_s)
+        call = partial(
+            self._inner.publish,
+            ciphertext=ciphertext,
+            timeout_s=timeout_s,
+            attributes=attributes,
+            id=id,
+            delay_s=delay_s,
+        )
         return self._call(call, topic, payload)
 
     def send(
-        self, topic: str, payload: bytes | str, *, ciphertext: TFHECiphertext | None = None
+        self,
+        topic: str,
+        payload: bytes | str,
+        *,
+        ciphertext: TFHECiphertext | None = None,
+        attributes: Mapping[str, str] | None = None,
+        id: str | None = None,  # noqa: A002
+        delay_s: float = 0.0,
     ) -> None:
         """Queue a payload; see `AsyncClient.send`.
 
@@ -567,10 +607,19 @@ class Client(BlockingForm[AsyncClient]):
         a web server's worker for example, publishes with ``timeout_s=10`` unless ``wait_s`` is set.
         Under gunicorn, a full queue is likewise waited for only 10 s.
         """
-        inner, blob = self._inner, as_bytes(payload)
+        inner = self._inner
         if self._may_serve_requests(wait_s := inner._lanes.sender.config.wait_s):  # noqa: SLF001
-            self.publish(topic, blob, ciphertext=ciphertext, timeout_s=FORKED_SEND_S)
+            self.publish(
+                topic,
+                payload,
+                ciphertext=ciphertext,
+                timeout_s=FORKED_SEND_S,
+                attributes=attributes,
+                id=id,
+                delay_s=delay_s,
+            )
             return
+        blob = inner._wrapper.blob(as_bytes(payload), attributes, id, delay_s)  # noqa: SLF001
         if ciphertext or not (self._open and inner._lanes.send_here(topic, blob)):  # noqa: SLF001
             wait_s = self._wait_for_room_s(wait_s)
             self._call(inner._send_and_open_intake, topic, blob, ciphertext, wait_s)  # noqa: SLF001
@@ -595,6 +644,7 @@ class Client(BlockingForm[AsyncClient]):
         responders: Iterable[bytes | str] | None = None,
         reply_topic: str | None = None,
         ciphertext: TFHECiphertext | None = None,
+        attributes: Mapping[str, str] | None = None,
     ) -> Reply:
         """Return the reply to a request; see `AsyncClient.request`."""
         call = partial(
@@ -602,6 +652,7 @@ class Client(BlockingForm[AsyncClient]):
             responders=responders,
             reply_topic=reply_topic,
             ciphertext=ciphertext,
+            attributes=attributes,
         )
         return self._call(call, topic, payload, timeout_s)
 

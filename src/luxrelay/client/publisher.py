@@ -7,7 +7,7 @@ Source: docs/reference/publishing.md; P73; user-05, user-07, user-09.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -21,6 +21,7 @@ from luxrelay.bus.verdict import Receipt
 from luxrelay.client._arguments import as_bytes, optional_timeout
 from luxrelay.client._blocking.form import FORKED_SEND_S, BlockingForm
 from luxrelay.client._config import PublisherConfig as PublisherConfig  # noqa: PLC0414
+from luxrelay.client._core.envelope import PayloadWrapper
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.lane import PublishLane, close_lanes
 from luxrelay.client._core.lanes.sender import REPLICAS_WAIT_S, SenderContext
@@ -141,6 +142,7 @@ class AsyncPublisher(AsyncForm):
         self._lane = PublishLane(self._core, self._sender, topic, parent)
         self.lane: NamespaceId = self._lane.id
         """Where the messages are, 20 bytes."""
+        self._wrapper = PayloadWrapper(self._core)
         self._lazy = False
 
     @property
@@ -154,6 +156,9 @@ class AsyncPublisher(AsyncForm):
         *,
         ciphertext: TFHECiphertext | None = None,
         timeout_s: float | None = None,
+        attributes: Mapping[str, str] | None = None,
+        id: str | None = None,  # noqa: A002
+        delay_s: float = 0.0,
     ) -> Receipt:
         """Publish a payload and return its receipt once the relay has stored it.
 
@@ -164,6 +169,12 @@ class AsyncPublisher(AsyncForm):
             ciphertext: Content for a TFHE sidecar, which normally needs bound signatures.
             timeout_s: Seconds for the whole call, in place of ``wait_s``. Then the message is
                 withdrawn unless a relay may have it; the error's ``withdrawn`` says which.
+            attributes: Text that is signed with the payload and counts against its limit: up to 64
+                values and 16 KiB. A name is visible ASCII without ``=``.
+            id: A group runs one job for the messages with this id, so a job can be submitted again
+                after any error; 255 bytes at most.
+            delay_s: Seconds before a group delivers the job. The relay refuses more than half of
+                the topic's time to live. Other subscribers get the message at once.
 
         Raises:
             PublishError: the message was refused, ``timeout_s`` has passed, or there was no
@@ -173,10 +184,21 @@ class AsyncPublisher(AsyncForm):
         await anyio.lowlevel.checkpoint_if_cancelled()
         self._require_open()
         timeout_s = optional_timeout(timeout_s)
-        return await self._lane.publish(as_bytes(payload), ciphertext, timeout_s=timeout_s)
+        blob = self._wrapper.blob(as_bytes(payload), attributes, id, delay_s)
+        return await self._lane.publish(blob, ciphertext, timeout_s=timeout_s)
 
-    async def send(self, payload: bytes | str, *, ciphertext: TFHECiphertext | None = None) -> None:
+    async def send(
+        self,
+        payload: bytes | str,
+        *,
+        ciphertext: TFHECiphertext | None = None,
+        attributes: Mapping[str, str] | None = None,
+        id: str | None = None,  # noqa: A002
+        delay_s: float = 0.0,
+    ) -> None:
         """Queue a payload without waiting for its receipt; waits only while the queue is full.
+
+        The arguments are those of `publish`.
 
         Raises:
             PublishError: an earlier message was refused, or the queue stayed full; this payload is
@@ -185,7 +207,8 @@ class AsyncPublisher(AsyncForm):
         """
         await self._core.runtime.share()
         self._require_open()
-        await self._lane.send(as_bytes(payload), ciphertext)
+        blob = self._wrapper.blob(as_bytes(payload), attributes, id, delay_s)
+        await self._lane.send(blob, ciphertext)
 
     async def flush(self) -> None:
         """Wait until every queued message is stored.
@@ -287,12 +310,30 @@ class Publisher(BlockingForm[AsyncPublisher]):
         *,
         ciphertext: TFHECiphertext | None = None,
         timeout_s: float | None = None,
+        attributes: Mapping[str, str] | None = None,
+        id: str | None = None,  # noqa: A002
+        delay_s: float = 0.0,
     ) -> Receipt:
         """Return the receipt of a payload once it is stored; see `AsyncPublisher.publish`."""
-        call = partial(self._inner.publish, ciphertext=ciphertext, timeout_s=timeout_s)
+        call = partial(
+            self._inner.publish,
+            ciphertext=ciphertext,
+            timeout_s=timeout_s,
+            attributes=attributes,
+            id=id,
+            delay_s=delay_s,
+        )
         return self._call(call, payload)
 
-    def send(self, payload: bytes | str, *, ciphertext: TFHECiphertext | None = None) -> None:
+    def send(
+        self,
+        payload: bytes | str,
+        *,
+        ciphertext: TFHECiphertext | None = None,
+        attributes: Mapping[str, str] | None = None,
+        id: str | None = None,  # noqa: A002
+        delay_s: float = 0.0,
+    ) -> None:
         """Queue a payload; see `AsyncPublisher.send`.
 
         Outside a ``with`` block it also flushes in a process that may end without notice: a
@@ -300,10 +341,18 @@ class Publisher(BlockingForm[AsyncPublisher]):
         a web server's worker for example, publishes with ``timeout_s=10`` unless ``wait_s`` is set.
         Under gunicorn, a full queue is likewise waited for only 10 s.
         """
-        inner, blob = self._inner, as_bytes(payload)
+        inner = self._inner
         if self._may_serve_requests(wait_s := inner._sender.config.wait_s):  # noqa: SLF001
-            self.publish(blob, ciphertext=ciphertext, timeout_s=FORKED_SEND_S)
+            self.publish(
+                payload,
+                ciphertext=ciphertext,
+                timeout_s=FORKED_SEND_S,
+                attributes=attributes,
+                id=id,
+                delay_s=delay_s,
+            )
             return
+        blob = inner._wrapper.blob(as_bytes(payload), attributes, id, delay_s)  # noqa: SLF001
         if ciphertext or not (self._open and inner._lane.send_here(blob)):  # noqa: SLF001
             wait_s = self._wait_for_room_s(wait_s)
             self._call(inner._send_and_open_intake, blob, ciphertext, wait_s)  # noqa: SLF001

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import os
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -21,6 +21,7 @@ from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client._arguments import as_bytes, expect
 from luxrelay.client._blocking.form import BlockingForm
 from luxrelay.client._blocking.loop_thread import LoopThread
+from luxrelay.client._core.envelope import with_attributes
 from luxrelay.client._core.lanes.lane import PublishLane
 from luxrelay.client._core.requests.caller import (
     TIMEOUT_S,
@@ -89,6 +90,7 @@ class AsyncRequester(AsyncForm):
         timeout_s: float = TIMEOUT_S,
         *,
         ciphertext: TFHECiphertext | None = None,
+        attributes: Mapping[str, str] | None = None,
     ) -> Reply:
         """Publish a request and return the first reply to it.
 
@@ -96,6 +98,8 @@ class AsyncRequester(AsyncForm):
             payload: Up to 2 MiB less 64 bytes; text is encoded as UTF-8.
             timeout_s: Seconds to wait. A responder drops a request that reaches it later.
             ciphertext: Content for a TFHE sidecar of the request.
+            attributes: As for `AsyncClient.publish`. The reply can have attributes only if they are
+                given here, even empty.
 
         Raises:
             RequestTimeoutError: no reply came in time; the request may have been handled.
@@ -103,9 +107,8 @@ class AsyncRequester(AsyncForm):
             PublishError: the relay refused the request.
         """
         self._require_open()
-        return await self._caller.request(
-            as_bytes(payload), checked_timeout(timeout_s), timeout_s, ciphertext
-        )
+        body = with_attributes(as_bytes(payload), attributes)
+        return await self._caller.request(body, checked_timeout(timeout_s), timeout_s, ciphertext)
 
     async def _open(self) -> None:
         self._stack.push_async_callback(self._lane.stop)
@@ -154,9 +157,11 @@ class Requester(BlockingForm[AsyncRequester]):
         timeout_s: float = TIMEOUT_S,
         *,
         ciphertext: TFHECiphertext | None = None,
+        attributes: Mapping[str, str] | None = None,
     ) -> Reply:
         """Return the reply to a request; see `AsyncRequester.request`."""
-        return self._call(partial(self._inner.request, ciphertext=ciphertext), payload, timeout_s)
+        call = partial(self._inner.request, ciphertext=ciphertext, attributes=attributes)
+        return self._call(call, payload, timeout_s)
 
 
 async def request_async(
@@ -168,12 +173,14 @@ async def request_async(
     relay: Connection | None = None,
     responders: Iterable[bytes | str] | None = None,
     reply_topic: str | None = None,
+    attributes: Mapping[str, str] | None = None,
 ) -> Reply:
     """Open an `AsyncRequester` for one request, with its arguments and errors.
 
     ``timeout_s`` includes connecting.
     """
-    blob, deadline = as_bytes(payload), anyio.current_time() + checked_timeout(timeout_s)
+    blob = with_attributes(as_bytes(payload), attributes)
+    deadline = anyio.current_time() + checked_timeout(timeout_s)
     relay = relay or connect()
     expect(relay, Connection, "relay", "give relay=connect(url, token)")
     # Half, so that an absent relay is reported as such and not as a timeout.
@@ -205,6 +212,7 @@ def request(
     relay: Connection | None = None,
     responders: Iterable[bytes | str] | None = None,
     reply_topic: str | None = None,
+    attributes: Mapping[str, str] | None = None,
 ) -> Reply:
     """Return the reply to one request; see `AsyncRequester` for arguments and errors.
 
@@ -213,7 +221,9 @@ def request(
     call = partial(request_async, key=key, responders=responders, reply_topic=reply_topic)
     thread = LoopThread()
     try:
-        return thread.call(lambda: call(topic, payload, timeout_s, relay=relay))
+        return thread.call(
+            lambda: call(topic, payload, timeout_s, relay=relay, attributes=attributes)
+        )
     finally:
         thread.stop()
 

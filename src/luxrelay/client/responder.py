@@ -5,7 +5,8 @@ Source: docs/how-to/request-and-reply.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Self
 
@@ -15,6 +16,7 @@ from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client._arguments import as_bytes, expect
 from luxrelay.client._blocking.form import BlockingForm
 from luxrelay.client._core.activity import Receiving
+from luxrelay.client._core.envelope import with_attributes
 from luxrelay.client._core.lanes.lane import PublishLane, close_lanes
 from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._core.requests.envelopes import Request
@@ -100,26 +102,40 @@ class AsyncResponder(AsyncForm):
         """
         return await self._receive(self._take, timeout_s, lambda: None)
 
-    async def reply(self, request: Request, payload: bytes | str) -> None:
+    async def reply(
+        self, request: Request, payload: bytes | str, *, attributes: Mapping[str, str] | None = None
+    ) -> None:
         """Answer a request, and return once the relay has stored the reply.
 
         Args:
             request: As it was received.
             payload: Up to 2 MiB less 96 bytes; text is encoded as UTF-8.
+            attributes: As for `AsyncClient.publish`. They are left out unless the request has
+                ``accepts_attributes``.
 
         Raises:
             PublishError: the reply was refused, or no relay has stored it for a minute.
         """
-        await self._publish(request, payload, ok=True)
+        await self._publish(request, payload, attributes, ok=True)
 
     async def fail(self, request: Request, reason: str) -> None:
         """Answer as `reply` does, so that the caller raises `RequestFailedError` with a reason."""
-        await self._publish(request, reason, ok=False)
+        await self._publish(request, reason, None, ok=False)
 
-    async def _publish(self, request: Request, payload: bytes | str, *, ok: bool) -> None:
+    async def _publish(
+        self,
+        request: Request,
+        payload: bytes | str,
+        attributes: Mapping[str, str] | None,
+        *,
+        ok: bool,
+    ) -> None:
         expect(request, Request, "request", "give the request first, then the answer")
         self._require_open()
-        await self._service.reply(request, as_bytes(payload), ok=ok)
+        body = as_bytes(payload)
+        if request.accepts_attributes:  # another caller would take the envelope for the payload
+            body = with_attributes(body, attributes)
+        await self._service.reply(request, body, ok=ok)
 
     async def _take(self, timeout_s: float | None, receiving: Receiving) -> Request | None:
         if self._closed:
@@ -190,9 +206,11 @@ class Responder(BlockingForm[AsyncResponder]):
         """Return the next request, or None; see `AsyncResponder.receive`."""
         return self._receive(self._inner._take, timeout_s, lambda: None)  # noqa: SLF001
 
-    def reply(self, request: Request, payload: bytes | str) -> None:
+    def reply(
+        self, request: Request, payload: bytes | str, *, attributes: Mapping[str, str] | None = None
+    ) -> None:
         """Answer a request; see `AsyncResponder.reply`."""
-        self._call(self._inner.reply, request, payload)
+        self._call(partial(self._inner.reply, attributes=attributes), request, payload)
 
     def fail(self, request: Request, reason: str) -> None:
         """Answer with a failure; see `AsyncResponder.fail`."""

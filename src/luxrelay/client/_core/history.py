@@ -85,7 +85,7 @@ async def read_history(
             before = cursor_of(found[-1].header)
     whole = [await _with_payload(core, relays, each) for each in reversed(found)]
     return HistoryPage(
-        [TopicMessage(x.payload, x.header, topic=topic) for x in whole if x.payload is not None],
+        [TopicMessage._of(x.payload, x.header, topic) for x in whole if x.payload is not None],  # noqa: SLF001
         before,
         [each.header for each in whole if each.payload is None],
         incomplete,

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Self
 
 from luxrelay._model.history import cursor_of
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._envelope import unwrap
 from luxrelay.errors import ClientArgumentError
 
 
@@ -22,6 +25,22 @@ class TopicMessage:
     """In a group, which delivery this is; above 1 a member may have handled it already."""
     topic: str = field(default="", kw_only=True)
     """The content topic, for which the sender has signed it."""
+    attributes: Mapping[str, str] = field(default_factory=dict, kw_only=True, hash=False)
+    """What the sender has signed with the payload."""
+    id: str | None = field(default=None, kw_only=True)
+    """The id that the sender gave it. Outside a group, messages with a repeated id come too."""
+
+    @classmethod
+    def _of(
+        cls, blob: bytes, header: MsgHeader, topic: str, *, late: bool = False, attempt: int = 1
+    ) -> Self:
+        """Return the message of a verified blob without KZG proofs."""
+        found, payload = unwrap(blob)
+        if found is None:
+            return cls(payload, header, late, attempt, topic=topic)
+        return cls(
+            payload, header, late, attempt, topic=topic, attributes=found.attributes, id=found.id
+        )
 
     @property
     def text(self) -> str:

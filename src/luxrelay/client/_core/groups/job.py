@@ -53,7 +53,7 @@ class Job(TopicMessage):
 
     def __reduce__(self) -> tuple[Any, ...]:
         values = self.payload, self.header, self.late, self.attempt
-        return TopicMessage, values, [*values, self.topic]
+        return TopicMessage, values, [*values, self.topic, self.attributes, self.id]
 
     def ack(self, *, wait: bool = False) -> None:
         """See `TopicMessage.ack`."""

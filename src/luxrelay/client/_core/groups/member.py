@@ -192,11 +192,11 @@ class GroupMember(Activity):
         self._held[held.content_id] = held
         self.state.returned()
         self._prefetch.start()
-        if not self._in_flight_max:
-            return TopicMessage(payload, message.header, message.late, taken.attempt, topic=topic)
-        job = Job(payload, message.header, message.late, taken.attempt, topic=topic)
-        job.belongs_to(self, held)
-        self.jobs[id(job)] = job
+        kind = Job if self._in_flight_max else TopicMessage
+        job = kind._of(payload, message.header, topic, late=message.late, attempt=taken.attempt)  # noqa: SLF001
+        if isinstance(job, Job):
+            job.belongs_to(self, held)
+            self.jobs[id(job)] = job
         return job
 
     def handled(self) -> None:

@@ -10,11 +10,12 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from luxrelay._model.pacing import MIN_BYTES_PER_S
-from luxrelay.bus import Code, NamespaceId, TFHECiphertext
+from luxrelay.bus import Code, MsgHeader, NamespaceId, TFHECiphertext
 from luxrelay.bus._kzg_blob import attach_proofs
 from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.sidecar import TFHESidecar
@@ -30,6 +31,7 @@ from luxrelay.client._core.activity import (
 )
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.client import ClientCore
+from luxrelay.client._core.envelope import arguments_of
 from luxrelay.client._core.lanes.backlog import QueuedMessage
 from luxrelay.client._core.lanes.courier import Courier
 from luxrelay.client._core.lanes.intake import Intake
@@ -187,7 +189,8 @@ class PublishLane(Activity):
             if wanted is not None and not message.outcome:
                 self._unwanted = [x for x in (*self._unwanted, message) if not x.outcome]
         assert message.receipt is not None
-        return message.receipt
+        content_id = MsgHeader.decode(message.header).content_id
+        return replace(message.receipt, seq=message.seq, content_id=content_id)
 
     async def _time_out(self, message: QueuedMessage, timeout_s: float) -> None:
         """Raise, unless the request that is under way gives the message an outcome just now."""
@@ -423,7 +426,9 @@ class PublishLane(Activity):
 
     def _give_back(self, error: PublishError, messages: Sequence[QueuedMessage]) -> PublishError:
         """Put messages into an error that the application is about to get."""
-        error.payloads = (*error.payloads, *(each.give_back() for each in messages))
+        given = [arguments_of(each.give_back()) for each in messages]
+        error.payloads = (*error.payloads, *(payload for payload, _ in given))
+        error.options = (*error.options, *(options for _, options in given))
         error.topics = (*error.topics, *[self.topic] * len(messages))
         self._backlog.failed = [each for each in self._backlog.failed if not each.returned]
         if self._courier.recorder.is_outdated:

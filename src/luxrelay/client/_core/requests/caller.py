@@ -16,13 +16,20 @@ from typing import Any, Final
 
 from luxrelay._parsing.text import clean
 from luxrelay._parsing.wire import from_hex
+from luxrelay.bus._envelope import MARKER
 from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.bus.sidecar import TFHECiphertext
 from luxrelay.client._core.activity import Activity, not_open
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.lane import PublishLane
 from luxrelay.client._core.ports import Flag, ReadRelay
-from luxrelay.client._core.requests.envelopes import ID_BYTES, Reply, decode_reply, encode_request
+from luxrelay.client._core.requests.envelopes import (
+    ID_BYTES,
+    Reply,
+    decode_reply,
+    encode_request,
+    unwrapped,
+)
 from luxrelay.client._core.requests.reply_topic import ReplyTopic
 from luxrelay.errors import ClientArgumentError, RequestFailedError, RequestTimeoutError
 
@@ -88,7 +95,10 @@ class ServiceCaller(Activity):
         timeout_s: float,
         ciphertext: TFHECiphertext | None = None,
     ) -> Reply:
-        """Return the first reply within ``left_s``; errors name ``timeout_s``."""
+        """Return the first reply within ``left_s``; errors name ``timeout_s``.
+
+        ``payload`` includes the request's envelope, if it has one.
+        """
         request_id, stored = self._runtime.token_hex(ID_BYTES), False
         until = self._runtime.now() + left_s
         pending = self._pending[request_id] = _Pending(self._runtime.flag())
@@ -111,6 +121,8 @@ class ServiceCaller(Activity):
             if self.failure is not None or self.closed:
                 raise self.failure or not_open(self._topic)
             raise timed_out(self._topic, timeout_s, stored=stored)
+        if payload.startswith(MARKER):
+            reply = unwrapped(reply)
         if not pending.ok:
             what = f"the responder reports a failure: {clean(reply.text, _REASON_CHARS_SHOWN)}"
             error = RequestFailedError(what, where=self._topic)

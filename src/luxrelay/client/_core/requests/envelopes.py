@@ -3,6 +3,7 @@
     REQ1 <id> <deadline>
     REP1 <caller> <id> ok|error
 
+Attributes follow that line in a message envelope; a reply has one only if its request had.
 A reply names the address that *signed* the request, never one that the request states. So nobody
 can make a responder sign a reply to another caller, not even by copying that caller's id.
 There is no I/O here.
@@ -11,11 +12,13 @@ There is no I/O here.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from luxrelay._model.groups import REQUEST_LINE
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._envelope import unwrap
 
 ID_BYTES: Final = 16
 _REPLY: Final = re.compile(rb"([0-9a-f]{32}) (ok|error)\n")
@@ -32,6 +35,10 @@ class Request:
     """Chosen by the caller. With its address, it identifies a request that is delivered again."""
     deadline_ms: int
     """When the caller stops waiting, Unix milliseconds."""
+    attributes: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """What the caller has signed with the payload."""
+    accepts_attributes: bool = False
+    """The caller gave ``attributes``, perhaps empty ones, so the reply may have some."""
 
     @property
     def text(self) -> str:
@@ -51,6 +58,8 @@ class Reply:
     payload: bytes
     header: MsgHeader
     """The header of the message that carried it; ``sender_address`` is the responder."""
+    attributes: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """What the responder has signed with the payload; empty unless the request was given some."""
 
     @property
     def text(self) -> str:
@@ -72,7 +81,9 @@ def decode_request(header: MsgHeader, blob: bytes) -> Request | None:
     """Return the request in a message; None if the message is not a request."""
     if (line := REQUEST_LINE.match(blob)) is None:
         return None
-    return Request(blob[line.end() :], header, line[1].decode(), int(line[2]))
+    envelope, payload = unwrap(blob[line.end() :])
+    attributes = envelope.attributes if envelope else {}
+    return Request(payload, header, line[1].decode(), int(line[2]), attributes, bool(envelope))
 
 
 def reply_prefix(caller: bytes) -> bytes:
@@ -92,3 +103,9 @@ def decode_reply(header: MsgHeader, blob: bytes, caller: bytes) -> tuple[str, Re
     if not blob.startswith(prefix) or (line := _REPLY.match(blob, len(prefix))) is None:
         return None
     return line[1].decode(), Reply(blob[line.end() :], header), line[2] == b"ok"
+
+
+def unwrapped(reply: Reply) -> Reply:
+    """Return the reply to a request that had an envelope, with its own one read."""
+    envelope, payload = unwrap(reply.payload)
+    return replace(reply, payload=payload, attributes=envelope.attributes) if envelope else reply

@@ -68,7 +68,7 @@ def _topic_message(message: Message, topics: Topics) -> TopicMessage:
     payload = message.payload
     assert payload is not None
     late = message.late or message.completes
-    return TopicMessage(payload, message.header, late, topic=topics.of(message))
+    return TopicMessage._of(payload, message.header, topics.of(message), late=late)  # noqa: SLF001
 
 
 def _in_order(event: Queued) -> TypeGuard[Message]:
