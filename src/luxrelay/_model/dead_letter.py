@@ -6,12 +6,14 @@ It is one line of JSON, a line feed, and the original payload.
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader, check_blob, verify_headers
+from luxrelay.bus._envelope import MessageEnvelope, read_envelope, unwrap
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.errors import ClientRemoteError, HeaderError
 
@@ -36,6 +38,21 @@ class DeadLetter:
     """The original payload; None if it did not fit, the relay lacked it, or it is unverifiable."""
     error: str = ""
     """What the last worker reported as the cause, if anything."""
+    envelope: bytes = b""
+    """What the sender signed in front of ``payload``; `attributes` and `id` read it."""
+
+    @property
+    def attributes(self) -> Mapping[str, str]:
+        """The job's attributes; empty without ``payload``."""
+        return self._fields().attributes
+
+    @property
+    def id(self) -> str | None:
+        """The id that the job was published with; None without ``payload``."""
+        return self._fields().id
+
+    def _fields(self) -> MessageEnvelope:
+        return unwrap(self.envelope)[0] or MessageEnvelope()
 
     def encode(self) -> bytes:
         """Return the payload of the dead letter."""
@@ -48,7 +65,7 @@ class DeadLetter:
             "header": to_hex(self.header.encode()),
             "payloadFollows": self.payload is not None,
         } | ({"error": self.error} if self.error else {})
-        return json.dumps(first).encode() + b"\n" + (self.payload or b"")
+        return json.dumps(first).encode() + b"\n" + self.envelope + (self.payload or b"")
 
     @classmethod
     def decode(cls, data: bytes, bound_network: str = "") -> DeadLetter:
@@ -73,8 +90,11 @@ class DeadLetter:
             return replace(letter, payload=None)
         if letter.payload is not None and not check_blob(letter.header, letter.payload).accepted:
             raise _invalid("the original payload does not match its header")
-        # KZG proofs may follow the payload.
-        return replace(letter, payload=letter.payload and letter.payload[: letter.header.blob_len])
+        if letter.payload is None:
+            return letter
+        blob = letter.payload[: letter.header.blob_len]  # KZG proofs may follow
+        _, size = read_envelope(blob) or (None, 0)
+        return replace(letter, envelope=blob[:size], payload=blob[size:])
 
     @classmethod
     def _of(cls, value: object, rest: bytes) -> DeadLetter:

@@ -15,7 +15,9 @@ from luxrelay._model.groups import DEAD_LETTERS
 from luxrelay._os.files import make_folder, write_whole
 from luxrelay._parsing.wire import to_hex
 from luxrelay.bus import MsgHeader, lane, topic_namespace
+from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus._storage_receipt import peer_text
+from luxrelay.cli._envelope import labelled
 from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json, printable, table
@@ -146,11 +148,22 @@ def _describe(found: _PublishedLetter, *, whole: bool) -> dict[str, object]:
     if whole:
         encoded = None if payload is None else base64.b64encode(payload).decode()
         sender = to_hex(letter.header.sender_address)
-        return {"id": found.id, **shown, **texts, "sender": sender, "payload": encoded}
+        job = {"payload": encoded, "jobId": letter.id, "attributes": letter.attributes}
+        return {"id": found.id, **shown, **texts, "sender": sender, **job}
     line = "(not included)" if payload is None else payload_line(payload[: 4 * _PAYLOAD_CHARS])
     line = line if len(line) <= _PAYLOAD_CHARS else line[: _PAYLOAD_CHARS - 3] + "..."
     safe = {name: printable(text[:200]) for name, text in texts.items()}
-    return {"id": found.id[:_ID_CHARS], **shown, **safe, "payload": line}
+    return {
+        "id": found.id[:_ID_CHARS],
+        **shown,
+        **safe,
+        "payload": line + labelled(letter.envelope)[1],
+    }
+
+
+def _retried(letter: DeadLetter) -> MessageEnvelope:
+    """Return the envelope with which a job runs again, at once and in spite of its id."""
+    return MessageEnvelope(letter.attributes, letter.id, retry=letter.id is not None)
 
 
 def _retry(arguments: argparse.Namespace) -> int:
@@ -179,7 +192,7 @@ def _retry(arguments: argparse.Namespace) -> int:
                 failed += 1
                 print(f"luxrelay: {found.id[:_ID_CHARS]} has no payload", file=sys.stderr)
                 continue
-            publisher.publish(found.letter.payload)
+            publisher._publish_blob(wrap(found.letter.payload, _retried(found.letter)))  # noqa: SLF001
             done.append(found.id)
             if (mark := found.mark) is not None:
                 with file_errors(mark, "the record of retried dead letters"):

@@ -221,6 +221,12 @@ class AsyncPublisher(AsyncForm):
         await self._lane.drain()
         await self._lane.raise_failed()
 
+    async def _publish_blob(self, blob: bytes) -> Receipt:
+        """Publish these very bytes, for a caller that has a framing of its own."""
+        await anyio.lowlevel.checkpoint_if_cancelled()
+        self._require_open()
+        return await self._lane.publish(blob)
+
     async def _send_and_open_intake(
         self, payload: bytes, ciphertext: TFHECiphertext | None, wait_s: float
     ) -> None:
@@ -361,3 +367,6 @@ class Publisher(BlockingForm[AsyncPublisher]):
     def flush(self) -> None:
         """Return once everything is stored; see `AsyncPublisher.flush`."""
         self._call(self._inner.flush)
+
+    def _publish_blob(self, blob: bytes) -> Receipt:
+        return self._call(self._inner._publish_blob, blob)  # noqa: SLF001

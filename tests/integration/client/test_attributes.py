@@ -9,11 +9,21 @@ import sys
 import threading
 from base64 import b64decode
 from pathlib import Path
+from types import SimpleNamespace
 
 import anyio
 import pytest
 
-from luxrelay import AsyncPublisher, Client, LaneSigner, Publisher, SigningKey, request
+from luxrelay import (
+    AsyncPublisher,
+    Channel,
+    Client,
+    DeadLetter,
+    LaneSigner,
+    Publisher,
+    SigningKey,
+    request,
+)
 from luxrelay.bus import Code, topic_namespace
 from luxrelay.bus._envelope import MARKER, MessageEnvelope, wrap
 from luxrelay.bus.constants import MAX_BLOB_BYTES
@@ -244,6 +254,43 @@ def test_pub_names_a_mistake(run, words, said):
 def test_the_request_command_sends_and_shows_them(run, topic):
     _, printed = run("request", topic, "a", "--attribute", "n=1", "--json", "--wait-s", "120")
     assert json.loads(printed)["attributes"] == {"got": '{"n": "1"}'}
+
+
+def test_a_dead_letter_keeps_them_and_runs_again_in_spite_of_its_id(run, relay, topic):
+    expected = [(b"{}", {"note": HOSTILE}, "17"), (LOOKALIKE, {}, None), (b"plain", {}, None)]
+    with Client(relay) as client:
+        jobs = client.subscribe(topic, group="workers")
+        for payload, attributes, job_id in expected:
+            client.publish(
+                topic, payload, attributes=attributes, id=job_id, delay_s=0.001 * bool(job_id)
+            )
+            jobs.receive(PATIENCE_S).reject("no")
+        stored = [x.payload for x in taken(client.subscribe(f"{topic}/dead-letters"), 3)]
+        letters = [DeadLetter.decode(each) for each in stored]
+        assert (seen(letters), [each.encode() for each in letters]) == (expected, stored)
+        shown = json.loads(run("group", "dead-letters", topic, "--json")[1])
+        assert [(b64decode(x["payload"]), x["attributes"], x["jobId"]) for x in shown] == expected
+        table = run("group", "dead-letters", topic)[1]
+        assert ('{}  {"id": "17"' in table, table.replace("\n", "").isprintable()) == (True, True)
+
+        assert run("group", "retry", topic, "--all")[0] == 0
+        again = taken(jobs, 3)
+    assert seen(again) == expected
+    first, _, last = held(relay, again[0].header.namespace_id)
+    assert (first, last) == (wrap(b"{}", MessageEnvelope(*expected[0][1:], retry=True)), b"plain")
+
+
+def test_a_channel_whose_ciphertext_begins_as_an_envelope_is_read_whole(relay, topic):
+    prefix = MessageEnvelope(JSON).encode()
+    cipher = SimpleNamespace(
+        encrypt=lambda content: prefix + content, decrypt=lambda content: content[len(prefix) :]
+    )
+    with (
+        Channel(topic, "alice", relay=relay, encryption=cipher) as alice,
+        Channel(topic, "bob", relay=relay, encryption=cipher) as bob,
+    ):
+        alice.send(LOOKALIKE)
+        assert bob.receive(PATIENCE_S).message == LOOKALIKE
 
 
 def first_line(*arguments, **options):

@@ -62,7 +62,8 @@ class _Below(RemoteMessaging):
         del ephemeral
         payload = attach_proof(payload, proof)
         try:
-            await self.publisher.publish(payload)
+            # Never in an envelope, however a ciphertext begins: receivers take the whole blob.
+            await self.publisher._publish_blob(payload)  # noqa: SLF001
         except PublishError as error:
             raise MessagingError(
                 error.what, where=content_topic, hint=error.hint, code="channel.refused"
