@@ -68,6 +68,10 @@ class EventProfile(Enum):
     CURRENT = "current"
     """`sent` when every segment is dispatched, then `delivered`, `delivery-error`, or
     `send-error`."""
+    SENT_WHEN_ACKNOWLEDGED = SEED
+    """Another name for ``SEED``."""
+    SENT_WHEN_DISPATCHED = CURRENT
+    """Another name for ``CURRENT``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -82,7 +82,7 @@ def _register_serve(actions: SubParsers) -> None:
         "--query-port",
         type=whole_number(0, 65_535),
         metavar="N",
-        help="also serve LP-6440 store queries over HTTP on this loopback port",
+        help="also serve queries over HTTP on this loopback port",
     )
     serve.add_argument(
         "--host",

@@ -213,7 +213,7 @@ class Query:
     cursor: str = ""
     """``next_cursor`` of the previous page."""
     descending: bool = False
-    """Highest sequence first; a relay of the first release refuses this."""
+    """Highest sequence first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -229,7 +229,7 @@ class Search:
     cursor: str = ""
     """``next_cursor`` of the previous page."""
     descending: bool = False
-    """Newest first; a relay of the first release refuses this."""
+    """Newest first."""
 
 
 def query(wanted: Query | Search, checks: Checks) -> Call[Page]:

@@ -145,8 +145,7 @@ class AsyncClient(_OpensOnUse):
     """Publishes, subscribes and makes requests on asyncio or trio, for any number of tasks.
 
     Open it with ``async with``, or await it and call ``aclose`` later. Closing ends its
-    subscriptions and flushes its queue. It keeps one WebSocket to each relay in use; to a relay of
-    an earlier release it posts its messages and opens a WebSocket for each subscription.
+    subscriptions and flushes its queue. It keeps one WebSocket to each relay in use.
 
     Args:
         relays: ``host:port`` or the URL of a relay, or a list of relays of one network: the first

@@ -81,7 +81,7 @@ class NetConfig:
     address_connections_max: int = setting(
         8, key="gossip.address_connections_max", unit="connections", low=1, high=1000
     )
-    """Maximum connections with one IPv4 address or IPv6 /64 (LP-6422 §6)."""
+    """Maximum connections with one IPv4 address or IPv6 /64."""
     subnet_connections_max: int = setting(
         16, key="gossip.subnet_connections_max", unit="connections", low=1, high=1000
     )

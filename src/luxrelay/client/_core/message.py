@@ -84,11 +84,11 @@ class TopicMessage:
         raise _no_job("nak")
 
     def in_progress(self) -> None:
-        """Start the job's ``ack_wait_s`` again; a relay of an earlier release does not."""
+        """Start the job's ``ack_wait_s`` again."""
         raise _no_job("in_progress")
 
     def reject(self, error: str = "") -> None:
-        """Make the job a dead letter at once; at a relay of an earlier release, this is `nak`."""
+        """Make the job a dead letter at once."""
         del error
         raise _no_job("reject")
 

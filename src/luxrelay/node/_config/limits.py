@@ -24,7 +24,7 @@ class RateLimits:
         high=10_000_000,
         reloadable=True,
     )
-    """Rate of live messages from one gossip peer; 0 for no limit (LP-6422). Unless it is set, it
+    """Rate of live messages from one gossip peer; 0 for no limit. Unless it is set, it
     does not apply to peers that the configuration names."""
     node_messages_per_s: int = setting(
         int(_LIBRARY.everything.messages_per_s),

@@ -55,7 +55,7 @@ class NodeConfig:
         key="node.profile",
         check=one_of("relay", "store", "light", "messenger", "validator"),
     )
-    """Kind of node; selects the defaults of other keys (LP-6490)."""
+    """Kind of node; selects the defaults of other keys."""
     network: str = setting(
         "devnet", key="node.network", check=match(r"[a-z0-9-]{1,32}", "1 to 32 of a-z 0-9 -")
     )
