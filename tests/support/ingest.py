@@ -1,6 +1,8 @@
 """The ways of messages into a store, without a node around them."""
 
+from luxrelay._relay.access.budgets import UserBudgets
 from luxrelay._relay.blobs.missing import WantedBlobs
+from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.ingest.announce import Audience, MeshAnnouncer
 from luxrelay._relay.ingest.clients import ClientIngest
@@ -46,6 +48,7 @@ class IngestPaths:
         hosted=None,
         names=None,
         global_topics=(),
+        budgets=None,
     ):
         hosted = HostedNamespaces() if hosted is None else hosted
         self.is_unlisted = lambda _address: False
@@ -90,6 +93,9 @@ class IngestPaths:
             barrier=StartupBarrier(),
             rules=(),
             payloads=PayloadLimit(MAX_BLOB_BYTES, INLINE_BLOB_MAX, audience),
+            budgets=UserBudgets(store, GatewayConfig(), None, clock_ms)
+            if budgets is None
+            else budgets,
             receipts=ReceiptIssuer(store, clock_ms),
             announcer=MeshAnnouncer(
                 self.identity,

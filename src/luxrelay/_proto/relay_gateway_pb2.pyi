@@ -967,6 +967,8 @@ class NewTokenRequest(_message.Message):
     PUBLISH_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     TOPIC_PREFIXES_FIELD_NUMBER: _builtins.int
+    READ_TOPICS_FIELD_NUMBER: _builtins.int
+    READ_TOPIC_PREFIXES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """1 to 64 of A-Z a-z 0-9 . _ @ - and spaces"""
     days: _builtins.int
@@ -987,6 +989,14 @@ class NewTokenRequest(_message.Message):
 
     @_builtins.property
     def topic_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def read_topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Further topics that it may only read. They need one of the two lists above, because a relay
+        that does not know these fields would otherwise make an unlimited token.
+        """
+
+    @_builtins.property
+    def read_topic_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -997,10 +1007,12 @@ class NewTokenRequest(_message.Message):
         publish_bytes_per_s: _builtins.int = ...,
         topics: _abc.Iterable[_builtins.str] | None = ...,
         topic_prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        read_topics: _abc.Iterable[_builtins.str] | None = ...,
+        read_topic_prefixes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["days", b"days", "name", b"name", "publish_bytes_per_s", b"publish_bytes_per_s", "requests_per_s", b"requests_per_s", "scopes", b"scopes", "topic_prefixes", b"topic_prefixes", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["days", b"days", "name", b"name", "publish_bytes_per_s", b"publish_bytes_per_s", "read_topic_prefixes", b"read_topic_prefixes", "read_topics", b"read_topics", "requests_per_s", b"requests_per_s", "scopes", b"scopes", "topic_prefixes", b"topic_prefixes", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1020,6 +1032,8 @@ class Token(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     TOPIC_PREFIXES_FIELD_NUMBER: _builtins.int
+    READ_TOPICS_FIELD_NUMBER: _builtins.int
+    READ_TOPIC_PREFIXES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     created_ms: _builtins.int
@@ -1035,6 +1049,10 @@ class Token(_message.Message):
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def topic_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def read_topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def read_topic_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1048,10 +1066,12 @@ class Token(_message.Message):
         token: _builtins.str = ...,
         topics: _abc.Iterable[_builtins.str] | None = ...,
         topic_prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        read_topics: _abc.Iterable[_builtins.str] | None = ...,
+        read_topic_prefixes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "expires_ms", b"expires_ms", "id", b"id", "name", b"name", "publish_bytes_per_s", b"publish_bytes_per_s", "requests_per_s", b"requests_per_s", "scopes", b"scopes", "token", b"token", "topic_prefixes", b"topic_prefixes", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "expires_ms", b"expires_ms", "id", b"id", "name", b"name", "publish_bytes_per_s", b"publish_bytes_per_s", "read_topic_prefixes", b"read_topic_prefixes", "read_topics", b"read_topics", "requests_per_s", b"requests_per_s", "scopes", b"scopes", "token", b"token", "topic_prefixes", b"topic_prefixes", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,6 +24,8 @@ REQUESTS_PER_S_MAX: Final = 1_000_000
 BYTES_PER_S_MAX: Final = 2**40
 REASON_CHARS_MAX: Final = 200
 TOPIC_CHARS_MAX: Final = 256
+TOPIC_LISTS: Final = ("topics", "topicPrefixes", "readTopics", "readTopicPrefixes")
+"""What limits a new token, in the order of `TopicLimit.of`."""
 
 
 class Hosting(NamedTuple):
@@ -63,7 +65,7 @@ class Admin:
     ) -> tuple[str, Token]:
         """Create a token; return its text, which is not stored, and its record.
 
-        ``limit`` has those of ``topics`` and ``topicPrefixes`` that the request gives.
+        ``limit`` has those of `TOPIC_LISTS` that the request gives.
         """
         if not isinstance(name, str):
             raise GatewayError("expected text", where="name")
@@ -80,6 +82,8 @@ class Admin:
             publish_bytes_per_s=_whole(publish_bytes_per_s, BYTES_PER_S_MAX, "publishBytesPerS"),
             topics=topics.names if topics else (),
             topic_prefixes=topics.prefixes if topics else (),
+            read_topics=topics.read_names if topics else (),
+            read_topic_prefixes=topics.read_prefixes if topics else (),
         )
         return await self._work.run(create)
 
@@ -178,11 +182,11 @@ def _text(value: object, where: str) -> str:
 
 
 def _topic_limit(given: Mapping[str, object]) -> TopicLimit | None:
-    """Return None if neither is given; empty lists are refused, not taken for every topic."""
+    """Return None if no list is given; empty lists are refused, not taken for every topic."""
     if not given:
         return None
     try:
-        return TopicLimit.of(given.get("topics", ()), given.get("topicPrefixes", ()))
+        return TopicLimit.of(*(given.get(name, ()) for name in TOPIC_LISTS))
     except ValueError as error:
         raise GatewayError(str(error), where="topics") from error
 

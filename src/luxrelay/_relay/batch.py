@@ -67,6 +67,8 @@ class Batch:
     """A link has brought the messages soon after their commit, so they are passed on at once."""
     claims: Sequence[Claim] = ()
     """The requests among its inputs that want replicas."""
+    user: str = ""
+    """The end user whose budget it is charged to, as `Caller.holder` names it; empty for none."""
 
     def __len__(self) -> int:
         return len(self.headers)
@@ -98,10 +100,15 @@ class Batch:
 
     @classmethod
     def from_items(
-        cls, items: Iterable[PublishItem], *, trusted: bool = False, own: bool = False
+        cls,
+        items: Iterable[PublishItem],
+        *,
+        trusted: bool = False,
+        own: bool = False,
+        user: str = "",
     ) -> Batch:
         """Decode what a client publishes."""
-        batch = cls(trusted=trusted, own=own)
+        batch = cls(trusted=trusted, own=own, user=user)
         for item in items:
             if item.parent_id and len(item.parent_id) != NAMESPACE_BYTES:
                 batch.refuse(reject(Code.INVALID_NAMESPACE, "parent_id must have 20 bytes"))
@@ -183,6 +190,7 @@ class Batch:
             own=self.own,
             fresh=self.fresh,
             claims=self.claims,
+            user=self.user,
         )
 
     def without(self, refused: Mapping[int, Verdict]) -> Batch:

@@ -218,7 +218,7 @@ class GatewayConfig:
     jwt_lifetime_max_ms: int = setting(
         86_400_000, key="gateway.jwt_lifetime_max_ms", unit="milliseconds", low=1_000
     )
-    """A JWT that expires later than this from now is refused, because it cannot be revoked."""
+    """A JWT that expires later than this from now is refused."""
     jwt_subject_claim: str = setting("sub", key="gateway.jwt_subject_claim", check=text(1, 256))
     """The claim that names the user. A claim inside another is written as a path with dots."""
     jwt_scope_claim: str = setting("scope", key="gateway.jwt_scope_claim", check=text(1, 256))
@@ -229,6 +229,14 @@ class GatewayConfig:
         "topic_prefixes", key="gateway.jwt_topic_prefixes_claim", check=text(1, 256)
     )
     """The claim that lists the prefixes of the user's topics."""
+    jwt_read_topics_claim: str = setting(
+        "read_topics", key="gateway.jwt_read_topics_claim", check=text(1, 256)
+    )
+    """The claim that lists the topics that the user may only read."""
+    jwt_read_topic_prefixes_claim: str = setting(
+        "read_topic_prefixes", key="gateway.jwt_read_topic_prefixes_claim", check=text(1, 256)
+    )
+    """The claim that lists the prefixes of the topics that the user may only read."""
     jwt_senders_claim: str = setting("senders", key="gateway.jwt_senders_claim", check=text(1, 256))
     """The claim that lists the addresses of the keys whose messages the user may publish. A token
     without it may publish those of any key."""
@@ -247,6 +255,16 @@ class GatewayConfig:
     )
     """Maximum WebSockets and event streams of one end user: a JWT's subject, or a token that is
     limited to topics."""
+    user_bytes_percent: int = setting(
+        10, key="gateway.user_bytes_percent", unit="percent", low=1, high=100
+    )
+    """Share of each quota, and of store.max_storage_bytes, that the stored messages of one end user
+    may take; 100 for no limit."""
+    user_lanes_percent: int = setting(
+        5, key="gateway.user_lanes_percent", unit="percent", low=1, high=100
+    )
+    """Share of store.lanes_max in which one end user may have messages, and at least 16 lanes; 100
+    for no limit."""
     streams_max: int = setting(32_768, key="gateway.streams_max", unit="streams", high=1_000_000)
     """Maximum subscriptions and group members on multiplexed WebSockets, beyond one on each. End
     users may have half of them, and clients without a token a sixteenth."""

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from luxrelay._limits.metering import SharedMeter
+from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.blocks.calls import BlockCalls
 from luxrelay._relay.config import GatewayConfig
@@ -70,6 +71,7 @@ class RelayParts:
     hosted: HostedNamespaces
     names: TopicDirectory
     tokens: TokenFile
+    revocations: Revocations
     peers: PeerControl
     identity: SigningKey
     """Signs dead letters."""

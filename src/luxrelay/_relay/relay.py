@@ -188,9 +188,10 @@ class Relay:
 
     def _authenticate(self, token: str) -> Caller:
         if self.jwts is not None and "." in token:
-            return self.jwts.caller(token)
+            return self.parts.revocations.applied_to(self.jwts.caller(token))
         caller = self.parts.tokens.caller(token, self.parts.clock_ms(), trio.current_time())
-        return replace(caller, is_valid=partial(self._is_valid, caller.key))
+        caller = replace(caller, is_valid=partial(self._is_valid, caller.key))
+        return self.parts.revocations.applied_to(caller) if caller.user else caller
 
     def _is_valid(self, token_id: bytes) -> bool:
         valid = self.parts.tokens.holds(token_id, self.parts.clock_ms(), trio.current_time())
@@ -284,6 +285,8 @@ class Relay:
         authorize_senders(caller, (header.sender_pub_key for header in batch.headers))
         # A header that borrows a stored sidecar would make that of another topic readable.
         batch.borrows_sidecars = caller.topics is None
+        if caller.user:
+            batch.user = caller.holder
         return batch if claiming is None else claiming(batch)
 
     async def publish_replicated(

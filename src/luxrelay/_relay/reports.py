@@ -54,6 +54,8 @@ def user_limits(limits: Mapping[str, Any], caller: Caller) -> dict[str, Any]:
         "requestsPerS": caller.requests_per_s or requests_per_s,
         "topics": list(caller.topics.names),
         "topicPrefixes": list(caller.topics.prefixes),
+        "readTopics": list(caller.topics.read_names),
+        "readTopicPrefixes": list(caller.topics.read_prefixes),
     }
 
 

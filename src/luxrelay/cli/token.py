@@ -1,4 +1,4 @@
-"""node token new, list, revoke: tokens of a node's gateway.
+"""node token new, list, revoke, revoke-user: tokens of a node's gateway.
 
 The commands change the token file in the node's data folder; a running node knows a new token at
 once and forgets a revoked one within a second.
@@ -9,14 +9,17 @@ from __future__ import annotations
 import argparse
 import sys
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
 from luxrelay._os.files import write_whole
+from luxrelay._parsing.text import is_text
+from luxrelay._relay.access.revocations import USER_ID, Revocations, user_id
 from luxrelay._relay.access.tokens import Token, TokenFile
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import print_json, printable, table
-from luxrelay.errors import UsageError
+from luxrelay.errors import TokenFileError, UsageError
 from luxrelay.node.config import load_config
 from luxrelay.node.folder import DataFolder
 
@@ -61,6 +64,20 @@ def register(actions: SubParsers) -> None:
         help="limit it to the topics that begin with this text, such as /chat/1/; repeatable",
     )
     new.add_argument(
+        "--read-topic",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="like --topic, for a topic that it may only read; repeatable",
+    )
+    new.add_argument(
+        "--read-topic-prefix",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="like --topic-prefix, for topics that it may only read; repeatable",
+    )
+    new.add_argument(
         "--days",
         type=whole_number(1, 3650),
         default=0,
@@ -92,7 +109,27 @@ def register(actions: SubParsers) -> None:
         _revoke,
     )
     revoke.add_argument("id", metavar="ID", help="the token's id, 8 hex digits")
-    for command in (new, shown, revoke):
+    revoke_user = add_command(
+        commands,
+        "revoke-user",
+        "end the tokens and connections of one end user, at this relay and its peers",
+        "luxrelay node token revoke-user --config relay.toml alice",
+        _revoke_user,
+    )
+    revoke_user.add_argument(
+        "user",
+        metavar="USER",
+        help="the subject of JWTs, the name of limited tokens, or a group's owner as user:ID",
+    )
+    revoke_user.add_argument(
+        "--days",
+        type=whole_number(1, 3650),
+        default=0,
+        metavar="N",
+        help="also refuse the tokens that are issued in the next N days; the command without "
+        "this option lifts that",
+    )
+    for command in (new, shown, revoke, revoke_user):
         command.add_argument(
             "--config",
             type=local_path,
@@ -135,6 +172,8 @@ def _new(arguments: argparse.Namespace) -> int:
         publish_bytes_per_s=arguments.publish_bytes_per_s,
         topics=arguments.topic,
         topic_prefixes=arguments.topic_prefix,
+        read_topics=arguments.read_topic,
+        read_topic_prefixes=arguments.read_topic_prefix,
     )
     if arguments.out is not None:
         _keep(tokens, text, token, arguments.out)
@@ -185,9 +224,41 @@ def _revoke(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _revoke_user(arguments: argparse.Namespace) -> int:
+    name, config = arguments.user, load_config(arguments.config)
+    if not name or not is_text(name):
+        raise UsageError("expected a subject or a token's name", where="USER")
+    DataFolder(config.data_dir, config.keys_dir).identity()
+    gateway, wait_s = config.gateway, config.gateway.token_lock_ms / 1000
+    revocations, now_ms = Revocations(config.data_dir, lock_wait_s=wait_s), time.time_ns() // 10**6
+    # A subject may look like a group's owner, so both readings are revoked.
+    kind, _, owner = name.partition(":")
+    for user in [user_id(name), *([owner] if kind == "user" and USER_ID.fullmatch(owner) else [])]:
+        made = revocations.revoke(
+            user, now_ms, arguments.days * 86_400_000, gateway.jwt_lifetime_max_ms
+        )
+    # Also from the token file, which a relay of an earlier release reads too.
+    tokens, removed = TokenFile(config.tokens_dir, gateway.tokens_max, lock_wait_s=wait_s), []
+    for token in tokens.list():
+        if token.limit and token.name == name:
+            with suppress(TokenFileError):  # in a container the file is read-only
+                removed.append(tokens.revoke(token.id).id)
+    if arguments.json:
+        print_json({"user": name, "untilMs": made.until_ms, "removedTokens": removed})
+    else:
+        until = datetime.fromtimestamp(made.until_ms // 1000, UTC).isoformat()
+        print(
+            f"the tokens of {printable(name)} that are issued up to {until} are revoked; this "
+            "relay passes that on to its peers while it runs"
+        )
+    return 0
+
+
 def _row(token: Token) -> tuple[str, ...]:
     expires = _day(token.expires_ms) if token.expires_ms else "never"
-    topics = " ".join([*token.topics, *(f"{each}..." for each in token.topic_prefixes)])
+    read_only = [*token.read_topics, *(f"{each}..." for each in token.read_topic_prefixes)]
+    writable = [*token.topics, *(f"{each}..." for each in token.topic_prefixes)]
+    topics = " ".join([*writable, *(f"{each} (read)" for each in read_only)])
     scopes, made = " ".join(token.scopes), _day(token.created_ms)
     return (token.id, token.name, scopes, made, expires, printable(topics) or "all")
 

@@ -16,6 +16,7 @@ from functools import partial
 import trio
 
 from luxrelay._api.grpc.server import RelaySyncServer
+from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.clock import RelayClock, wall_ms
 from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
@@ -47,10 +48,12 @@ from luxrelay.node._catch_up.assembly import (
 from luxrelay.node._catch_up.displaced import DisplacedSync
 from luxrelay.node._catch_up.first import FirstCatchUp, startup_barrier_of
 from luxrelay.node._catch_up.gossip_blame import GossipBlame
+from luxrelay.node._catch_up.listed_peers import listed_peers
 from luxrelay.node._catch_up.peer_heads import PeerHeads
 from luxrelay.node._catch_up.policies import PolicyStreams, policy_problems
 from luxrelay.node._catch_up.refill import StartupRefill
 from luxrelay.node._catch_up.refill_assembly import refill_of
+from luxrelay.node._catch_up.revocations import RevocationStreams
 from luxrelay.node._catch_up.side import CatchUpSide
 from luxrelay.node._catch_up.state import CatchUpState
 from luxrelay.node._certificates.in_use import Certificates
@@ -103,6 +106,8 @@ class Parts:
     feed: CommitFeed
     policies: CurrentPolicies
     policy_streams: PolicyStreams
+    revocations: Revocations
+    revocation_streams: RevocationStreams
     hosted: HostedNamespaces
     names: TopicDirectory
     topic_streams: TopicStreams
@@ -184,6 +189,8 @@ def assemble(
         spread=spread,
         globals_=blobs.topics,
     )
+    revocations = Revocations(config.data_dir)
+    revocations.check()
     subscriptions = subscriptions_of(base, ingest, feed)
     server = sync_server_of(base, client_ingest, subscriptions, replicas, blobs.uplink)
     streams = reconcile_streams_of(base, server)
@@ -209,6 +216,8 @@ def assemble(
         blame=blame,
         replicas=replicas,
         policy_streams=policy_streams,
+        revocations=revocations,
+        revocation_streams=RevocationStreams(base.host, listed_peers(config), revocations),
         topic_streams=topic_streams,
         feed=feed,
         peer_heads=peer_heads,

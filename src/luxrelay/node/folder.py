@@ -16,6 +16,8 @@ from typing import Final
 
 from luxrelay._os.files import make_folder, make_private, read_bounded, write_whole
 from luxrelay._parsing.text import parse_json
+from luxrelay._relay.access.lane_file import LANES_FILE
+from luxrelay._relay.access.revocations import REVOKED_FILE, REVOKED_LOCK
 from luxrelay._relay.access.tokens import TOKENS_FILE
 from luxrelay._relay.groups.file import DELETED_FILE, GROUPS_FOLDER, SUFFIX
 from luxrelay.bus import SigningKey
@@ -221,6 +223,8 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
 
 def _is_saved_state(folder: Path) -> bool:
     """Return whether a running relay has written a folder again after its data was deleted."""
+    if folder.name in {LANES_FILE, REVOKED_FILE, REVOKED_LOCK}:
+        return True
     suffixes = {GROUPS_FOLDER: (SUFFIX, DELETED_FILE), CHAINS_FOLDER: tuple(SUFFIXES)}
     if folder.name not in suffixes or not folder.is_dir():
         return False

@@ -392,10 +392,12 @@ class Node:
 
         async def gossip(ready: ReadyReport[None]) -> None:
             parts.streams.listen()
+            parts.revocation_streams.listen()
             async with trio.open_nursery() as nursery:
                 with named("gossip", "listen"):
                     self._gossip = tuple(await nursery.start(parts.host.run))
                 await nursery.start(parts.driver.run)
+                nursery.start_soon(self._faults.keep, "revocations", parts.revocation_streams.run)
                 await nursery.start(parts.replicas.links.run)
                 exchange = partial(parts.peer_fitness.run, partial(self._offered, parts))
                 nursery.start_soon(self._faults.keep, "peer fitness", exchange)

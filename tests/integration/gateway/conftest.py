@@ -29,6 +29,9 @@ from luxrelay._api.service import GatewayService
 from luxrelay._api.tls import gateway_tls_of
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._limits.peer_meter import PeerMeter
+from luxrelay._relay.access.budgets import UserBudgets
+from luxrelay._relay.access.lane_file import LANES_FILE, UserLaneFile
+from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.blocks.calls import BlockCalls
 from luxrelay._relay.blocks.recent import RecentBlocks
@@ -183,6 +186,9 @@ class Stand:
             ),
             hosted=hosted,
             names=names,
+            budgets=UserBudgets(
+                self.store, self.config, UserLaneFile(self.folder / LANES_FILE), now_ms
+            ),
         )
         self.ingest, self.client_ingest = paths.ingest, paths.client_ingest
         self.wanted = paths.wanted
@@ -202,6 +208,7 @@ class Stand:
             ingest=self.client_ingest,
             feed=self.feed,
             tokens=TokenFile(self.folder, self.config.tokens_max),
+            revocations=Revocations(self.folder),
             peers=_control(),
             identity=SigningKey.generate(),
             groups_folder=self.folder / "groups",

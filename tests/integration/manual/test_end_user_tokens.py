@@ -17,7 +17,7 @@ from luxrelay.errors import ClientRefusedError
 pytestmark = pytest.mark.slow
 PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/end-user-tokens.md").read_text()
 COMMANDS = [shlex.split(line) for line in re.findall(r"^    (\S.*)$", PAGE, re.MULTILINE)]
-NEW, CHECK = (words[1:] for words in COMMANDS if words[0] == "luxrelay")
+NEW, REVOKE, CHECK = (words[1:] for words in COMMANDS if words[0] == "luxrelay")
 (GATEWAY,) = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
 BACKEND, APPLICATION = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
@@ -45,6 +45,8 @@ def test_check_names_the_open_paths_once_a_token_is_limited(tmp_path, monkeypatc
     assert check(GATEWAY) == between_relays
     assert main(NEW) == 0
     assert check(plain) == ["gateway.listen", "gateway.grpc_listen", *between_relays]
+    assert main(REVOKE) == 0
+    assert check(plain) == []
 
 
 def test_the_backend_s_jwt_opens_its_topics_at_the_default_rates(new_node, tmp_path, monkeypatch):

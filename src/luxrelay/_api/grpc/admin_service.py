@@ -12,7 +12,7 @@ from luxrelay._api.grpc.loop_bridge import LoopBridge
 from luxrelay._proto import relay_gateway_pb2 as pb
 from luxrelay._proto.relay_gateway_pb2_grpc import RelayAdminServicer
 from luxrelay._relay.access.tokens import Token
-from luxrelay._relay.admin import Admin
+from luxrelay._relay.admin import TOPIC_LISTS, Admin
 from luxrelay._relay.topics.hosted import HostedNamespace
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import GatewayError
@@ -97,8 +97,16 @@ class AdminServicer(RelayAdminServicer):
 
     def NewToken(self, request: pb.NewTokenRequest, context: grpc.ServicerContext) -> pb.Token:
         """Create a token; its text is in this response only."""
-        limit = {"topics": request.topics, "topicPrefixes": request.topic_prefixes}
+        writable = request.topics, request.topic_prefixes
+        read_only = request.read_topics, request.read_topic_prefixes
+        limit = dict(zip(TOPIC_LISTS, (*writable, *read_only), strict=True))
         with self._call("NewToken", context):
+            if any(read_only) and not any(writable):
+                raise GatewayError(
+                    "an earlier relay would make an unlimited token of read-only topics alone",
+                    where="NewTokenRequest.read_topics",
+                    hint="give them as topics, with the scope read only",
+                )
             text, token = self._loop.run(
                 lambda: self._admin.new_token(
                     request.name,
@@ -143,5 +151,7 @@ def _token_frame(token: Token, text: str = "") -> pb.Token:
         publish_bytes_per_s=token.publish_bytes_per_s,
         topics=token.topics,
         topic_prefixes=token.topic_prefixes,
+        read_topics=token.read_topics,
+        read_topic_prefixes=token.read_topic_prefixes,
         token=text,
     )

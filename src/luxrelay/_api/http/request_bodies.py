@@ -171,12 +171,14 @@ class NewToken(RequestBody):
     publish_bytes_per_s: object = json_field(_up_to(admin.BYTES_PER_S_MAX), 0)
     topics: object = json_field(_TOPICS, _ABSENT)
     topic_prefixes: object = json_field(_TOPICS, _ABSENT)
+    read_topics: object = json_field(_TOPICS, _ABSENT)
+    read_topic_prefixes: object = json_field(_TOPICS, _ABSENT)
 
     @property
     def limit(self) -> dict[str, object]:
-        """Those of the two lists that are given; null must not pass for "every topic"."""
-        both = {"topics": self.topics, "topicPrefixes": self.topic_prefixes}
-        return {name: value for name, value in both.items() if value is not _ABSENT}
+        """Those of the lists that are given; null must not pass for "every topic"."""
+        lists = self.topics, self.topic_prefixes, self.read_topics, self.read_topic_prefixes
+        return {k: v for k, v in zip(admin.TOPIC_LISTS, lists, strict=True) if v is not _ABSENT}
 
 
 class NewBan(RequestBody):

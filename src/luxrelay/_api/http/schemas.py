@@ -341,6 +341,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "publishBytesPerS": _U64,
             "topics": list_of(_TEXT),
             "topicPrefixes": list_of(_TEXT),
+            "readTopics": list_of(_TEXT),
+            "readTopicPrefixes": list_of(_TEXT),
             "token": _TEXT,
         },
         "token",

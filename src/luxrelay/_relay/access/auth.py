@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 from ipaddress import ip_address
+from itertools import filterfalse
 
 from luxrelay._relay.access.topic_limit import TopicLimit
 from luxrelay.bus import NamespaceId
@@ -50,6 +51,8 @@ class Caller:
     """The addresses of the keys whose messages it may publish; None for every key."""
     names: tuple[str, ...] = field(default=(), compare=False)
     """The topics that its request names."""
+    issued_ms: int = 0
+    """When its token was made, or else the earliest time that is possible; Unix milliseconds."""
 
     @property
     def trusted(self) -> bool:
@@ -60,6 +63,13 @@ class Caller:
     def user(self) -> bytes:
         """Its ``key`` if it has an end user's token, one that is limited to topics; else empty."""
         return b"" if self.topics is None else self.key
+
+    @property
+    def holder(self) -> str:
+        """Who has the token, by its subject or its name; the same for a renewed one."""
+        if self.token_digest:
+            return f"user:{self.key.decode().removeprefix('jwt-')}"
+        return f"token:{self.name}"
 
 
 def authorize(
@@ -93,12 +103,20 @@ def authorize(
             hint="use a token that is not limited to topics",
             code="gateway.scope",
         )
-    if not all(map(caller.topics.covers, topics)):
+    limit = caller.topics
+    covers = limit.covers_writing if scope is Scope.PUBLISH else limit.covers
+    if (refused := next(filterfalse(covers, topics), None)) is not None:
+        if limit.covers(refused):
+            raise GatewayError(
+                "the token may only read this topic",
+                hint="/v1/limits lists what it allows",
+                code="gateway.scope",
+            )
         # Which topic is not said: that of a lane would be news to the caller.
         by_prefix = "; for a prefix, name the topic in the header Luxrelay-Topic"
         raise GatewayError(
             "the token does not allow this topic",
-            hint=f"/v1/limits lists what it allows{by_prefix if caller.topics.prefixes else ''}",
+            hint=f"/v1/limits lists what it allows{by_prefix if limit.all_prefixes else ''}",
             code="gateway.scope",
         )
 

@@ -25,6 +25,7 @@ from luxrelay._parsing.text import is_text
 from luxrelay._relay.access.auth import Caller, Scope
 from luxrelay._relay.access.jwt_key_file import JwtKeyFile
 from luxrelay._relay.access.jwt_keys import Key, names_of
+from luxrelay._relay.access.revocations import user_id
 from luxrelay._relay.access.topic_limit import TopicLimit
 from luxrelay._relay.config import GatewayConfig
 from luxrelay.errors import GatewayError
@@ -41,7 +42,7 @@ _SUBJECT_CHARS_MAX: Final = 255
 _ANY_SENDER: Final = object()
 _ADDRESS: Final = re.compile(r"(?:0x)?[0-9a-fA-F]{40}")
 _SCOPES: Final = {"read": Scope.READ, "publish": Scope.PUBLISH}
-"""A JWT cannot be revoked, so it never has the scope ``admin``."""
+"""A JWT is an end user's, so it never has the scope ``admin``."""
 
 
 class JwtVerifier:
@@ -91,19 +92,21 @@ class JwtVerifier:
         if not (isinstance(words, list) and all(isinstance(each, str) for each in words)):
             raise _refused("scope", 'needs a scope such as "read publish" or ["read", "publish"]')
         names = config.jwt_topics_claim, config.jwt_topic_prefixes_claim
+        read_only = config.jwt_read_topics_claim, config.jwt_read_topic_prefixes_claim
         try:
-            topics = TopicLimit.of(*(_claim(claims, name, ()) for name in names))
+            topics = TopicLimit.of(*(_claim(claims, name, ()) for name in (*names, *read_only)))
         except ValueError as error:
             raise _refused("topics", f"needs {' or '.join(names)}: {error}") from None
         return Caller(
             # By subject, or a user would get new limits with each new token.
-            key=b"jwt-" + sha3_256(subject.encode()).hexdigest()[:32].encode(),
+            key=b"jwt-" + user_id(subject).encode(),
             scopes=frozenset(_SCOPES[each] for each in words if each in _SCOPES),
             name=subject,
             topics=topics,
             senders=_senders(_claim(claims, config.jwt_senders_claim, _ANY_SENDER)),
             token_digest=digest,
             expires_ms=int(expires_ms),
+            issued_ms=self._issue_ms(claims, expires_ms),
             is_valid=partial(self._is_valid, expires_ms, key),
         )
 
@@ -152,6 +155,13 @@ class JwtVerifier:
         if not 1000 * begins <= now_ms + SKEW_MS:
             raise _refused("nbf", "is not valid yet")
         return int(1000 * expires)
+
+    def _issue_ms(self, claims: dict[str, Any], expires_ms: int) -> int:
+        issued = claims.get("iat")
+        # A time far ahead, such as one in milliseconds, would escape every revocation.
+        if isinstance(issued, int | float) and 0 < 1000 * issued <= self._clock_ms() + SKEW_MS:
+            return int(1000 * issued)
+        return max(0, expires_ms - SKEW_MS - self._config.jwt_lifetime_max_ms)
 
     def _is_valid(self, expires_ms: int, key: Key) -> bool:
         return self._clock_ms() < expires_ms and key.digest in self.key_file.current().digests

@@ -5,8 +5,8 @@ SHA3-256 over it: 256 random bits need no slow hash. Whoever may write the file 
 so it has mode 0600. The node reads it again when it has changed, so a revoked token ends within
 ``RELOAD_S``.
 
-A file that has a token limited to topics is of version 2, which earlier relays refuse whole: they
-must not take that token for an unlimited one. Any other file is written as version 1.
+A file has the lowest version that its tokens allow: 2 if one is limited to topics, and 3 if one has
+read-only topics. Earlier relays refuse it whole, and so never give a token more rights than it has.
 
 Source: docs/reference/http.md; decisions J10.
 """
@@ -39,8 +39,14 @@ RELOAD_S: Final = 1.0
 _TOKEN: Final = re.compile(r"lrt_([0-9a-f]{8})_[A-Za-z0-9_-]{43}", re.ASCII)
 _NAME: Final = re.compile(r"[A-Za-z0-9._@ -]{1,64}", re.ASCII)
 _FILE_BYTES_MAX: Final = 64 * 1024 * 1024
-_VERSION: Final = 2
-_LIMIT_FIELDS: Final = ("topics", "topic_prefixes")
+_VERSION: Final = 3
+_LIMIT_FIELDS: Final = {
+    "topics": 2,
+    "topic_prefixes": 2,
+    "read_topics": 3,
+    "read_topic_prefixes": 3,
+}
+"""In the order of `TopicLimit.of`, each with the version of the file that brought it."""
 _DAY_MS: Final = 86_400_000
 _RATE_MAX: Final = 2**40
 
@@ -68,12 +74,15 @@ class Token:
     topics: tuple[str, ...] = ()
     """The topics that it is limited to, with those of ``topic_prefixes``; neither for all."""
     topic_prefixes: tuple[str, ...] = ()
+    read_topics: tuple[str, ...] = ()
+    """Further topics that it may only read, with those of ``read_topic_prefixes``."""
+    read_topic_prefixes: tuple[str, ...] = ()
 
     @property
     def limit(self) -> TopicLimit | None:
         """The topics to which the token is limited; None for every topic."""
-        limited = self.topics or self.topic_prefixes
-        return _limit_of(self.topics, self.topic_prefixes) if limited else None
+        lists = self.topics, self.topic_prefixes, self.read_topics, self.read_topic_prefixes
+        return _limit_of(*lists) if any(lists) else None
 
     def __post_init__(self) -> None:
         """Refuse what is no token.
@@ -109,20 +118,27 @@ class Token:
             "publishBytesPerS": self.publish_bytes_per_s,
             "topics": list(self.topics),
             "topicPrefixes": list(self.topic_prefixes),
+            "readTopics": list(self.read_topics),
+            "readTopicPrefixes": list(self.read_topic_prefixes),
         }
 
 
 _limit_of: Final = lru_cache(maxsize=1024)(TopicLimit.of)
 
 
+def _version_of(token: Token) -> int:
+    return max((v for name, v in _LIMIT_FIELDS.items() if getattr(token, name)), default=1)
+
+
 def _entry_of(token: Token) -> dict[str, Any]:
-    return {k: v for k, v in asdict(token).items() if token.limit or k not in _LIMIT_FIELDS}
+    version = _version_of(token)
+    return {k: v for k, v in asdict(token).items() if _LIMIT_FIELDS.get(k, 1) <= version}
 
 
 def _token_of(entry: dict[str, Any]) -> Token:
     if not entry.keys().isdisjoint(_LIMIT_FIELDS):  # emptied lists must not mean every topic
-        limit = TopicLimit.of(entry.get("topics", ()), entry.get("topic_prefixes", ()))
-        entry = {**entry, "topics": limit.names, "topic_prefixes": limit.prefixes}
+        TopicLimit.of(*(entry.get(name, ()) for name in _LIMIT_FIELDS))
+        entry = entry | {name: tuple(entry.get(name, ())) for name in _LIMIT_FIELDS}
     return Token(**{**entry, "scopes": tuple(entry["scopes"])})
 
 
@@ -198,6 +214,8 @@ class TokenFile:
         publish_bytes_per_s: int = 0,
         topics: Sequence[str] = (),
         topic_prefixes: Sequence[str] = (),
+        read_topics: Sequence[str] = (),
+        read_topic_prefixes: Sequence[str] = (),
     ) -> tuple[str, Token]:
         """Return a new token's text, which is kept nowhere, and its entry.
 
@@ -229,6 +247,8 @@ class TokenFile:
                     publish_bytes_per_s=publish_bytes_per_s,
                     topics=tuple(dict.fromkeys(topics)),
                     topic_prefixes=tuple(dict.fromkeys(topic_prefixes)),
+                    read_topics=tuple(dict.fromkeys(read_topics)),
+                    read_topic_prefixes=tuple(dict.fromkeys(read_topic_prefixes)),
                 )
             except ValueError as error:
                 raise GatewayError(str(error), where="token") from error
@@ -289,6 +309,7 @@ class TokenFile:
             publish_bytes_per_s=token.publish_bytes_per_s,
             topics=token.limit,
             expires_ms=token.expires_ms,
+            issued_ms=token.created_ms,
         )
 
     def holds(self, key: bytes, now_ms: int, now: float) -> bool:
@@ -375,7 +396,7 @@ class TokenFile:
             ) from error
 
     def _write(self, tokens: dict[str, Token]) -> None:
-        version = _VERSION if any(token.limit for token in tokens.values()) else 1
+        version = max(map(_version_of, tokens.values()), default=1)
         content = {"version": version, "tokens": [_entry_of(t) for t in tokens.values()]}
         try:
             write_whole(self._path, json.dumps(content, indent=1).encode() + b"\n")

@@ -53,11 +53,7 @@ class MemberTokens:
 
 def owner_of(caller: Caller) -> str:
     """Return whose groups a caller may join; empty for those of the operator's applications."""
-    if caller.trusted and Scope.PUBLISH in caller.scopes:
-        return ""
-    # By name and subject, so that a group outlives the token that created it.
-    subject = caller.key.decode().removeprefix("jwt-")
-    return f"user:{subject}" if caller.token_digest else f"token:{caller.name}"
+    return "" if caller.trusted and Scope.PUBLISH in caller.scopes else caller.holder
 
 
 def topics_named(request: JoinRequest, record: GroupRecord | None) -> list[str]:
@@ -77,6 +73,8 @@ def require_owner(caller: Caller, record: GroupRecord) -> None:
     """Raise `GatewayError` unless the group is the caller's."""
     # The first member of a queue's group becomes its owner, but an end user cannot.
     if (record.created_ms or caller.token_digest) and record.owner != owner_of(caller):
+        if not owner_of(caller):  # only the operator may learn who it is
+            raise _taken(record)
         raise GatewayError(
             f"the group {record.name!r} belongs to another token",
             where="join.group",
@@ -84,6 +82,19 @@ def require_owner(caller: Caller, record: GroupRecord) -> None:
             "the same name; choose another group, or have the operator delete this one",
             code="gateway.scope",
         )
+
+
+def _taken(record: GroupRecord) -> GatewayError:
+    kind, _, name = record.owner.partition(":")
+    who = f"the end user {record.owner}" if kind == "user" else f"the restricted token {name!r}"
+    revoke = f"revoke-user {record.owner}" if kind == "user" else "revoke"
+    # The remedy is not a hint, because clients replace that of this code with their own.
+    return GatewayError(
+        f"the group {record.name!r} belongs to another token: {who} has created it; to free the "
+        f"name, end its members with `luxrelay node token {revoke}`, then `luxrelay group delete`",
+        where="join.group",
+        code="gateway.scope",
+    )
 
 
 def settings_for(

@@ -66,8 +66,10 @@ class DeadLetters:
                 )
                 signed = self._sign(header)
                 items.append(PublishItem(header=signed, blob=payload, parent_id=parent, topic=name))
-            # Other tokens must not get the operator's rates through the relay's key.
-            receipts = parts.ingest.publish(items, trusted=not group.owner, own=privileged)
+            # Other tokens must not get the operator's rates or room through the relay's key.
+            receipts = parts.ingest.publish(
+                items, trusted=not group.owner, own=privileged, user=group.owner
+            )
         return ["" if each.stored else each.reason or "it was refused" for each in receipts]
 
     def _sign(self, header: MsgHeader) -> bytes:

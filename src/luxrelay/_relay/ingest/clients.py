@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from luxrelay._model.fitness import Service
+from luxrelay._relay.access.budgets import UserBudgets
 from luxrelay._relay.batch import Batch, Checked, Commit, Origin
 from luxrelay._relay.fitness.assessment import RETRY_MS, Fitness
 from luxrelay._relay.fitness.rules import DISK_FULL
@@ -60,6 +61,7 @@ class ClientIngest:
         barrier: Where batches wait for the relay's first catch-up.
         rules: Applied in order to what has passed the barrier, before it is validated.
         payloads: Refuses payloads that nobody would keep.
+        budgets: Refuses what exceeds an end user's share of the store.
         receipts: Answers for each message.
         announcer: Passes stored messages on to gossip.
         names: Takes the names of topics that come with messages.
@@ -75,6 +77,7 @@ class ClientIngest:
         barrier: StartupBarrier,
         rules: Sequence[AdmissionRule],
         payloads: PayloadLimit,
+        budgets: UserBudgets,
         receipts: ReceiptIssuer,
         announcer: MeshAnnouncer,
         names: TopicDirectory,
@@ -85,6 +88,7 @@ class ClientIngest:
         self.barrier = barrier
         self._rules = rules
         self._payloads = payloads
+        self._budgets = budgets
         self._announcer = announcer
         self._names = names
         self._hosted = hosted
@@ -96,10 +100,15 @@ class ClientIngest:
         self.policies, self.may_wait = ingest.validator.policies, ingest.validator.may_wait
 
     def publish(
-        self, items: Sequence[PublishItem], *, trusted: bool = False, own: bool = False
+        self,
+        items: Sequence[PublishItem],
+        *,
+        trusted: bool = False,
+        own: bool = False,
+        user: str = "",
     ) -> list[PublishReceipt]:
         """Take all four steps for a client, or for the relay's ``own`` messages."""
-        batch = Batch.from_items(items, trusted=trusted, own=own)
+        batch = Batch.from_items(items, trusted=trusted, own=own, user=user)
         with self._names.giving({item.topic for item in items}, batch.parents):
             return self.announce(self.prepare(self.commit([self.check(batch)])))
 
@@ -116,6 +125,8 @@ class ClientIngest:
             batch = rule(batch)
         checked = self._ingest.check(batch, Origin.CLIENT)
         checked.verdicts = self._payloads.check(batch, checked.verdicts)
+        if batch.user:  # last, so that only valid and new messages count
+            self._budgets.reserve(checked)
         return checked
 
     def refuse(self, batch: Batch, fitness: Fitness) -> list[PublishReceipt]:
@@ -124,7 +135,12 @@ class ClientIngest:
 
     def commit(self, parts: Sequence[Checked]) -> Commit:
         """Do as `Ingest.commit` does; the commit then goes to `prepare`."""
-        commit = self._ingest.commit(parts)
+        try:
+            commit = self._ingest.commit(parts)
+        finally:
+            for each in parts:
+                if each.batch.user:
+                    self._budgets.settle(each)
         if self._hosted.everything:
             self._follow(commit, parts)
         return commit

@@ -30,8 +30,8 @@ class TopicSelection:
         authorize(caller, Scope.READ, topics=())
         if (limit := caller.topics) is None:
             return cls(frozenset(patterns))
-        names = frozenset(x for x in limit.names if any(each.matches(x) for each in patterns))
-        under = {(x, each.under(x)) for x in limit.prefixes for each in patterns}
+        names = frozenset(x for x in limit.all_names if any(each.matches(x) for each in patterns))
+        under = {(x, each.under(x)) for x in limit.all_prefixes for each in patterns}
         narrowed = {*map(TopicPattern.exactly, names), *(each for _, each in under if each)}
         if not narrowed:
             raise GatewayError(

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from luxrelay._relay.access.budgets import UserBudgets
+from luxrelay._relay.access.lane_file import LANES_FILE, UserLaneFile
 from luxrelay._relay.batch import Batch
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.fitness.monitor import FitnessMonitor
@@ -126,6 +128,12 @@ def client_ingest_of(
         barrier=barrier,
         rules=rules,
         payloads=PayloadLimit(stored_max, inline_max, audience),
+        budgets=UserBudgets(
+            base.store,
+            config.gateway,
+            UserLaneFile(config.data_dir / LANES_FILE),
+            base.clock.now_ms,
+        ),
         receipts=receipts,
         announcer=announcer,
         names=base.names,

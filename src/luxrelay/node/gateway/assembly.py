@@ -54,6 +54,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         feed=node.feed,
         blocks=_block_calls(config, node),
         tokens=tokens,
+        revocations=node.revocations,
         peers=_control(node),
         identity=node.identity,
         groups_folder=config.data_dir / GROUPS_FOLDER,

@@ -516,6 +516,19 @@ class StoreReading:
         """The number of lanes that have messages; reads no disk."""
         return self._ledger.quotas.lanes
 
+    def account_of(self, namespace_id: NamespaceId, parent: NamespaceId) -> NamespaceId:
+        """Return the account whose quota a namespace uses: its own, its topic's or a pattern's."""
+        return self._ledger.quotas.account_of(namespace_id, parent)
+
+    def quota_of(self, account: NamespaceId) -> int:
+        """Return the bytes that an account may hold."""
+        return self._ledger.quotas.quota(account)
+
+    def lanes_of(self, account: NamespaceId) -> list[NamespaceId]:
+        """Return the namespaces of an account that have messages."""
+        with self._ledger.lock:
+            return self._ledger.quotas.namespaces(account)
+
     def has_spare_lanes(self, more: int) -> bool:
         """Return whether a quarter of the lane limit stays free after ``more`` new lanes."""
         lanes = self._ledger.quotas.lanes + more

@@ -1,0 +1,75 @@
+"""An operator ends all tokens and connections of one end user."""
+
+import re
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from luxrelay._relay.access.revocations import user_id
+from luxrelay.errors import ClientRefusedError
+
+from .conftest import TOPIC, now_ms
+from .end_users import BrowserSocket, Issuer
+from .test_consumer_groups import Relay
+
+DAY_MS = 86_400_000
+
+
+@pytest.fixture
+def issuer(tmp_path):
+    return Issuer(tmp_path)
+
+
+@pytest.fixture
+def relay(tmp_path, issuer):
+    with ExitStack() as stack:
+        yield Relay(tmp_path / "relay", stack, **issuer.settings)
+
+
+def revoke(relay, user, ahead_ms=0):
+    relay.stand.relay.parts.revocations.revoke(user, now_ms(), ahead_ms, DAY_MS)
+
+
+def status(relay, token):
+    return relay.stand.fetch("/v1/limits", authorization=f"Bearer {token}").status
+
+
+def test_only_that_users_earlier_tokens_end(relay, issuer):
+    now = time.time()
+    stored = relay.stand.token("read", topics=[TOPIC])
+    times = [{}, {"iat": now - 5}, {"iat": 1000 * now}, {"iat": "now"}]
+    earlier = [stored, *(issuer.token("tester", **each) for each in times)]
+    assert {status(relay, each) for each in earlier} == {200}
+    revoke(relay, user_id("tester"))
+
+    assert {status(relay, each) for each in earlier} == {401}
+    later = issuer.token("tester", iat=time.time() + 1)
+    assert {status(relay, each) for each in (later, issuer.token("bob"), relay.token)} == {200}
+
+
+def test_later_tokens_can_be_refused_too_until_that_is_lifted(relay, issuer):
+    later = issuer.token(iat=time.time() + 50)
+    revoke(relay, user_id("alice"), DAY_MS)
+    assert status(relay, later) == 401
+
+    revoke(relay, user_id("alice"))
+    assert status(relay, later) == 200
+
+
+def test_the_error_for_a_taken_group_leads_the_operator_to_free_it(relay, issuer, eventually):
+    squatter = BrowserSocket(relay.stand.address, issuer.token())
+    squatter.send(type="join", topic=TOPIC, group="billing")
+    squatter.until("joined")
+    with pytest.raises(ClientRefusedError, match="group delete") as refusal:
+        relay.member()
+    with pytest.raises(ClientRefusedError) as to_a_user:
+        relay.member(issuer.token("bob"))
+    assert "user:" not in str(to_a_user.value)
+
+    revoke(relay, re.search(r"revoke-user user:(\w+)", str(refusal.value))[1])
+    assert squatter.until()[-1]["code"] == 4401
+    squatter.close()
+    eventually(lambda: not relay.status().members)
+    relay.admin("delete")
+    relay.member()
