@@ -5,8 +5,9 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import cycle, islice
 
 _PACKET_BYTES = 1460
 
@@ -82,11 +83,14 @@ class Link:
                 near, _ = self._listener.accept()
                 threading.Thread(target=self._serve, args=(near,), daemon=True).start()
 
+    def _connect(self) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", self._target), 10)
+
     def _serve(self, near: socket.socket) -> None:
         with near, suppress(OSError):
             if self._resets:
                 return
-            with socket.create_connection(("127.0.0.1", self._target), 10) as far:
+            with self._connect() as far:
                 far.settimeout(None)
                 self._open |= {near, far}
                 way = far, near, self.down
@@ -110,6 +114,20 @@ class Link:
         self._passes.wait()
         if source in self._forgotten:
             self._closed.wait()
+
+
+class RoundRobin(Link):
+    """Gives each connection to the next port that accepts it, as a load balancer does."""
+
+    def __init__(self, targets: Sequence[int]) -> None:
+        self._targets, self._count = cycle(targets), len(targets)
+        super().__init__(targets[0])
+
+    def _connect(self) -> socket.socket:
+        for target in islice(self._targets, self._count):
+            with suppress(OSError):
+                return socket.create_connection(("127.0.0.1", target), 10)
+        raise ConnectionRefusedError
 
 
 def _shut(end: socket.socket) -> None:

@@ -14,7 +14,7 @@ logging.basicConfig(format="%(asctime)s %(message)s")
 
 
 def relays():
-    return connect(SETTINGS["relays"], SETTINGS["token"], connect_s=120)
+    return connect(SETTINGS.get("through") or SETTINGS["relays"], SETTINGS["token"], connect_s=120)
 
 
 def asked_to_stop():

@@ -8,7 +8,7 @@ from luxrelay import Client, Group
 
 from .common import SETTINGS, described, relays, tell
 
-ACK_WAIT_S = 3.0
+ACK_WAIT_S = SETTINGS.get("ack_wait_s", 3.0)
 
 
 def fate(word):
@@ -22,7 +22,7 @@ def handle(job):
     place |= {"group": SETTINGS["group"], "id": header.content_id.hex()}
     tell("started", **fields, **place, attempt=job.attempt)
     outcome = 99 if SETTINGS.get("reliable") else fate(fields["word"])
-    if outcome < 2:
+    if outcome < 2 or fields["word"].partition(".")[0] == SETTINGS.get("failing"):
         raise ValueError("this job always fails")
     slow = outcome == 2 and not SETTINGS["ordered"]
     time.sleep(ACK_WAIT_S + 1 if slow else 0.002)
@@ -34,7 +34,8 @@ def main():
     group = Group(SETTINGS["group"], ordered=SETTINGS["ordered"], ack_wait_s=ACK_WAIT_S)
     with Client(relays()) as client:
         tell("opened")
-        client.work(SETTINGS["topic"], handle, group=group, concurrency=4, retry_delays_s=[0.05])
+        delays_s = [SETTINGS.get("retry_s", 0.05)]
+        client.work(SETTINGS["topic"], handle, group=group, concurrency=4, retry_delays_s=delays_s)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ GROUPS = {"plain": False, "ordered": True}
 
 
 class Workers(Messages):
-    """A worker that a fault moves lists the relays in another order, so groups are also split."""
+    """A worker that a fault moves lists the relays in another order, and is then forwarded."""
 
     topics = (TOPIC, DEAD)
 
@@ -71,7 +71,7 @@ class Workers(Messages):
         """Return the content id of the original by group and word."""
         found = {}
         with self.run.cluster.relays[0].client() as client:
-            for head in client.heads(topic_namespace(DEAD)):
+            for head in client.heads(topic_namespace(self.topics[1])):
                 for each in client.messages(Query(namespace_id=head.namespace_id)):
                     if each.payload is not None:
                         letter = DeadLetter.decode(each.payload)
@@ -117,10 +117,14 @@ class Workers(Messages):
                     story = self._story(event["word"], ahead["word"])
                     yield Finding("an ordered group keeps its order", what, story)
 
+    def _lag_allowed(self) -> int:
+        return 0
+
     def _lagging(self) -> Iterator[Finding]:
         for relay in self.run.cluster.relays:
             groups = [] if relay.source else relay.get("/v1/groups")["groups"]
-            for group in (x for x in groups if x["topic"] == TOPIC and x["lag"]):
+            ours = (x for x in groups if x["topic"] == self.topics[0])
+            for group in (x for x in ours if x["lag"] > self._lag_allowed()):
                 what = f"{group['group']} has a lag of {group['lag']} at {relay.name}"
                 yield Finding("progress reaches every relay", what)
 
