@@ -123,6 +123,7 @@ def test_progress_is_taken_only_from_a_configured_peer(relays, eventually):
     relays.submit(1, range(3))
     eventually(lambda: relays.lags(2) == {GROUP: 3})
     relays.work(1, 3)
+    assert relays.groups(2)[0]["coordinator"] is None
     relays.stop(1)  # it sends all that a peer will take
     assert relays.lags(2) == {GROUP: 3}
 

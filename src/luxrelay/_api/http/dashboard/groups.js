@@ -14,7 +14,7 @@ function condition(group) {
 function whereabouts(job, group) {
   if (job.holder !== null) return `held by ${job.holder || "a member"} for ${span(job.heldMs / 1000)}`;
   if (job.attempts) return `waiting after ${counted(job.attempts, "failed attempt")}`;
-  return !group.members && group.peerMembers ? "a peer's dashboard shows who holds it" : "waiting";
+  return !group.coordinator && !group.members && group.peerMembers ? "a peer's dashboard shows who holds it" : "waiting";
 }
 
 function jobCell(group) {
