@@ -99,10 +99,7 @@ def _list(arguments: argparse.Namespace) -> int:
 def _print_groups(rows: list[dict[str, Any]], *, with_relay: bool) -> None:
     texts = ["topic", "group", *(["relay"] if with_relay else [])]
     texts += ["owner"] if any(row.get("owner") for row in rows) else []
-    shown = [
-        [*(row.get(name, "") for name in texts), *(row[x] for x in _COUNTS), *_oldest(row)]
-        for row in rows
-    ]
+    shown = [[*(row.get(name, "") for name in texts), *_counts(row), *_oldest(row)] for row in rows]
     print(table([*texts, *_COUNTS.values(), "oldest job", "held by"], shown))
     for row in rows:
         group = f"{row['group']} of {row['topic']}"
@@ -112,6 +109,13 @@ def _print_groups(rows: list[dict[str, Any]], *, with_relay: bool) -> None:
         if job := row.get("overdue"):
             held = f"has held message {job['seq']} for {_duration(job['heldMs'])}"
             print(printable(f"{group} may hang: {job['holder'] or 'a member'} {held}"))
+
+
+def _counts(row: dict[str, Any]) -> list[object]:
+    """Return the numbers; members at other relays belong to the same group."""
+    if elsewhere := int(row.get("peerMembers", 0)):
+        row = row | {"members": f"{row['members']} of {row['members'] + elsewhere}"}
+    return [row[name] for name in _COUNTS]
 
 
 def _oldest(row: dict[str, Any]) -> tuple[str, str]:

@@ -155,6 +155,7 @@ def test_a_reset_and_a_deletion_work_at_a_relay_that_forwards(jobs, eventually):
     jobs.submit(range(5))
     worker = jobs.worker(0).enter(window=1)
     eventually(lambda: jobs.status(1).get("peerMembers"))
+    reader = jobs.relays[1].folder.parent / "app.token"
     admin = ["--gateway", read_runtime(jobs.relays[1].data).admin, "--token-file"]
     (file := jobs.relays[1].folder / "admin.token").write_text(jobs.token(1, "admin")[0])
 
@@ -162,6 +163,8 @@ def test_a_reset_and_a_deletion_work_at_a_relay_that_forwards(jobs, eventually):
         "connected members"
         in run_command("group", "delete", *admin, file, jobs.topic, "workers").stderr
     )
+    listing = ["--gateway", jobs.relays[1].gateway, "--token-file", reader, jobs.topic]
+    assert "0 of 1" in run_command("group", "list", *listing).stdout
     done = run_command("group", "reset", *admin, file, jobs.topic, "workers", "--to", "latest")
     assert done.returncode == 0, done.stderr
     assert jobs.status(0)["lag"] == 0

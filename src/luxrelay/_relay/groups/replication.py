@@ -62,7 +62,7 @@ _IDLE_S: Final = 60.0
 _Wanted = tuple[GroupKey, NamespaceId, SeqRanges]
 
 
-class _RefusedError(FrameError):
+class _UnlistedError(FrameError):
     """The peer does not list this relay."""
 
 
@@ -230,7 +230,7 @@ class Replication:
 
     async def _talk(self, link: _ReplicationPeer, stream: RelayStream) -> Obstacle | None:
         link.declines = False
-        with suppress(_RefusedError):
+        with suppress(_UnlistedError):
             while True:
                 link.due = trio.Event()
                 await self._round(link, stream, leaving=False)
@@ -370,7 +370,7 @@ class Replication:
             await stream.send_all(encode_frame(exchange.encode(frame._replace(asks=self._asks))))
             answer = exchange.decode(await read_frame(stream, exchange.FRAME_BYTES_MAX))
         if answer.refused:
-            raise _RefusedError("the peer does not list this relay", where=peer_text(link.peer))
+            raise _UnlistedError("the peer does not list this relay", where=peer_text(link.peer))
         return answer
 
     # Receiving.

@@ -84,7 +84,7 @@ class Peers(Protocol):
         """Return how many are connected, and how many are configured."""
 
 
-class Role(Protocol):
+class GroupRole(Protocol):
     """This relay's part in a group that other relays share; see `Coordination`."""
 
     def may_deliver(self, key: GroupKey) -> bool:
@@ -112,7 +112,7 @@ class GroupRunner:
         saved: SavedGroup,
         *,
         peers: Peers,
-        role: Role | None,
+        role: GroupRole | None,
     ) -> None:
         self._peers, self._role = peers, role
         self._parts, self._work, self._letters = parts, work, letters

@@ -16,10 +16,10 @@ from luxrelay._relay.groups.coordination.election import (
     PAUSE_S,
     RELINK_S,
     Attendance,
-    Claim,
     Condition,
     Election,
-    Route,
+    GroupClaim,
+    GroupRoute,
 )
 
 KEY = "/jobs", "workers"
@@ -301,5 +301,5 @@ def test_routes_have_limits(monkeypatch):
 
     monkeypatch.setattr(election, "ROUTES_MAX", 2)
     core = Election(b"a", 1, 0.0, 0)
-    core.hear(b"b", [((topic, "g"), Route(Claim(b"b", 1))) for topic in "xyz"], 0.0)
+    core.hear(b"b", [((topic, "g"), GroupRoute(GroupClaim(b"b", 1))) for topic in "xyz"], 0.0)
     assert len(core.routes()) == 2

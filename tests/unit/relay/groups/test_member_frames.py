@@ -9,7 +9,7 @@ from luxrelay._model.groups import JoinRequest, MemberReport
 from luxrelay._relay.access.auth import Caller, Scope
 from luxrelay._relay.access.topic_limit import TopicLimit
 from luxrelay._relay.groups.coordination import frames
-from luxrelay._relay.groups.coordination.election import Claim, Route
+from luxrelay._relay.groups.coordination.election import GroupClaim, GroupRoute
 from luxrelay._relay.groups.dispatch import Output
 from luxrelay.bus.answers import Gap
 from luxrelay.errors import FrameError
@@ -43,7 +43,7 @@ def test_a_frame_arrives_as_it_was_sent(frame):
 
 
 def test_the_names_on_the_wire_stay():
-    route = Route(Claim(b"a", 7, serving=True, support=2), (b"a",))
+    route = GroupRoute(GroupClaim(b"a", 7, serving=True, support=2), (b"a",))
     assert frames.encode(frames.RoutesFrame([(("/jobs", "workers"), route)])) == ROUTE
 
 

@@ -29,7 +29,7 @@ from luxrelay._relay.groups.coordination.election import (
     Condition,
     Election,
     Flush,
-    Route,
+    GroupRoute,
 )
 from luxrelay._relay.groups.coordination.frames import (
     ActivityFrame,
@@ -223,7 +223,7 @@ class Coordination:
         self._changed.set()
         self._changed = trio.Event()
 
-    def _follow(self, key: GroupKey, route: Route | None) -> None:
+    def _follow(self, key: GroupKey, route: GroupRoute | None) -> None:
         for seat in self._seats.get(key, ()):
             if seat.coordinator not in {None, route and route.claim.relay}:
                 seat.scope.cancel()

@@ -57,7 +57,7 @@ class Condition(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class GroupClaim:
     """A relay's bid to coordinate a group."""
 
     relay: bytes
@@ -80,10 +80,10 @@ class Claim:
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class GroupRoute:
     """The claim that a relay backs."""
 
-    claim: Claim
+    claim: GroupClaim
     path: tuple[bytes, ...] = ()
     """The relays after this one, up to the claimant; empty at the claimant."""
     agreed: bool = False
@@ -117,7 +117,7 @@ class Flush(NamedTuple):
 class Decisions(NamedTuple):
     """What the driver has to do."""
 
-    routes: dict[GroupKey, Route | None]
+    routes: dict[GroupKey, GroupRoute | None]
     """Those that have changed, for all peers; None for one that has ended."""
     flushes: list[Flush]
 
@@ -127,15 +127,15 @@ class _Contest:
     """What this relay knows of one group."""
 
     attendance: Attendance = field(default_factory=Attendance)
-    heard: dict[bytes, Route] = field(default_factory=dict)
-    route: Route | None = None
+    heard: dict[bytes, GroupRoute] = field(default_factory=dict)
+    route: GroupRoute | None = None
     agree_by: float = 0.0
     kept_until: float = -math.inf
     flush: Flush | None = None
     is_flushed: bool = False
 
     @property
-    def own(self) -> Claim | None:
+    def own(self) -> GroupClaim | None:
         return self.route.claim if self.route and not self.route.path else None
 
 
@@ -161,11 +161,11 @@ class Election:
         self._last_ms = 0
         self._decisions = Decisions({}, [])
 
-    def route(self, key: GroupKey) -> Route | None:
+    def route(self, key: GroupKey) -> GroupRoute | None:
         """Return the way to a group's coordinator, if it has one."""
         return contest.route if (contest := self._contests.get(key)) else None
 
-    def routes(self) -> dict[GroupKey, Route]:
+    def routes(self) -> dict[GroupKey, GroupRoute]:
         """Return what a new link is sent first."""
         return {key: each.route for key, each in self._contests.items() if each.route}
 
@@ -202,7 +202,7 @@ class Election:
         self._decide([key], now)
 
     def hear(
-        self, peer: bytes, routes: Iterable[tuple[GroupKey, Route | None]], now: float
+        self, peer: bytes, routes: Iterable[tuple[GroupKey, GroupRoute | None]], now: float
     ) -> None:
         """Take a peer's changed routes; the first call for a link has all of them."""
         self._run(now)
@@ -254,7 +254,7 @@ class Election:
             self._alone_at = now + ALONE_S
             for key, contest in self._contests.items():
                 if contest.own:
-                    self._set(key, contest, Route(self._new_claim(contest, now)))
+                    self._set(key, contest, GroupRoute(self._new_claim(contest, now)))
 
     def _decide(self, keys: Iterable[GroupKey], now: float) -> None:
         for key in list(keys):
@@ -263,28 +263,28 @@ class Election:
             best = self._best_heard(contest)
             own = self._own_claim(contest, best, now)
             if own is not None and (best is None or own.rank > best.claim.rank):
-                self._set(key, contest, Route(self._advanced(contest, own, now)))
+                self._set(key, contest, GroupRoute(self._advanced(contest, own, now)))
             else:
                 self._set(key, contest, best and self._with_agreement(key, contest, best))
             if not (contest.route or contest.heard or any(contest.attendance[:2])):
                 del self._contests[key]
 
-    def _set(self, key: GroupKey, contest: _Contest, route: Route | None) -> None:
+    def _set(self, key: GroupKey, contest: _Contest, route: GroupRoute | None) -> None:
         if route != contest.route:
             contest.route = self._decisions.routes[key] = route
 
-    def _best_heard(self, contest: _Contest) -> Route | None:
+    def _best_heard(self, contest: _Contest) -> GroupRoute | None:
         """Return a route to the best claim of another relay."""
         current = contest.route
 
-        def preference(route: Route) -> tuple[int, bool, int, bytes]:
+        def preference(route: GroupRoute) -> tuple[int, bool, int, bytes]:
             # An agreement is collected along routes, so they stay as they are until it is over.
             stays = current is not None and current.next_hop == route.next_hop
             moves = route.claim.serving or not stays
             return -route.claim.since_ms, moves, len(route.path), route.path[0]
 
         routes = [
-            Route(route.claim, (peer, *route.path))
+            GroupRoute(route.claim, (peer, *route.path))
             for peer, route in contest.heard.items()
             if self._id not in route.path and len(route.path) < PATH_MAX
             # A linked claimant's own word is newer than any other relay's.
@@ -293,7 +293,9 @@ class Election:
         by_claimant = {x.claim.relay: x for x in sorted(routes, key=preference, reverse=True)}
         return max(by_claimant.values(), key=lambda each: each.claim.rank, default=None)
 
-    def _own_claim(self, contest: _Contest, best: Route | None, now: float) -> Claim | None:
+    def _own_claim(
+        self, contest: _Contest, best: GroupRoute | None, now: float
+    ) -> GroupClaim | None:
         clients, members, able = contest.attendance
         if self._condition is Condition.REFUSING or not able:
             return None
@@ -308,19 +310,19 @@ class Election:
     def _is_fit(self, now: float) -> bool:
         return now < self._impaired_at + IMPAIRED_S
 
-    def _new_claim(self, contest: _Contest, now: float) -> Claim:
+    def _new_claim(self, contest: _Contest, now: float) -> GroupClaim:
         self._last_ms = max(self._last_ms + 1, self._epoch_ms + round(1000 * now))
         contest.agree_by = now + AGREE_S
-        return Claim(self._id, self._last_ms, self._is_fit(now))
+        return GroupClaim(self._id, self._last_ms, self._is_fit(now))
 
-    def _advanced(self, contest: _Contest, own: Claim, now: float) -> Claim:
+    def _advanced(self, contest: _Contest, own: GroupClaim, now: float) -> GroupClaim:
         """Return this relay's claim with what its links have said of it."""
         expects = not self._links and now < self._alone_at and len(self._declining) < self._listed
         if not expects and self._is_backed(contest, own):
             return replace(own, serving=True, support=len(self._links))
         return replace(own, serving=True) if now >= contest.agree_by else own
 
-    def _is_backed(self, contest: _Contest, claim: Claim) -> bool:
+    def _is_backed(self, contest: _Contest, claim: GroupClaim) -> bool:
         """Return whether all links back a claim, and those behind this relay have agreed."""
         return len(contest.heard) == len(self._links) and all(
             route.claim.name == claim.name
@@ -328,7 +330,7 @@ class Election:
             for route in contest.heard.values()
         )
 
-    def _with_agreement(self, key: GroupKey, contest: _Contest, route: Route) -> Route:
+    def _with_agreement(self, key: GroupKey, contest: _Contest, route: GroupRoute) -> GroupRoute:
         if route.claim.serving or not self._is_backed(contest, route.claim):
             contest.flush = None
             return route

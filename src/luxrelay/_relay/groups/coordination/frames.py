@@ -21,7 +21,7 @@ from luxrelay._model.groups import (
 )
 from luxrelay._parsing.text import is_text
 from luxrelay._relay.access.auth import Caller
-from luxrelay._relay.groups.coordination.election import Route
+from luxrelay._relay.groups.coordination.election import GroupRoute
 from luxrelay._relay.groups.coordination.records import converter
 from luxrelay._relay.groups.dispatch import Output
 from luxrelay._relay.groups.values import GroupActivity, GroupKey, GroupRecord
@@ -105,7 +105,7 @@ class RefusedFrame(NamedTuple):
 class RoutesFrame(NamedTuple):
     """All routes of the sender in the first frame of a stream, and later those that change."""
 
-    routes: list[tuple[GroupKey, Route | None]]
+    routes: list[tuple[GroupKey, GroupRoute | None]]
 
 
 class ActivityFrame(NamedTuple):
