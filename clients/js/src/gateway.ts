@@ -1,6 +1,7 @@
 /** The HTTP calls of one relay for one topic. */
 
 import { randomHex } from "./bytes.js";
+import { Congestion } from "./congestion.js";
 import { RefusedError } from "./errors.js";
 import type { Header } from "./header.js";
 import type { Http } from "./http.js";
@@ -15,6 +16,10 @@ import { impairmentOf, olderRelay, parsing, refusal } from "./responses.js";
 
 /** How long a relay waits for its peers before it answers with the copies that it has. */
 const REPLICAS_MS_MAX = 2000;
+/** Likewise after a sign of overload, when a request that is repeated only adds to the load. */
+const LONG_REPLICAS_MS_MAX = 15_000;
+/** Limits of one socket, which a POST does not meet. */
+const SOCKET_LIMITS: unknown[] = ["gateway.socket_requests_max", "gateway.body_bytes_max"];
 /** Relays accept three times as much, so a clock that is closer than this is left alone. */
 export const CLOCK_ERROR_MS_MAX = 10_000;
 
@@ -247,13 +252,21 @@ export class Gateway {
   async publish(body: Uint8Array, contentIds: readonly string[], replication?: Replication): Promise<Verdict[]> {
     // A new nonce each time: a receipt from before a relay lost its disk must prove nothing.
     const nonce = crypto.getRandomValues(new Uint8Array(16));
-    const waitMs = Math.min(REPLICAS_MS_MAX, this.http.timeoutMs / 2);
+    const { timeoutMs, publishMs, connection } = this.http;
+    const congestion = Congestion.of(connection);
+    const waitMs = congestion.hasSigns
+      ? Math.min(LONG_REPLICAS_MS_MAX, 1.5 * connection.timeoutMs, publishMs / 2)
+      : Math.min(REPLICAS_MS_MAX, timeoutMs / 2);
     const wanted = replication && replicaRequest(replication, nonce, waitMs);
     const { uplink } = this.http.state;
     const [sentAt, togetherBytes] = [performance.now(), Math.max(body.length, uplink.takenBytes)];
     const { receipts, storageReceipts, relays, code } =
       (await this.#submit(body, wanted)) ?? (await this.#post(body, wanted));
-    if (code !== "gateway.replicas") uplink.measured(togetherBytes, performance.now() - sentAt);
+    const tookMs = performance.now() - sentAt;
+    if (code !== "gateway.replicas") {
+      uplink.measured(togetherBytes, tookMs);
+      if (wanted && tookMs > REPLICAS_MS_MAX / 2) congestion.noteSign();
+    }
     return parsing(this.http.url, () => {
       if (array(receipts).length !== contentIds.length) throw new TypeError("expected one receipt for each message");
       const trusted = replication?.trustedRelays.length ? replication.trustedRelays : array(relays ?? []).map(string);
@@ -273,7 +286,8 @@ export class Gateway {
       const problem = object(answer["problem"]);
       if (problem["receipts"]) return problem; // stored, with fewer replicas
       // A POST waits for its turn, and tries a fresh token.
-      if (problem["code"] === "gateway.busy" || problem["status"] === 401) return undefined;
+      const socketIsFull = problem["code"] === "gateway.busy" && SOCKET_LIMITS.includes(problem["where"]);
+      if (socketIsFull || problem["status"] === 401) return undefined;
       throw refusal(http.url, integer(problem["status"]), problem);
     });
   }
@@ -281,10 +295,18 @@ export class Gateway {
   async #post(body: Uint8Array, wanted?: ReplicaRequest): Promise<JsonObject> {
     const headers: Record<string, string> = { "Content-Type": MESSAGES_TYPE };
     if (this.#takesNames) headers["Luxrelay-Publisher"] = this.#publisher;
-    const answer = await this.http.send(`/v1/messages${wanted ? replicaQuery(wanted) : ""}`, { headers, body });
+    const call = { headers, body, isWorking: () => this.#takesMessages() };
+    const answer = await this.http.send(`/v1/messages${wanted ? replicaQuery(wanted) : ""}`, call);
     const value = jsonOf(answer);
     if (!value["receipts"]) throw this.http.refusal(answer);
     return value;
+  }
+
+  /** Returns whether the relay says so now; all lanes share the question and its answer. */
+  async #takesMessages(): Promise<boolean> {
+    const { state, timeoutMs } = this.http;
+    if (performance.now() - (state.probe.last?.askedAt ?? 0) > timeoutMs / 4) await probeRelay(this.http, true);
+    return !state.probe.impairment("publish");
   }
 
   async json<T>(path: string, parse: (value: JsonObject) => T): Promise<T> {

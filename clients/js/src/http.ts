@@ -19,11 +19,16 @@ const PARTS = "luxrelay.parts";
 const WATCH_MS_MAX = 5000;
 /** The first answer is small, so a longer wait would only delay the next attempt after a silent outage. */
 const CONNECT_MS_MAX = 15_000;
+/** A publish has so many timeouts at a relay that shows that it works, but no more than relays allow a timestamp. */
+const LIVE_TIMEOUTS = 4;
+const LIVE_MS_MAX = 30_000;
 
 export interface HttpCall {
   readonly headers?: Record<string, string>;
   readonly body?: Uint8Array;
   readonly timeoutMs?: number;
+  /** Asked while the answer is slow; as long as it holds, the call has `publishMs`. */
+  readonly isWorking?: () => Promise<boolean>;
 }
 
 export class Http {
@@ -47,6 +52,16 @@ export class Http {
   /** How long the relay may be silent. */
   get timeoutMs(): number {
     return this.connection.timeoutMs * this.state.slowdown;
+  }
+
+  /**
+   * How long a publish may take at a relay that answers other requests: it is busy and not dead, and the next relay
+   * would get the same work. Relays without `positionsMax` are too old to report a stalled disk.
+   */
+  get publishMs(): number {
+    const { timeoutMs } = this;
+    const reportsStalls = this.state.probe.last?.limits["positionsMax"];
+    return reportsStalls ? Math.max(timeoutMs, Math.min(LIVE_TIMEOUTS * timeoutMs, LIVE_MS_MAX)) : timeoutMs;
   }
 
   /** How long a probe or a WebSocket's handshake may take. */
@@ -128,6 +143,8 @@ export class Http {
         const init = { method: body ? "POST" : "GET", headers, body, signal, redirect: "manual" } as const;
         const asked = [this.connection.fetch(this.url + path, init)];
         if (uploadMs > timeoutMs / 2) asked.push(this.#watch(uploaded.signal));
+        // If the question fails, the call ends at its own deadline.
+        if (call.isWorking) this.#prolong(call.isWorking, extend, uploaded.signal).catch(() => undefined);
         const response = await Promise.race(asked).finally(() => {
           uploaded.abort();
         });
@@ -141,6 +158,19 @@ export class Http {
         throw new UnreachableError(`${this.url} cannot be reached: ${why}`, { cause: error });
       }
     });
+  }
+
+  /** Starts a call's timeout again each time that the relay is found to work. */
+  async #prolong(isWorking: () => Promise<boolean>, extend: (ms: number) => void, signal: AbortSignal): Promise<void> {
+    const { timeoutMs, publishMs } = this;
+    for (let leftMs = publishMs - timeoutMs; leftMs > 0; ) {
+      const since = performance.now();
+      await sleep(timeoutMs / 4, signal);
+      if (!(await isWorking())) return;
+      const moreMs = Math.min(performance.now() - since, leftMs);
+      extend(moreMs);
+      leftMs -= moreMs;
+    }
   }
 
   /** `fetch` reports no progress of an upload, so a long one goes on only while the relay answers something else. */

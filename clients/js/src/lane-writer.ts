@@ -9,6 +9,7 @@
 
 import { concat } from "./bytes.js";
 import { agreedOffsetMs, clocksAgree } from "./clock.js";
+import { Congestion, WINDOW_MIN } from "./congestion.js";
 import { NoTokenError, RefusedError, StoreError, UnreachableError } from "./errors.js";
 import { type Failover, isRelayError, type Move, orNothing } from "./failover.js";
 import type { Gateway, Limits, Verdict } from "./gateway.js";
@@ -40,6 +41,8 @@ const MARGIN_MS_MAX = 3_600_000;
 const HEAD_PAUSE_MS = 250;
 /** A time that was taken from several relays is checked again after so long. */
 const ADOPTED_TIME_MS = 30_000;
+/** For so many timeouts an overloaded relay may store nothing; the next one still accepts the timestamps then. */
+const OVERLOAD_TIMEOUTS = 3;
 /** Between two attempts with a message that relays refuse now, and may have stored before. */
 export const REFUSED_PAUSE_MS = 10_000;
 
@@ -57,7 +60,12 @@ export interface LaneWriterOptions {
   readonly warn: (error: Error) => void;
 }
 
+function isBusy(error: unknown): error is RefusedError {
+  return error instanceof RefusedError && error.problem["code"] === "gateway.busy";
+}
+
 function storedNothing(error: unknown): error is RefusedError {
+  if (isBusy(error)) return true;
   return error instanceof RefusedError && error.status >= 400 && error.status < 500 && error.status !== 408;
 }
 
@@ -70,6 +78,7 @@ export class LaneWriter {
   readonly outbox: Outbox;
   /** Why messages are not being stored. */
   trouble = "";
+  readonly congestion: Congestion;
   readonly #relays: Failover;
   readonly #options: LaneWriterOptions;
   #name = "";
@@ -98,10 +107,13 @@ export class LaneWriter {
   #recordBytes = 0;
   /** Whether the last request was refused for the caller's budget. */
   #overBudget = false;
+  /** The relay that has been too busy for this lane since its last outcome, and since when. */
+  #overloaded: [Gateway, number] | undefined;
 
   constructor(relays: Failover, options: LaneWriterOptions) {
     this.#relays = relays;
     this.#options = options;
+    this.congestion = Congestion.of(relays.current.http.connection);
     this.lane = laneOf(relays.namespace, options.key.publicField);
     const sign: Sign = (payload, seq, timestamp) => {
       const fields = { namespaceId: this.lane, seq, timestamp, policyHash: this.#policyHash };
@@ -225,6 +237,7 @@ export class LaneWriter {
       if (askedMs) await relays.pause(askedMs);
     } catch (error) {
       if (!isRelayError(error)) throw error;
+      if (isBusy(error) && (await this.#waitWhileBusy(error))) return;
       const limited = error instanceof RefusedError && error.status === 429;
       if (!limited) this.#surveyed = undefined;
       const first = !this.trouble;
@@ -239,6 +252,28 @@ export class LaneWriter {
       if (first && !limited && !(error instanceof RefusedError && error.problem["code"] === "gateway.scope"))
         this.#options.warn(error);
     }
+  }
+
+  /** Pauses as a busy relay asks; returns false at once if the next relay is to be tried. */
+  async #waitWhileBusy({ message, retryAfterMs }: RefusedError): Promise<boolean> {
+    const { congestion } = this;
+    // A relay that does not even describe the lane may only lack a connection, or be starting.
+    const overloaded = this.#surveyed === this.#relays.current || congestion.hasSigns;
+    congestion.noteSign();
+    const pauseMs = overloaded ? congestion.noteBusy(retryAfterMs) : 0;
+    if (!overloaded || !this.#stays(performance.now(), congestion.storedAt)) return false;
+    this.trouble = message;
+    await sleep(pauseMs, this.#relays.signal);
+    return true;
+  }
+
+  /** Returns whether to wait on for an overloaded relay, which has had a request `since`. */
+  #stays(since: number, storedAt = -Infinity): boolean {
+    const { current, all, failoverMs } = this.#relays;
+    if (this.#overloaded?.[0] !== current) this.#overloaded = [current, since];
+    const waitedMs = performance.now() - Math.max(this.#overloaded[1], storedAt);
+    if (all[1] && waitedMs >= OVERLOAD_TIMEOUTS * failoverMs) this.#overloaded = undefined;
+    return !!this.#overloaded;
   }
 
   /** Makes the move that the last check has found, and starts the next check; no message waits for it. */
@@ -271,12 +306,18 @@ export class LaneWriter {
     const { uplink } = gateway.http.state;
     const { entries } = this.outbox;
     const signed = entries.filter(({ header }) => header);
-    const [count, bytes] = this.#fitting(signed.length ? signed : entries, this.#limits.publishItemsMax);
-    const [batch, verdicts] = await uplink.taking(bytes, this.#relays.signal, async () => {
-      // Relays judge a message's age when it has arrived.
-      const batch = this.outbox.batch(count, uplink.leadMs(bytes));
-      await this.#save();
-      return [batch, await this.#exchange(gateway, batch)] as const;
+    const [queue, { signal }, { congestion }] = [signed.length ? signed : entries, this.#relays, this];
+    const [wanted] = this.#fitting(queue, this.#limits.publishItemsMax);
+    let sentAt = 0;
+    const [batch, verdicts] = await congestion.sending(wanted, signal, (allowed) => {
+      const [count, bytes] = this.#fitting(queue, allowed);
+      return uplink.taking(bytes, signal, async () => {
+        // Relays judge a message's age when it has arrived.
+        const batch = this.outbox.batch(count, uplink.leadMs(bytes));
+        await this.#save();
+        sentAt = performance.now();
+        return [batch, await this.#exchange(gateway, batch)] as const;
+      });
     });
     if (!verdicts) {
       this.#window = batch.length >> 1;
@@ -311,9 +352,14 @@ export class LaneWriter {
       const { outcome, verdict, holders } = entry;
       if (outcome || !verdict) continue;
       if (verdict.stored && holders.size) {
-        tryNextRelay(
-          `${verdict.storedBy.length} of ${this.#options.replication?.replicas ?? 1} relays have signed for the message`,
-        );
+        const reason = `${verdict.storedBy.length} of ${this.#options.replication?.replicas ?? 1} relays have signed for the message`;
+        // Without an earlier sign of overload, the relay is taken to be cut off from its peers.
+        const stays = this.#relays.all[1] && congestion.hasSigns && this.#stays(sentAt);
+        congestion.noteSign();
+        this.#window = Math.max(WINDOW_MIN, batch.length >> 1);
+        if (!stays) tryNextRelay(reason);
+        this.trouble = reason;
+        return HEAD_PAUSE_MS;
       }
       if (isRelayTrouble(verdict) || (holders.size && unclear.includes(entry))) tryNextRelay(verdict.reason);
     }
@@ -376,7 +422,10 @@ export class LaneWriter {
     for (const { outcome, payload } of ended) {
       if (outcome === "stored") this.#largestStored = Math.max(this.#largestStored, payload.length);
     }
-    if (ended.length) this.#options.settled(ended);
+    if (ended.length) {
+      [this.#overloaded, this.congestion.storedAt] = [undefined, performance.now()];
+      this.#options.settled(ended);
+    }
     await this.#save(); // without those that were given back
   }
 

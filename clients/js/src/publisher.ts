@@ -26,7 +26,8 @@ import { memoryStore, type Store, storedKey, storing, valueName } from "./store.
 import { sweep } from "./sweep.js";
 import { after, Condition, opening } from "./wait.js";
 
-/** How long moving bytes count as progress while nothing is stored, since an upload may begin again and again. */
+const WAIT_MS = 60_000;
+/** How long moving bytes or busy refusals count as progress while nothing is stored. */
 const IN_TRANSIT_MS_MAX = 256_000;
 const QUEUE_MAX = 4096;
 const QUEUE_BYTES_MAX = 32 * 1024 * 1024;
@@ -49,7 +50,7 @@ export interface PublisherOptions {
   replicas?: number;
   /** The peer ids whose signatures count; by default the relay and the peers that it names. */
   trustedRelays?: readonly string[];
-  /** How long a call waits while no message is stored: 60 s. */
+  /** How long a call waits while no message is stored: 60 s, or five minutes while relays answer that they are busy. */
   waitMs?: number;
   /** The wall clock in Unix milliseconds. If it is wrong, the relay's time is used. */
   clock?: () => number;
@@ -124,7 +125,7 @@ export class Publisher {
 
   /** Opens a publisher, after finishing the messages that an earlier one has left in the store. */
   static async open(topic: string, options: PublisherOptions = {}): Promise<Publisher> {
-    const { relay = connect(), waitMs = 60_000, clock = Date.now, onWarning = logWarning } = options;
+    const { relay = connect(), waitMs = WAIT_MS, clock = Date.now, onWarning = logWarning } = options;
     requirePositive({ waitMs });
     if (options.key !== undefined && !(options.key instanceof SigningKey))
       throw new ArgumentError("key must be a SigningKey");
@@ -399,7 +400,10 @@ export class Publisher {
       const cause = this.#fault;
       if (cause && cause !== earlier) throw this.#error(`${cause.message}; ${hint}`, 0, { cause });
       const since = Math.max(startedAt, this.#progressAt);
-      const movedAt = Math.min(this.#relays.current.http.state.uplink.movedAt, since + IN_TRANSIT_MS_MAX);
+      // A time that the application has chosen is kept, however busy the relay is.
+      const busyAt = this.#waitMs === WAIT_MS ? this.#writer.congestion.busyAt : 0;
+      const { uplink } = this.#relays.current.http.state;
+      const movedAt = Math.min(Math.max(uplink.movedAt, busyAt), since + IN_TRANSIT_MS_MAX);
       const leftMs = Math.max(since, movedAt) + this.#waitMs - performance.now();
       if (leftMs <= 0) {
         throw this.#error(

@@ -10,9 +10,9 @@ import { type Http, MULTIPLEXED } from "./http.js";
 import { array, integer, type JsonObject, object } from "./json.js";
 import type { RelayState } from "./relay-state.js";
 import { renewBefore } from "./renewal.js";
-import { parsing, refusal } from "./responses.js";
+import { impairmentOf, parsing, refusal } from "./responses.js";
 import { type Carrier, type Frame, SocketStream } from "./socket-stream.js";
-import { abortable, after, sleep } from "./wait.js";
+import { abortable, after, afterTimeout, sleep } from "./wait.js";
 
 const TOKEN_EXPIRED = 4401;
 /** A larger publish would hold up the pings and credit behind it. */
@@ -170,23 +170,24 @@ export class RelaySocket implements Carrier {
   /**
    * Resolves to an error once the answer is overdue. On a slow link the request may still be on its
    * way, or the answer behind a long message. A ping travels behind both, so its pong shows when the
-   * request has arrived, and a second pong that no answer has left.
+   * request has arrived, and a further pong that no answer has left.
    */
   async #late(http: Http, signal: AbortSignal): Promise<Error> {
-    const { timeoutMs } = http;
+    const { timeoutMs, publishMs } = http;
     const promptMs = Math.min(PROMPT_MS, timeoutMs / 4);
-    for (const waitMs of [promptMs, timeoutMs - promptMs]) {
+    for (let waitMs = promptMs, waitedMs = 0; ; waitMs = Math.max(timeoutMs - waitedMs, timeoutMs / 4)) {
       await sleep(waitMs, signal);
+      waitedMs += waitMs;
       const id = ++this.#lastId;
       try {
-        const ponged = new Promise((resolve) => this.#pongs.set(id, resolve));
+        const ponged = new Promise<JsonObject>((resolve) => this.#pongs.set(id, resolve));
         this.#ping(id);
-        await abortable(ponged, signal);
+        const isImpaired = impairmentOf(await abortable(ponged, signal), "publish");
+        if (waitedMs >= (isImpaired ? timeoutMs : publishMs)) return http.stalled(timeoutMs);
       } finally {
         this.#pongs.delete(id);
       }
     }
-    return http.stalled(timeoutMs);
   }
 
   send(stream: SocketStream, frame: JsonObject): void {
@@ -364,7 +365,7 @@ export class RelaySocket implements Carrier {
 
   #expectAnswer(timeoutMs: number): () => void {
     this.#answerIsDue = true;
-    return after(timeoutMs, () => {
+    return afterTimeout(timeoutMs, () => {
       this.#close(this.http.stalled(timeoutMs));
     });
   }

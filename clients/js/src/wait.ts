@@ -2,12 +2,27 @@
 
 /** A longer delay makes `setTimeout` fire at once. */
 const DELAY_MS_MAX = 2 ** 31 - 1;
+/** A timer that is later than this shows that the thread was blocked. */
+const BLOCKED_MS = 20;
 
 /** Calls `action` after a delay, which may be infinite; returns a function that cancels it. */
 export function after(delayMs: number, action: () => void): () => void {
   const timer = delayMs < Infinity ? setTimeout(action, Math.min(delayMs, DELAY_MS_MAX)) : undefined;
   return () => {
     clearTimeout(timer);
+  };
+}
+
+/** As `after`, for a timeout. If this thread was blocked, what has arrived meanwhile gets as long to be read. */
+export function afterTimeout(delayMs: number, action: () => void): () => void {
+  const dueAt = performance.now() + delayMs;
+  let cancel = after(delayMs, () => {
+    const lateMs = performance.now() - dueAt;
+    if (lateMs > BLOCKED_MS) cancel = after(Math.min(lateMs, delayMs), action);
+    else action();
+  });
+  return () => {
+    cancel();
   };
 }
 
@@ -85,10 +100,10 @@ export async function within<T>(
   let dueAt = performance.now() + timeoutMs;
   const expire = (): void => {
     const leftMs = extended ? dueAt - performance.now() : 0;
-    if (leftMs > 0) cancel = after(Math.min(leftMs, timeoutMs), expire);
+    if (leftMs > 0) cancel = afterTimeout(Math.min(leftMs, timeoutMs), expire);
     else inner.abort(late());
   };
-  let cancel = after(timeoutMs, expire);
+  let cancel = afterTimeout(timeoutMs, expire);
   try {
     return await work(inner.signal, (moreMs, leftMsMax = Infinity) => {
       [extended, dueAt] = [true, Math.min(dueAt + moreMs, performance.now() + leftMsMax)];
