@@ -4,6 +4,7 @@ import { connect, type Connection } from "./connection.js";
 import { listTopics, type TopicInfo } from "./directory.js";
 import { ArgumentError, logWarning } from "./errors.js";
 import { type HistoryOptions, type HistoryPage, readHistory } from "./history.js";
+import type { MessageOptions } from "./message-options.js";
 import type { ByPattern } from "./patterns.js";
 import { Publisher, type PublisherOptions, type Receipt } from "./publisher.js";
 import { hasAnswered } from "./relay-state.js";
@@ -43,13 +44,13 @@ export class Client {
   }
 
   /** Resolves once a relay has stored the payload; see `Publisher.publish`. */
-  publish(topic: string, payload: Uint8Array | string): Promise<Receipt> {
-    return this.withPublisher(topic, (publisher) => publisher.publish(payload));
+  publish(topic: string, payload: Uint8Array | string, options?: MessageOptions): Promise<Receipt> {
+    return this.withPublisher(topic, (publisher) => publisher.publish(payload, options));
   }
 
   /** Queues a payload; see `Publisher.send`. */
-  send(topic: string, payload: Uint8Array | string): Promise<void> {
-    return this.withPublisher(topic, (publisher) => publisher.send(payload));
+  send(topic: string, payload: Uint8Array | string, options?: MessageOptions): Promise<void> {
+    return this.withPublisher(topic, (publisher) => publisher.send(payload, options));
   }
 
   /** Resolves once the queued messages of every topic are stored. */

@@ -1,5 +1,7 @@
 /** Errors, with the stable codes of the Python client. */
 
+import type { MessageOptions } from "./message-options.js";
+
 /** The base of every error that this package throws. */
 export abstract class LuxRelayError extends Error {
   abstract readonly code: string;
@@ -50,6 +52,8 @@ export class PublishError extends LuxRelayError {
   readonly code = "client.publish";
   /** The messages that the publisher has given up and keeps no longer. */
   payloads: readonly Uint8Array[] = [];
+  /** The attributes, id and delay of each of `payloads`, as `publish` takes them. */
+  options: readonly MessageOptions[] = [];
 
   constructor(
     message: string,

@@ -163,7 +163,7 @@ export class Http {
   /** Starts a call's timeout again each time that the relay is found to work. */
   async #prolong(isWorking: () => Promise<boolean>, extend: (ms: number) => void, signal: AbortSignal): Promise<void> {
     const { timeoutMs, publishMs } = this;
-    for (let leftMs = publishMs - timeoutMs; leftMs > 0; ) {
+    for (let leftMs = publishMs - timeoutMs; leftMs > 0;) {
       const since = performance.now();
       await sleep(timeoutMs / 4, signal);
       if (!(await isWorking())) return;

@@ -18,6 +18,7 @@ export type { Header } from "./header.js";
 export type { HistoryOptions, HistoryPage } from "./history.js";
 export { SigningKey } from "./key.js";
 export type { Message } from "./message.js";
+export type { MessageOptions } from "./message-options.js";
 export type { ByPattern } from "./patterns.js";
 export { proveKey, provenSender } from "./possession.js";
 export { Publisher, type PublisherOptions, type PublisherStats, type Receipt } from "./publisher.js";

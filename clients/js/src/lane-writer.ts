@@ -351,6 +351,8 @@ export class LaneWriter {
     for (const entry of batch) {
       const { outcome, verdict, holders } = entry;
       if (outcome || !verdict) continue;
+      // It followed a refused message, whose sequence it now takes.
+      if (verdict.code === Code.sequenceGap && !(entry as Entry).header) continue;
       if (verdict.stored && holders.size) {
         const reason = `${verdict.storedBy.length} of ${this.#options.replication?.replicas ?? 1} relays have signed for the message`;
         // Without an earlier sign of overload, the relay is taken to be cut off from its peers.

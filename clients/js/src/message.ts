@@ -1,6 +1,8 @@
 /** What the application gets of a message. */
 
+import { unwrap } from "./envelope.js";
 import type { Header } from "./header.js";
+import type { Attributes } from "./message-options.js";
 import { addressOf } from "./schemes.js";
 
 /** Returns timestamp, lane, sequence and content id in hex; cursors sort as their messages do. */
@@ -11,14 +13,26 @@ export function cursorOf({ timestamp, namespaceId, seq, contentId }: Header): st
 
 /** A message whose signature, lane and payload have been verified. */
 export class Message {
+  readonly payload: Uint8Array;
+  /** What the sender has signed with the payload. */
+  readonly attributes: Attributes;
+  /** The id that the sender gave it. Outside a group, messages with a repeated id come too. */
+  readonly id: string | undefined;
+
   constructor(
     readonly header: Header,
-    readonly payload: Uint8Array,
+    blob: Uint8Array,
     /** Whether it comes after later messages of its lane. */
     readonly late: boolean,
     /** The name of the topic that it was signed for. */
     readonly topic = "",
-  ) {}
+    mayHaveEnvelope = true,
+  ) {
+    const [payload, envelope] = mayHaveEnvelope ? unwrap(blob) : [blob];
+    this.payload = payload;
+    this.attributes = envelope?.attributes ?? {};
+    this.id = envelope?.id;
+  }
 
   /** The payload as UTF-8, with invalid bytes replaced. */
   get text(): string {

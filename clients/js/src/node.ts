@@ -6,6 +6,7 @@ export type { Job } from "./server/job.js";
 export type { Member, MemberEvent, MemberOptions } from "./server/member.js";
 export {
   type Reply,
+  type ReplyContent,
   type Request,
   RequestFailedError,
   type RequestOptions,

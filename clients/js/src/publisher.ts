@@ -1,7 +1,7 @@
 /** `Publisher`: payloads in, stored messages out, in order and once. */
 
-import { utf8 } from "./bytes.js";
 import { connect, type Connection } from "./connection.js";
+import { blobOf, unwrap } from "./envelope.js";
 import {
   ArgumentError,
   describe,
@@ -14,9 +14,10 @@ import {
   UnreachableError,
 } from "./errors.js";
 import { browserIsOnline, Failover } from "./failover.js";
-import { type Header, PAYLOAD_BYTES_MAX } from "./header.js";
+import type { Header } from "./header.js";
 import { SigningKey } from "./key.js";
 import { LaneWriter, type LaneWriterOptions, REFUSED_PAUSE_MS } from "./lane-writer.js";
+import type { MessageOptions } from "./message-options.js";
 import { Orphans } from "./orphans.js";
 import type { Entry, Outcome } from "./outbox.js";
 import { hasAnswered } from "./relay-state.js";
@@ -69,6 +70,10 @@ export interface PublisherOptions {
 /** Confirms that a message is on a relay's disk. */
 export interface Receipt {
   readonly header: Header;
+  /** Its sequence in its lane. */
+  readonly seq: number;
+  /** The `header.contentId` that its readers see. */
+  readonly contentId: string;
   /** The peer ids of the relays that have signed for it; empty unless replicas were asked for. */
   readonly storedBy: readonly string[];
 }
@@ -78,15 +83,6 @@ export type PublisherStats = Readonly<Record<Outcome | "pending", number>>;
 
 /** Publishers of one key object take turns even without a store. */
 const storesOfKeys = new WeakMap<SigningKey, Store>();
-
-export function bytesOf(payload: Uint8Array | string): Uint8Array {
-  if (typeof payload !== "string" && !(payload instanceof Uint8Array)) {
-    throw new ArgumentError("a payload is a string or a Uint8Array");
-  }
-  const bytes = typeof payload === "string" ? utf8(payload) : new Uint8Array(payload);
-  if (bytes.length > PAYLOAD_BYTES_MAX) throw new ArgumentError(`a payload of ${bytes.length} bytes exceeds 2 MiB`);
-  return bytes;
-}
 
 /** Publishes to a topic, in its key's lane, and retries for as long as it is open. */
 export class Publisher {
@@ -185,8 +181,8 @@ export class Publisher {
   }
 
   /** Resolves once a relay has stored the payload. After a timeout the message stays queued. */
-  async publish(payload: Uint8Array | string): Promise<Receipt> {
-    const entry = this.#enqueue(payload, true);
+  async publish(payload: Uint8Array | string, options?: MessageOptions): Promise<Receipt> {
+    const entry = this.#enqueue(payload, options, true);
     this.#cancelSave ??= after(UNSAVED_MS_MAX, () => {
       this.#cancelSave = undefined;
       this.#spool.save().catch(this.#warn);
@@ -197,13 +193,14 @@ export class Publisher {
       if (this.#pending.has(entry)) this.#pending.set(entry, false);
     }
     if (entry.outcome !== "stored" || !entry.header) throw this.#failure([entry], "the message");
-    return { header: entry.header, storedBy: entry.verdict?.storedBy ?? [] };
+    const { header } = entry;
+    return { header, seq: header.seq, contentId: header.contentId, storedBy: entry.verdict?.storedBy ?? [] };
   }
 
   /** Queues a payload, also in the store, and waits while the queue is full. Throws if an earlier one failed. */
-  async send(payload: Uint8Array | string): Promise<void> {
+  async send(payload: Uint8Array | string, options?: MessageOptions): Promise<void> {
     this.#report("; this one was not queued");
-    this.#enqueue(payload, false);
+    this.#enqueue(payload, options, false);
     await this.#spool.save().catch((cause: unknown) => {
       throw this.#error(`${describe(cause)}; ${STILL_QUEUED}`, 0, { cause });
     });
@@ -230,14 +227,23 @@ export class Publisher {
     this.#report();
   }
 
-  #enqueue(payload: Uint8Array | string, awaited: boolean): Entry {
+  #enqueue(payload: Uint8Array | string, options: MessageOptions | undefined, awaited: boolean): Entry {
     if (this.#closing) throw new ArgumentError("the publisher is closed");
     this.#requireRunning();
-    const entry = this.#spool.add(bytesOf(payload));
+    const entry = this.#spool.add(blobOf(payload, options));
+    if (options?.id ?? options?.delayMs) this.#warnOfEarlierRelay();
     this.#pending.set(entry, awaited);
     this.#pendingBytes += entry.payload.length;
     this.#queued.notify();
     return entry;
+  }
+
+  /** No refusal: an application must be able to publish while its relays are rolled back. */
+  #warnOfEarlierRelay(): void {
+    const { url, state } = this.#relays.current.http;
+    if (!state.probe.last || state.probe.last.limits["envelopes"] || state.warnedOfEnvelopes) return;
+    state.warnedOfEnvelopes = true;
+    this.#warn(new Error(`${url} is of an earlier release: its groups ignore ids and delays`));
   }
 
   async #open({ store, offline }: PublisherOptions): Promise<void> {
@@ -429,7 +435,9 @@ export class Publisher {
     const fate = outcome === "refused" ? "was refused" : "may have been stored";
     const why = cause?.message ?? verdict?.reason ?? "";
     const error = this.#error(`${which} ${fate}: ${why}${remark}`, verdict?.code, cause && { cause });
-    error.payloads = entries.map(({ payload }) => payload);
+    const given = entries.map(({ payload }) => unwrap(payload));
+    error.payloads = given.map(([payload]) => payload);
+    error.options = given.map(([, options = {}]) => options);
     return error;
   }
 

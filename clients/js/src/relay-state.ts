@@ -59,6 +59,8 @@ export class RelayState {
   readonly uplink = new Uplink();
   /** Whether the application has been warned that its clock differs from this relay's. */
   warnedOfClock = false;
+  /** Likewise, that the relay ignores ids and delays. */
+  warnedOfEnvelopes = false;
   /** Until the relay has declined, streams wait for a shared socket that is still opening. */
   multiplexes = true;
   /** False for a replacement of `WebSocket` until one has shown that it reports the selected subprotocol. */

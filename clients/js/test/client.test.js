@@ -266,18 +266,20 @@ test("in a group, a request whose handler throws is handled again", async (t) =>
 test("Python and Node answer each other", async (t) => {
   const client = clientOf(t);
   const [forward, back] = roomsOf(t, 2);
-  await client.respond(back, ({ text }) => `Node has ${text}`);
+  await client.respond(back, ({ text, attributes }) => ({ payload: `Node has ${text}`, attributes }));
   const program = `
 import sys
-from luxrelay import Responder, connect, request
+from luxrelay import Client, Responder, connect
 url, token, forward, back = sys.argv[1:]
 with Responder(forward, relay=connect(url, token)) as responder:
-    print(request(back, "a question", 60, relay=connect(url, token)).text, flush=True)
-    responder.reply(asked := next(responder), f"Python has {asked.text}")`;
+    reply = Client(url, token).request(back, "a question", 60, attributes={"by": "Python"})
+    print(reply.text, "by", reply.attributes["by"], flush=True)
+    responder.reply(asked := next(responder), f"Python has {asked.text}", attributes=asked.attributes)`;
   const python = process.env.PYTHON ?? "../../.venv/bin/python";
   const running = promisify(execFile)(python, ["-c", program, a.url, a.token, forward, back]);
   await Promise.race([running, new Promise((printed) => running.child.stdout.once("data", printed))]);
 
-  assert.equal((await client.request(forward, "another", { timeoutMs: 60_000 })).text, "Python has another");
-  assert.equal((await running).stdout, "Node has a question\n");
+  const reply = await client.request(forward, "another", { timeoutMs: 60_000, attributes: { by: "Node" } });
+  assert.deepEqual([reply.text, reply.attributes], ["Python has another", { by: "Node" }]);
+  assert.equal((await running).stdout, "Node has a question by Python\n");
 });

@@ -139,7 +139,8 @@ test("a frozen relay is waited for once by all users of a connection", async (t)
   await second.publish("two");
   await take(await openSubscriber(t, { relay }), 2);
 
-  assert.equal(network.requests.filter(({ url }) => url.startsWith(a.url)).length, 1);
+  const asked = network.requests.filter(({ url }) => url.startsWith(a.url)).map(({ url }) => new URL(url).pathname);
+  assert.deepEqual(asked, ["/v1/messages", "/v1/limits"], "the publish, and meanwhile whether the relay lives");
   assert.deepEqual(await storedIn(b, second.lane), [[1, "two"]]);
 });
 

@@ -29,7 +29,7 @@ test("the check notices a lost member, a narrower type and a new demand", (t) =>
   const before = readFileSync("dist/publisher.d.ts", "utf8");
   const changed = before
     .replace("flush(): Promise<void>;", "added(text: string): void;")
-    .replace("publish(payload: Uint8Array | string)", "publish(payload: Uint8Array)")
+    .replace("publish(payload: Uint8Array | string", "publish(payload: Uint8Array")
     .replace("waitMs?:", "waitMs:");
   writeFileSync(join(folder, "publisher.d.ts"), changed);
 

@@ -4,6 +4,7 @@ import { readdirSync, readFileSync } from "node:fs";
 import { test } from "node:test";
 
 import { fromHex, toHex } from "../dist/bytes.js";
+import { blobOf, unwrap } from "../dist/envelope.js";
 import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
 import { ArgumentError, RemoteError, SigningKey } from "../dist/index.js";
 import { laneOf, topicNamespace } from "../dist/namespace.js";
@@ -72,5 +73,20 @@ test("storage receipts count as expected", () => {
       expect.copies,
       name,
     );
+  }
+});
+
+test("envelopes are read and written as the vectors say", () => {
+  const cases = casesOf("attributes");
+  assert.ok(cases.length >= 40);
+  for (const { name, given, expect } of cases) {
+    const [payload, envelope] = unwrap(fromHex(given.blob));
+    assert.equal(!!envelope, expect.wellFormed, name);
+    assert.equal(prefixed(payload), expect.payload ?? given.blob, name);
+    if (!envelope) continue;
+    const { attributes, id = null, delayMs = 0 } = envelope;
+    assert.deepEqual([Object.entries(attributes), id, delayMs], [expect.attributes, expect.id, expect.delayMs], name);
+    // Only the command that puts dead letters back sets `retry`.
+    if (!expect.retry) assert.equal(prefixed(blobOf(payload, envelope)), expect.written, name);
   }
 });

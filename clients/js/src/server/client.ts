@@ -15,6 +15,7 @@ import {
   encodeReply,
   encodeRequest,
   type Reply,
+  type ReplyContent,
   type Request,
   RequestFailedError,
   type RequestOptions,
@@ -25,7 +26,7 @@ import { handleAll, type JobHandler, startWorker, type Worker, type WorkOptions 
 /** Beyond so many, the idle stream that was used longest ago is closed. An end user may have 256 streams. */
 const REPLY_TOPICS_MAX = 128;
 
-type Handler = (request: Request) => Uint8Array | string | Promise<Uint8Array | string>;
+type Handler = (request: Request) => ReplyContent | Promise<ReplyContent>;
 
 export interface RespondOptions {
   /** With a group, each request goes to one of its responders; otherwise to all. */
@@ -49,9 +50,13 @@ export interface Responder {
 export class Client extends PageClient {
   readonly #replies = new Map<string, Replies>();
 
-  /** With a `group`, joins that consumer group of the topic, which is created if it does not exist. */
-  override subscribe(topic: string, options: MemberOptions & { group: string }): Promise<Member>;
-  override subscribe(topic: string | ByPattern, options?: Omit<SubscriberOptions, "relay">): Promise<Subscriber>;
+  /** Opens a subscriber, which closes with the client at the latest. It has a position only with a `store` of its own. */
+  override subscribe(
+    topic: string | ByPattern,
+    options?: Omit<SubscriberOptions, "relay"> & { group?: undefined },
+  ): Promise<Subscriber>;
+  /** Joins a consumer group of the topic, which is created if it does not exist. */
+  override subscribe(topic: string, options?: MemberOptions & { group: string }): Promise<Member>;
   override subscribe(topic: string | ByPattern, options: object = {}): Promise<Member | Subscriber> {
     const { group } = options as { group?: string };
     if (group === undefined) return super.subscribe(topic, options);
@@ -82,13 +87,13 @@ export class Client extends PageClient {
     requirePositive({ timeoutMs });
     const responders = options.responders?.map((address) => address.toLowerCase().replace(/^0x/, ""));
     const id = randomHex(16);
-    const request = encodeRequest(id, Date.now() + timeoutMs, payload);
+    const [request, hasEnvelope] = encodeRequest(id, Date.now() + timeoutMs, payload, options.attributes);
     const late = (): Error =>
       new RequestTimeoutError(`${topic}: no reply within ${timeoutMs} ms; it may have been handled`);
     return within(timeoutMs, new AbortController().signal, late, (signal) => {
       const reply = this.withPublisher(topic, (publisher) => {
         const replies = this.#repliesOf(replyTopic, publisher.sender);
-        return replies.call(id, responders, () => publisher.publish(request), signal);
+        return replies.call(id, { responders, hasEnvelope }, () => publisher.publish(request), signal);
       });
       return abortable(reply, signal);
     });

@@ -14,6 +14,8 @@ import { decodeReply, type Reply, replyPrefix, RequestFailedError } from "./requ
 
 interface PendingCall {
   readonly responders: readonly string[] | undefined;
+  /** The request has an envelope, so the reply may too. */
+  readonly hasEnvelope: boolean;
   answer?: { ok: boolean; reply: Reply };
 }
 
@@ -40,13 +42,7 @@ export class Replies {
   }
 
   /** Calls `send` once no reply can be missed, and returns the reply to that id. */
-  async call(
-    id: string,
-    responders: PendingCall["responders"],
-    send: () => Promise<unknown>,
-    signal: AbortSignal,
-  ): Promise<Reply> {
-    const call: PendingCall = { responders };
+  async call(id: string, call: PendingCall, send: () => Promise<unknown>, signal: AbortSignal): Promise<Reply> {
     let failure: { error: unknown } | undefined;
     const until = async (reached: () => boolean): Promise<void> => {
       await this.#changed.until(() => reached() || !!(failure ??= this.failure), signal);
@@ -141,9 +137,10 @@ export class Replies {
     const found = decodeReply(message, this.caller);
     const call = found && this.#calls.get(found.id);
     if (!call || (call.responders && !call.responders.includes(message.sender))) return;
-    call.answer ??= found;
+    const { header, late, topic } = message;
+    call.answer ??= { ok: found.ok, reply: new Message(header, found.body, late, topic, call.hasEnvelope) };
     // While other calls wait, their replies may lie below this one and not be at this relay yet.
-    const { namespaceId: lane, seq, timestamp } = message.header;
+    const { namespaceId: lane, seq, timestamp } = header;
     if (this.#calls.size > 1 || !this.#positions) return;
     this.#positions.delete(lane);
     this.#positions.set(lane, { seq, timestamp });

@@ -1,13 +1,15 @@
 /**
  * Requests and replies as payloads: one line of ASCII, then the application's bytes.
  *
+ * Attributes follow that line in a message envelope; a reply has one only if its request had.
  * A reply names the address that signed the request, never one that the request states. So nobody
  * can make a responder sign a reply to another caller.
  */
 
 import { concat, utf8 } from "../bytes.js";
+import { blobOf, isMarked, unwrap } from "../envelope.js";
 import { LuxRelayError } from "../errors.js";
-import { bytesOf } from "../publisher.js";
+import type { Attributes } from "../message-options.js";
 import { Message } from "../message.js";
 
 const LINE_BYTES_MAX = 128;
@@ -19,7 +21,12 @@ export interface RequestOptions {
   responders?: readonly string[];
   /** By default `TOPIC/replies`. */
   replyTopic?: string;
+  /** As for `publish`. Only with these, even empty ones, can the reply have some. */
+  attributes?: Attributes | undefined;
 }
+
+/** What a handler returns. The attributes are left out unless the request `acceptsAttributes`. */
+export type ReplyContent = Uint8Array | string | { payload: Uint8Array | string; attributes?: Attributes };
 
 /** The answer to a request; `sender` is the responder. */
 export type Reply = Message;
@@ -30,6 +37,8 @@ export interface Request extends Message {
   readonly id: string;
   /** When the caller stops waiting, Unix milliseconds. */
   readonly deadlineMs: number;
+  /** The caller gave `attributes`, perhaps empty ones, so the reply may have some. */
+  readonly acceptsAttributes: boolean;
 }
 
 /** No reply came in time; the request may have been handled. */
@@ -48,30 +57,53 @@ export class RequestFailedError extends LuxRelayError {
   }
 }
 
-/** Returns the groups of a first line of this form, and the message behind that line. */
-function split({ header, payload, late, topic }: Message, form: RegExp): [string[], Message] | undefined {
+/** Returns the groups of a first line of this form, and the bytes behind that line. */
+function split({ payload }: Message, form: RegExp): [string[], Uint8Array] | undefined {
   const [line, ...groups] = form.exec(String.fromCharCode(...payload.subarray(0, LINE_BYTES_MAX))) ?? [];
-  return line ? [groups, new Message(header, payload.subarray(line.length), late, topic)] : undefined;
+  return line ? [groups, payload.subarray(line.length)] : undefined;
 }
 
-export function encodeRequest(id: string, deadlineMs: number, payload: Uint8Array | string): Uint8Array {
-  return concat(utf8(`REQ1 ${id} ${Math.ceil(Math.min(deadlineMs, Number.MAX_SAFE_INTEGER))}\n`), bytesOf(payload));
+/** Returns the message that carries a request, and whether that has an envelope. */
+export function encodeRequest(
+  id: string,
+  deadlineMs: number,
+  payload: Uint8Array | string,
+  attributes?: Attributes,
+): [Uint8Array, boolean] {
+  const body = blobOf(payload, { attributes }, attributes !== undefined);
+  const line = `REQ1 ${id} ${Math.ceil(Math.min(deadlineMs, Number.MAX_SAFE_INTEGER))}\n`;
+  return [concat(utf8(line), body), isMarked(body)];
 }
 
 export function decodeRequest(message: Message): Request | undefined {
-  const [[id = "", deadline] = [], rest] = split(message, /^REQ1 ([0-9a-f]{32}) (\d{1,16})\n/) ?? [];
-  return rest && Object.assign(rest, { id, deadlineMs: Number(deadline) });
+  const [[id = "", deadline] = [], body] = split(message, /^REQ1 ([0-9a-f]{32}) (\d{1,16})\n/) ?? [];
+  if (!body) return undefined;
+  const request = new Message(message.header, body, message.late, message.topic);
+  return Object.assign(request, { id, deadlineMs: Number(deadline), acceptsAttributes: request.payload !== body });
 }
 
 /** Returns how all replies to an address begin. */
 export const replyPrefix = (caller: string): string => `REP1 ${caller} `;
 
-export function encodeReply({ sender, id }: Request, ok: boolean, payload: Uint8Array | string): Uint8Array {
-  return concat(utf8(`${replyPrefix(sender)}${id} ${ok ? "ok" : "error"}\n`), bytesOf(payload));
+export function encodeReply(
+  { sender, id, acceptsAttributes }: Request,
+  ok: boolean,
+  content: ReplyContent,
+): Uint8Array {
+  const isPlain = typeof content === "string" || !("payload" in Object(content));
+  const { payload, attributes } = isPlain
+    ? { payload: content as Uint8Array | string }
+    : (content as Exclude<ReplyContent, Uint8Array | string>);
+  // Another caller would take an envelope for a part of the payload.
+  const body = acceptsAttributes ? blobOf(payload, { attributes }) : unwrap(blobOf(payload))[0];
+  return concat(utf8(`${replyPrefix(sender)}${id} ${ok ? "ok" : "error"}\n`), body);
 }
 
-/** Returns undefined unless the message is a reply to this caller. */
-export function decodeReply(message: Message, caller: string): { id: string; ok: boolean; reply: Reply } | undefined {
-  const [[to, id = "", outcome] = [], reply] = split(message, /^REP1 (\w{40}) ([0-9a-f]{32}) (ok|error)\n/) ?? [];
-  return reply && to === caller ? { id, ok: outcome === "ok", reply } : undefined;
+/** Returns undefined unless the message is a reply to this caller; `body` may begin with an envelope. */
+export function decodeReply(
+  message: Message,
+  caller: string,
+): { id: string; ok: boolean; body: Uint8Array } | undefined {
+  const [[to, id = "", outcome] = [], body] = split(message, /^REP1 (\w{40}) ([0-9a-f]{32}) (ok|error)\n/) ?? [];
+  return body && to === caller ? { id, ok: outcome === "ok", body } : undefined;
 }
