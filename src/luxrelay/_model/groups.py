@@ -48,6 +48,7 @@ class JoinRequest:
     """The messages of its earlier connections that it is still working on."""
     job_timers: bool = False
     """Each message has its own timeout, since the member works on several at once."""
+    ids_per_sender: bool | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

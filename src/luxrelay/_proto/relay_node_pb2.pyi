@@ -1120,6 +1120,7 @@ class GroupState(_message.Message):
     DEAD_LETTERS_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     LANES_FIELD_NUMBER: _builtins.int
+    IDS_PER_SENDER_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1135,6 +1136,7 @@ class GroupState(_message.Message):
     max_attempts: _builtins.int
     dead_letters: _builtins.str
     members: _builtins.int
+    ids_per_sender: _builtins.bool
     @_builtins.property
     def lanes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLane]: ...
     def __init__(
@@ -1155,10 +1157,11 @@ class GroupState(_message.Message):
         dead_letters: _builtins.str = ...,
         members: _builtins.int = ...,
         lanes: _abc.Iterable[Global___GroupLane] | None = ...,
+        ids_per_sender: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_letters", b"dead_letters", "deleted", b"deleted", "generation", b"generation", "generation_relay", b"generation_relay", "lanes", b"lanes", "latest", b"latest", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_letters", b"dead_letters", "deleted", b"deleted", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1174,6 +1177,7 @@ class GroupLane(_message.Message):
     CONTENT_IDS_FIELD_NUMBER: _builtins.int
     NEWEST_MS_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     content_ids: _builtins.bytes
@@ -1192,6 +1196,10 @@ class GroupLane(_message.Message):
     def deleted(self) -> Global___GroupDeleted:
         """in the answer to a lane without `seqs`"""
 
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupJobId]:
+        """of those finished messages that have run for an id"""
+
     def __init__(
         self,
         *,
@@ -1201,14 +1209,43 @@ class GroupLane(_message.Message):
         content_ids: _builtins.bytes = ...,
         newest_ms: _builtins.int = ...,
         deleted: Global___GroupDeleted | None = ...,
+        ids: _abc.Iterable[Global___GroupJobId] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_ids", b"content_ids", "deleted", b"deleted", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "ranges", b"ranges", "seqs", b"seqs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_ids", b"content_ids", "deleted", b"deleted", "ids", b"ids", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "ranges", b"ranges", "seqs", b"seqs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GroupLane: _TypeAlias = GroupLane  # noqa: Y015
+
+@_typing.final
+class GroupJobId(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    SENT_MS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """in `seqs`"""
+    key: _builtins.bytes
+    """16 bytes: BLAKE2b of the id, keyed with the sender's address if `ids_per_sender`"""
+    sent_ms: _builtins.int
+    """the timestamp of the message"""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+        sent_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "key", b"key", "sent_ms", b"sent_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupJobId: _TypeAlias = GroupJobId  # noqa: Y015
 
 @_typing.final
 class GroupDeleted(_message.Message):

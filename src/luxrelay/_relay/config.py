@@ -323,8 +323,14 @@ class GatewayConfig:
     group_unacknowledged_max: int = setting(
         1024, key="gateway.group_unacknowledged_max", unit="messages", low=1, high=65_536
     )
-    """Maximum messages that one consumer group has read and not finished. Each is kept in memory
-    with a payload of up to 4 KiB; larger payloads take up to 8 MiB together."""
+    """Maximum messages of one consumer group that members have or may get now; those that wait for
+    a retry or a delay do not count. Each is kept in memory with a payload of up to 4 KiB; larger
+    payloads take up to 8 MiB together."""
+    group_id_window_ms: int = setting(
+        3_600_000, key="gateway.group_id_window_ms", unit="ms", low=1000, high=2_592_000_000
+    )
+    """Messages with one id are one job for a consumer group if their timestamps are less than this
+    apart. Set it alike at all relays."""
     group_lanes_max: int = setting(
         4096, key="gateway.group_lanes_max", unit="lanes", low=1, high=1_000_000
     )

@@ -262,11 +262,16 @@ def add_group_settings(options: argparse._ArgumentGroup) -> None:
     options.add_argument(
         "--dead-letters", metavar="TOPIC", help="their topic (a new group: TOPIC/dead-letters)"
     )
+    options.add_argument(
+        "--ids-per-sender",
+        action=argparse.BooleanOptionalAction,
+        help="run jobs of different senders also if they have the same id",
+    )
 
 
 def chosen_group(arguments: argparse.Namespace) -> Group | None:
     """Return the group that the arguments name, with the settings that they give."""
-    names = "ordered", "ack_wait_s", "max_attempts", "dead_letters"
+    names = "ordered", "ack_wait_s", "max_attempts", "dead_letters", "ids_per_sender"
     given = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     if arguments.group is not None:
         return Group(arguments.group, **given)

@@ -34,6 +34,9 @@ class Group:
     dead_letters: str | None = None
     """Their topic. By default ``TOPIC/dead-letters``, if the relay carries that and the token may
     publish to it; otherwise the message is retried every ``ack_wait_s``."""
+    ids_per_sender: bool | None = None
+    """Jobs of different senders are different, also if they have the same id; default False. Set it
+    if end users publish, or one of them could keep another's job from running."""
 
     def __post_init__(self) -> None:
         """Refuse what no relay accepts."""

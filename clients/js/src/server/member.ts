@@ -71,11 +71,13 @@ export interface MemberOptions {
   maxInFlight?: number;
   /** Where a new group starts: at all stored messages (the default), or after them. */
   start?: "earliest" | "latest";
-  /** This and the next three change the whole group; the relay keeps them. */
+  /** This and the next four change the whole group; the relay keeps them. */
   ordered?: boolean;
   ackWaitMs?: number;
   maxAttempts?: number;
   deadLetters?: string;
+  /** Jobs of different senders are different, also if they have the same id. */
+  idsPerSender?: boolean;
   /** Gets gaps, outages, and rejected or blocked messages; by default they are warnings on the console. */
   onEvent?: (event: MemberEvent) => void;
   /** Aborts the joining; it has no effect afterwards. */
@@ -140,7 +142,7 @@ export class Member implements AsyncIterable<Job> {
     relay: Connection,
     readonly topic: string,
     readonly group: string,
-    { maxInFlight = 1, onEvent = logMemberEvent, start, ordered, ackWaitMs, maxAttempts, deadLetters }: MemberOptions,
+    { maxInFlight = 1, onEvent = logMemberEvent, start, ordered, ackWaitMs, maxAttempts, deadLetters, idsPerSender }: MemberOptions,
   ) {
     if (!Number.isInteger(maxInFlight) || maxInFlight < 1 || maxInFlight > WINDOW_MAX) {
       throw new ArgumentError(`maxInFlight must be from 1 to ${WINDOW_MAX}`);
@@ -149,7 +151,7 @@ export class Member implements AsyncIterable<Job> {
     warnOfWildcards(topic);
     this.#window = this.#inFlightMax = maxInFlight;
     this.#onEvent = onEvent;
-    this.#request = { topic, group, start, ordered, ackWaitMs, maxAttempts, deadLetters, format: "binary" };
+    this.#request = { topic, group, start, ordered, ackWaitMs, maxAttempts, deadLetters, idsPerSender, format: "binary" };
   }
 
   /** How long a job may go without `inProgress`, as the group has it. */

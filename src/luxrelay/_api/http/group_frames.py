@@ -73,6 +73,7 @@ class JoinMessage(SocketMessage, JoinRequest):
     job_timers: bool = json_field(
         enum("member", "job").then(lambda x: x == "job"), False, name="timers"
     )
+    ids_per_sender: bool | None = json_field(BOOLEAN.or_null(), None)
     format: str = json_field(enum("json", "binary"), "json")
 
     def __post_init__(self) -> None:

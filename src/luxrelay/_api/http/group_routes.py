@@ -44,6 +44,8 @@ def group_json(status: GroupStatus) -> dict[str, Any]:
         "ackWaitMs": status.ack_wait_ms,
         "maxAttempts": status.max_attempts,
         "deadLetters": status.dead_letters,
+        "idsPerSender": status.ids_per_sender,
+        "duplicates": status.duplicates,
         "peerMembers": status.peer_members,
         "coordinator": status.coordinator or None,
         "blocked": len(status.blocked),

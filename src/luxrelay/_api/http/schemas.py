@@ -364,6 +364,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "ordered": _FLAG,
             "ackWaitMs": _COUNT,
             "maxAttempts": _COUNT,
+            "idsPerSender": _FLAG,
+            "duplicates": _COUNT,
             "deadLetters": _TEXT,
             "peerMembers": _COUNT,
             "coordinator": {"type": ["string", "null"]},

@@ -107,7 +107,7 @@ def settings_for(
 
     """
     _require_hosted(request.topic, hosts, "join.topic")
-    names = "ordered", "ack_wait_ms", "max_attempts", "dead_letters"
+    names = "ordered", "ack_wait_ms", "max_attempts", "dead_letters", "ids_per_sender"
     given = {name: value for name in names if (value := getattr(request, name)) is not None}
     settings = replace(before, **given)
     if not settings.max_attempts:

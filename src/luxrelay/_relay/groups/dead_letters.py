@@ -9,7 +9,7 @@ from typing import Final
 
 from luxrelay._model.dead_letter import DeadLetter
 from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._relay.groups.dispatch import GroupJob
+from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.values import GroupRecord
 from luxrelay._relay.parts import RelayParts
 from luxrelay.bus import MsgHeader, lane, sha3_commitment, topic_namespace

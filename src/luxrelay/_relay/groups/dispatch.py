@@ -9,9 +9,10 @@ when that ends, all its jobs are revoked. After either, its window is 0 until it
 alive.
 
 *Blame.* If a member fails with several jobs, nobody knows which of them was the cause. Each is then
-a suspect, which goes to a member that has no other job. Only a nak, a job's own timeout or a
-failure with a single job makes a dead letter, so a message that kills workers takes no other with
-it.
+a suspect. Only a nak, a job's own timeout or a failure with a single job makes a dead letter, so a
+message that kills workers takes no other with it. Most suspects are harmless, so a member that
+works on several jobs at once gets one suspect beside its other jobs, and only a last attempt runs
+alone. At most half of the members are kept free for that.
 
 *Reservations.* A member with a name outlives its connection and a restart of the relay: it is then
 absent, and keeps its jobs for a few seconds, with their timers stopped. A new connection of that
@@ -24,18 +25,16 @@ the limit on jobs bounds their number.
 from __future__ import annotations
 
 import math
-from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from dataclasses import replace
+from typing import Final
 
 from luxrelay._model.groups import Blocked
+from luxrelay._relay.groups.records import Delivery, GroupJob, JobQueue, MemberRecord, Output
 from luxrelay._relay.groups.values import Counts, GroupSettings, LaneKey
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import ContentId
 from luxrelay.bus.answers import Gap
-from luxrelay.bus.constants import MAX_U64
-from luxrelay.store import StoredMessage
 
 GAPS_MAX: Final = 1024
 """The most gaps that wait to be sent to a member; the group's counter and the log have the rest."""
@@ -55,156 +54,8 @@ SMALL_BYTES_MAX: Final = 4096
 """A job keeps a payload up to this size until it is finished, a larger one until its delivery."""
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 """Of the larger payloads of one group; beyond it, members fetch them by their commitment."""
-OUTPUT_BYTES_MAX: Final = 1024 * 1024
-"""A member gets no further job while payloads of this size wait to be sent to it."""
 
-
-Order = tuple[int, NamespaceId, int, ContentId]
-"""Timestamp, lane, sequence and content: the order of history."""
-
-
-@dataclass(slots=True, eq=False)
-class GroupJob:
-    """A message that was read and is not finished."""
-
-    message: StoredMessage
-    order: Order
-    late: bool = False
-    attempts: int = 0
-    """Deliveries that have failed."""
-    suspect: bool = False
-    reason: str = ""
-    """How the last attempt ended, if that made it a dead letter."""
-    holder: MemberRecord | None = None
-    error: str = ""
-    """What a member has reported of the last failure."""
-    contested: bool = False
-    """Its slot may have another content."""
-    held_since: float = 0.0
-    """When its holder got it; neither a sign of progress nor a reconnect changes this."""
-    given_at: float = 0.0
-    """When its own timer last started."""
-    resumed: bool = False
-    """That was for a reconnect, and not for a sign of progress."""
-    due: float = 0.0
-    """The end of its delay; 0 without one."""
-    deadline: float = math.inf
-    """Of a request: when its caller stops waiting."""
-    reserved_for: str = ""
-    """The name of the member that had it before a restart, until the dispatcher has it."""
-    lacks_payload: bool = False
-    """The store had only its header."""
-    kept_bytes: int = 0
-    """What it counts towards `KEPT_BYTES_MAX`."""
-    seq: int = field(init=False)
-    content_id: ContentId = field(init=False)
-
-    def __post_init__(self) -> None:
-        _, _, self.seq, self.content_id = self.order
-
-
-class JobQueue:
-    """Jobs, the oldest first."""
-
-    def __init__(self) -> None:
-        self._orders: list[Order] = []
-        self._jobs: dict[ContentId, GroupJob] = {}
-
-    def __len__(self) -> int:
-        return len(self._orders)
-
-    def add(self, job: GroupJob) -> None:
-        """Add a job that it does not have."""
-        self._jobs[job.content_id] = job
-        insort(self._orders, job.order)
-
-    def discard(self, job: GroupJob) -> None:
-        """Remove a job, if it has it."""
-        if self._jobs.pop(job.content_id, None) is not None:
-            del self._orders[bisect_left(self._orders, job.order)]
-
-    def take(self) -> GroupJob:
-        """Remove and return the oldest."""
-        return self._jobs.pop(self._orders.pop(0)[3])
-
-    def count(self, until: LaneKey | None) -> int:
-        """Return how many are not after a timestamp and lane, or with None how many it has."""
-        return len(self) if until is None else bisect_left(self._orders, (*until, MAX_U64 + 1))
-
-
-class Delivery(NamedTuple):
-    """A message for a member; ``attempt`` counts from 1."""
-
-    message: StoredMessage
-    attempt: int
-    late: bool
-
-
-@dataclass(slots=True, kw_only=True)
-class Output:
-    """What is to be sent to a member, in this order."""
-
-    revoked: bool = False
-    """All earlier deliveries are void, and its window is 0."""
-    timed_out: list[ContentId] = field(default_factory=list)
-    """These deliveries are void, and its window is 0."""
-    gaps: list[Gap] = field(default_factory=list)
-    blocked: list[Blocked] = field(default_factory=list)
-    deliveries: list[Delivery] = field(default_factory=list)
-    size_bytes: int = 0
-    """Of the payloads."""
-
-    @property
-    def is_full(self) -> bool:
-        """Whether it has to be sent before the member gets more."""
-        return self.size_bytes >= OUTPUT_BYTES_MAX
-
-
-@dataclass(slots=True, eq=False)
-class MemberRecord:
-    """One connection to a group, or what is left of it while its jobs are reserved."""
-
-    name: str = ""
-    job_timers: bool = False
-    window: int = 0
-    jobs: OrderedDict[ContentId, GroupJob] = field(default_factory=OrderedDict)
-    """The one whose timer started first comes first."""
-    claims: set[ContentId] = field(default_factory=set)
-    """What it works on, and the group has not read yet."""
-    reserved: set[ContentId] = field(default_factory=set)
-    """Those of its jobs that this connection has not said it works on."""
-    reserved_until: float = math.inf
-    left_at: float | None = None
-    """When its connection ended; None while it has one, or if that was before a restart."""
-    replaced: bool = False
-    """A newer connection has its name, so this one is to be ended."""
-    isolated: bool = False
-    """Its only job is a suspect."""
-    active_at: float = 0.0
-    """When its timer last started."""
-    awaits_save: bool = False
-    """A report of its is still to be confirmed."""
-    reported: bool = False
-    """It has set its window, which a client does after it has repeated its acknowledgements."""
-    output: Output = field(default_factory=Output)
-    failure: str = ""
-    """The code of the store's error that ends its connection."""
-
-    @property
-    def room(self) -> int:
-        """How many more jobs it may get; none while it does not read what it was sent."""
-        used = max(len(self.jobs), len(self.output.deliveries))
-        return 0 if self.isolated or self.output.is_full else max(0, self.window - used)
-
-    @property
-    def timer_began(self) -> float:
-        """When the oldest of its timers started; it must have a job."""
-        return next(iter(self.jobs.values())).given_at if self.job_timers else self.active_at
-
-    def drain(self) -> Output:
-        """Remove and return what is to be sent."""
-        output, self.output = self.output, Output()
-        return output
+__all__ = ["Delivery", "Dispatcher", "MemberRecord", "Output"]
 
 
 class Dispatcher:
@@ -229,7 +80,9 @@ class Dispatcher:
         """Connected or absent."""
         self.ready = JobQueue()
         self._suspects = JobQueue()
-        self._delayed: dict[GroupJob, None] = {}
+        self._last_attempts = JobQueue()
+        """Suspects that become dead letters if they fail alone."""
+        self.delayed: dict[GroupJob, None] = {}
         self.lacking: dict[GroupJob, float | None] = {}
         """Those without a payload, with the time at which they will be reported."""
         self.dead: dict[GroupJob, None] = {}
@@ -265,8 +118,9 @@ class Dispatcher:
             return
         if job.reserved_for and self._restore(job, now):
             return
-        if job.due > now:
-            self._delayed[job] = None
+        if job.due > now or job.is_early or job.is_copy:
+            self.delayed[job] = None
+            self._drop_payload(job)
         elif job.lacks_payload and not job.reason:
             self.lacking[job] = now + PAYLOAD_WAIT_S
         else:
@@ -274,7 +128,18 @@ class Dispatcher:
             if job.reason:
                 self.dead[job] = None
             else:
-                (self._suspects if job.suspect else self.ready).add(job)
+                self._queue_of(job).add(job)
+
+    def _queue_of(self, job: GroupJob) -> JobQueue:
+        if not job.suspect:
+            return self.ready
+        is_last = 0 < self.settings.max_attempts <= job.attempts + 1
+        return self._last_attempts if is_last else self._suspects
+
+    @property
+    def suspects(self) -> int:
+        """How many wait for a member."""
+        return len(self._suspects) + len(self._last_attempts)
 
     def _restore(self, job: GroupJob, now: float) -> bool:
         """Reserve a job for the member that had it before a restart, if that may still claim it."""
@@ -289,14 +154,15 @@ class Dispatcher:
         member.reserved.add(job.content_id)
         return True
 
-    def supply(self, job: GroupJob, blob: bytes, now: float) -> None:
-        """Queue a job whose payload has come."""
-        if job in self.lacking:
-            del self.lacking[job]
-            self.blocked.pop(job, None)
-            job.message, job.lacks_payload = replace(job.message, blob=blob), False
-            self.keep_payload(job)
-            self.add(job, now)
+    def supply(self, job: GroupJob, blob: bytes) -> bool:
+        """Give a job the payload that it waits for; if that is so, `add` must follow."""
+        if job not in self.lacking:
+            return False
+        del self.lacking[job]
+        self.blocked.pop(job, None)
+        job.message, job.lacks_payload = replace(job.message, blob=blob), False
+        self.keep_payload(job)
+        return True
 
     def _take(self, job: GroupJob, now: float) -> None:
         """Take a job from wherever it is."""
@@ -309,7 +175,8 @@ class Dispatcher:
         else:
             self.ready.discard(job)
             self._suspects.discard(job)
-            for place in (self._delayed, self.lacking, self.dead):
+            self._last_attempts.discard(job)
+            for place in (self.delayed, self.lacking, self.dead):
                 place.pop(job, None)
 
     def remove(self, job: GroupJob, now: float) -> None:
@@ -322,8 +189,8 @@ class Dispatcher:
         """Revoke and forget all jobs."""
         for member in {*self.members, *self._named.values()}:
             self._revoke(member)
-        self.ready, self._suspects = JobQueue(), JobQueue()
-        for place in (self._delayed, self.lacking, self.dead, self.blocked):
+        self.ready, self._suspects, self._last_attempts = JobQueue(), JobQueue(), JobQueue()
+        for place in (self.delayed, self.lacking, self.dead, self.blocked):
             place.clear()
         self.kept_bytes = 0
 
@@ -521,23 +388,42 @@ class Dispatcher:
                 self.block(job, "dead_letter", detail)
         self.release(job, delay_s, now)
 
-    def dispatch(self, now: float, until: LaneKey | None) -> None:
+    def dispatch(self, now: float, until: LaneKey | None, held_max: int) -> None:
         """Give out what the members have room for, but no ready job after a timestamp and lane."""
-        free = [member for member in self.members if member.room]
-        for member in free:
-            if self._suspects and not member.jobs:
-                self._give(member, self._suspects, 1, now)
-                member.isolated = True
-        if self._suspects:  # some members get nothing, or none would ever be without a job
-            asking = sorted((x for x in self.members if x.window), key=lambda x: len(x.jobs))
-            spared = set(asking[: len(self._suspects)])
-            free = [member for member in free if member not in spared]
-        free = [member for member in free if member.room]
+        spared = self._give_suspects(now, held_max) if self.suspects else ()
+        free = [member for member in self.members if member.room and member not in spared]
+        left = held_max - self._held() if free and self.ready else 0
         # Those with the least room come first, so that the others share what they cannot take.
         for index, member in enumerate(sorted(free, key=lambda x: (x.room, len(x.jobs)))):
-            share = -(-self.ready.count(until) // (len(free) - index))
-            if count := min(share, member.room):
+            share = -(-min(left, self.ready.count(until)) // (len(free) - index))
+            if (count := min(share, member.room)) > 0:
                 self._give(member, self.ready, count, now)
+                left -= count
+
+    def _held(self) -> int:
+        return sum(len(member.jobs) for member in self.members)
+
+    def _give_suspects(self, now: float, held_max: int) -> set[MemberRecord]:
+        """Give out suspects; return the members that get nothing, so that they run out of jobs."""
+        asking = sorted((x for x in self.members if x.window), key=lambda x: len(x.jobs))
+        places = -(-len(asking) // 2) - sum(x.isolated for x in asking)
+        spared, left = set[MemberRecord](), held_max - self._held()
+        for member in (x for x in asking if not x.isolated):
+            # One that works through its jobs in turn loses nothing while no other job is ready.
+            has_place = places > 0 or not (member.job_timers or self.ready)
+            alone = len(self._last_attempts) if member.job_timers else self.suspects
+            may_get = member.room and left > 0
+            if has_place and alone > len(spared):
+                places -= 1
+                if may_get and not member.jobs:
+                    self._give(member, self._last_attempts or self._suspects, 1, now)
+                    member.isolated, left = True, left - 1
+                else:
+                    spared.add(member)
+            elif member.job_timers and may_get and self._suspects and not member.has_suspect:
+                self._give(member, self._suspects, 1, now)
+                left -= 1
+        return spared
 
     def _give(self, member: MemberRecord, queue: JobQueue, count: int, now: float) -> None:
         output = member.output
@@ -559,6 +445,7 @@ class Dispatcher:
             self.unclaim(member, [job.content_id])
         job.holder, job.given_at, job.due, job.reserved_for = member, now, 0.0, ""
         job.held_since, job.resumed = now, False
+        job.is_early = job.is_copy = False  # a member may have got it at another relay
         member.jobs[job.content_id] = job
         self._drop_payload(job)
         if member.name:
@@ -571,7 +458,7 @@ class Dispatcher:
         wait_s = self.settings.ack_wait_ms / 1000
         timeouts = (member.timer_began + wait_s for member in self.members if member.jobs)
         reservations = (x.reserved_until for x in self._named.values() if x.reserved)
-        delays = (job.due for job in self._delayed)
+        delays = (job.due for job in self.delayed)
         payloads = filter(None, self.lacking.values())
         return min((*timeouts, *reservations, *delays, *payloads), default=None)
 
@@ -589,7 +476,7 @@ class Dispatcher:
                     self._time_out(member, over, now)
             elif member.jobs and member.active_at + wait_s <= now:
                 self._fail_all(member, "timeout", now)
-        for job in [job for job in self._delayed if job.due <= now]:
+        for job in [job for job in self.delayed if job.due <= now]:
             self.release(job, 0.0, now)
         for job in [job for job, at in self.lacking.items() if at is not None and at <= now]:
             self.lacking[job] = None

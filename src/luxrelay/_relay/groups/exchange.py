@@ -15,11 +15,14 @@ from google.protobuf.message import DecodeError
 from luxrelay._model.groups import ACK_WAIT_MS_MIN, ATTEMPTS_MAX, GROUP_NAME, WAIT_MS_MAX
 from luxrelay._proto import relay_node_pb2 as pb
 from luxrelay._relay.groups.values import (
+    ID_KEY_BYTES,
+    TIME_MS_MAX,
     Deleted,
     FinishedMessage,
     Generation,
     GroupRecord,
     GroupSettings,
+    JobId,
 )
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
@@ -87,6 +90,11 @@ def _from_group(offer: GroupOffer) -> pb.GroupState:
             ranges=[seq for each in lane.ranges[:RANGES_MAX] for seq in each],
             seqs=[each.seq for each in lane.contents],
             content_ids=b"".join(each.content_id for each in lane.contents),
+            ids=[
+                pb.GroupJobId(index=at, key=each.job_id.key, sent_ms=each.job_id.sent_ms)
+                for at, each in enumerate(lane.contents)
+                if each.job_id is not None
+            ],
             newest_ms=lane.newest_ms,
             deleted=lane.deleted and _from_deleted(lane.deleted),
         )
@@ -147,6 +155,7 @@ def _to_group(state: pb.GroupState) -> GroupOffer:
             ack_wait_ms=state.ack_wait_ms,
             max_attempts=state.max_attempts,
             dead_letters=state.dead_letters,
+            ids_per_sender=state.ids_per_sender,
         ),
         created_ms=state.created_ms,
         latest=state.latest,
@@ -168,14 +177,18 @@ def _to_lane(lane: pb.GroupLane) -> LaneOffer:
         and all(before[1] < after[0] for before, after in pairwise(ranges))
         and len(ids) == HASH_BYTES * len(lane.seqs)
         and all(lane.seqs)
+        and all(len(x.key) == ID_KEY_BYTES and x.sent_ms <= TIME_MS_MAX for x in lane.ids)
         and len(lane.deleted.header_hash) in (0, HASH_BYTES)
         and len(numbers) == 3 * len(runs) <= 3 * RUNS_MAX
         and all(0 < run.first <= run.last for run in runs)
         and all(before.last < after.first for before, after in pairwise(runs))
     ):
         raise _malformed()
+    job_ids = {each.index: JobId(each.key, each.sent_ms) for each in lane.ids}
     contents = [
-        FinishedMessage(name, seq, ContentId(ids[at * HASH_BYTES : (at + 1) * HASH_BYTES]))
+        FinishedMessage(
+            name, seq, ContentId(ids[at * HASH_BYTES : (at + 1) * HASH_BYTES]), job_ids.get(at)
+        )
         for at, seq in enumerate(lane.seqs)
     ]
     deleted = Deleted(gone.seq, gone.header_hash, gone.since_ms, runs or ())

@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from luxrelay._relay.groups import reading
-from luxrelay._relay.groups.dispatch import GroupJob
 from luxrelay._relay.groups.lane_table import HeadsSurvey
+from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.state import GroupMachine
 from luxrelay._relay.groups.values import Checkpoint
 from luxrelay.bus import NamespaceId

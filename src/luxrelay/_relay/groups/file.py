@@ -5,7 +5,7 @@ lanes that changed. A torn tail leaves an earlier state, which repeats messages 
 file is replaced by a snapshot when the lines outgrow it, and after a failed write. Only a snapshot
 removes a lane; one that comes back after a restart is dropped again.
 
-What release e2253339 does not know is under keys of its own, so that it can still read the file.
+What earlier releases do not know is under keys of its own, so that they can still read the file.
 """
 
 from __future__ import annotations
@@ -32,8 +32,10 @@ from luxrelay._relay.groups.values import (
     GroupRecord,
     GroupSettings,
     LaneExtent,
+    OnDisk,
     SavedJob,
     SavedLane,
+    TableVersion,
 )
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import NAMESPACE_BYTES
@@ -41,6 +43,7 @@ from luxrelay.errors import NodeError
 
 GROUPS_FOLDER: Final = "groups"
 SUFFIX: Final = ".group"
+TABLE_SUFFIX: Final = ".waiting"
 DELETED_FILE: Final = "deleted.json"
 _VERSION: Final = 1
 _LOG_BYTES_MIN: Final = 256 * 1024
@@ -62,6 +65,8 @@ class SavedGroup:
     counts: Counts
     lanes: Mapping[NamespaceId, SavedLane]
     forgotten: Forgotten = Forgotten()  # noqa: RUF009  immutable
+    table: TableVersion | None = None
+    """The state of the table of waiting jobs that goes with these lanes, if it has a table."""
 
 
 class GroupFile:
@@ -83,6 +88,7 @@ class GroupFile:
         self._free_bytes = 0
         group = asdict(saved.record)
         added = {name: group.pop(name) for name in ("generation", "configured_ms")}
+        added["ids_per_sender"] = group["settings"].pop("ids_per_sender")
         value = {"version": _VERSION, "group": group, **added, **_progress(saved)}
         snapshot = json.dumps(value).encode()
         make_folder(self.path.parent)
@@ -125,6 +131,7 @@ def read_group(path: Path) -> SavedGroup:
         _check_version(snapshot, path)
         states = [snapshot, *map(json.loads, log_records(lines, log_seed(first)))]
         group, last = snapshot["group"], states[-1]
+        settings = group["settings"] | {"ids_per_sender": bool(snapshot.get("ids_per_sender"))}
         lanes = {
             name: (lane, state.get("details", {}).get(name, {}))
             for state in states
@@ -132,7 +139,7 @@ def read_group(path: Path) -> SavedGroup:
         }
         return SavedGroup(
             record=GroupRecord(
-                **group | {"settings": GroupSettings(**group["settings"])},
+                **group | {"settings": GroupSettings(**settings)},
                 generation=_generation(*snapshot.get("generation", (0, ""))),
                 configured_ms=int(snapshot.get("configured_ms", 0)),
             ),
@@ -141,6 +148,7 @@ def read_group(path: Path) -> SavedGroup:
             counts=Counts(**{name: int(count) for name, count in last["counts"].items()}),
             lanes={NamespaceId(from_hex(k, NAMESPACE_BYTES)): _lane(*v) for k, v in lanes.items()},
             forgotten=Forgotten(*map(int, last.get("forgotten", ()))),
+            table=TableVersion(*map(int, last["table"])) if "table" in last else None,
         )
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
@@ -190,12 +198,15 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
             "lost": lane.lost,
             "elsewhere": lane.elsewhere,
             "extent": () if _is_implied(lane.extent, lane.checkpoint) else lane.extent,
+            "on_disk": lane.on_disk if lane.on_disk.rows else (),
+            "in_memory": lane.in_memory,
         }
-        if given := {key: value for key, value in more.items() if value}:
-            details[name.hex()] = given
+        if own := {key: value for key, value in more.items() if value}:
+            details[name.hex()] = own
     numbers = {"checked_ms": saved.checked_ms, "counts": asdict(saved.counts)}
     value = {"store": saved.store_id, **numbers, "forgotten": saved.forgotten, "lanes": lanes}
-    return value | ({"details": details} if details else {})
+    given = {"details": details, "table": saved.table}
+    return value | {key: each for key, each in given.items() if each}
 
 
 def _is_implied(extent: LaneExtent, checkpoint: Checkpoint) -> bool:
@@ -211,7 +222,7 @@ def _runs(jobs: Mapping[int, SavedJob]) -> list[list[Any]]:
         if seq == last + 1 and (job is before or job == before):
             runs[-1][1] = seq
         else:
-            runs.append([seq, seq, job])
+            runs.append([seq, seq, job[:3]])
         last, before = seq, job
     return runs
 
@@ -232,6 +243,8 @@ def _lane(values: Any, more: dict[str, Any]) -> SavedLane:
         _ranges(more.get("lost", ())) or (),
         _ranges(more.get("elsewhere", ())) or (),
         LaneExtent(*map(int, more.get("extent", ()))),
+        OnDisk(*map(int, more.get("on_disk", ()))),
+        _ranges(more.get("in_memory", ())) or (),
     )
 
 

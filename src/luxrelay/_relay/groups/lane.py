@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from luxrelay._relay.groups.dispatch import GroupJob
 from luxrelay._relay.groups.progress import LaneProgress
-from luxrelay._relay.groups.values import SavedJob, SavedLane
+from luxrelay._relay.groups.records import GroupJob
+from luxrelay._relay.groups.values import OnDisk, SavedJob, SavedLane, Slot, WaitingRow
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
-from luxrelay.bus.seq_ranges import inside, minus, union
+from luxrelay.bus.seq_ranges import inside, minus, union, within
 
 CONTESTED_MAX: Final = 256
 """Finished contents of contested slots that a lane remembers; a restart may repeat further ones."""
 _NONE: Final[Mapping[Any, Any]] = {}
 """Shared by all saved lanes, of which a group has as many as the store has senders."""
+_NO_ROWS: Final = OnDisk()
 
 
 @dataclass(slots=True)
@@ -37,6 +38,7 @@ class GroupLaneState:
     """In an ordered group, the one job that the dispatcher has."""
     last_read: tuple[int, int] = (0, 0)
     """The sequence of the last job, and its time in the order of delivery."""
+    on_disk: OnDisk = _NO_ROWS
 
     @classmethod
     def load(cls, name: NamespaceId, saved: SavedLane, now: float) -> GroupLaneState:
@@ -44,14 +46,15 @@ class GroupLaneState:
         progress = LaneProgress(
             name, saved.checkpoint, lost=saved.lost, elsewhere=saved.elsewhere, extent=saved.extent
         )
-        if saved.unfinished:
-            progress.reopen(saved.unfinished)
+        if unread := saved.in_memory if saved.on_disk.rows else saved.unfinished:
+            progress.reopen(unread)
         return cls(
             progress,
             attempts=saved.attempts or _NONE,
             saved_jobs=saved.jobs or _NONE,
             only={seq: set(ids) for seq, ids in saved.only.items()},
             contested=dict.fromkeys(saved.contested, now) or _NONE,
+            on_disk=saved.on_disk,
         )
 
     def saved(self, epoch_ms: int) -> SavedLane:
@@ -68,9 +71,8 @@ class GroupLaneState:
             if holder and not job.suspect:
                 state = with_member.get(holder)
                 jobs[job.seq] = state or with_member.setdefault(holder, SavedJob(0, holder, False))
-            elif holder or job.attempts or job.due:
-                due_ms = round(epoch_ms + 1000 * job.due) if job.due and not holder else 0
-                jobs[job.seq] = SavedJob(due_ms, holder, job.suspect)
+            elif (due_ms := job.retry_ms(epoch_ms)) or holder or job.attempts:
+                jobs[job.seq] = SavedJob(0 if holder else due_ms, holder, job.suspect)
             if only and job.seq in only:
                 only[job.seq].add(job.content_id)
         return SavedLane(
@@ -83,7 +85,28 @@ class GroupLaneState:
             progress.lost,
             progress.elsewhere,
             progress.extent,
+            self.on_disk,
+            (self.unfinished(span=False) or ()) if self.on_disk.rows else (),
         )
+
+    def reopen(self, rows: Iterable[WaitingRow], shared: Container[Slot]) -> None:
+        """Have jobs read again, as they were; ``shared`` are the slots with other contents too."""
+        progress, attempts, jobs = self.progress, dict(self.attempts), dict(self.saved_jobs)
+        rows = [row for row in rows if row.slot[1] <= progress.position]  # or it was rewound
+        for row in rows:
+            if (seq := row.slot[1]) in self.only or (
+                row.slot in shared and not inside(progress.unread, seq)
+            ):
+                self.only.setdefault(seq, set()).add(row.content_id)
+            if row.attempts:
+                attempts[seq] = row.attempts
+            if row.attempts or row.due_ms:
+                jobs[seq] = SavedJob(row.due_ms, "", row.suspect, row.reason, row.error)
+        for row in rows:
+            if not row.content_id:
+                self.only.pop(row.slot[1], None)
+        self.attempts, self.saved_jobs = attempts or _NONE, jobs or _NONE
+        progress.reopen((row.slot[1], row.slot[1]) for row in rows)
 
     def order_ms(self, seq: int, timestamp: int, now_ms: int) -> int:
         """Return the time by which a new job is ordered; a sender's clock may have gone back."""
@@ -93,16 +116,25 @@ class GroupLaneState:
         self.last_read = seq, max(timestamp, last_ms) if seq >= last_seq else timestamp
         return self.last_read[1]
 
-    def unfinished(self) -> list[tuple[int, int]]:
-        """Return the sequences up to the position that are still to be handled."""
-        if not (self.jobs or self.progress.unread or self.progress.missing):
-            return []
-        return self.progress.unfinished([job.seq for job in self.jobs.values()])
+    def unfinished(self, *, span: bool = True) -> list[tuple[int, int]]:
+        """Return the sequences up to the position that may still have to be handled.
 
-    def finished(self) -> list[tuple[int, int]]:
-        """Return the sequences that were handled; a gap is never among them."""
+        Without ``span``, those that have rows on disk are left out.
+        """
+        progress, found = self.progress, []
+        if self.jobs or progress.unread or progress.missing:
+            found = progress.unfinished([job.seq for job in self.jobs.values()])
+        if span and self.on_disk.rows:
+            return union(found, within([self.on_disk.span], 1, progress.position))
+        return found
+
+    def finished(self, *, span: bool = True) -> list[tuple[int, int]]:
+        """Return the sequences that were handled; a gap is never among them.
+
+        Without ``span``, the caller has to remove those that have rows on disk.
+        """
         passed = [(1, self.progress.position)] if self.progress.position else []
-        return minus(passed, union(self.unfinished(), self.progress.lost))
+        return minus(passed, union(self.unfinished(span=span), self.progress.lost))
 
     def remember_contested(self, content_ids: Iterable[ContentId], now: float) -> None:
         """Remember finished contents of a slot that has several."""

@@ -134,7 +134,7 @@ class GroupLaneTable(dict[NamespaceId, GroupLaneState]):
     def _is_idle(self, head: NamespaceHead) -> bool:
         lane = self[name := head.namespace_id]
         progress = lane.progress
-        if head.messages or lane.jobs or progress.unread or progress.missing:
+        if head.messages or lane.jobs or lane.on_disk.rows or progress.unread or progress.missing:
             return False
         # Its last state must be in the file, which keeps the lane until the next snapshot.
         return progress.position >= progress.last and name not in self.changed

@@ -10,10 +10,11 @@ from typing import Final
 import trio
 
 from luxrelay._relay.groups import comparison, reading
-from luxrelay._relay.groups.exchange import RUNS_MAX, LaneOffer
+from luxrelay._relay.groups.exchange import RANGES_MAX, RUNS_MAX, LaneOffer
 from luxrelay._relay.groups.lane_table import gone_up_to
 from luxrelay._relay.groups.state import GroupMachine
 from luxrelay._relay.groups.values import Deleted, FinishedMessage, Known, StoredSlots
+from luxrelay._relay.groups.waiting.driver import WaitingDriver
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay.bus import ContentId, NamespaceId
@@ -34,6 +35,7 @@ class PeerProgress:
         parts: Of the relay.
         work: Its threads.
         state: The group.
+        waiting: Has its jobs that wait on disk, and its finished ids.
         compared: Keeps notices from the state, which fits the store by then.
         moved: Called with the lanes in which a peer's word has finished something.
         releases: The topic is a queue for this group.
@@ -45,12 +47,13 @@ class PeerProgress:
         parts: RelayParts,
         work: WorkerPool,
         state: GroupMachine,
+        waiting: WaitingDriver,
         *,
         compared: Callable[[], AbstractAsyncContextManager[None]],
         moved: Callable[[Collection[NamespaceId]], None],
         releases: bool,
     ) -> None:
-        self._parts, self._work, self._state = parts, work, state
+        self._parts, self._work, self._state, self._waiting = parts, work, state, waiting
         self._compared, self._moved, self._releases = compared, moved, releases
 
     async def lanes(self) -> list[NamespaceId]:
@@ -63,6 +66,25 @@ class PeerProgress:
         if (lane := self._state.lanes.get(name)) is None:
             return LaneOffer(name, of_seqs(each.seq for each in contents), contents)
         return LaneOffer(name, lane.finished(), contents, lane.progress.newest_ms)
+
+    def has_rows(self, name: NamespaceId) -> bool:
+        """Return whether `behind_waiting` may have something."""
+        return (lane := self._state.lanes.get(name)) is not None and lane.on_disk.rows > 0
+
+    async def behind_waiting(self, name: NamespaceId, after: int) -> tuple[LaneOffer | None, int]:
+        """Return finished ranges above a sequence that `offer` leaves out, and where more begin.
+
+        They lie among jobs that wait on disk. The second value is 0 after the last of them.
+        """
+        if (lane := self._state.lanes.get(name)) is None or lane.on_disk.last <= after:
+            return None, 0
+        async with self._compared():
+            first, last = max(lane.on_disk.first, after + 1), lane.on_disk.last
+            on_disk, end = await self._waiting.rows_in(name, first, last, RANGES_MAX // 2)
+            ranges = within(minus(lane.finished(span=False), on_disk), first, end)[:RANGES_MAX]
+            end = ranges[-1][1] if len(ranges) == RANGES_MAX else end
+        offer = LaneOffer(name, ranges, (), lane.progress.newest_ms)
+        return offer if ranges else None, end if end < last else 0
 
     async def contents(
         self, name: NamespaceId, ranges: SeqRanges, limit: int
@@ -78,11 +100,16 @@ class PeerProgress:
             if (lane := state.lanes.get(name)) is None:
                 return [], 0
             found, recent = await self._work.wait_and_run(partial(read, lane.progress.known()))
+            on_disk, ids = await self._waiting.describe(name, found)
         # A content may have come into a finished slot while its notice is still on its way.
-        unsure, finished = {x for x in recent if not state.has_finished(x)}, state.finished(name)
-        slots = ((seq, ids) for seq, ids in found.items() if inside(finished, seq))
+        unsure = {x for x in recent if not state.has_finished(x)}
+        finished = minus(lane.finished(span=False), on_disk)
+        slots = ((seq, own) for seq, own in found.items() if inside(finished, seq))
         contents = [
-            FinishedMessage(name, seq, x) for seq, ids in slots for x in ids if x not in unsure
+            FinishedMessage(name, seq, x, ids.get(x))
+            for seq, own in slots
+            for x in own
+            if x not in unsure
         ]
         return contents, max(found) if len(found) >= limit else 0
 
@@ -102,6 +129,8 @@ class PeerProgress:
         answers, moved = [], []
         async with self._compared():
             found = await self._work.wait_and_run(lambda: list(map(read, offers)))
+            named = [(x.namespace_id, of_seqs(each.seq for each in x.contents)) for x in offers]
+            reopened = await self._waiting.reopen([*named, *(x[:2] for x in offers)])
             for offer, (stored, is_current, runs) in zip(offers, found, strict=True):
                 before = state.finished(name := offer.namespace_id)
                 deleted = self._deleted(offer, stored)
@@ -113,7 +142,10 @@ class PeerProgress:
                     state.merge(offer.contents, stored, trio.current_time())
                     moved += [name] * (state.finished(name) != before)
                 head = stored.head
-                lacking = within(state.wanted(name, offer.ranges), gone_up_to(head) + 1, MAX_U64)
+                # Named messages that have not arrived may lie in a span that the ranges leave out.
+                absent = of_seqs(x.seq for x in offer.contents if x.seq not in stored.contents)
+                unknown = state.wanted(name, union(offer.ranges, absent), span=not reopened)
+                lacking = within(unknown, gone_up_to(head) + 1, MAX_U64)
                 if lacking or deleted:
                     # The ids of messages that are far from arriving would be forgotten by then.
                     wanted = within(lacking, 1, head.latest_seq + _AHEAD)

@@ -18,6 +18,9 @@ from luxrelay.store._released import spans
 
 RANGES_MAX: Final = 256
 """The most ranges in each of a lane's lists."""
+UNREAD_MAX: Final = 32_768
+"""The same for the unread ones. Joining them would repeat jobs, so a group moves them to disk long
+before, and only has to get through one step, or a failure of the disk."""
 
 
 @dataclass(slots=True)
@@ -72,7 +75,7 @@ class LaneProgress:
 
     def reopen(self, ranges: Iterable[tuple[int, int]]) -> None:
         """Mark sequences as unread; those above the position will be read anyway."""
-        self.unread = _bounded(self.unread, within(ranges, 1, self.position))
+        self.unread = _bounded(self.unread, within(ranges, 1, self.position), most=UNREAD_MAX)
 
     def rewind(self, checkpoint: Checkpoint) -> None:
         """Move back to an earlier checkpoint, so that everything above it is read again."""
@@ -98,7 +101,7 @@ class LaneProgress:
             unread = union(unread, [(self.position + 1, checkpoint.seq)])
             newest_ms = max(checkpoint.newest_ms, self.checkpoint.newest_ms)
             self.checkpoint = checkpoint._replace(newest_ms=newest_ms)
-        self.unread = _bounded(minus(unread, done))
+        self.unread = _bounded(minus(unread, done), most=UNREAD_MAX)
         self.missing = _bounded(minus(self.missing, done))
 
     def hear(self, finished: SeqRanges) -> None:
@@ -196,9 +199,9 @@ def _past_run(runs: SeqRanges, seq: int) -> int:
     return runs[at][1] if at < len(runs) and runs[at][0] <= seq + 1 else seq
 
 
-def _bounded(*lists: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+def _bounded(*lists: Iterable[tuple[int, int]], most: int = 0) -> list[tuple[int, int]]:
     """Return `RANGES_MAX` ranges at most; joining the lowest repeats messages and loses none."""
-    found = union(*lists)
-    if len(found) > RANGES_MAX:
-        found[: 1 - RANGES_MAX] = [(found[0][0], found[-RANGES_MAX][1])]
+    found, most = union(*lists), most or RANGES_MAX
+    if len(found) > most:
+        found[: 1 - most] = [(found[0][0], found[-most][1])]
     return found

@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
 
 from luxrelay._relay.groups.lane_table import gone_up_to
 from luxrelay._relay.groups.values import SavedLane
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.bus.seq_ranges import minus, within
+from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union, within
 from luxrelay.store import NamespaceHead
 from luxrelay.store._queues import Releasable
 
+ROWS_MAX: Final = 4096
+"""Waiting jobs of a lane that one answer reads from disk, while the store's writer waits."""
+
 
 class QueueRelease:
-    """Knows only what is on the disk, so that a crash cannot reopen a deleted job."""
+    """Knows only what is on the disk, so that a crash cannot reopen a deleted job.
 
-    def __init__(self) -> None:
+    Args:
+        on_disk: `WaitingDriver.saved_seqs`.
+
+    """
+
+    def __init__(self, on_disk: Callable[[NamespaceId, int, int, int], list[int] | None]) -> None:
+        self._on_disk = on_disk
+        self._after: dict[NamespaceId, int] = {}
+        """For lanes with more than `ROWS_MAX` rows, where the next answer goes on."""
         self._lanes: dict[NamespaceId, tuple[SavedLane, int]] = {}
         """Each lane's state, and the time up to which it includes all arrivals."""
         self.settled_ms = 0
@@ -30,6 +42,7 @@ class QueueRelease:
         """Forget some lanes, or all."""
         for name in list(self._lanes) if names is None else names:
             self._lanes.pop(name, None)
+            self._after.pop(name, None)
 
     def released(self, head: NamespaceHead) -> Releasable:
         """Return what may go of a lane; any thread."""
@@ -42,6 +55,10 @@ class QueueRelease:
         if is_lane and head.newest_ms > max(read_ms, newest_ms) and not goes_on:
             return Releasable()  # it may have begun again
         finished = minus([(1, position)], lane.unfinished) if position else ()
+        if lane.on_disk.rows:
+            among = self._among_waiting(head.namespace_id, lane)
+            # After a later save the table may have deleted rows that this state still needs.
+            finished = union(finished, among if self._lanes.get(head.namespace_id) is found else ())
         free = Releasable(position, checked_ms, finished, lane.elsewhere, self.settled_ms)
         if not lane.unfinished:
             return free
@@ -53,3 +70,13 @@ class QueueRelease:
             checked_ms = min(checked_ms, self.settled_ms)
         last = unfinished[0][0] - 1 if unfinished else position
         return free._replace(last=last, known_ms=checked_ms)
+
+    def _among_waiting(self, name: NamespaceId, lane: SavedLane) -> SeqRanges:
+        """Return what is finished in the next part of the span of a lane's rows."""
+        first = max(lane.on_disk.first, self._after.pop(name, 0) + 1)
+        last = min(lane.on_disk.last, lane.checkpoint.seq)
+        if first > last or (seqs := self._on_disk(name, first, last, ROWS_MAX)) is None:
+            return ()
+        if len(seqs) == ROWS_MAX:
+            last = self._after[name] = seqs[-1]
+        return minus([(first, last)], union(of_seqs(seqs), lane.in_memory))

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -54,6 +54,9 @@ JOURNAL_MAX: Final = 131_072
 """Finished messages that wait for one peer; further ones are read from the store."""
 UNSETTLED_MAX: Final = 131_072
 """Lanes that wait to be offered to one peer; beyond that, it is offered all lanes."""
+_SPANS_PAUSE_FACTOR: Final = 10
+"""An offer of what is finished among jobs that wait on disk reads all their rows, so it is followed
+by a pause this many times as long."""
 _CALL_S: Final = 30.0
 _FLUSH_S: Final = 2.0
 _PULL_S: Final = 2.0
@@ -98,6 +101,7 @@ class _ReplicationPeer:
     unsettled: set[tuple[GroupKey, NamespaceId]] = field(default_factory=set)
     everything: bool = True
     again_at: float = 0.0
+    spans_at: float = 0.0
     due: trio.Event = field(default_factory=trio.Event)
     begun: int = 0
     ended: int = 0
@@ -321,10 +325,32 @@ class Replication:
         self,
         link: _ReplicationPeer,
         stream: RelayStream,
-        lanes: Iterable[tuple[GroupKey, NamespaceId]],
+        lanes: Sequence[tuple[GroupKey, NamespaceId]],
     ) -> None:
         """Send the finished ranges of some lanes, and then the contents that the peer wants."""
-        wanted = await self._offer(link, stream, dict.fromkeys(lanes, ()))
+        await self._name(link, stream, await self._offer(link, stream, dict.fromkeys(lanes, ())))
+        runners, began = self._groups.runners, trio.current_time()
+        spans = [x for x in lanes if x[0] in runners and runners[x[0]].progress.has_rows(x[1])]
+        if began < link.spans_at:
+            link.unsettled.update(spans)
+            return
+        for key, name in spans:
+            after = 0
+            while (runner := runners.get(key)) is not None:
+                record = runner.record
+                offer, after = await runner.progress.behind_waiting(name, after)
+                if offer is not None:
+                    answer = await self._call(link, stream, Frame([GroupOffer(record, [offer])]))
+                    lacking = (lane.ranges for x in answer.groups for lane in x.lanes)
+                    await self._name(link, stream, [(key, name, x) for x in lacking])
+                if not after:
+                    break
+        link.spans_at = began + _SPANS_PAUSE_FACTOR * (trio.current_time() - began)
+
+    async def _name(
+        self, link: _ReplicationPeer, stream: RelayStream, wanted: list[_Wanted]
+    ) -> None:
+        """Send the finished contents that the peer wants."""
         while wanted:
             found: dict[tuple[GroupKey, NamespaceId], Sequence[FinishedMessage]] = {}
             records, room = dict[GroupKey, Generation](), exchange.CONTENTS_MAX

@@ -20,7 +20,7 @@ from luxrelay._relay.groups.access import MemberTokens
 from luxrelay._relay.groups.dead_letters import DeadLetters
 from luxrelay._relay.groups.dispatch import MemberRecord
 from luxrelay._relay.groups.expiry import Expiry
-from luxrelay._relay.groups.file import GroupFile, SavedGroup
+from luxrelay._relay.groups.file import TABLE_SUFFIX, GroupFile, SavedGroup
 from luxrelay._relay.groups.lane_table import GroupLaneTable
 from luxrelay._relay.groups.oldest import oldest_job, overdue_job
 from luxrelay._relay.groups.peer_progress import PeerProgress
@@ -38,6 +38,8 @@ from luxrelay._relay.groups.values import (
     JobStatus,
     LaneChange,
 )
+from luxrelay._relay.groups.waiting.driver import WaitingDriver
+from luxrelay._relay.limits.threads import in_thread
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.log import field_log
 from luxrelay._relay.parts import RelayParts
@@ -100,6 +102,20 @@ class GroupRole(Protocol):
         """Return what the coordinator says, if that is another relay."""
 
 
+def _machine(parts: RelayParts, saved: SavedGroup, now: float) -> GroupMachine:
+    config, record = parts.config, saved.record
+    limits = GroupLimits(
+        unacknowledged_max=config.group_unacknowledged_max,
+        gap_wait_ms=config.gap_wait_ms,
+        id_window_ms=config.group_id_window_ms,
+    )
+    lanes = GroupLaneTable(saved.lanes, saved.forgotten, now)
+    epoch_ms = parts.clock_ms() - round(1000 * now)
+    return GroupMachine(
+        record.topic, record.settings, limits, lanes, saved.counts, epoch_ms=epoch_ms
+    )
+
+
 class GroupRunner:
     """One group at run time; all methods but `status` are called on the loop."""
 
@@ -123,15 +139,14 @@ class GroupRunner:
         self.callers: dict[MemberRecord, Caller] = {}
         """The present token of each member."""
         self._topic = topic_namespace(saved.record.topic)
-        config = parts.config
-        limits = GroupLimits(
-            unacknowledged_max=config.group_unacknowledged_max, gap_wait_ms=config.gap_wait_ms
+        config, now = parts.config, trio.current_time()
+        self._state = _machine(parts, saved, now)
+        table = file.path.with_suffix(TABLE_SUFFIX)
+        is_queue = self.record.name in parts.queues.get(self.record.topic, ())
+        self._waiting = WaitingDriver(
+            parts, work, self._state, table, saved.table, warn=self._warn, is_queue=is_queue
         )
-        settings, now = saved.record.settings, trio.current_time()
-        epoch_ms = parts.clock_ms() - round(1000 * now)
-        lanes, topic = GroupLaneTable(saved.lanes, saved.forgotten, now), saved.record.topic
-        self._state = GroupMachine(topic, settings, limits, lanes, saved.counts, epoch_ms=epoch_ms)
-        self.saver = Saver(file, self._to_save, self._on_saved)
+        self.saver = Saver(file, self._waiting, self._to_save, self._on_saved)
         self._store_id = saved.store_id
         self._unchecked_since: int | None = saved.checked_ms
         """Since when notices may be missing, Unix milliseconds; None after the comparison."""
@@ -146,7 +161,7 @@ class GroupRunner:
         """The last saved form of each lane, so that a snapshot computes only those that changed."""
         self._dropped = 0
         """Lanes that only the file still has."""
-        self._release = QueueRelease() if self.record.name in parts.queues.get(topic, ()) else None
+        self._release = QueueRelease(self._waiting.saved_seqs) if is_queue else None
         if self._release is not None:
             self._release.saved(saved.lanes, saved.checked_ms)
         idle_max = min(config.group_lanes_max, parts.store.config.namespaces_max)
@@ -155,6 +170,7 @@ class GroupRunner:
             parts,
             work,
             self._state,
+            self._waiting,
             compared=self._compared,
             moved=lambda lanes: peers.changed(self.record, (), lanes),
             releases=self._release is not None,
@@ -203,6 +219,8 @@ class GroupRunner:
             if self.saver.pending or self._state.lanes.extended:
                 with suppress(GatewayError):  # it is logged, and costs only repeats
                     await self.saver.save()
+            with trio.CancelScope(shield=True):
+                await in_thread(self._waiting.table.close)
 
     # Members.
 
@@ -260,12 +278,9 @@ class GroupRunner:
             self._payload_due.set()
         if state.lanes.changed:
             self.saver.request()
-        if (
-            not waits
-            and (wake_at := state.wake_at()) is not None
-            and wake_at < self._timer.deadline
-        ):
-            self._timer.deadline = wake_at
+        for wake_at in () if waits else (state.wake_at(), self._waiting.wake_at()):
+            if wake_at is not None and wake_at < self._timer.deadline:
+                self._timer.deadline = wake_at
         if self._next_use() is not None:
             self._work_due.set()
 
@@ -277,6 +292,8 @@ class GroupRunner:
         for member, wake in self._members.items():
             if member.awaits_save:
                 wake()
+        if self._waiting.next_step() is not None:  # the ids that were saved have woken their copies
+            self._work_due.set()
 
     async def _keep_time(self) -> None:
         while True:
@@ -285,7 +302,7 @@ class GroupRunner:
             self._timer = trio.CancelScope()
             while self._left:
                 self._state.dispatcher.leave(self._left.pop(), trio.current_time())
-            self._state.wake(trio.current_time())
+            self._state.wake(trio.current_time(), self._parts.clock_ms())
             self.step()
 
     # The feed.
@@ -339,7 +356,13 @@ class GroupRunner:
             return self._publish_dead_letters
         if self._expiry_at <= trio.current_time():
             return self._expire
+        if self._waiting.next_step() is not None:
+            return self._use_table
         return self._read if self._state.wants_read else None
+
+    async def _use_table(self) -> None:
+        if (step := self._waiting.next_step()) is not None:
+            self._log_gaps(await step())
 
     async def _use_store(self) -> None:
         while True:
@@ -409,10 +432,8 @@ class GroupRunner:
         if not state.wants_read:  # it was due before this task had the lock
             return
         turn, pages = state.next_reads(), dict[NamespaceId, GroupPage]()
-        now_ms, is_queue = parts.clock_ms(), self._release is not None
-        read = partial(reading.pages, parts.store, self._topic, turn, now_ms, is_queue=is_queue)
         try:
-            pages = await self._work.wait_and_run(read)
+            pages = await self._waiting.read(turn)
         finally:
             now, catching_up = trio.current_time(), parts.feed.expects(self._topic)
             gaps = state.read(turn.reads, pages, now, parts.clock_ms(), catching_up=catching_up)
@@ -428,6 +449,8 @@ class GroupRunner:
             self._warn("displaced messages were dropped; their group may not have had them")
         if self._release is not None:  # first, or what the floor passes next would count as lost
             self._expiry.pass_released(await self._work.wait_and_run(self._expiry.find_released))
+        state.wake(began, now_ms)  # the wall clock may have been set forward
+        self._log_gaps(await self._waiting.expire())
         look = partial(self._expiry.look, state.expirable(), now_ms)
         survey, gone, lag = await self._work.wait_and_run(look)
         await self._in_slices(survey.news, self._expiry.account)
@@ -472,9 +495,9 @@ class GroupRunner:
                     get, commitment, abandon_on_cancel=True
                 )
                 if blob is not None:
-                    dispatcher.supply(job, blob, trio.current_time())
+                    async with self._reading():
+                        await self._waiting.supply(job, blob)
                     self._payload_due.set()
-                    self.step()
                 elif job is jobs[0] and job in dispatcher.lacking:
                     dispatcher.lacking[job] = dispatcher.lacking.pop(job)  # the next one's turn
             with trio.move_on_after(_PAYLOAD_RETRY_S):
@@ -543,6 +566,7 @@ class GroupRunner:
             overflows = self._parts.feed.overflows
             starts = partial(reading.starts, store, self._topic, now_ms, latest=latest)
             lanes = await self._work.wait_and_run(starts)
+            await self._waiting.discard()
             state.configure(record.settings, trio.current_time())
             state.reset(lanes, trio.current_time(), now_ms)
             self._store_id, self._search = reading.store_id(store), bool(self._members)
@@ -613,9 +637,11 @@ class GroupRunner:
             redelivered=state.counts.redelivered,
             dead_lettered=state.counts.dead_lettered,
             expired=state.counts.expired,
+            duplicates=state.jobs.ids.duplicates,
             peer_members=max(0, self.members + self.members_elsewhere - clients),
             blocked=self.blocked(),
-            oldest=(shared and shared.oldest) or oldest_job(state, store, heads, now, now_ms),
+            oldest=(shared and shared.oldest)
+            or oldest_job(state, store, heads, now, now_ms, table=self._waiting.table),
             overdue=self.overdue(),
             coordinator=self._role.coordinator(record.key) if self._role else "",
             at_coordinator=shared,

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 import trio
 
 from luxrelay._relay.groups.file import GroupFile, SavedGroup
+from luxrelay._relay.groups.waiting.driver import WaitingDriver
 from luxrelay._relay.limits.threads import in_thread
 from luxrelay._relay.log import field_log
 from luxrelay.errors import GatewayError
@@ -25,15 +27,20 @@ class Saver:
 
     Args:
         file: Where to.
+        waiting: Has the table that is synced before the file.
         state: Returns the whole state for True, else that of the lanes changed since its last call.
         on_saved: Called after each write.
 
     """
 
     def __init__(
-        self, file: GroupFile, state: Callable[[bool], SavedGroup], on_saved: Callable[[], None]
+        self,
+        file: GroupFile,
+        waiting: WaitingDriver,
+        state: Callable[[bool], SavedGroup],
+        on_saved: Callable[[], None],
     ) -> None:
-        self._file = file
+        self._file, self._waiting = file, waiting
         self._state = state
         self._on_saved = on_saved
         self._lock = trio.Lock()
@@ -90,15 +97,27 @@ class Saver:
     async def _save(self, *, whole: bool) -> None:
         state, self.begun, self._whole = self._state(whole), self.begun + 1, False
         write = self._file.replace if whole else self._file.append
-        await self._on_disk(lambda: write(state))
+        version, sync_table, table_saved = self._waiting.to_save()
+
+        def write_both() -> None:
+            sync_table()
+            write(replace(state, table=version))
+
+        try:
+            await self._on_disk(write_both)
+        except GatewayError:
+            self._whole = True  # the lanes that had changed are in no line
+            raise
         self.saved = self.begun
         self._on_saved()
+        table_saved()  # last: a queue must know the new state before the old one's rows may go
 
     async def delete(self) -> None:
         """Remove the file for good; raises as `save` does."""
         async with self._lock:
             await self._on_disk(self._file.delete)
             self._deleted = True
+            await self._on_disk(self._waiting.table.remove)
 
     async def _on_disk(self, call: Callable[[], None]) -> None:
         try:

@@ -1,14 +1,16 @@
 """`ReadSchedule`: which lanes a group reads next; without I/O.
 
 Each lane with unread messages is here with a lower bound of its next timestamp. It is due, or
-paused because an ordered group has enough of its jobs, or it waits for a missing message. Only
-those that are due delay the newer messages of other lanes.
+paused because an ordered group has enough of its jobs, or asleep until its next job is due, or it
+waits for a missing message. Only those that are due delay the newer messages of other lanes.
 """
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Sequence
+from heapq import heappop, heappush
 
 from luxrelay._relay.groups.values import LaneKey
 from luxrelay._relay.subscriptions.backlog import UnreadLanes
@@ -26,6 +28,9 @@ class ReadSchedule:
         self._paused: dict[NamespaceId, int] = {}
         self._waiting: OrderedDict[NamespaceId, tuple[float, int]] = OrderedDict()
         """Each with the end of its wait, the earliest first."""
+        self._asleep: dict[NamespaceId, float] = {}
+        self._alarms: list[tuple[float, NamespaceId]] = []
+        """A heap. An alarm outlasts a sleep that ends early, and then serves the lane's next."""
 
     @property
     def is_due(self) -> bool:
@@ -58,6 +63,19 @@ class ReadSchedule:
         """Keep a lane that was taken until `resume`."""
         self._paused[name] = from_ms
 
+    def sleep(self, name: NamespaceId, until: float) -> None:
+        """Pause a lane until a time at the latest."""
+        self.discard(name)
+        self.pause(name, 0)
+        if until < self._asleep.get(name, math.inf):
+            self._asleep[name] = until
+            heappush(self._alarms, (until, name))
+
+    def end_sleep(self, name: NamespaceId | None = None) -> None:
+        """Resume a lane that may be asleep, or all of them."""
+        for each in self._asleep if name is None else self._asleep.keys() & {name}:
+            self.resume(each)
+
     def resume(self, name: NamespaceId) -> None:
         """End a lane's pause, if it has one."""
         if name in self._paused:
@@ -75,10 +93,16 @@ class ReadSchedule:
 
     def wake_at(self) -> float | None:
         """Return when `wake` is due."""
-        return next((until for until, _ in self._waiting.values()), None)
+        firsts = next(iter(self._waiting.values()), None), *self._alarms[:1]
+        return min((each[0] for each in firsts if each is not None), default=None)
 
     def wake(self, now: float) -> None:
         """End the waits that are over."""
+        while self._alarms and self._alarms[0][0] <= now:
+            until, name = heappop(self._alarms)
+            if self._asleep.get(name) == until:
+                del self._asleep[name]
+                self.resume(name)
         while self._waiting:
             name, (until, from_ms) = next(iter(self._waiting.items()))
             if until > now:

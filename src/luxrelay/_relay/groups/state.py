@@ -4,6 +4,7 @@ The store is the log. The group reads a bounded number of messages ahead, as job
 moves those among the members. A job ends with an acknowledgement, a dead letter or a reported gap.
 What is saved of a lane is its position and the unfinished sequences below it, so any earlier saved
 state repeats messages and skips none. `lane_table` decides how long a lane is remembered.
+A job that waits does not count towards the bound, and `waiting` moves it to disk if many do.
 
 Lanes are read together, the oldest message first, and no job is given out while an older message
 can still be read. Timestamps decide nothing else.
@@ -22,22 +23,20 @@ before the commit would close the slot again.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from typing import Final
 
-from luxrelay._model.groups import REQUEST_LINE, WAIT_MS_MAX, MemberReport
+from luxrelay._model.groups import MemberReport
 from luxrelay._relay.groups.dispatch import (
     DEAD_LETTER_RETRY_S,
     KEPT_BYTES_MAX,
     Dispatcher,
-    GroupJob,
     MemberRecord,
 )
-from luxrelay._relay.groups.lane import GroupLaneState
 from luxrelay._relay.groups.lane_table import GroupLaneTable
+from luxrelay._relay.groups.open_jobs import FINISHED_MAX, OpenJobs
+from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.schedule import ReadSchedule
 from luxrelay._relay.groups.values import (
     Arrival,
@@ -49,10 +48,13 @@ from luxrelay._relay.groups.values import (
     GroupSettings,
     GroupTurn,
     LaneChange,
-    SavedJob,
     SavedLane,
+    Slot,
     StoredSlots,
+    WaitingRow,
 )
+from luxrelay._relay.groups.waiting.ids import JobIds
+from luxrelay._relay.groups.waiting.jobs import WaitingJobs, by_lane
 from luxrelay._relay.subscriptions.gaps import CATCH_UP_POLL_S, CATCH_UP_WAIT_S
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Gap
@@ -65,8 +67,6 @@ READ_MAX: Final = 256
 LANE_READ_MAX: Final = 8
 """Messages for each of many lanes, since each costs a seek. An ordered group reads no more of any
 lane, because one sender must not use up the group's limit."""
-FINISHED_MAX: Final = 4096
-"""Finished messages that are remembered, because a notice may come after the read."""
 REJOIN_S: Final = 3.0
 """How long deliveries wait for the members of an earlier run, or of a peer, and their reports."""
 
@@ -77,6 +77,7 @@ class GroupLimits:
 
     unacknowledged_max: int = 1024
     gap_wait_ms: int = 3000
+    id_window_ms: int = 3_600_000
 
 
 class GroupMachine:
@@ -102,11 +103,10 @@ class GroupMachine:
         *,
         epoch_ms: int = 0,
     ) -> None:
-        self._topic = topic
-        self._limits, self._epoch_ms = limits, epoch_ms
+        self.topic, self._limits = topic, limits
         self.counts = counts
         self.dispatcher = Dispatcher(settings, counts, self._job_changed)
-        self._finished: OrderedDict[ContentId, None] = OrderedDict()
+        self._ids = JobIds(limits.id_window_ms)
         self.handled: list[FinishedMessage] = []
         """What was acknowledged or made a dead letter here; the driver empties it."""
         self.expected = counts.members
@@ -114,27 +114,30 @@ class GroupMachine:
         self._rejoin_by: float | None = None
         self.doubted: dict[NamespaceId, list[Arrival]] = {}
         """The lanes that may have begun again, with the notices that wait for their comparison."""
-        self._load(lanes)
+        self._load(lanes, epoch_ms)
 
-    def _load(self, lanes: GroupLaneTable) -> None:
+    def _load(self, lanes: GroupLaneTable, epoch_ms: int) -> None:
         """Begin without jobs; the driver has to pass all heads to `found`."""
-        self.lanes = lanes
-        self._jobs: dict[ContentId, GroupJob] = {}
-        self._schedule = ReadSchedule(topic_namespace(self._topic))
-        for lane in lanes.values():
-            if lane.contested:
-                self._finished.update(dict.fromkeys(lane.contested))
+        self.lanes, self._schedule = lanes, ReadSchedule(topic_namespace(self.topic))
+        self._ids.forget_jobs()
+        self.jobs = OpenJobs(
+            self.dispatcher, lanes, self._schedule, self._ids, self._handle, epoch_ms=epoch_ms
+        )
+        self.waiting = WaitingJobs(self.jobs)
+
+    def _handle(self, message: FinishedMessage) -> None:
+        self.handled.append(message)
 
     # Members.
 
     def join(self, member: MemberRecord, holding: Iterable[ContentId], now: float) -> None:
         """Add a member whose window is 0, with the messages that it still works on."""
-        jobs = ((x, self._offered(x)) for x in holding if x not in self._finished)
+        jobs = ((x, self._offered(x)) for x in holding if x not in self.jobs.finished)
         self.dispatcher.join(member, jobs, now)
 
     def _offered(self, content_id: ContentId) -> GroupJob | None:
         """Return a job unless it is unknown or waits for an earlier one of its lane."""
-        job = self._jobs.get(content_id)
+        job = self.jobs.get(content_id)
         if job is not None and self.dispatcher.settings.ordered:
             return job if self.lanes[job.message.namespace_id].current is job else None
         return job
@@ -145,7 +148,7 @@ class GroupMachine:
         if member.claims:
             dispatcher.unclaim(member, (*report.ack, *report.nak, *report.reject, *report.release))
         for content_id in report.ack:
-            self._finish(content_id, now)
+            self.jobs.finish(content_id, now)
         if report.ack:
             self.counts.members = len(dispatcher.members)
         self._take_back(member, report, now)
@@ -165,36 +168,6 @@ class GroupMachine:
             if job := member.jobs.get(content_id):
                 self.dispatcher.release(job, delay_ms / 1000, now)
 
-    def _finish(self, content_id: ContentId, now: float) -> None:
-        if (job := self._close(content_id, now)) is not None:
-            self.handled.append(FinishedMessage(job.message.namespace_id, job.seq, content_id))
-
-    def _close(self, content_id: ContentId, now: float) -> GroupJob | None:
-        # Also an unknown one: its acknowledgement may come before it is read again.
-        self._finished[content_id] = None
-        if len(self._finished) > FINISHED_MAX:
-            self._finished.popitem(last=False)
-        if (job := self._jobs.pop(content_id, None)) is None:
-            return None
-        self.dispatcher.remove(job, now)
-        lane = self.lanes[name := job.message.namespace_id]
-        del lane.jobs[content_id]
-        lane.jobs = lane.jobs or {}  # a dict does not shrink by itself
-        if job.contested:
-            lane.remember_contested([content_id], now)
-        self.lanes.changed.add(name)
-        if lane.current is job:
-            lane.current = None
-            self._offer_next(lane, now)
-        if len(lane.jobs) <= 1:
-            self._schedule.resume(name)
-        return job
-
-    def _offer_next(self, lane: GroupLaneState, now: float) -> None:
-        if lane.current is None and lane.jobs:
-            lane.current = min(lane.jobs.values(), key=lambda job: job.order)
-            self.dispatcher.add(lane.current, now)
-
     def _job_changed(self, job: GroupJob) -> None:
         self.lanes.changed.add(job.message.namespace_id)
 
@@ -206,7 +179,8 @@ class GroupMachine:
                 return
             self.expected = 0
         self._rejoin_by = None
-        self.dispatcher.dispatch(now, self._schedule.oldest() if self._can_read() else None)
+        until = self._schedule.oldest() if self._can_read() else None
+        self.dispatcher.dispatch(now, until, self._limits.unacknowledged_max)
 
     def dead_lettered(self, job: GroupJob, now: float, *, fault: str) -> None:
         """Finish a job of ``dispatcher.dead`` if its dead letter is stored, or else retry later."""
@@ -214,7 +188,7 @@ class GroupMachine:
             return
         if not fault:
             self.counts.dead_lettered += 1
-            self._finish(job.content_id, now)
+            self.jobs.finish(job.content_id, now)
         else:
             topic = self.dispatcher.settings.dead_letters
             detail = f"its dead letter cannot be stored in {topic}: {fault}"
@@ -229,15 +203,20 @@ class GroupMachine:
 
     def has_finished(self, content_id: ContentId) -> bool:
         """Return whether a content was finished lately."""
-        return content_id in self._finished
+        return content_id in self.jobs.finished
 
-    def wanted(self, name: NamespaceId, finished: SeqRanges) -> list[tuple[int, int]]:
-        """Return which of the sequences that a peer has finished are still to be handled here."""
+    def wanted(
+        self, name: NamespaceId, finished: SeqRanges, *, span: bool = True
+    ) -> list[tuple[int, int]]:
+        """Return which of the sequences that a peer has finished are still to be handled here.
+
+        Without ``span``, the caller has reopened those of them that had rows on disk.
+        """
         if (lane := self.lanes.get(name)) is None:
             return list(finished)
-        return minus(finished, union(lane.finished(), lane.progress.lost))
+        return minus(finished, union(lane.finished(span=span), lane.progress.lost))
 
-    def merge(self, contents: Iterable[FinishedMessage], stored: StoredSlots, now: float) -> None:
+    def merge(self, contents: Sequence[FinishedMessage], stored: StoredSlots, now: float) -> None:
         """Finish the messages of a lane that a peer names, given what their slots have here."""
         name = stored.head.namespace_id
         lane, done = self.lanes.adopt(stored.head), []
@@ -251,14 +230,15 @@ class GroupMachine:
                     lane.only[seq] = left
             if len(ids) > 1:
                 lane.remember_contested(named.intersection(ids), now)
-        for content_id in named:
-            self._close(content_id, now)
+        self.jobs.finished_elsewhere(contents, now)
         if done:
             progress.skip(of_seqs(done), stored.checkpoint)
             lane.forget_read()
         if named:
             self.lanes.changed.add(name)
+            self._schedule.end_sleep(name)
         if progress.unread:
+            self.waiting.check_holes(name)
             self._read_later(name)
 
     def hear(self, name: NamespaceId, finished: SeqRanges, newest_ms: int) -> None:
@@ -294,7 +274,7 @@ class GroupMachine:
         """Have the new messages at or below a lane's position read, and not their slots' others."""
         lane = self.lanes[name]
         progress = lane.progress
-        below = [x for x in stored if x.seq <= progress.position and self._is_new(x.content_id)]
+        below = [x for x in stored if x.seq <= progress.position and self.jobs.is_new(x.content_id)]
         for seq, content_id, _ in below:
             was_read = not (inside(progress.unread, seq) or inside(progress.missing, seq))
             if seq in lane.only or (was_read and len(lane.only) < FINISHED_MAX):
@@ -304,9 +284,6 @@ class GroupMachine:
         if below:
             progress.reopen((x.seq, x.seq) for x in below)
             self.lanes.changed.add(name)
-
-    def _is_new(self, content_id: ContentId) -> bool:
-        return content_id not in self._jobs and content_id not in self._finished
 
     def _read_later(self, name: NamespaceId, from_ms: int = 0) -> None:
         """Have a lane read; its next message is dated ``from_ms`` or later."""
@@ -364,7 +341,7 @@ class GroupMachine:
     @property
     def room(self) -> int:
         """How many more jobs it may have."""
-        return max(0, self._limits.unacknowledged_max - len(self._jobs))
+        return max(0, self._limits.unacknowledged_max + self.waiting.uncounted - len(self.jobs))
 
     def next_reads(self) -> GroupTurn:
         """Return the reads of the oldest lanes; `read` must follow."""
@@ -399,6 +376,7 @@ class GroupMachine:
                 self._schedule.add(read.namespace_id, read.from_ms)
             else:
                 gaps += self._page(read, page, now, now_ms, long)
+        self.jobs.offer_new(now)
         return self.tell(gaps)
 
     def _page(
@@ -419,10 +397,8 @@ class GroupMachine:
             return 0 <= now_ms - message.received_at < most_ms
 
         messages, gaps = progress.advance(read, page, waits)
-        self._make_jobs(lane, messages, page.displaced, was_missing, now, now_ms=now_ms)
+        self.jobs.make(page, messages, was_missing, now, now_ms)
         lane.forget_read()
-        if ordered:
-            self._offer_next(lane, now)
         if moved := before != (progress.position, progress.unread):
             self.lanes.changed.add(name)
         if (rest := page.messages[len(messages) :]) or (page.stalled and not moved):
@@ -434,68 +410,78 @@ class GroupMachine:
             (self._schedule.pause if has_enough else self._schedule.add)(name, from_ms)
         return gaps
 
-    def _make_jobs(
-        self,
-        lane: GroupLaneState,
-        messages: Sequence[StoredMessage],
-        displaced: Container[ContentId],
-        was_missing: SeqRanges,
-        now: float,
-        *,
-        now_ms: int,
-    ) -> None:
-        headers = [message.header for message in messages]
-        shared = {one.seq for one, other in pairwise(headers) if one.seq == other.seq}
-        for message, header in zip(messages, headers, strict=True):
-            seq, content_id, only = header.seq, header.content_id, lane.only.get(header.seq)
-            contested = bool(only) or seq in shared
-            if (only is None or content_id in only) and self._is_new(content_id):
-                late = bool(only) or content_id in displaced or inside(was_missing, seq)
-                time_ms = lane.order_ms(seq, header.timestamp, now_ms)
-                order = time_ms, lane.progress.namespace_id, seq, content_id
-                self._add(lane, GroupJob(message, order, late, contested=contested), now)
-            elif contested and content_id not in self._jobs:
-                lane.remember_contested([content_id], now)
+    # Jobs that have waited on disk.
 
-    def _add(self, lane: GroupLaneState, job: GroupJob, now: float) -> None:
-        job.attempts = lane.attempts.get(job.seq, 0)
-        saved = lane.saved_jobs.get(job.seq) or SavedJob(suspect=job.attempts > 0)
-        job.suspect, job.reserved_for = saved.suspect, saved.holder
-        if saved.due_ms:  # the wall clock may have been set back
-            job.due = min((saved.due_ms - self._epoch_ms) / 1000, now + WAIT_MS_MAX / 1000)
-        if request := REQUEST_LINE.match(job.message.blob or b""):
-            job.deadline = (int(request[2]) - self._epoch_ms) / 1000
-        job.lacks_payload = job.message.blob is None and job.message.header.blob_len > 0
-        self.dispatcher.keep_payload(job)
-        self._jobs[job.content_id] = lane.jobs[job.content_id] = job
-        if not self.dispatcher.settings.ordered:
-            self.dispatcher.add(job, now)
+    def wants_rows(self, due_ms: int) -> bool:
+        """Return whether the rows that are due since a time come before the next read."""
+        oldest = self._schedule.oldest()
+        is_next = oldest is None or due_ms <= oldest[0]
+        return is_next and self._can_read() and len(self.dispatcher.ready) < READ_MAX
+
+    def read_rows(
+        self, rows: Iterable[WaitingRow], pages: Mapping[Slot, GroupPage], now: float, now_ms: int
+    ) -> list[Gap]:
+        """Make jobs of rows that were taken, given the page of each slot."""
+        gaps, slots = [], dict[Slot, list[WaitingRow]]()
+        for row in rows:
+            slots.setdefault(row.slot, []).append(row)
+        for (name, seq), own in slots.items():
+            lane, page = self.lanes[name], pages[name, seq]
+            others = {x.header.content_id for x in page.messages} - {x.content_id for x in own}
+            lane.reopen(own, [(name, seq)] if others else ())
+            if inside(lane.progress.unread, seq):
+                gaps += self._page(GroupRead(0, name, seq - 1, seq), page, now, now_ms, False)
+        self.jobs.offer_new(now)
+        return self.tell(gaps)
+
+    def reopen_rows(self, rows: Iterable[WaitingRow], shared: Container[Slot]) -> None:
+        """Have rows that were taken read again; ``shared`` are the slots with other contents."""
+        for name, own in by_lane(rows).items():
+            self.lanes[name].reopen(own, shared)
+            self._read_later(name)
+            self.waiting.check_holes(name)
+
+    def expire_rows(
+        self, rows: Iterable[WaitingRow], heads: Mapping[NamespaceId, NamespaceHead]
+    ) -> list[Gap]:
+        """Report and return the loss of rows that were taken since they have left the store."""
+        gaps = []
+        for name, own in by_lane(rows).items():
+            progress = self.lanes[name].progress
+            gone = within(of_seqs(row.slot[1] for row in own), 1, progress.position)
+            gaps += progress.lose(minus(gone, progress.unread), heads[name])
+        return self.tell(gaps)
+
+    # Losses.
 
     def tell(self, gaps: list[Gap]) -> list[Gap]:
         """Count gaps, report them to the members, and return them."""
-        gaps = [replace(gap, topic=self._topic) for gap in gaps]
+        gaps = [replace(gap, topic=self.topic) for gap in gaps]
         self.counts.expired += sum(gap.last - gap.first + 1 for gap in gaps if gap.expired)
         self.dispatcher.tell(gaps)
         return gaps
 
     def expirable(self) -> list[GroupJob]:
         """Return the jobs that may wait for ever."""
-        waiting = (job for job in self._jobs.values() if job.holder is None)
+        waiting = (job for job in self.jobs.values() if job.holder is None)
         unattended = not self.dispatcher.members
-        return [x for x in waiting if unattended or x.attempts or x.message.blob is None]
+        return [x for x in waiting if unattended or x.attempts or x.due or x.message.blob is None]
 
     def expire(self, heads: Iterable[NamespaceHead]) -> list[Gap]:
         """Report and return what has left the store unread, up to the floors of some lanes."""
-        return self.tell([gap for head in heads for gap in self.lanes.expire(head)])
+        gaps = [gap for head in heads for gap in self.lanes.expire(head)]
+        for gap in gaps:
+            self._schedule.end_sleep(gap.namespace_id)
+        return self.tell(gaps)
 
     def expire_jobs(self, gone: Iterable[tuple[GroupJob, NamespaceHead]], now: float) -> list[Gap]:
         """Report and return the loss of jobs that have left the store, unless a member has them."""
         gaps = []
         for job, head in gone:
-            if job.content_id in self._jobs and job.holder is None:
+            if job.content_id in self.jobs and job.holder is None:
                 gaps += self.lanes[head.namespace_id].progress.lose([(job.seq, job.seq)], head)
-                self._close(job.content_id, now)
-                del self._finished[job.content_id]  # another relay may bring it again
+                self.jobs.close(job.content_id, now)
+                del self.jobs.finished[job.content_id]  # another relay may bring it again
         return self.tell(gaps)
 
     def drop(self, heads: Iterable[NamespaceHead]) -> list[NamespaceId]:
@@ -512,8 +498,9 @@ class GroupMachine:
         times = self.dispatcher.wake_at(), self._rejoin_by, self._schedule.wake_at()
         return min((each for each in times if each is not None), default=None)
 
-    def wake(self, now: float) -> None:
+    def wake(self, now: float, now_ms: int) -> None:
         """End the timeouts, delays and waits that are over."""
+        self.jobs.wake(now, now_ms)
         self.dispatcher.wake(now)
         self._schedule.wake(now)
 
@@ -522,23 +509,27 @@ class GroupMachine:
     def configure(self, settings: GroupSettings, now: float) -> None:
         """Change the settings; some changes revoke all jobs, and `found` must follow."""
         before, self.dispatcher.settings = self.dispatcher.settings, settings
-        if (before.ordered, before.dead_letters) != (settings.ordered, settings.dead_letters):
+        same = replace(before, ack_wait_ms=settings.ack_wait_ms, max_attempts=settings.max_attempts)
+        if settings != same:
             self.dispatcher.clear()
-            self._load(GroupLaneTable(self.saved(), self.lanes.forgotten, now))
+            earlier = self.jobs
+            self._load(GroupLaneTable(self.saved(), self.lanes.forgotten, now), earlier.epoch_ms)
+            self.jobs.finished.update(earlier.finished)
             self.lanes.changed.update(self.lanes)
 
     def reset(self, lanes: Mapping[NamespaceId, SavedLane], now: float, now_ms: int) -> None:
         """Revoke all jobs, and go on from these states; what other lanes have lost is no gap."""
         self.dispatcher.clear()
-        self._finished.clear()
+        self._ids.forget_finished()
         self.handled.clear()
         self.doubted.clear()
-        self._load(GroupLaneTable(lanes, Forgotten(now_ms, now_ms), now))
+        self._load(GroupLaneTable(lanes, Forgotten(now_ms, now_ms), now), self.jobs.epoch_ms)
 
     def saved(self, names: Iterable[NamespaceId] | None = None) -> dict[NamespaceId, SavedLane]:
         """Return the durable state of some lanes, or of all."""
         return {
-            x: self.lanes[x].saved(self._epoch_ms) for x in (self.lanes if names is None else names)
+            x: self.lanes[x].saved(self.jobs.epoch_ms)
+            for x in (self.lanes if names is None else names)
         }
 
     # Any thread may call these; a result may be out of date by a batch.
@@ -553,13 +544,12 @@ class GroupMachine:
         if (lane := self.lanes.get(name)) is None:
             return max(0, latest_seq - floor)
         unread = (*lane.progress.unread, (lane.progress.position + 1, latest_seq))
-        return len(lane.jobs) + sum(max(0, last - max(first - 1, floor)) for first, last in unread)
-
-    def jobs(self) -> list[GroupJob]:
-        """Return the messages that were read and are not finished."""
-        return list(self._jobs.values())
+        read = len(lane.jobs) + lane.on_disk.rows
+        return read + sum(max(0, last - max(first - 1, floor)) for first, last in unread)
 
     @property
     def unacknowledged(self) -> int:
         """The jobs that members have, or that have failed before."""
-        return sum(bool(job.holder or job.attempts) for job in self.jobs())
+        jobs, lanes = list(self.jobs.values()), list(self.lanes.values())
+        not_read = sum(len(lane.attempts) + lane.on_disk.failed for lane in lanes)
+        return not_read + sum(bool(job.holder or job.attempts) for job in jobs)

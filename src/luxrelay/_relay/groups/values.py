@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from luxrelay._model.groups import Blocked
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.store import NamespaceHead, StoredMessage
 from luxrelay.store._released import ReleasedRun, spans
+
+ID_KEY_BYTES: Final = 16
+TIME_MS_MAX: Final = 2**53
+"""Later timestamps of jobs count as this one, so that sums of them fit a table's integers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,10 +29,14 @@ class GroupSettings:
     """Deliveries after which a message is a dead letter; 0 for no limit."""
     dead_letters: str = ""
     """Their topic. Without one they stay in the group, and are retried every ``ack_wait_ms``."""
+    ids_per_sender: bool = False
+    """Messages of different senders are different jobs, also if they have the same id."""
 
 
 GroupKey = tuple[str, str]
 """Topic and name."""
+Slot = tuple[NamespaceId, int]
+"""A lane and a sequence."""
 LaneKey = tuple[int, NamespaceId]
 """A timestamp and a lane: where that lane stands in the order of history."""
 
@@ -130,6 +138,9 @@ class GroupStatus:
     ack_wait_ms: int
     max_attempts: int
     dead_letters: str
+    ids_per_sender: bool = False
+    duplicates: int = 0
+    """Messages that were finished undelivered because of their id, since the relay's start."""
     peer_members: int = 0
     """Members at the configured peers."""
     blocked: Sequence[Blocked] = ()
@@ -181,6 +192,66 @@ class SavedJob(NamedTuple):
     holder: str = ""
     """The name of its member."""
     suspect: bool = False
+    reason: str = ""
+    """As in `GroupJob`, like ``error``; the group's file has neither."""
+    error: str = ""
+
+
+class JobId(NamedTuple):
+    """The id that a sender has given a job."""
+
+    key: bytes
+    """Its hash, with the sender if the group keeps senders apart."""
+    sent_ms: int
+    """The timestamp of its message."""
+
+
+class JobMarks(NamedTuple):
+    """The id and the delay of a message, with what the group's table has of that id."""
+
+    job_id: JobId | None
+    not_before_ms: int = 0
+    is_finished: bool = False
+    first_due_ms: int | None = None
+    """When the job that runs for the id is due, if it waits in the table."""
+
+
+class WaitingRow(NamedTuple):
+    """A waiting job on disk; without a content id, a whole slot that is still to be read."""
+
+    slot: Slot
+    content_id: ContentId = ContentId(b"")
+    due_ms: int = 0
+    since_ms: int = 0
+    """From when its age counts; 0 if it has none."""
+    attempts: int = 0
+    suspect: bool = False
+    reason: str = ""
+    error: str = ""
+    job_id: JobId | None = None
+    is_copy: bool = False
+
+
+class OnDisk(NamedTuple):
+    """What a lane keeps in memory of its rows in the table of waiting jobs."""
+
+    first: int = 0
+    last: int = 0
+    rows: int = 0
+    failed: int = 0
+    """Those of them that have had an attempt."""
+
+    @property
+    def span(self) -> tuple[int, int]:
+        """The lowest and the highest sequence; those between them may be finished."""
+        return self.first, self.last
+
+
+class TableVersion(NamedTuple):
+    """One state of one table of waiting jobs."""
+
+    identity: int
+    number: int = 0
 
 
 class SavedLane(NamedTuple):
@@ -201,6 +272,10 @@ class SavedLane(NamedTuple):
     """Finished by peers, or before the lane was dropped. Nothing is skipped for that, but its
     absence is no loss."""
     extent: LaneExtent = LaneExtent()
+    on_disk: OnDisk = OnDisk()
+    """``unfinished`` includes its whole span, so whoever ignores the table skips no job."""
+    in_memory: SeqRanges = ()
+    """With rows on disk: what is unfinished besides them."""
 
 
 class Arrival(NamedTuple):
@@ -217,6 +292,8 @@ class FinishedMessage(NamedTuple):
     namespace_id: NamespaceId
     seq: int
     content_id: ContentId
+    job_id: JobId | None = None
+    """If it has run for an id."""
 
 
 class Deleted(NamedTuple):
@@ -287,6 +364,8 @@ class GroupPage(NamedTuple):
     """What a queue has deleted above the floor."""
     is_queue: bool = False
     """The queue waits for this group, which has therefore finished what was released."""
+    marks: Mapping[ContentId, JobMarks] = {}
+    """Of those that have an id or a delay."""
 
     @property
     def more(self) -> bool:

@@ -71,6 +71,7 @@ def join_frame(request: JoinRequest) -> dict[str, Any]:
         "ackWaitMs": request.ack_wait_ms,
         "maxAttempts": request.max_attempts,
         "deadLetters": request.dead_letters,
+        "idsPerSender": request.ids_per_sender,
         "member": request.member or None,
         "holding": [each.hex() for each in request.holding] or None,
         "timers": "job" if request.job_timers else None,

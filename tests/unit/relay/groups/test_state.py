@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from luxrelay._model.groups import MemberReport
-from luxrelay._relay.groups import dispatch, file, progress, state
+from luxrelay._relay.groups import dispatch, file, open_jobs, progress, records, state
 from luxrelay._relay.groups.dispatch import MemberRecord
 from luxrelay._relay.groups.file import GroupFile, SavedGroup, read_group
 from luxrelay._relay.groups.lane_table import GroupLaneTable
@@ -70,7 +70,9 @@ class World:
 
     def restart(self, lanes: dict[NamespaceId, SavedLane], members: int = 0) -> None:
         table = GroupLaneTable(lanes, Forgotten(), self.now)
-        self.group = GroupMachine("/t", self.settings, self.limits, table, Counts(members=members))
+        self.group = GroupMachine(
+            "/t", self.settings, self.limits, table, Counts(members=members), epoch_ms=NOW_MS
+        )
 
     def head(self, lane: NamespaceId, floor: int = 0) -> NamespaceHead:
         seqs = [seq for seq in self.slots.get(lane, ()) if seq > floor]
@@ -105,7 +107,7 @@ class World:
     def run(self, seconds: float = 0.0) -> None:
         group = self.group
         self.now += seconds
-        group.wake(self.now)
+        group.wake(self.now, NOW_MS + round(1000 * self.now))
         group.dispatch(self.now)
         while group.wants_read:
             reads, now_ms = group.next_reads().reads, NOW_MS + round(1000 * self.now)
@@ -329,7 +331,7 @@ def test_a_member_that_does_not_read_gets_no_more() -> None:
 def test_large_payloads_come_with_the_job_within_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     blob = bytes(dispatch.SMALL_BYTES_MAX + 1)
     monkeypatch.setattr(dispatch, "KEPT_BYTES_MAX", 3 * len(blob))
-    monkeypatch.setattr(dispatch, "OUTPUT_BYTES_MAX", 2 * len(blob))
+    monkeypatch.setattr(records, "OUTPUT_BYTES_MAX", 2 * len(blob))
     world = World()
     world.put(A, 1, 2, 3, 4, blob=blob)
     member = world.join(9)
@@ -341,7 +343,8 @@ def test_large_payloads_come_with_the_job_within_a_budget(monkeypatch: pytest.Mo
 
 def test_limits_repeat_messages_and_skip_none(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(progress, "RANGES_MAX", 2)
-    monkeypatch.setattr(state, "FINISHED_MAX", 1)
+    monkeypatch.setattr(progress, "UNREAD_MAX", 2)
+    monkeypatch.setattr(open_jobs, "FINISHED_MAX", 1)
     lane = LaneProgress(A, Checkpoint(9))
     lane.reopen([(1, 1), (3, 3), (5, 5)])
     assert lane.unread == [(1, 3), (5, 5)]
@@ -418,6 +421,21 @@ def test_concurrent_jobs_are_isolated_only_after_a_second_death_and_stall_nobody
     for member in others:
         world.report(member, window=2)
     assert sorted(len(each.jobs) for each in others) == [1, 1, 2]
+
+
+def test_a_suspect_runs_beside_other_jobs_until_its_last_attempt() -> None:
+    world = World(max_attempts=4)
+    world.put(A, 1, 2, 3)
+    for _ in range(2):
+        world.leave(world.join(3, job_timers=True))
+    world.put(A, 4, 5)
+    member = world.join(3, job_timers=True)
+    assert got(member) == [1, 4, 5]
+    world.leave(member)
+    alone, other = world.join(3, job_timers=True), world.join(3, job_timers=True)
+    assert (got(alone), got(other)) == ([1], [2, 4, 5])
+    world.leave(alone)
+    assert [job.seq for job in world.group.dispatcher.dead] == [1]
 
 
 @pytest.mark.parametrize("returns", [True, False])
@@ -515,7 +533,7 @@ def test_what_was_finished_meanwhile_counts_and_what_never_came_has_no_attempt(
 @pytest.mark.parametrize(("timeout_s", "wait_s"), [(10, 2.5), (1, 0.5), (600, dispatch.RESERVED_S)])
 def test_the_request_of_a_killed_member_is_passed_on_in_time(timeout_s: int, wait_s: float) -> None:
     world = World()
-    world.put(A, 1, blob=encode_request("0" * 32, 1000 * timeout_s, bytes(5000)))
+    world.put(A, 1, blob=encode_request("0" * 32, NOW_MS + 1000 * timeout_s, bytes(5000)))
     world.leave(world.join(1, name="w"))
     assert world.group.wake_at() == wait_s
 
@@ -565,7 +583,7 @@ def test_what_blocks_a_lane_is_reported_until_it_ends() -> None:
     assert [(x.seq, x.reason) for x in member.drain().blocked] == [(1, "payload")]
     assert (earlier.drain().blocked, member.jobs) == ([], {})
     (job,) = dispatcher.lacking
-    dispatcher.supply(job, b"x", world.now)
+    world.group.jobs.supply(job, b"x", None, world.now)
     world.run()
     world.report(member, nak={job.content_id: 0})
     world.group.dead_lettered(job, world.now, fault="not a writer")

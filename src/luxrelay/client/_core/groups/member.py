@@ -97,6 +97,7 @@ class GroupMember(Activity):
             ordered=group.ordered,
             ack_wait_ms=None if wait_s is None else round(1000 * wait_s),
             max_attempts=group.max_attempts,
+            ids_per_sender=group.ids_per_sender,
             dead_letters=group.dead_letters,
             member=member_name(core.runtime.process_name(), core.runtime.token_hex(6)),
             job_timers=bool(in_flight_max),
