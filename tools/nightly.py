@@ -73,6 +73,7 @@ PARTS: dict[str, Part] = {
     ),
     "history-client": Part("history SEEDS=1-10 'ARGS=--workloads client'", "SEEDS=1"),
     "history-fleet": Part("history SEEDS=1-10 'ARGS=--workloads fleet'", "SEEDS=1"),
+    "history-flood": Part("history SEEDS=1-8 'ARGS=--workloads flood'", "SEEDS=1"),
     "history-node": Part("npm history SEEDS=1-8 'ARGS=--workloads node'", "SEEDS=1"),
     "history-lines": Part("npm history SEEDS=1-4 'ARGS=--workloads lines'", "SEEDS=1"),
     **{
