@@ -34,7 +34,8 @@ def token_for(user: str, proof: str) -> str | None:
     sender = proven_sender(proof, f"{user} at {SITE}")
     if sender is None or names.setdefault(sender, user) != user:
         return None
-    claims = {"iss": SITE, "aud": "luxrelay", "sub": user, "exp": int(time.time()) + 900}
+    now = int(time.time())
+    claims = {"iss": SITE, "aud": "luxrelay", "sub": user, "iat": now, "exp": now + 900}
     claims |= {"scope": "read publish", "topics": ["/chat/1/room"], "senders": [sender]}
     return jwt.encode(claims, ISSUER_KEY, "EdDSA")
 

@@ -27,6 +27,10 @@ ELSEWHERE = {
     "context": ("tests/integration/client/test_get_started.py", '"context"'),
     "blocks": ("docs/how-to/announce-blocks.md", "blocks announce"),  # that page is typed
     "cluster": ("tests/integration/cluster/test_cluster_init.py", "cluster init"),
+    "node token revoke-user": (
+        "tests/integration/cluster/test_revocations_spread.py",
+        "revoke-user",
+    ),
     "node repair": ("docs/how-to/backup.md", "luxrelay node repair"),  # that page is typed
     "demo": ("tests/integration/cli/test_demo.py", '"demo"'),
     "archive": ("tests/integration/archive/test_archive_upkeep.py", '"archive"'),
