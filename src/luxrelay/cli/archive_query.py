@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from luxrelay.bus import MsgHeader
 from luxrelay.cli._dates import moment_ms
+from luxrelay.cli._envelope import envelope_json, labelled
 from luxrelay.cli.archive_common import add_out
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -26,6 +27,8 @@ from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import UsageError
 
 if TYPE_CHECKING:
+    import pyarrow as pa
+
     from luxrelay.archive.query.answers import ArchivedMessage, ArchivePage
     from luxrelay.archive.query.reader import ArchiveReader
 
@@ -165,17 +168,21 @@ def run_query(arguments: argparse.Namespace) -> int:
     if arguments.sql is not None:
         _refuse(arguments, "--sql", "topic", "namespace", "sender", "blob", "from_ms", "to_ms")
         rows = reader.sql(arguments.sql)
+        values = _values(rows)
         if arguments.json:
-            print_json([_plain(row) for row in rows.to_pylist()])
+            print_json([_plain(row) for row in values])
         else:
-            cells = [list(map(_shown, row.values())) for row in rows.to_pylist()]
+            cells = [list(map(_shown, row.values())) for row in values]
             print(table(rows.column_names, cells))
         return 0
     asked = [getattr(arguments, name) for name in _QUESTION]
     cursor = hex_bytes(arguments.cursor, None, "--cursor")
     page = sealed_page(asked, cursor, partial(_page, reader, arguments))
     if arguments.json:
-        messages = [message_json(reader, each, proof=arguments.proof) for each in page.messages]
+        messages = [
+            message_json(reader, each, proof=arguments.proof) | envelope_json(_signed(each))
+            for each in page.messages
+        ]
         print_json({"messages": messages, "nextCursor": page.next_cursor.hex()})
         return 0
     head = ("time", "namespace", "seq", "sender", "copies", "payload", "proof")
@@ -258,6 +265,7 @@ def _as_row(
 ) -> tuple[Any, ...]:
     stamp = datetime.fromtimestamp(message.place.timestamp / 1000, UTC)
     found = reader.prove(message) if proof else None
+    payload, label = labelled(_signed(message))
     lane, sender = message.place.namespace_id, message.sender_address
     return (
         stamp.isoformat(sep=" ", timespec="milliseconds"),
@@ -265,13 +273,20 @@ def _as_row(
         message.place.seq,
         names.get(sender, sender.hex()) if sender else "–",
         message.copies,
-        printable(
-            (message.blob or b"")[: MsgHeader.decode(message.header).blob_len].decode(
-                errors="replace"
-            )
-        )[:_TEXT_SHOWN],
+        printable(payload.decode(errors="replace"))[:_TEXT_SHOWN] + printable(label),
         found[1].hex() if found else "–",
     )
+
+
+def _signed(message: ArchivedMessage) -> bytes:
+    """Return a message's blob without its KZG proofs."""
+    return (message.blob or b"")[: MsgHeader.decode(message.header).blob_len]
+
+
+def _values(rows: pa.Table) -> list[dict[str, Any]]:
+    """Return the rows of an answer, with maps as dictionaries."""
+    maps = [each.name for each in rows.schema if hasattr(each.type, "key_type")]
+    return [row | {x: dict(row[x]) for x in maps if row[x] is not None} for row in rows.to_pylist()]
 
 
 def _plain(value: object) -> Any:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from archives import archive_of
 from deltalake import DeltaTable
+from enveloped_blobs import blobs, chat_row
 
 from luxrelay.archive import register_tables
 from luxrelay.archive.jars import find_jars, jar_folders
@@ -26,16 +27,19 @@ pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 ROOM = "/chat/1/room"
 
 
-def archive(path):
+def archive(path, more=()):
     parent, now_ms = topic_namespace(ROOM), time.time_ns() // 10**6
     signer = LaneSigner(SigningKey.generate(), parent)
-    message = WireMessage(
-        header=signer.sign(b"hello", now_ms).header,
-        blob=b"hello",
-        received_at=now_ms,
-        expires_at=now_ms,
-    )
-    archive_of(path, [message], parents={signer.namespace_id: parent})
+    messages = [
+        WireMessage(
+            header=signer.sign(blob, now_ms).header,
+            blob=blob,
+            received_at=now_ms,
+            expires_at=now_ms,
+        )
+        for blob in (b"hello", *more)
+    ]
+    archive_of(path, messages, parents={signer.namespace_id: parent})
     add_names(path, topics=[ROOM])
     return path
 
@@ -46,16 +50,19 @@ def versions(path):
 
 def test_tables_are_registered_once_and_the_archive_is_untouched(spark, tmp_path):
     """Also in a folder whose name SQL would interpret; dropping the schema leaves the files."""
-    path, other = archive(tmp_path / "it's; ${x} é"), archive(tmp_path / "other")
+    path, other = archive(tmp_path / "it's; ${x} é", blobs()), archive(tmp_path / "other")
     before, sql = versions(path), spark.spark.sql
     try:
         names = register_tables(spark.spark, path, schema="history")
 
         assert names == [*(f"history.{table.name}" for table in TABLES), "history.chat"]
         assert register_tables(spark.spark, path, schema="history") == names
-        assert list(map(tuple, sql("SELECT room, text FROM history.chat").collect())) == [
-            (ROOM, "hello")
-        ]
+        assert tuple(sql("SELECT room, text FROM history.chat WHERE seq = 1").first()) == (
+            ROOM,
+            "hello",
+        )
+        rows = sql("SELECT text, attributes, id, delay_s FROM history.chat ORDER BY seq").collect()
+        assert [row.asDict() for row in rows[1:]] == list(map(chat_row, blobs()))
         with pytest.raises(ArchiveArgumentError, match="not from this archive"):
             register_tables(spark.spark, other, schema="history")
     finally:

@@ -7,6 +7,7 @@ import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 
 import pyarrow as pa
@@ -14,7 +15,7 @@ import pytest
 from ports import held_port
 from pyspark import TaskContext, cloudpickle
 from pyspark.sql.datasource import WriterCommitMessage
-from pyspark.sql.types import BinaryType, LongType, StringType, StructField, StructType
+from pyspark.sql.types import BinaryType, LongType, MapType, StringType, StructField, StructType
 from sink_relay import SinkRelay
 
 from luxrelay.archive import task_key
@@ -22,6 +23,7 @@ from luxrelay.archive._sink import publishing
 from luxrelay.archive.jvm_errors import recover
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import SignatureScheme, SigningKey
+from luxrelay.bus._envelope import MARKER, MessageEnvelope, wrap
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import (
     ArchiveArgumentError,
@@ -216,6 +218,32 @@ def test_rows_that_cannot_be_published_are_skipped_and_counted_on_request(new_no
     assert list(relay.lanes("/known").values()) == [[b"a", b"b"]]
     assert "skipped 7 rows" in caplog.text
     assert "3 rows of topic '/typo': the relay does not carry" in caplog.text
+
+
+@pytest.mark.parametrize("arrow", [True, False])
+def test_columns_that_options_name_become_the_envelope(relay, topic, caplog, arrow):
+    text_map = partial(MapType, StringType(), StringType())
+    columns = schema(payload=BinaryType, headers=text_map, id=StringType, wait=LongType)
+    good = [(b"a", {"k": "é", "no": None}, "7", 2), (b"b", None, None, None), (MARKER, {}, None, 0)]
+    bad = [(b"x", {"k=": ""}, None, 0), (b"x", None, "", 0), (b"x", None, None, -1)]
+    given = [*bad, (bytes(2**21), None, "7", 0), (b"x", None, None, 10**6), *good]
+    if arrow:
+        types = pa.binary(), pa.map_(pa.string(), pa.string()), pa.string(), pa.int64()
+        arrays = list(map(pa.array, zip(*given, strict=True), types))
+        given = [pa.record_batch(arrays, names=columns.names)]
+    names = {"attributesColumn": "headers", "idColumn": "ID", "delayColumn": "wait"}
+    writer = batch(relay, columns, topic=topic, skipInvalidRows="true", **names)
+
+    writer.commit([Task().run(writer, given)])
+
+    first = wrap(b"a", MessageEnvelope({"k": "é"}, "7", 2000))
+    assert list(relay.lanes(topic).values()) == [[first, b"b", wrap(MARKER)]]
+    assert "skipped 5 rows" in caplog.text
+
+
+def test_a_column_id_alone_changes_no_message(relay, topic):
+    Task().run(batch(relay, schema(payload=BinaryType, id=StringType), topic=topic), [(b"a", "7")])
+    assert relay.payloads(topic) == [b"a"]
 
 
 def test_a_context_of_the_executor_is_the_default(relay, topic, tmp_path, monkeypatch):

@@ -12,8 +12,11 @@ from types import ModuleType
 
 import pytest
 from archives import archive_of
+from enveloped_blobs import blobs, chat_row
 
+from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus.inclusion import InclusionProof
 from luxrelay.cli.main import main
 from luxrelay.sync import WireMessage
@@ -199,6 +202,46 @@ def test_chat_without_names(
 
     rows = json.loads(capsys.readouterr().out)
     assert rows == [{"room": NS.hex(), "text": text} for text in (None, "a")]
+
+
+@pytest.mark.slow
+def test_chat_reads_envelopes_as_a_client_does(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    messages = [FORGE._forge(NS, seq, blob=blob) for seq, blob in enumerate(blobs(), 1)]
+    out = archive_of(tmp_path, messages)
+    sql = "SELECT text, attributes, id, delay_s FROM chat ORDER BY seq"
+
+    assert main(["archive", "query", "--out", str(out), "--json", f"--sql={sql}"]) == 0
+
+    assert json.loads(capsys.readouterr().out) == list(map(chat_row, blobs()))
+    where = "attributes['n1'] = 'ééé' AND id = 'ü' AND text LIKE 't%' AND delay_s > 1"
+    assert ArchiveReader(out).sql(f"SELECT 1 FROM chat WHERE {where}").num_rows == 1  # noqa: S608
+
+
+def test_a_message_with_attributes_is_found_shown_and_proven(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    blob = wrap(b"hello", MessageEnvelope({"kind": "a\x1b"}, "order-1", 1500))
+    out = archive_of(tmp_path / "archive", [FORGE._forge(NS, 1, blob=blob), FORGE._forge(NS, 2)])
+
+    def said(*words: str) -> str:
+        assert main([*words]) == 0
+        return capsys.readouterr().out
+
+    query = "archive", "query", "--out", str(out)
+    sql = "--sql=SELECT seq, text FROM chat WHERE attributes['kind'] LIKE 'a%'"
+    assert json.loads(said(*query, "--json", sql)) == [{"seq": 1, "text": "hello"}]
+    shown = said(*query, "--namespace", NS.hex())
+    assert ("hello  {" in shown, "order-1" in shown, "\x1b" in shown) == (True, True, False)
+    first, second = json.loads(said(*query, "--json", "--namespace", NS.hex()))["messages"]
+    assert (first["envelope"]["attributes"], "envelope" in second) == ({"kind": "a\x1b"}, False)
+    one, _ = ArchiveReader(out).by_namespace(NS).messages
+    assert (one.body, one.attributes) == (b"hello", {"kind": "a\x1b"})
+    assert (one.id, one.delay_s) == ("order-1", 1.5)
+    proof = tmp_path / "proof.json"
+    proof.write_text(said("archive", "prove", "--out", str(out), first["contentId"]))
+    assert "order-1" in said("verify", str(proof))
 
 
 @pytest.mark.parametrize(

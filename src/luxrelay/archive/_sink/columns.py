@@ -1,4 +1,4 @@
-"""Maps the columns of a DataFrame to topic, payload and sidecar."""
+"""Maps the columns of a DataFrame to topic, payload, sidecar and envelope."""
 
 from __future__ import annotations
 
@@ -8,18 +8,21 @@ from itertools import chain, repeat
 from typing import Any, Final
 
 import pyarrow as pa
-from pyspark.sql.types import BinaryType, DataType, StringType, StructType
+from pyspark.sql.types import BinaryType, DataType, MapType, NumericType, StringType, StructType
 
+from luxrelay.archive._sink.envelopes import EnvelopeCells, EnvelopeColumns, envelope_of
 from luxrelay.archive._sink.options import SinkOptions, refusal
 from luxrelay.archive._sink.publishing import MessageContent
 from luxrelay.archive._sink.unpublishable import Unpublishable
+from luxrelay.bus._envelope import MARKER, MessageEnvelope
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.sidecar import MAX_CIPHERTEXT_BYTES, TFHECiphertext
+from luxrelay.errors import BusArgumentError
 
 _OF_KAFKA: Final = {
     "key": "put it into the payload, repartition by it to keep its order, and drop it",
-    "headers": "put them into the payload, and drop the column",
+    "headers": "make it a MAP<STRING, STRING> and name it in attributesColumn, or drop it",
 }
 """Columns that Kafka's sink writes; ignoring them would lose data without a word."""
 
@@ -33,6 +36,7 @@ class Columns:
     """The place of the column, or the topic of all rows."""
     sidecar: int | None
     options: SinkOptions
+    envelope: EnvelopeColumns
 
     @classmethod
     def of(cls, schema: StructType, options: SinkOptions) -> Columns:
@@ -42,8 +46,9 @@ class Columns:
             ArchiveArgumentError: a column is missing, ambiguous or of another type.
 
         """
-        for field in schema:
-            if hint := _OF_KAFKA.get(field.name.lower()):
+        envelope = _envelope_columns(schema, options)
+        for place, field in enumerate(schema):
+            if place not in envelope and (hint := _OF_KAFKA.get(field.name.lower())):
                 raise refusal(f"a message has no place for the column {field.name!r}", hint)
         payload = _place(schema, ("payload", "value"), (StringType, BinaryType))
         if payload is None:
@@ -52,41 +57,43 @@ class Columns:
         named = options.topic or _place(schema, ("topic",), (StringType,))
         if named is None:
             raise refusal("no topic is given", "give the option topic, or a column topic")
-        sidecar = None
-        if options.sidecar_column:
-            sidecar = _place(schema, (options.sidecar_column.lower(),), (BinaryType,))
-            if sidecar is None:
-                raise refusal("the rows lack the column that sidecarColumn names", "select it")
-        return cls(payload, named, sidecar, options)
+        sidecar = _named(schema, "sidecarColumn", options.sidecar_column, BinaryType)
+        return cls(payload, named, sidecar, options, envelope)
 
     def messages(
         self, rows: Iterable[pa.RecordBatch | Sequence[Any]], invalid: Unpublishable
     ) -> Iterator[tuple[str, MessageContent]]:
         """Yield topic and content of each row that can be a message; raises as ``invalid``."""
-        for named, payload, data in chain.from_iterable(map(self._cells, rows)):
+        for named, payload, data, cells in chain.from_iterable(map(self._cells, rows)):
             topic = named if isinstance(named, str) else _topic(named, invalid)
             if topic is None:
                 continue
             if payload is None:
                 invalid.take(topic, "its payload is null", "filter such rows out, or use coalesce")
-            elif len(payload) > MAX_BLOB_BYTES:
-                invalid.take(topic, "its payload is larger than 2 MiB", "split or compress it")
+                continue
+            try:
+                envelope, size = _envelope(cells, payload)
+            except BusArgumentError as error:
+                why = f"its attributes, id or delay cannot be sent: {error.what}"
+                invalid.take(topic, why, "correct them, or use null")
+                continue
+            if size + len(payload) > MAX_BLOB_BYTES:
+                why = "its payload is larger than 2 MiB" + ", with its envelope" * bool(size)
+                invalid.take(topic, why, "split or compress it")
             elif data is None:
-                yield topic, MessageContent(payload, None)
+                yield topic, MessageContent(payload, None, envelope, size)
             elif not 0 < len(data) <= MAX_CIPHERTEXT_BYTES:
                 why = f"its sidecar is empty or has more than {MAX_CIPHERTEXT_BYTES:,} bytes"
                 invalid.take(topic, why, "use null for a row without one")
             else:
                 kind, epoch = self.options.sidecar_type, self.options.sidecar_epoch
-                yield (
-                    topic,
-                    MessageContent(payload, TFHECiphertext(type=kind, data=data, epoch=epoch)),
-                )
+                ciphertext = TFHECiphertext(type=kind, data=data, epoch=epoch)
+                yield topic, MessageContent(payload, ciphertext, envelope, size)
 
     def _cells(
         self, rows: pa.RecordBatch | Sequence[Any]
-    ) -> Iterable[tuple[str | bytes | None, bytes | None, bytes | None]]:
-        """Return topics, payloads and ciphertexts of a batch, or of a row without Arrow."""
+    ) -> Iterable[tuple[str | bytes | None, bytes | None, bytes | None, EnvelopeCells | None]]:
+        """Return topics, payloads, ciphertexts and envelopes of a batch, or of a single row."""
 
         def column(place: int) -> list[bytes | None]:
             if isinstance(rows, pa.RecordBatch):
@@ -100,7 +107,37 @@ class Columns:
 
         topics = repeat(self.topic) if isinstance(self.topic, str) else column(self.topic)
         sidecars = repeat(None) if self.sidecar is None else column(self.sidecar)
-        return zip(topics, column(self.payload), sidecars, strict=False)
+        return zip(topics, column(self.payload), sidecars, self.envelope.cells(rows), strict=False)
+
+
+def _envelope(cells: EnvelopeCells | None, payload: bytes) -> tuple[MessageEnvelope | None, int]:
+    """Return a row's envelope and its size; the client wraps a payload that begins like one."""
+    envelope = None if cells is None else envelope_of(cells)
+    if envelope is None and not payload.startswith(MARKER):
+        return None, 0
+    return envelope, len((envelope or MessageEnvelope()).encode())
+
+
+def _envelope_columns(schema: StructType, options: SinkOptions) -> EnvelopeColumns:
+    attributes = _named(schema, "attributesColumn", options.attributes_column, MapType)
+    if attributes is not None:
+        kind = (field := schema[attributes]).dataType
+        assert isinstance(kind, MapType)
+        if not (isinstance(kind.keyType, StringType) and isinstance(kind.valueType, StringType)):
+            what = f"column {field.name!r} is {kind.simpleString()[:80]}, not map<string,string>"
+            raise refusal(what, "cast it")
+    job_id = _named(schema, "idColumn", options.id_column, StringType)
+    delay = _named(schema, "delayColumn", options.delay_column, NumericType)
+    return EnvelopeColumns(attributes, job_id, delay)
+
+
+def _named(schema: StructType, option: str, name: str | None, kind: type[DataType]) -> int | None:
+    """Return the place of the column that an option names, if it is given."""
+    if name is None:
+        return None
+    if (place := _place(schema, (name.lower(),), (kind,))) is None:
+        raise refusal(f"the rows lack the column that {option} names", "select it")
+    return place
 
 
 def _topic(named: bytes | None, invalid: Unpublishable) -> str | None:

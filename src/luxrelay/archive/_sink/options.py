@@ -25,6 +25,7 @@ _OF_SPARK: Final = frozenset({"checkpointlocation", "queryname"})
 """Options of a streaming query that Spark also hands to its sink."""
 _MISTAKES: Final = {
     "relays": "the sink publishes at a gateway, not at sync ports: give gateway",
+    "includeattributes": "give attributesColumn, idColumn or delayColumn",
     "topics": "give topic, or a column topic",
     "key": "give keyFile: Spark shows options in plans and logs",
     "token": "give tokenFile: Spark shows options in plans and logs",
@@ -61,6 +62,10 @@ class SinkOptions:
     sidecar_column: str | None = None
     sidecar_type: CiphertextType = CiphertextType.BYTES
     sidecar_epoch: int | None = None
+    # By options and not by their names: a job's column ``id`` must not begin to drop repeats.
+    attributes_column: str | None = None
+    id_column: str | None = None
+    delay_column: str | None = None
 
     @classmethod
     def parse(cls, options: Mapping[str, str]) -> SinkOptions:
@@ -177,5 +182,8 @@ _TABLE: Final[tuple[tuple[str, str, Callable[[str], object]], ...]] = (
     ("sidecarColumn", "sidecar_column", _text(_NAME_BYTES_MAX)),
     ("sidecarType", "sidecar_type", _ciphertext_type),
     ("sidecarEpoch", "sidecar_epoch", _number(0, 10**12 - 1)),
+    ("attributesColumn", "attributes_column", _text(_NAME_BYTES_MAX)),
+    ("idColumn", "id_column", _text(_NAME_BYTES_MAX)),
+    ("delayColumn", "delay_column", _text(_NAME_BYTES_MAX)),
 )
 _OPTIONS: Final = {row[0].lower(): row for row in _TABLE}

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from luxrelay.archive._sink.options import WHERE
 from luxrelay.archive._sink.unpublishable import REMEDY, Unpublishable
 from luxrelay.bus import Code, FeePayer, SigningKey, TFHECiphertext
+from luxrelay.bus._envelope import MessageEnvelope
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client import Client, Connection, PublisherConfig
 from luxrelay.client._core.relay_choice import may_retry
@@ -34,6 +35,8 @@ class MessageContent(NamedTuple):
 
     payload: bytes
     ciphertext: TFHECiphertext | None
+    envelope: MessageEnvelope | None = None
+    envelope_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +101,18 @@ def publish(
 def _send(client: Client, topic: str, rows: deque[MessageContent]) -> None:
     """Queue rows; after an error, those that are left."""
     while rows:
-        client.send(topic, rows[0].payload, ciphertext=rows[0].ciphertext)
+        payload, ciphertext, envelope, _ = rows[0]
+        if envelope is None:
+            client.send(topic, payload, ciphertext=ciphertext)
+        else:
+            client.send(
+                topic,
+                payload,
+                ciphertext=ciphertext,
+                attributes=envelope.attributes,
+                id=envelope.id,
+                delay_s=envelope.delay_ms / 1000,
+            )
         rows.popleft()
 
 
@@ -123,7 +137,7 @@ def _by_topic(
     rows = size = 0
     for topic, row in messages:
         chunk[topic].append(row)
-        rows, size = rows + 1, size + len(row.payload)
+        rows, size = rows + 1, size + len(row.payload) + row.envelope_bytes
         size += len(row.ciphertext.data) if row.ciphertext else 0
         if rows >= CHUNK_ROWS or size >= CHUNK_BYTES:
             yield from chunk.items()

@@ -6,12 +6,14 @@ Source: LP-6440.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import Final
 
 import pyarrow as pa
 
 from luxrelay.archive._secrets import without_secrets
-from luxrelay.archive.query.names import CHAT_IN_DELTA_RS
+from luxrelay.archive.query._envelope_sql import TOO_FEW_STEPS
+from luxrelay.archive.query.names import _CHATS_IN_DELTA_RS
 from luxrelay.archive.rows.schema import (
     PEOPLE,
     TABLES,
@@ -45,8 +47,20 @@ def answer(folder: ArchiveFolder, statement: str) -> pa.Table:
     """
     if not _SELECT.match(statement):
         raise _wrong("only SELECT is answered")  # COPY would write files
-    if _NAMES_CHAT.search(statement):
-        statement = _with_chat(folder, statement)
+    if not _NAMES_CHAT.search(statement):
+        return _run(folder, statement)
+    *smaller, whole = _CHATS_IN_DELTA_RS
+    for chat in smaller:
+        with suppress(_TooFewStepsError):
+            return _run(folder, _with_chat(folder, statement, chat), may_lack_steps=True)
+    return _run(folder, _with_chat(folder, statement, whole))
+
+
+class _TooFewStepsError(Exception):
+    """A message has more attributes than this form of the view reads."""
+
+
+def _run(folder: ArchiveFolder, statement: str, *, may_lack_steps: bool = False) -> pa.Table:
     opened = {table.name: open_table(folder, table) for table in TABLES if folder.has_table(table)}
     if behind := column_is_behind(folder):
         opened["_messages"] = opened.pop("messages")
@@ -65,20 +79,22 @@ def answer(folder: ArchiveFolder, statement: str) -> pa.Table:
             if rows > SQL_ROWS_MAX:
                 break
     except Exception as error:  # noqa: BLE001  # delta-rs raises bare Exception for SQL
+        if may_lack_steps and TOO_FEW_STEPS in str(error):
+            raise _TooFewStepsError from None
         raise _wrong(without_secrets(str(error))[:400]) from None
     if rows > SQL_ROWS_MAX:
         raise _wrong(f"more than {SQL_ROWS_MAX:,} rows; add a LIMIT")
     return pa.Table.from_batches(batches) if batches else pa.table({})
 
 
-def _with_chat(folder: ArchiveFolder, statement: str) -> str:
+def _with_chat(folder: ArchiveFolder, statement: str, chat: str) -> str:
     """Add the view ``chat`` to a statement as a CTE, because delta-rs registers only tables."""
     empty = [  # of an older archive, and a reader changes nothing
         f"{table.name} AS (SELECT X'' AS {table.names[0]}, '' AS {table.names[1]} LIMIT 0)"
         for table in (TOPICS, PEOPLE)
         if not folder.has_table(table)
     ]
-    views = ", ".join([*empty, f"chat AS ({CHAT_IN_DELTA_RS})"])
+    views = ", ".join([*empty, f"chat AS ({chat})"])
     if own := _WITH.match(statement):
         return f"{own.group()} {views}, {statement[own.end() :]}"
     return f"WITH {views} {statement}"

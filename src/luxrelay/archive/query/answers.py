@@ -5,12 +5,14 @@ Source: LP-6440; decisions P20, S16.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import date
 from struct import Struct
 from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._envelope import MessageEnvelope, unwrap
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.sync.messages import WireMessage
 
@@ -56,7 +58,7 @@ class ArchivedMessage:
     header: bytes
     """The bytes that arrived."""
     blob: bytes | None
-    """The payload; None when no relay had it."""
+    """As it was signed, with any envelope and KZG proofs; None when no relay had it."""
     received_at: int
     """When the first relay received it, ms."""
     expires_at: int
@@ -71,6 +73,30 @@ class ArchivedMessage:
     """The parent of its lane, or its own namespace; None if no relay reported it."""
     sidecar: bytes | None = None
     """The TFHE sidecar; None without one or when no relay had it."""
+
+    @property
+    def body(self) -> bytes | None:
+        """The application's payload, without envelope and proofs; None when no relay had it."""
+        return None if self.blob is None else self._opened()[1]
+
+    @property
+    def attributes(self) -> Mapping[str, str]:
+        """What the sender has signed with the payload."""
+        return self._opened()[0].attributes
+
+    @property
+    def id(self) -> str | None:
+        """The id of its job, if the sender gave one."""
+        return self._opened()[0].id
+
+    @property
+    def delay_s(self) -> float:
+        """Seconds after its timestamp before a group could deliver it."""
+        return self._opened()[0].delay_ms / 1000
+
+    def _opened(self) -> tuple[MessageEnvelope, bytes]:
+        envelope, body = unwrap((self.blob or b"")[: MsgHeader.decode(self.header).blob_len])
+        return envelope or MessageEnvelope(), body
 
     def payload(self, commitment: bytes) -> bytes | None:
         """Return the blob or the sidecar, whichever is committed to; None when it is not here."""

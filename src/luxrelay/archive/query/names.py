@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from luxrelay._parsing.text import is_text
 from luxrelay._parsing.wire import from_hex
+from luxrelay.archive.query import _envelope_sql
 from luxrelay.archive.rows.schema import PEOPLE, TABLES, TOPICS, Row, Table
 from luxrelay.archive.tables.commits import read_table
 from luxrelay.archive.tables.delta import (
@@ -33,6 +34,7 @@ from luxrelay.archive.tables.delta import (
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder, writing
 from luxrelay.archive.tables.root import Root
 from luxrelay.bus import VerifyKey, sender_address, topic_namespace
+from luxrelay.bus._envelope import ATTRIBUTES_MAX
 from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.errors import ArchiveArgumentError, KeyFormatError
 
@@ -44,25 +46,48 @@ NAME_MAX: Final = 256
 _HEX: Final = re.compile(r"(0[xX])?[0-9a-fA-F]{32,}")
 _CHAT: Final = """
 SELECT {sent_at} AS sent_at, coalesce(t.topic, {room}) AS room,
-       coalesce(p.name, {sender}) AS sender, {text} AS text, m.date, m.seq, m.content_id
-FROM messages m
+       coalesce(p.name, {sender}) AS sender, {text} AS text, m.date, m.seq, m.content_id,
+       {envelope}.attributes AS attributes, {envelope}.id AS id, {envelope}.delay_s AS delay_s
+FROM {messages} m
 LEFT JOIN topics t ON t.namespace_id = coalesce(m.parent_id, m.namespace_id)
 LEFT JOIN people p ON p.sender_address = m.sender_address
 """
+_ENVELOPE: Final = _envelope_sql.in_spark("m.blob", "m.blob_len")
 CHAT_IN_SPARK: Final = _CHAT.format(
     sent_at="timestamp_millis(m.timestamp)",
     room="lower(hex(coalesce(m.parent_id, m.namespace_id)))",
     sender="lower(hex(m.sender_address))",
-    text="try_validate_utf8(CAST(substring(m.blob, 1, CAST(m.blob_len AS INT)) AS STRING))",
+    text="try_validate_utf8(CAST(substring(substring(m.blob, 1, CAST(m.blob_len AS INT)), "
+    f"1 + coalesce({_ENVELOPE}.size, 0)) AS STRING))",
+    envelope=_ENVELOPE,
+    messages="messages",
 )
-CHAT_IN_DELTA_RS: Final = _CHAT.format(
+_OVER_OPENED: Final = _CHAT.format(
     sent_at="to_timestamp_millis(m.timestamp)",
     room="encode(coalesce(m.parent_id, m.namespace_id), 'hex')",
     sender="encode(m.sender_address, 'hex')",
     # KZG proofs (flag 2) follow the payload, and this engine's substr takes only text.
-    text="TRY_CAST(CASE WHEN (m.flags & 2) = 0 THEN arrow_cast(m.blob, 'Binary') ELSE "
-    "decode(substr(encode(m.blob, 'hex'), 1, 2 * m.blob_len), 'hex') END AS VARCHAR)",
+    text="TRY_CAST(CASE WHEN (m.flags & 2) = 0 AND m.size IS NULL "
+    "THEN arrow_cast(m.blob, 'Binary') ELSE decode(substr(substr(encode(m.blob, 'hex'), "
+    "1, 2 * m.blob_len), 1 + 2 * coalesce(m.size, 0)), 'hex') END AS VARCHAR)",
+    envelope="m",
+    messages="_opened",
 )
+_CHAT_COLUMNS: Final = (
+    "timestamp, parent_id, namespace_id, sender_address, flags, blob, blob_len, date, seq, "
+    "content_id"
+)
+
+
+def _chat_in_delta_rs(steps: int) -> str:
+    """Return the view for messages with up to ``steps`` attributes."""
+    opened = _envelope_sql.in_delta_rs("messages", _CHAT_COLUMNS, "_opened", steps)
+    return f"WITH {opened} {_OVER_OPENED}"
+
+
+CHAT_IN_DELTA_RS: Final = _chat_in_delta_rs(ATTRIBUTES_MAX)
+_CHATS_IN_DELTA_RS: Final = (_chat_in_delta_rs(0), _chat_in_delta_rs(8), CHAT_IN_DELTA_RS)
+"""The whole view takes most of a second to plan, so a query first tries smaller ones."""
 
 
 def add_names(
@@ -195,8 +220,9 @@ def addresses_of(out: Root, senders: Iterable[str]) -> list[bytes]:
 def create_views(spark: SparkSession, out: Root) -> None:
     """Make each table of an archive, and ``chat``, a temporary view of a Spark with Delta.
 
-    ``chat`` has ``sent_at`` (TIMESTAMP), ``room``, ``sender``, ``text``, ``date``, ``seq`` and
-    ``content_id``. What has no name is shown in hex; ``text`` is null unless the payload is UTF-8.
+    ``chat`` has ``sent_at`` (TIMESTAMP), ``room``, ``sender``, ``text``, ``date``, ``seq``,
+    ``content_id``, ``attributes``, ``id`` and ``delay_s``. What has no name is shown in hex;
+    ``text`` is null unless the payload is UTF-8.
 
     Raises:
         ArchiveArgumentError: ``out`` is a URI of another scheme than ``s3``.

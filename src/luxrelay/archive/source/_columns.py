@@ -10,7 +10,7 @@ from pyspark.sql.types import StructField, StructType
 
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.schema import RAW
-from luxrelay.archive.source._messages import MESSAGE_ROWS
+from luxrelay.archive.source._messages import ENVELOPE_COLUMNS, MESSAGE_ROWS
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.errors import ArchiveArgumentError
 
@@ -28,7 +28,8 @@ def offered_columns(options: SourceOptions) -> pa.Schema:
     )
     late = [pa.field("late", pa.bool_())] if options.late else []
     topic = [MESSAGE_ROWS.field("topic")] if options.topic_column else []
-    return pa.schema([*(MESSAGE_ROWS if options.rows == "messages" else [*raw, *topic]), *late])
+    messages = [*MESSAGE_ROWS, *(ENVELOPE_COLUMNS if options.include_attributes else ())]
+    return pa.schema([*(messages if options.rows == "messages" else [*raw, *topic]), *late])
 
 
 def chosen_columns(options: SourceOptions, schema: StructType | None) -> pa.Schema:
@@ -56,6 +57,8 @@ def chosen_columns(options: SourceOptions, schema: StructType | None) -> pa.Sche
 def _refusal(column: StructField, types: dict[str, str]) -> tuple[str, str] | None:
     """Return what is wrong with a column and what to do; None when it is served."""
     name, asked = column.name.lower(), column.dataType.simpleString()
+    if name not in types and name in ENVELOPE_COLUMNS.names:
+        return "is not a column of the source", "give rows=messages and includeAttributes=true"
     if name not in types:
         return "is not a column of the source", f"choose among {', '.join(types)}"
     if asked != types[name]:

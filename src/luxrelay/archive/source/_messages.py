@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.source.options import SourceOptions
+from luxrelay.bus._envelope import MARKER, MessageEnvelope, unwrap
 from luxrelay.errors import ArchiveError
 
 _TIME: Final = pa.timestamp("us", "UTC")
@@ -33,6 +34,14 @@ MESSAGE_ROWS: Final = pa.schema(
     ]
 )
 """The columns; `messages` yields no topic, and the times as Unix milliseconds, like raw rows."""
+ENVELOPE_COLUMNS: Final = pa.schema(
+    [
+        ("attributes", pa.map_(pa.string(), pa.string())),
+        ("id", pa.string()),
+        ("delay_s", pa.float64()),
+    ]
+)
+"""Null where a message has none."""
 _DECODED: Final = [name for name in MESSAGE_ROWS.names if name != "topic"]
 SEQUENCES_AT_ONCE: Final = 100_000
 """Sequences to give to one call of `messages`, which remembers an id for each."""
@@ -60,6 +69,7 @@ def messages(options: SourceOptions, raw: Iterable[pa.RecordBatch]) -> Iterator[
             elif code > 0:
                 invalid[name, seq] = reason
         good = _decoded(checked.filter(pc.equal(checked["code"], 0)))
+        good = _opened(good, with_columns=options.include_attributes)
         whole = good["payload"].is_valid()
         bare.append(good.filter(pc.invert(whole)))
         yield from _new(good.filter(whole), seen)
@@ -92,6 +102,31 @@ def _decoded(good: pa.RecordBatch) -> pa.RecordBatch:
         for name in _DECODED
     ]
     return pa.record_batch(arrays, names=_DECODED)
+
+
+def _opened(rows: pa.RecordBatch, *, with_columns: bool) -> pa.RecordBatch:
+    """Take the envelopes off the payloads; Python sees only the rows that begin like one."""
+    payloads = rows["payload"]
+    marked = pc.fill_null(pc.starts_with(payloads, MARKER), fill_value=False)
+    opened = [unwrap(blob) for blob in payloads.filter(marked).to_pylist()]
+    if opened:
+        bodies = pa.array([body for _, body in opened], payloads.type)
+        place = rows.schema.get_field_index("payload")
+        rows = rows.set_column(place, "payload", pc.replace_with_mask(payloads, marked, bodies))
+    if not with_columns:
+        return rows
+    envelopes = [envelope or MessageEnvelope() for envelope, _ in opened]
+    values = {
+        "attributes": [list(each.attributes.items()) or None for each in envelopes],
+        "id": [each.id for each in envelopes],
+        "delay_s": [each.delay_ms / 1000 or None for each in envelopes],
+    }
+    places = pc.replace_with_mask(
+        pa.nulls(len(marked), pa.int64()), marked, pa.array(range(len(opened)), pa.int64())
+    )
+    for column in ENVELOPE_COLUMNS:
+        rows = rows.append_column(column, pa.array(values[column.name], column.type).take(places))
+    return rows
 
 
 def _new(rows: pa.RecordBatch, seen: set[bytes]) -> Iterator[pa.RecordBatch]:

@@ -44,6 +44,7 @@ _EXCLUSIVE: Final = (
     ("topicPattern", "namespaces"),
     ("startingTimestamp", "startingOffsets"),
 )
+_OF_MESSAGES: Final = ("boundNetwork", "includeAttributes")
 _OF_TABLE: Final = "option."
 """The prefix that Spark's catalog adds to each key of a table's OPTIONS."""
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[^\s:,/]+):[0-9]{1,5}")
@@ -134,6 +135,8 @@ class SourceOptions:
     """The dates, restarts and horizon of a stream's offset in ``startingOffsets``."""
     ending_position: Position = field(default_factory=Position)
     """The same of ``endingOffsets``."""
+    include_attributes: bool = False
+    """``includeAttributes``: messages have the columns ``attributes``, ``id`` and ``delay_s``."""
 
     @property
     def parents(self) -> tuple[bytes, ...]:
@@ -180,8 +183,9 @@ class SourceOptions:
         for one, other in _EXCLUSIVE:
             if one.lower() in given and other.lower() in given:
                 raise _wrong(one, given[one.lower()], f"either {one} or {other}")
-        if given.get("rows") != "messages" and "boundnetwork" in given:
-            raise _wrong("boundNetwork", given["boundnetwork"], "it with rows=messages")
+        for option in _OF_MESSAGES:
+            if given.get("rows") != "messages" and option.lower() in given:
+                raise _wrong(option, given[option.lower()], "it with rows=messages")
         if given.get("rows") == "messages" and given.get("deliver") == "tasks":
             raise _wrong("deliver", "tasks", "it with rows=raw")
         values: dict[str, object] = {}
@@ -412,6 +416,7 @@ _TABLE: Final = (
     ("lateColumn", _Flag("late")),
     ("handoff", _Flag("handoff")),
     ("topicColumn", _Flag("topic_column")),
+    ("includeAttributes", _Flag("include_attributes")),
     ("deliver", _ChoiceOption("deliver", DELIVERIES)),
 )
 _PARSERS: Final = {option.lower(): (option, parser) for option, parser in _TABLE}

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from enveloped_blobs import blobs, columns
 from pyspark.sql.types import StructType
 
 from luxrelay.archive.source.data_source import LuxRelaySource
@@ -59,6 +60,29 @@ def test_a_message_is_one_decoded_row() -> None:
     assert (first["topic"], first["payload"], first["seq"]) == ("/b", b"/b1", 1)
     assert first["sender"] == sender_address(KEY.public_field).hex()
     assert first["timestamp"] == datetime(2024, 1, 1, tzinfo=UTC) + timedelta(seconds=1)
+
+
+def test_the_payload_is_the_applications_and_attributes_come_on_request(relays: Any) -> None:
+    signer = LaneSigner(KEY, topic_namespace("/e"))
+    relays.parents[bytes(signer.namespace_id)] = bytes(topic_namespace("/e"))
+    for one in (signer.sign(blob, T0) for blob in blobs()):
+        relays.put("a:1", WireMessage(header=one.header, blob=one.blob, received_at=T0))
+    expected = list(map(columns, blobs()))
+
+    plain, full = (
+        sorted(rows(topics="/e", **more), key=lambda row: row["seq"])
+        for more in ({}, {"includeAttributes": "true"})
+    )
+
+    assert [row["payload"] for row in plain] == [each[0] for each in expected]
+    assert "attributes" not in plain[0]
+    assert [
+        (x["payload"], x["attributes"] and dict(x["attributes"]), x["id"], x["delay_s"])
+        for x in full
+    ] == expected
+    assert {row["attributes"] for row in rows(topics="/b", includeAttributes="true")} == {None}
+    with pytest.raises(ArchiveArgumentError, match="rows=messages"):
+        rows(rows="raw", includeAttributes="true")
 
 
 @pytest.mark.parametrize(

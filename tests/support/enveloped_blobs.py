@@ -1,0 +1,32 @@
+"""Blobs with and without well-formed envelopes, for everything that reads one without Python."""
+
+import json
+from pathlib import Path
+
+from luxrelay.bus._envelope import MARKER, MessageEnvelope, unwrap, wrap
+
+_VECTORS = Path(__file__).parents[2] / "vectors" / "attributes"
+
+
+def blobs() -> list[bytes]:
+    """Return the blobs of the vectors, and some more."""
+    files = (json.loads(path.read_text()) for path in sorted(_VECTORS.glob("*.json")))
+    cases = [case["given"] | case["expect"] for each in files for case in each["cases"]]
+    many = MessageEnvelope({f"n{x}": "é" * x * 3 for x in range(64)}, "ü", 2**38)
+    own = [b"plain", wrap(b"text", many), wrap(MARKER), wrap(b"\xff", MessageEnvelope({"a": ""}))]
+    return [bytes.fromhex(case["blob"][2:]) for case in cases] + own
+
+
+def columns(blob: bytes) -> tuple[bytes, dict[str, str] | None, str | None, float | None]:
+    """Return the payload, attributes, id and delay_s that a row must have."""
+    envelope, payload = unwrap(blob)
+    envelope = envelope or MessageEnvelope()
+    return payload, dict(envelope.attributes) or None, envelope.id, envelope.delay_ms / 1000 or None
+
+
+def chat_row(blob: bytes) -> dict[str, object]:
+    """Return those columns as the view ``chat`` has them."""
+    payload, *rest = columns(blob)
+    text = payload.decode(errors="replace")
+    values = text if text.encode() == payload else None, *rest
+    return dict(zip(("text", "attributes", "id", "delay_s"), values, strict=True))
