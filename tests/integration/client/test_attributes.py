@@ -68,6 +68,19 @@ def test_every_reader_gets_the_payload_with_what_was_signed_beside_it(relay, top
     ]
 
 
+def test_a_group_runs_a_job_once_and_not_early_while_subscribers_see_all(relay, topic):
+    with Client(relay) as client, Client(relay) as again:
+        jobs = client.subscribe(topic, group="workers")
+        for each in (client, again):
+            each.publish(topic, "job", id="17", delay_s=0.5)
+        assert [each.id for each in taken(client.subscribe(topic), 2)] == ["17", "17"]
+        job = jobs.receive(PATIENCE_S)
+        assert (job.id, job.attempt, now_ms() >= job.header.timestamp + 500) == ("17", 1, True)
+        job.ack(wait=True)
+        again.publish(topic, "last", delay_s=0.5)
+        assert jobs.receive(PATIENCE_S).text == "last"
+
+
 def test_a_blob_has_an_envelope_only_if_the_call_asks_for_one(relay, topic):
     attributes = dict(JSON)
     with Publisher(topic, relay=relay) as publisher:
