@@ -165,7 +165,7 @@ properties: $(STAMPS)/packages  ## the unit and property tests in random order w
 .PHONY: bench-short
 bench-short:  ## six parts at a small size, to show that they still run; their figures mean nothing
 	LUXRELAY_BENCH_SYNC=10000 LUXRELAY_BENCH_VERIFIED=2000 LUXRELAY_BENCH_CLIENTS=50 LUXRELAY_BENCH_IDS=100000 LUXRELAY_BENCH_SCALE=0.05 \
-	  LUXRELAY_BENCH_ROUNDS=1 LUXRELAY_BENCH_MESSAGES=1000 LUXRELAY_BENCH_LISTENERS=500 LUXRELAY_BENCH_IDLE_S=1 \
+	  LUXRELAY_BENCH_ROUNDS=1 LUXRELAY_BENCH_LISTENERS=500 LUXRELAY_BENCH_IDLE_S=1 \
 	  $(MAKE) --no-print-directory bench PART="defaults shapes crowd growth bus sync"
 
 .PHONY: bench

@@ -20,29 +20,11 @@ SHORT_TTL_MS = 60_000
 START_S = 600.0
 
 
-class Relay:
-    """One relay as a process."""
+class RelayProcess:
+    """The relay of a folder with a ``relay.toml``."""
 
-    def __init__(
-        self, folder: Path, peers: Sequence[str] = (), topics: Sequence[str] = (TOPIC,)
-    ) -> None:
-        """Write its configuration."""
+    def __init__(self, folder: Path) -> None:
         self.folder = folder
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / "relay.toml").write_text(
-            f'[node]\ndata_dir = "data"\nnetwork = "bench"\n'
-            f'[gossip]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\npeers = {json.dumps(list(peers))}\n'
-            # Without the exemption, five peers at one address all get a score below zero.
-            "exempt_loopback = true\nexchange = false\n"
-            f"heartbeat_ms = 200\n[store]\nttl_ms = {TTL_MS}\nmax_storage_bytes = {2**36}\n"
-            '[sync]\nlisten = "127.0.0.1:0"\nallow_publish = true\n[http]\nlisten = "127.0.0.1:0"\n'
-            "[limits]\nsender_messages_per_s = 1000000\nnamespace_messages_per_s = 1000000\n"
-            "peer_messages_per_s = 1000000\nnode_messages_per_s = 1000000\n"
-            '[gateway]\nlisten = "127.0.0.1:0"\nadmin_listen = ""\nrequests_per_s = 1000000\n'
-            f"publish_bytes_per_s = {2**40}\nconnections_per_address_max = 512\n"
-            "accepts_per_s = 10000\n"
-            + "".join(f'[[namespace]]\ncontent_topic = "{topic}"\n' for topic in topics)
-        )
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> tuple[RuntimeInfo, float]:
@@ -69,6 +51,31 @@ class Relay:
             self.process.send_signal(signal.SIGTERM)
             self.process.wait(60)
             self.process = None
+
+
+class Relay(RelayProcess):
+    """One relay whose limits are lifted."""
+
+    def __init__(
+        self, folder: Path, peers: Sequence[str] = (), topics: Sequence[str] = (TOPIC,)
+    ) -> None:
+        """Write its configuration."""
+        super().__init__(folder)
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "relay.toml").write_text(
+            f'[node]\ndata_dir = "data"\nnetwork = "bench"\n'
+            f'[gossip]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\npeers = {json.dumps(list(peers))}\n'
+            # Without the exemption, five peers at one address all get a score below zero.
+            "exempt_loopback = true\nexchange = false\n"
+            f"heartbeat_ms = 200\n[store]\nttl_ms = {TTL_MS}\nmax_storage_bytes = {2**36}\n"
+            '[sync]\nlisten = "127.0.0.1:0"\nallow_publish = true\n[http]\nlisten = "127.0.0.1:0"\n'
+            "[limits]\nsender_messages_per_s = 1000000\nnamespace_messages_per_s = 1000000\n"
+            "peer_messages_per_s = 1000000\nnode_messages_per_s = 1000000\n"
+            '[gateway]\nlisten = "127.0.0.1:0"\nadmin_listen = ""\nrequests_per_s = 1000000\n'
+            f"publish_bytes_per_s = {2**40}\nconnections_per_address_max = 512\n"
+            "accepts_per_s = 10000\n"
+            + "".join(f'[[namespace]]\ncontent_topic = "{topic}"\n' for topic in topics)
+        )
 
 
 def configure(
