@@ -255,9 +255,9 @@ class MsgHeader:
             self.version, flags, self.namespace_id, self.seq, self.timestamp, self.blob_commitment,
             self.blob_len, self.policy_hash,
         )  # fmt: skip
-        signature = sign(hashlib.sha3_256(_PREIMAGE.pack(*fields)).digest())
+        signature = sign(header_hash := hashlib.sha3_256(_PREIMAGE.pack(*fields)).digest())
         draft: Any = _HeaderDraft(None, (*fields, key_field, signature, self.fee_proof, False))
-        draft.tfhe_sidecar = self.tfhe_sidecar
+        draft.tfhe_sidecar, draft._hash = self.tfhe_sidecar, header_hash  # noqa: SLF001
         draft.__class__ = MsgHeader
         header: MsgHeader = draft
         if header._size() > c.MAX_HEADER_BYTES:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import Any, Final
-from weakref import WeakKeyDictionary
+from typing import Any, ClassVar, Final
+from weakref import WeakKeyDictionary, ref
 
 import anyio.lowlevel
 
@@ -26,19 +26,23 @@ _SLACK_S: Final = 5e-6
 class _Waits:
     """The timed waits of one asyncio loop. It must not refer to the loop, its weak key."""
 
-    def __init__(self) -> None:
+    last: ClassVar[_Waits | None] = None
+    """Those that were used last, in any thread; most processes have one loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = ref(loop)
         self.due: dict[asyncio.Future[None], float] = {}
         self.turned_at = -math.inf
         """When the loop is last known to have run its other tasks."""
-        self._timer_at = math.inf
+        self.timer_at = math.inf
 
     def set_timer(self, loop: asyncio.AbstractEventLoop, at: float) -> None:
-        if at < self._timer_at:
-            self._timer_at = at
+        if at < self.timer_at:
+            self.timer_at = at
             loop.call_at(at, self._expire, loop, at)
 
     def _expire(self, loop: asyncio.AbstractEventLoop, at: float) -> None:
-        if at != self._timer_at:  # an earlier timer has replaced this one
+        if at != self.timer_at:  # an earlier timer has replaced this one
             return
         now, following = max(at, loop.time()), math.inf  # a timer may fire a little early
         for future, due in self.due.items():
@@ -47,7 +51,7 @@ class _Waits:
                 following = min(following, due)
             elif not future.done():
                 future.set_result(None)
-        self._timer_at = math.inf
+        self.timer_at = math.inf
         self.set_timer(loop, max(following, now + _SLACK_S * len(self.due)))
 
 
@@ -55,7 +59,8 @@ _WAITS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Waits]] = WeakKeyDic
 
 
 def _waits_of(loop: asyncio.AbstractEventLoop) -> _Waits:
-    return _WAITS.get(loop) or _WAITS.setdefault(loop, _Waits())
+    _Waits.last = waits = _WAITS.get(loop) or _WAITS.setdefault(loop, _Waits(loop))
+    return waits
 
 
 class AsyncioFlag:
@@ -79,12 +84,15 @@ class AsyncioFlag:
         if self._is_set:
             return True
         loop = asyncio.get_running_loop()
-        future, waits = loop.create_future(), _waits_of(loop)
+        future, waits = loop.create_future(), _Waits.last
+        if waits is None or waits.loop() is not loop:
+            waits = _waits_of(loop)
         try:
             self._futures[future] = None
             if timeout_s < math.inf:
                 waits.due[future] = due = loop.time() + timeout_s
-                waits.set_timer(loop, due)
+                if due < waits.timer_at:
+                    waits.set_timer(loop, due)
             await future
         finally:
             self._futures.pop(future, None)

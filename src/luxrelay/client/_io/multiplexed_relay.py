@@ -258,15 +258,27 @@ class MultiplexedRelay(HttpRelay):
         self, messages: Sequence[Outgoing], replicas: ReplicaRequirement | None
     ) -> list[Receipt]:
         """Publish in one frame."""
-        if await self._dialler.socket() is None:
+        if (socket := await self._dialler.socket()) is None:
             return await super().submit(messages, replicas)
-        return await self._credentials.run_async(partial(self._submit, messages, replicas))
+        if socket.token:  # it is a callback's, which is asked for another after a refusal
+            return await self._credentials.run_async(
+                partial(self._submit_renewing, messages, replicas)
+            )
+        return await self._submit(socket, messages, replicas)
 
-    async def _submit(
+    async def _submit_renewing(
         self, messages: Sequence[Outgoing], replicas: ReplicaRequirement | None
     ) -> list[Receipt]:
         if (socket := await self._dialler.socket()) is None:
             return await super().submit(messages, replicas)
+        return await self._submit(socket, messages, replicas)
+
+    async def _submit(
+        self,
+        socket: MultiplexedSocket,
+        messages: Sequence[Outgoing],
+        replicas: ReplicaRequirement | None,
+    ) -> list[Receipt]:
         if replicas is not None:
             wait_s = min(replicas.wait_s, socket.answer_s() / 2)
             replicas = ReplicaRequirement(replicas.count, tuple(replicas.trusted_relays), wait_s)

@@ -76,6 +76,8 @@ class MultiplexedSocket:
         """Why, once it has."""
         self._slots, self._turn = FairSemaphore(runtime, _REQUESTS_MAX), FairSemaphore(runtime, 1)
         self._free_bytes = self._bytes_max = float(_BODY_BYTES_MAX)
+        self._reserving = 0
+        """Requests that wait for such bytes."""
         self._to_write, self._freed = Signal(runtime), Signal(runtime)
         self._is_watched = False
         """The relay reports when it becomes impaired."""
@@ -218,23 +220,29 @@ class MultiplexedSocket:
         try:
             # With the frame's JSON; a request that is too large goes alone, and is refused.
             size = min(size_bytes + 1024, self._bytes_max) if body else 0
-            await self._reserve(size)
+            if self._reserving or size > self._free_bytes:
+                await self._reserve(size)
+            else:
+                self._free_bytes -= size
             try:
                 return await self._exchange(frame, body, size_bytes)
             finally:
                 self._free_bytes += size
-                self._freed.notify()
+                if self._reserving:
+                    self._freed.notify()
         finally:
             self._slots.release()
 
     async def _reserve(self, size: float) -> None:
-        await self._turn.acquire()  # so that small requests cannot keep a large one waiting
+        self._reserving += 1
         try:
-            while size > self._free_bytes:
-                await self._freed.wait()
-            self._free_bytes -= size
+            await self._turn.acquire()  # so that small requests cannot keep a large one waiting
+            with self._turn.releasing():
+                while size > self._free_bytes:
+                    await self._freed.wait()
+                self._free_bytes -= size
         finally:
-            self._turn.release()
+            self._reserving -= 1
 
     async def _exchange(
         self, frame: Mapping[str, Any], body: Sequence[bytes] | None, size_bytes: int

@@ -18,8 +18,8 @@ import anyio.lowlevel
 import anyio.to_thread
 
 from luxrelay.client._core.ports import Flag, Job, Result
-from luxrelay.client._io.flags import new_flag, share_loop
-from luxrelay.client._io.tasks import running_trio, spawn
+from luxrelay.client._io.flags import AsyncioFlag, new_flag, share_loop
+from luxrelay.client._io.tasks import LIBRARY, running_trio, spawn
 
 
 class _Task:
@@ -55,8 +55,9 @@ class AnyioRuntime:
 
     def now(self) -> float:
         """Return the loop's time."""
-        trio = running_trio()  # anyio takes several times as long to find the loop
-        return asyncio.get_running_loop().time() if trio is None else float(trio.current_time())
+        if LIBRARY.name == "trio":  # anyio takes several times as long to find the loop
+            return float(running_trio().current_time())
+        return asyncio.get_running_loop().time()
 
     def monotonic(self) -> float:
         """Return the system's monotonic time."""
@@ -90,7 +91,7 @@ class AnyioRuntime:
 
     def flag(self) -> Flag:
         """Return one for the running loop."""
-        return new_flag()
+        return new_flag() if LIBRARY.name == "trio" else AsyncioFlag()
 
     def spawn(self, job: Job[None]) -> _Task:
         """Start a task that belongs to the loop, so that any task may end it."""

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     import asyncio
 
-_LIBRARY: Any
+LIBRARY: Any
 """Its ``name`` is that of the library whose loop runs in this thread; anyio goes by it too."""
 try:
-    from sniffio import thread_local as _LIBRARY  # noqa: N812
+    from sniffio import thread_local as LIBRARY  # noqa: N812
 except ImportError:  # trio depends on it
-    _LIBRARY = types.SimpleNamespace(name=None)
+    LIBRARY = types.SimpleNamespace(name=None)
 
 _RUNNING: Final[set[asyncio.Task[None]]] = set()
 """asyncio itself keeps only weak references to its tasks."""
@@ -34,12 +34,12 @@ def running_trio() -> Any:
     A loop says what it is when it starts. A trio that is merely imported is never touched: it may
     be an old one, or another thread may be halfway through importing it.
     """
-    return sys.modules["trio"] if _LIBRARY.name == "trio" else None
+    return sys.modules["trio"] if LIBRARY.name == "trio" else None
 
 
 def choose_asyncio() -> None:
     """Declare this thread's loop, whatever the context variables of a caller on trio say."""
-    _LIBRARY.name = "asyncio"
+    LIBRARY.name = "asyncio"
 
 
 def spawn(run: Callable[[], Coroutine[Any, Any, None]]) -> None:

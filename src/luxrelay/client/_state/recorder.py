@@ -49,6 +49,8 @@ class Recorder:
         self._file = StateFile(state, "publisher state", backlog.signer.namespace_id)
         self._network = NetworkIdentity()
         self.outbox: PublisherOutbox | None = None
+        self.has_files = state is not None
+        """False while there is neither a record nor a mark, and so nothing to do for a batch."""
         self._restored = False
         """An earlier run has left a record."""
         self._saved: object = None
@@ -67,6 +69,7 @@ class Recorder:
     async def remember(self, network: NetworkIdentity, *, record: bool) -> None:
         """Keep the last sequence in the user's state folder, and with ``record`` the messages."""
         lane, self._mark = self._backlog.signer.namespace_id, self.mark(network)
+        self.has_files = True
         if record and self._file.path is None:
             self.outbox = PublisherOutbox(lane, network, keeps_lock=self._slots is None)
             await self.outbox.open()

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -79,22 +78,31 @@ class GroupEvent:
 StreamEvent = Event | Began | Progress | Receipts | GroupEvent | TopicNamed
 
 
-@contextmanager
-def format_errors(where: str) -> Iterator[None]:
-    """Turn what reading JSON of a wrong form raises into `ClientRemoteError`."""
-    try:
-        yield
-    except (
-        ValueError,
-        LookupError,
-        TypeError,
-        AttributeError,
-        ArithmeticError,
-        RecursionError,
-    ) as error:
-        raise ClientRemoteError(
-            f"unexpected message format: {error!r}"[:200], where=where
-        ) from error
+_FORMAT_ERRORS: Final = (
+    ValueError,
+    LookupError,
+    TypeError,
+    AttributeError,
+    ArithmeticError,
+    RecursionError,
+)
+
+
+class format_errors:  # noqa: N801  a generator would cost twice as much, for every frame
+    """Turns what reading JSON of a wrong form raises into `ClientRemoteError`."""
+
+    __slots__ = ("_where",)
+
+    def __init__(self, where: str) -> None:
+        self._where = where
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, _FORMAT_ERRORS):
+            what = f"unexpected message format: {error!r}"[:200]
+            raise ClientRemoteError(what, where=self._where) from error
 
 
 def answer_of(problem: Mapping[str, Any]) -> GatewayResponse:

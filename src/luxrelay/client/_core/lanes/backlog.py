@@ -113,11 +113,11 @@ class QueuedMessage:
     ciphertext: TFHECiphertext | None = None
     sidecar: bytes = b""
     """Made of ``ciphertext`` for this header, to whose sequence it is bound."""
+    size_bytes: int = field(init=False)
+    """The bytes that it counts against the queue's limit."""
 
-    @property
-    def size_bytes(self) -> int:
-        """The bytes that it counts against the queue's limit."""
-        return len(self.payload) + (len(self.ciphertext.data) if self.ciphertext else 0)
+    def __post_init__(self) -> None:
+        self.size_bytes = len(self.payload) + (len(self.ciphertext.data) if self.ciphertext else 0)
 
     def give_back(self) -> bytes:
         """Return the payload as the application gave it; it is recorded no more."""
@@ -256,7 +256,8 @@ class PublishBacklog:
             while self._unsigned and len(self.signed) < count_max and size < bytes_max:
                 message = self._unsigned.popleft()
                 self.signed.append(message)
-                if not self._use_draft(message, now_ms) and not self._sign(message, now_ms):
+                is_drafted = self._drafts and self._use_draft(message, now_ms)
+                if not is_drafted and not self._sign(message, now_ms):
                     continue
                 self._header_bytes = len(message.header)
                 size += len(message.header) + message.size_bytes
@@ -499,18 +500,19 @@ class PublishBacklog:
                 decoded = MsgHeader.decode(header)
             except HeaderError as error:
                 raise ValueError(error.what) from error
-            message = QueuedMessage(payload, header=header, seq=decoded.seq, sendings=1)
-            message.in_doubt, message.kzg = True, has_proofs(decoded)
+            attached = b64decode(sidecar[0], validate=True) if sidecar else b""
+            message = QueuedMessage(
+                payload, ciphertext=_ciphertext_of(attached) if sidecar else None
+            )
+            message.signed_as(header, decoded.seq, attached)
+            message.sendings, message.in_doubt, message.kzg = 1, True, has_proofs(decoded)
             message.holders.update(range(self._relays))
-            if sidecar:
-                message.sidecar = b64decode(sidecar[0], validate=True)
-                message.ciphertext = _ciphertext_of(message.sidecar)
             signed.append(message)
         for entry in state.get("unsigned", ()):
             blob, saved = (entry, None) if isinstance(entry, str) else entry
             payload = b64decode(str.removeprefix(blob, _KZG), validate=True)
-            unsigned.append(QueuedMessage(payload, recorded=True, kzg=blob.startswith(_KZG)))
-            unsigned[-1].ciphertext = saved and _restored(*saved)
+            kzg, ciphertext = blob.startswith(_KZG), _restored(*saved) if saved else None
+            unsigned.append(QueuedMessage(payload, recorded=True, kzg=kzg, ciphertext=ciphertext))
         # A process that was killed while it took a record over has left the messages in two.
         known = {each.header for each in (*self.signed, *self.parked)}
         self._insert([each for each in signed if each.header not in known])
@@ -556,8 +558,6 @@ class PublishBacklog:
         return message.receipt.code in {Code.TIMESTAMP_INVALID, Code.EXPIRED} and (aged or moved)
 
     def _use_draft(self, message: QueuedMessage, now_ms: int) -> bool:
-        if not self._drafts:
-            return False
         header, sidecar, seq, signed_ms = self._drafts.popleft()
         if seq != self.signer.next_seq or not 0 <= now_ms - signed_ms <= _DRAFT_AGE_MAX_MS:
             self._drafts.clear()  # the later ones would be older than the new header

@@ -90,7 +90,9 @@ class Courier:
             [topic] if topic else [], Service.PUBLISH
         )
         self._attempts = Round(self.relays)
-        self._relay = self.relays.current
+        self._relay, self._index = self.relays.current, self.relays.index(self.relays.current)
+        self.uplink: Uplink = core.uplinks[self._index]
+        """The link to the relay in use."""
         self._failing: set[int] = set()
         """The relays, by index, whose last call has failed."""
         self._overloaded: tuple[LaneRelay, float] | None = None
@@ -114,15 +116,6 @@ class Courier:
         """Why the last attempt stored nothing."""
         self.fault: Fault | None = None
         """Why the last attempt ended with every relay failed."""
-
-    @property
-    def uplink(self) -> Uplink:
-        """The link to the relay in use."""
-        return self._core.uplinks[self._index]
-
-    @property
-    def _index(self) -> int:
-        return self.relays.index(self._relay)
 
     @property
     def _lane(self) -> NamespaceId:
@@ -150,13 +143,14 @@ class Courier:
     async def learn_network(self) -> None:
         """Join the network, which a relay is asked for if the client has not reached one yet."""
         if not self._core.is_open:
-            self._relay = self._attempts.next_relay()
+            self._choose_relay()
             await self._core.limits(self.relays, self._relay)
         self.join_network()
 
     def assume_new_lane(self) -> bool:
         """Do without the first review, if being wrong is unlikely and costs only a round trip."""
-        sender, self._relay = self._sender, self._attempts.next_relay()
+        self._choose_relay()
+        sender = self._sender
         limits = self._core.known_limits(self._index, sender.config.clock_ms())
         if limits is None or self.state.phase is not CourierPhase.UNKNOWN:
             return False
@@ -179,6 +173,11 @@ class Courier:
 
     # Choosing the relay.
 
+    def _choose_relay(self) -> None:
+        if self.relays.several and (relay := self._attempts.next_relay()) is not self._relay:
+            self._relay, self._index = relay, self.relays.index(relay)
+            self.uplink = self._core.uplinks[self._index]
+
     async def review_any(self) -> None:
         """Review the lane at the first relay that answers."""
         while True:
@@ -192,7 +191,7 @@ class Courier:
         """Go to the client's current relay, unless that has failed for this lane."""
         if self.relays.several and self._core.is_open:
             await self._core.senders_check.before_sending(self.relays)
-        self._relay = self._attempts.next_relay()
+        self._choose_relay()
         # A relay goes on accepting a time that only it has, so no refusal would prompt that check.
         if not self.state.holds_at(self._relay) or self.timestamps.is_check_due:
             await self._review(())
@@ -266,7 +265,7 @@ class Courier:
     # One batch.
 
     async def attempt(self, prepare: Callable[[], Any]) -> float | None:
-        """Send one batch after awaiting ``prepare``.
+        """Send one batch; ``prepare`` is awaited first until the lane is started.
 
         Returns:
             The seconds that the relay asks for, 0 for a pause of our choice, or None for no pause.
@@ -276,7 +275,8 @@ class Courier:
         """
         self.fault = None
         try:
-            await prepare()
+            if self._start is not StartStep.DONE:
+                await prepare()
             await self.use_current()
             return await self._send_batch()
         except FAULTS as fault:
@@ -288,7 +288,8 @@ class Courier:
 
     async def _send_batch(self) -> float | None:
         runtime = self._runtime
-        await self.recorder.admit()
+        if self.recorder.has_files:
+            await self.recorder.admit()
         wanted = self.submitter.window
         while not (allowed := self._pace.allowed(wanted, runtime.now()))[0]:
             await runtime.sleep(allowed[1])
@@ -305,7 +306,7 @@ class Courier:
             try:
                 room = await uplink.take(size)
                 fits = size <= self.submitter.body_bytes_max  # or it never leaves
-                lead_ms = await uplink.lead_ms(size) if fits else 0
+                lead_ms = await uplink.lead_ms(size) if fits and not room.is_small else 0
                 await self._core.batches.acquire()
                 self.has_batch = True
                 # The client may have left the relay while this lane waited.
@@ -326,16 +327,18 @@ class Courier:
     ) -> tuple[Sequence[QueuedMessage], Sequence[Receipt]] | None:
         """Return the next batch and its receipts; None if there are none to act on."""
         backlog = self.backlog
-        if not backlog.signed:
-            await self.recorder.take_over()
-        # Another process with the key may have gone further.
-        backlog.signer.next_seq = max(backlog.signer.next_seq, self.recorder.remembered() + 1)
+        if has_files := self.recorder.has_files:
+            if not backlog.signed:
+                await self.recorder.take_over()
+            # Another process with the key may have gone further.
+            backlog.signer.next_seq = max(backlog.signer.next_seq, self.recorder.remembered() + 1)
         signed_ms = self.timestamps.for_batch(lead_ms)
         batch = backlog.batch(count_max, self._sender.config.batch_bytes_max, signed_ms)
         if not batch:  # no quota covers them
             self._settle(worked=False)
             return None
-        await self.recorder.record()
+        if has_files:
+            await self.recorder.record()
         if self.state.phase is CourierPhase.CONDITIONAL:
             receipts = await self._submit_if_empty(batch)
         else:
@@ -379,7 +382,7 @@ class Courier:
         stays = shortfall is not None and self._lacks_replicas()
         if unclear:
             await self._review(unclear)
-        if all(each.outcome for each in batch) or self._park():
+        if all([each.outcome for each in batch]) or self._park():  # noqa: C419  one call in all
             return None
         answer = self.backlog.needs_another_relay(batch) if self.relays.several else None
         if answer is not None and not (stays and answer.stored):
@@ -457,13 +460,16 @@ class Courier:
         self._settle(worked=False)
 
     def _settle(self, *, worked: bool = True) -> None:
-        ended = self.backlog.drain()
-        self.recorder.settled(max((x.seq for x in ended if x.outcome != "refused"), default=0))
+        ended, spent_seq, end = self.backlog.drain(), 0, self.end
+        for message in ended:
+            if message.outcome != "refused":
+                spent_seq = max(spent_seq, message.seq)
+            if message.outcome == "stored":
+                end.last_seq = max(end.last_seq, message.seq)
+        self.recorder.settled(spent_seq)
         if ended:
             self.progress_at = self._sender.progress_at = self._runtime.now()
             self._overloaded = None
-            stored = (each.seq for each in ended if each.outcome == "stored")
-            self.end.last_seq = max([self.end.last_seq, *stored])
             if worked:
                 self._attempts.worked(self._relay)
         self._settled(ended)

@@ -284,9 +284,10 @@ class PublishLane(Activity):
             LOG.warning(words, self.topic, self.stats)
 
     def _is_empty(self) -> bool:
-        self.collect(seal=False)
-        if not self._backlog:
-            self.collect(seal=True)
+        if self._intake is not None:
+            self.collect(seal=False)
+            if not self._backlog:
+                self.collect(seal=True)
         return not self._backlog
 
     def _is_flushed(self) -> bool:
@@ -369,7 +370,7 @@ class PublishLane(Activity):
             busy_at = self._core.congestion.busy_at if wait_s == WAIT_S else -math.inf
             # Not for ever, since an upload may begin again and again.
             since = max(since, min(max(courier.uplink.moved_at, busy_at), since + _IN_TRANSIT_S))
-            left_s = since + wait_s - runtime.now()
+            left_s = since + wait_s - (now := runtime.now())
             if left_s <= 0:
                 self.gave_up = True
                 if self._closing and hint is _STILL_QUEUED:
@@ -383,7 +384,7 @@ class PublishLane(Activity):
             if wanted is not None and not wanted():
                 what = f"the wait was ended: {courier.trouble or 'no answer'}"
                 raise self._error(what, "it is dropped if it is still queued at closing")
-            if (left_s := min(left_s, due - runtime.now())) <= 0:
+            if (left_s := min(left_s, due - now)) <= 0:
                 return
             await self._changes.wait(left_s if wanted is None else min(left_s, _WANTED_EVERY_S))
 
@@ -468,25 +469,24 @@ class PublishLane(Activity):
         self._working = False
 
     async def _start(self) -> None:
-        if not self._courier.is_started:
-            starts = self._starts or FairSemaphore(self._runtime, 1)
-            await starts.acquire()
-            with starts.releasing():
-                await self._courier.learn_network()
-                if self._starts is None or not self._courier.assume_new_lane():
-                    await self._courier.use_current()
-                await self._courier.find_end_of_lane()
+        starts = self._starts or FairSemaphore(self._runtime, 1)
+        await starts.acquire()
+        with starts.releasing():
+            await self._courier.learn_network()
+            if self._starts is None or not self._courier.assume_new_lane():
+                await self._courier.use_current()
+            await self._courier.find_end_of_lane()
 
     async def _linger(self) -> bool:
         """Return whether a message comes soon; its batch would replace the record anyway."""
         recorder = self._courier.recorder
-        while self._is_empty():
-            if await self._arrivals.wait(_IDLE_S):
-                continue
-            await recorder.record()
-            if self._is_empty() and not recorder.is_outdated:
-                return False
-        return True
+        while True:
+            if not await self._arrivals.wait(_IDLE_S):
+                await recorder.record()
+                if self._is_empty() and not recorder.is_outdated:
+                    return False
+            if not self._is_empty():
+                return True
 
     def _departing(self) -> None:
         if not self._drafting:

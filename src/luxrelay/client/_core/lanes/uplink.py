@@ -77,7 +77,8 @@ class Uplink:
             self._small_bytes -= room.size_bytes
         else:
             self.taken_bytes -= room.size_bytes
-        self._grant()
+        if not room.is_small:  # which had room of its own
+            self._grant()
 
     def count_delivered(self, size_bytes: int) -> None:
         """Count bytes that the relay has and is slow to answer, or with a minus no longer."""
