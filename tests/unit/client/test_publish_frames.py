@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from typing import ClassVar
 
 from luxrelay.bus import SigningKey, VerdictKind, topic_namespace
 from luxrelay.bus._storage_receipt import StorageReceipt, content_ids, peer_text
@@ -18,6 +19,8 @@ STORED = Receipt(verdict=VerdictKind.ACCEPT, stored=True, digest=bytes(32)).to_j
 
 
 class Socket:
+    hello: ClassVar = {}
+
     def __init__(self, answer, **limits):
         self.answer, self.limits, self.frames = answer, limits, []
 

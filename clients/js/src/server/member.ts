@@ -142,7 +142,16 @@ export class Member implements AsyncIterable<Job> {
     relay: Connection,
     readonly topic: string,
     readonly group: string,
-    { maxInFlight = 1, onEvent = logMemberEvent, start, ordered, ackWaitMs, maxAttempts, deadLetters, idsPerSender }: MemberOptions,
+    {
+      maxInFlight = 1,
+      onEvent = logMemberEvent,
+      start,
+      ordered,
+      ackWaitMs,
+      maxAttempts,
+      deadLetters,
+      idsPerSender,
+    }: MemberOptions,
   ) {
     if (!Number.isInteger(maxInFlight) || maxInFlight < 1 || maxInFlight > WINDOW_MAX) {
       throw new ArgumentError(`maxInFlight must be from 1 to ${WINDOW_MAX}`);
@@ -151,7 +160,17 @@ export class Member implements AsyncIterable<Job> {
     warnOfWildcards(topic);
     this.#window = this.#inFlightMax = maxInFlight;
     this.#onEvent = onEvent;
-    this.#request = { topic, group, start, ordered, ackWaitMs, maxAttempts, deadLetters, idsPerSender, format: "binary" };
+    this.#request = {
+      topic,
+      group,
+      start,
+      ordered,
+      ackWaitMs,
+      maxAttempts,
+      deadLetters,
+      idsPerSender,
+      format: "binary",
+    };
   }
 
   /** How long a job may go without `inProgress`, as the group has it. */
