@@ -41,8 +41,10 @@ const MARGIN_MS_MAX = 3_600_000;
 const HEAD_PAUSE_MS = 250;
 /** A time that was taken from several relays is checked again after so long. */
 const ADOPTED_TIME_MS = 30_000;
-/** For so many timeouts an overloaded relay may store nothing; the next one still accepts the timestamps then. */
+/** For so many timeouts an overloaded relay may store nothing. */
 const OVERLOAD_TIMEOUTS = 3;
+/** So that the next relay still accepts the timestamps, and a caller still waits. */
+const OVERLOAD_MS_MAX = 15_000;
 /** Between two attempts with a message that relays refuse now, and may have stored before. */
 export const REFUSED_PAUSE_MS = 10_000;
 
@@ -272,7 +274,7 @@ export class LaneWriter {
     const { current, all, failoverMs } = this.#relays;
     if (this.#overloaded?.[0] !== current) this.#overloaded = [current, since];
     const waitedMs = performance.now() - Math.max(this.#overloaded[1], storedAt);
-    if (all[1] && waitedMs >= OVERLOAD_TIMEOUTS * failoverMs) this.#overloaded = undefined;
+    if (all[1] && waitedMs >= Math.min(OVERLOAD_TIMEOUTS * failoverMs, OVERLOAD_MS_MAX)) this.#overloaded = undefined;
     return !!this.#overloaded;
   }
 

@@ -81,10 +81,12 @@ async def test_the_lanes_of_a_client_slow_down_together_and_all_get_on():
     assert (lanes.stats.stored, trio.current_time() < 12) == (100, True)
 
 
+@pytest.mark.parametrize("failover_s", [5, 120])
 @virtual
-async def test_a_relay_that_stays_busy_is_left():
+async def test_a_relay_that_stays_busy_is_left(failover_s):
     first, *others = cluster()
-    _, lanes = await opened(first, *others)
+    core, lanes = await opened(first, *others)
+    core.relays.failover_s = failover_s
     first.busy_until = 1000
     await lanes.lane(TOPIC).publish(b"x")
     assert 15 <= trio.current_time() < 19

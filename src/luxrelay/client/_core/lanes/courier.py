@@ -55,7 +55,8 @@ from luxrelay.client.lane import LaneSigner
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 _OVERLOAD_FAILOVERS: Final = 3
-"""By default 15 s, so that the next relay still accepts the timestamps."""
+_OVERLOAD_MAX_S: Final = 15.0
+"""So that the next relay still accepts the timestamps, and a caller still waits."""
 
 
 class Courier:
@@ -237,7 +238,8 @@ class Courier:
         if self._overloaded is None or self._overloaded[0] is not self._relay:
             self._overloaded = self._relay, since
         waited_s = self._runtime.now() - max(self._overloaded[1], progress_at)
-        if self.relays.several and waited_s >= _OVERLOAD_FAILOVERS * self.relays.failover_s:
+        limit_s = min(_OVERLOAD_FAILOVERS * self.relays.failover_s, _OVERLOAD_MAX_S)
+        if self.relays.several and waited_s >= limit_s:
             self._overloaded = None
         return self._overloaded is not None
 
