@@ -1,6 +1,7 @@
 """`DeadLetter`: the payload in which a relay wraps a message that a group has given up on.
 
-It is one line of JSON, a line feed, and the original payload.
+It is one line of JSON, a line feed, and the original payload. If that is too large for one message,
+two consecutive ones have the same line and half of the payload each.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from luxrelay._parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader, check_blob, verify_headers
 from luxrelay.bus._envelope import MessageEnvelope, read_envelope, unwrap
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import ClientRemoteError, HeaderError
 
 _VERSION: Final = 1
@@ -35,11 +37,13 @@ class DeadLetter:
     header: MsgHeader
     """The original header, as its sender signed it."""
     payload: bytes | None
-    """The original payload; None if it did not fit, the relay lacked it, or it is unverifiable."""
+    """The original payload; None in a ``part``, if the relay lacked it, or it is unverifiable."""
     error: str = ""
     """What the last worker reported as the cause, if anything."""
     envelope: bytes = b""
     """What the sender signed in front of ``payload``; `attributes` and `id` read it."""
+    part: int = 0
+    """1 or 2 for the halves of a dead letter that is too large for one message; see `join`."""
 
     @property
     def attributes(self) -> Mapping[str, str]:
@@ -64,8 +68,17 @@ class DeadLetter:
             "reason": self.reason,
             "header": to_hex(self.header.encode()),
             "payloadFollows": self.payload is not None,
-        } | ({"error": self.error} if self.error else {})
-        return json.dumps(first).encode() + b"\n" + self.envelope + (self.payload or b"")
+        }
+        optional = {"error": self.error, "part": self.part}
+        line = json.dumps(first | {name: value for name, value in optional.items() if value})
+        return line.encode() + b"\n" + self.envelope + (self.payload or b"")
+
+    @classmethod
+    def join(cls, first: bytes, second: bytes, bound_network: str = "") -> DeadLetter:
+        """Like `decode`, for the payloads of a ``part`` 1 and of its sender's next message."""
+        letter = replace(cls.decode(first, bound_network), part=0)
+        blob = first.partition(b"\n")[2] + second.partition(b"\n")[2]
+        return cls.decode(replace(letter, payload=blob, envelope=b"").encode(), bound_network)
 
     @classmethod
     def decode(cls, data: bytes, bound_network: str = "") -> DeadLetter:
@@ -111,7 +124,19 @@ class DeadLetter:
             header=MsgHeader.decode(from_hex(value["header"])),
             payload=rest if value["payloadFollows"] else None,
             error=str(value.get("error", "")),
+            part=next((n for n in (1, 2) if value.get("part") == n), 0),
         )
+
+
+def messages_of(letter: DeadLetter) -> list[bytes]:
+    """Return the payloads of the one or two messages that carry a dead letter."""
+    if len(whole := letter.encode()) <= MAX_BLOB_BYTES:
+        return [whole]
+    blob = whole.partition(b"\n")[2]
+    halves = blob[: len(blob) // 2], blob[len(blob) // 2 :]
+    # With the line in front, no sender's text can pass for a dead letter of the relay.
+    bare = replace(letter, payload=None, envelope=b"")
+    return [replace(bare, part=n).encode() + half for n, half in enumerate(halves, 1)]
 
 
 def _invalid(what: str) -> ClientRemoteError:

@@ -105,23 +105,34 @@ def register(actions: SubParsers) -> None:
 def _letters(arguments: argparse.Namespace) -> Iterator[_PublishedLetter]:
     """Yield the dead letters of the topic; anything else in their topic is counted in a warning."""
     source, invalid = topic_namespace(arguments.dead_letters or arguments.topic + DEAD_LETTERS), 0
-    parent = topic_namespace(arguments.topic)
+    parent, gone = topic_namespace(arguments.topic), 0
     with chosen_relays(arguments).client() as client:
         limits = client.described("/v1/limits")
         bound = str(limits.get("network")) if limits.get("signing") == "bound" else ""
         client.checks = Checks(bound_network=bound)
         relays = {limits.get("peerId"), *limits.get("replicaRelays", ()), *arguments.trust}
         for head in client.heads(source):
+            first, half = head.latest_seq + 1, b""
             for message in client.messages(Query(namespace_id=head.namespace_id)):
+                first, data = min(first, message.header.seq), message.payload or b""
                 try:
-                    letter = DeadLetter.decode(message.payload or b"", bound)
+                    letter = DeadLetter.decode(data, bound)
+                    if letter.part == 2 and half:
+                        letter = DeadLetter.join(half, data, bound)
                 except ClientRemoteError:
-                    invalid += 1
+                    invalid, half = invalid + 1, b""
+                    continue
+                # A first half without its second has finished no job, and is published again.
+                if half := data if letter.part == 1 else b"":
                     continue
                 original, signer = letter.header, peer_text(message.header.sender_pub_key[1:])
                 ours = original.namespace_id in {parent, lane(parent, original.sender_pub_key)}
                 if ours and arguments.group in {None, letter.group}:
                     yield _PublishedLetter(message.header, letter, signer in relays)
+            gone += first - 1
+    if gone:
+        what = f"{gone} earlier messages of the dead-letter topic have expired or were evicted"
+        print(f"luxrelay: warning: {what}", file=sys.stderr)
     if invalid:
         print(f"luxrelay: warning: {invalid} messages are no valid dead letters", file=sys.stderr)
 

@@ -273,9 +273,12 @@ def test_a_dead_letter_wraps_the_original_and_is_signed_by_the_relay(
         assert (message.payload, message.attempt) == (original.blob, attempt)
         member.nak()
     assert handle(member, 1) == [b"good"]
-    wrapped = one(relay.subscriber(DEAD))
+    wrapped = one(reader := relay.subscriber(DEAD))
     assert wrapped.header.sender_pub_key == relay.stand.relay.parts.identity.public_field
     letter = DeadLetter.decode(wrapped.payload)
+    assert letter.part == (size == MAX_BLOB_BYTES)
+    if letter.part:
+        letter = DeadLetter.join(wrapped.payload, one(reader).payload)
     assert (letter.topic, letter.group, letter.attempts, letter.reason) == (
         TOPIC,
         "billing",
@@ -283,7 +286,7 @@ def test_a_dead_letter_wraps_the_original_and_is_signed_by_the_relay(
         "nak",
     )
     assert letter.header.encode() == original.header
-    assert letter.payload == (None if size == MAX_BLOB_BYTES else original.blob)
+    assert letter.payload == original.blob
     assert (relay.status().dead_lettered, relay.status().lag) == (1, 0)
 
 

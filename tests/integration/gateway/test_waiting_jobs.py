@@ -14,14 +14,15 @@ from luxrelay._relay.groups.exchange import LaneOffer
 from luxrelay._relay.groups.values import FinishedMessage
 from luxrelay._relay.groups.waiting import jobs as waiting
 from luxrelay._relay.groups.waiting.table import WaitingTable
-from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus import ContentId, MsgHeader, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus.seq_ranges import of_seqs
 from luxrelay.client import Outgoing
+from luxrelay.node._health.groups import group_problems
 
-from .conftest import TTL_MS
+from .conftest import TTL_MS, now_ms
 from .end_users import BrowserSocket
-from .test_consumer_groups import delivered, payloads_of
+from .test_consumer_groups import DEAD, delivered, payloads_of
 from .test_group_lanes import QUEUE, Works, copy, sender, works  # noqa: F401  a fixture
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
@@ -269,6 +270,20 @@ def test_the_copies_of_a_dead_letter_do_not_run(relay: Works) -> None:
     fail(relay, 1, maxAttempts=1)
     relay.eventually(lambda: relay.status().lag == 0)
     assert (relay.status().dead_lettered, relay.status().duplicates) == (1, 1)
+
+
+def test_evicted_dead_letters_show_on_the_health_page(make: Callable[..., Works]) -> None:
+    relay = make(namespace_quotas={topic_namespace(DEAD): 100_000})
+
+    def problems() -> list[str]:
+        relay.checked()
+        return [x.check for x in group_problems(relay.stand.relay.groups, now_ms)]
+
+    for count, expected in ((1, []), (4, ["group-dead-letters"])):
+        relay.send(sender(), *[bytes(30_000)] * count)
+        fail(relay, count, maxAttempts=1)
+        relay.eventually(lambda: relay.status().lag == 0)
+        assert problems() == expected
 
 
 def test_old_ids_are_deleted_but_not_before_their_copies_are_read(relay: Works) -> None:

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from dataclasses import replace
+from itertools import chain, islice
 from typing import Final
 
-from luxrelay._model.dead_letter import DeadLetter
+from luxrelay._model.dead_letter import DeadLetter, messages_of
 from luxrelay._model.groups import DEAD_LETTERS
+from luxrelay._relay.groups.reading import heads_of
 from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.values import GroupRecord
 from luxrelay._relay.parts import RelayParts
-from luxrelay.bus import MsgHeader, lane, sha3_commitment, topic_namespace
+from luxrelay.bus import MsgHeader, NamespaceId, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.bound import sign_header_bound
-from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import NamespacePolicy, WritersMode, default_policy_hash
 from luxrelay.sync import PublishItem
@@ -45,17 +45,17 @@ class DeadLetters:
                 jobs
             )
         policy_hash, *_ = policies or [default_policy_hash(parent)]
-        payloads: list[bytes] = []
+        letters: list[list[bytes]] = []
         for job in jobs[:_BATCH_MAX]:
-            payloads.append(self._wrap(group, job))
-            if sum(map(len, payloads)) >= _BATCH_BYTES:
+            letters.append(self._wrap(group, job))
+            if sum(map(len, chain(*letters))) >= _BATCH_BYTES:
                 break
         own, now_ms = lane(parent, parts.identity.public_field), parts.clock_ms()
         with self._lock:
             parts.ingest.barrier.before_head(own)
             head, items = parts.store.head(own), []
             clock = HybridClock(pack_stamp(head.latest_timestamp, 0))
-            for seq, payload in enumerate(payloads, max(head.latest_seq, head.floor) + 1):
+            for seq, payload in enumerate(chain(*letters), max(head.latest_seq, head.floor) + 1):
                 header = MsgHeader(
                     namespace_id=own,
                     seq=seq,
@@ -70,7 +70,8 @@ class DeadLetters:
             receipts = parts.ingest.publish(
                 items, trusted=not group.owner, own=privileged, user=group.owner
             )
-        return ["" if each.stored else each.reason or "it was refused" for each in receipts]
+        faults = ("" if each.stored else each.reason or "it was refused" for each in receipts)
+        return [max(islice(faults, len(each))) for each in letters]
 
     def _sign(self, header: MsgHeader) -> bytes:
         key, info = self._parts.identity, self._parts.info
@@ -78,7 +79,7 @@ class DeadLetters:
             return sign_header_bound(key, header, info["network"]).encode()
         return key.sign_header(header).encode()
 
-    def _wrap(self, group: GroupRecord, job: GroupJob) -> bytes:
+    def _wrap(self, group: GroupRecord, job: GroupJob) -> list[bytes]:
         header, payload = job.message.header, job.message.blob
         letter = DeadLetter(
             topic=group.topic,
@@ -89,8 +90,28 @@ class DeadLetters:
             header=header,
             payload=self._parts.blob(header.blob_commitment) if payload is None else payload,
         )
-        whole = letter.encode()
-        return whole if len(whole) <= MAX_BLOB_BYTES else replace(letter, payload=None).encode()
+        return messages_of(letter)
+
+
+class LetterEvictions:
+    """Notices when a full topic or store deletes a group's dead letters before their time."""
+
+    def __init__(self, parts: RelayParts) -> None:
+        self._parts = parts
+        self._topic, self._evicted = "", dict[NamespaceId, int]()
+        self.at_ms = 0
+        """When it last noticed that."""
+
+    def check(self, topic: str) -> bool:
+        """Return whether messages of a topic were evicted since the last call; blocks."""
+        heads = heads_of(self._parts.store, topic_namespace(topic))
+        evicted = {head.namespace_id: head.evicted_seq for head in heads if head.evicted_seq}
+        found = topic == self._topic and any(
+            x > self._evicted.get(k, 0) for k, x in evicted.items()
+        )
+        self._topic, self._evicted = topic, evicted
+        self.at_ms = self._parts.clock_ms() if found else self.at_ms
+        return found
 
 
 def _limits_writers(policy: NamespacePolicy | None) -> bool:

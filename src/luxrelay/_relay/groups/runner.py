@@ -17,7 +17,7 @@ from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.feed import PENDING_MAX, CommitNotice
 from luxrelay._relay.groups import comparison, reading
 from luxrelay._relay.groups.access import MemberTokens
-from luxrelay._relay.groups.dead_letters import DeadLetters
+from luxrelay._relay.groups.dead_letters import DeadLetters, LetterEvictions
 from luxrelay._relay.groups.dispatch import MemberRecord
 from luxrelay._relay.groups.expiry import Expiry
 from luxrelay._relay.groups.file import TABLE_SUFFIX, GroupFile, SavedGroup
@@ -135,7 +135,7 @@ class GroupRunner:
         self._clock = trio.lowlevel.current_clock()
         """The loop's, for other threads."""
         self.record = saved.record
-        self.tokens = MemberTokens()
+        self.tokens, self.evictions = MemberTokens(), LetterEvictions(parts)
         self.callers: dict[MemberRecord, Caller] = {}
         """The present token of each member."""
         self._topic = topic_namespace(saved.record.topic)
@@ -457,6 +457,7 @@ class GroupRunner:
         self._log_gaps(state.expire_jobs(gone, trio.current_time()))
         state.lanes.forget_contested(survey.contested, began - 2 * comparison.MARGIN_MS / 1000)
         await self._in_slices(survey.idle, self._drop)  # last, since the survey names these lanes
+        await self._check_evictions()
         now = trio.current_time()
         self._settle_holes(now_ms)
         if (shrinks := self._dropped > len(state.lanes)) or state.lanes.extended:
@@ -511,12 +512,19 @@ class GroupRunner:
         for caller in self.callers.values():
             self.tokens.add(caller)
         if self.tokens.allow(self.record.settings.dead_letters):
+            await self._check_evictions()  # these may be the first, and evict each other
             publish = partial(self._letters.publish, self.record, jobs)
             faults = await self._work.wait_and_run(publish)
         for job, fault in zip(jobs, faults, strict=False):
             self._state.dead_lettered(job, trio.current_time(), fault=fault)
         if fault := next(filter(None, faults), ""):
             self._warn("a dead letter is not stored yet, and stays in its group", why=fault)
+
+    async def _check_evictions(self) -> None:
+        if not (topic := self.record.settings.dead_letters):
+            return
+        if await self._work.wait_and_run(partial(self.evictions.check, topic)):
+            self._warn("dead letters were evicted, and cannot be put back", dead_letters=topic)
 
     def _log_gaps(self, gaps: Sequence[Gap]) -> None:
         if any(gap.expired for gap in gaps):

@@ -12,7 +12,7 @@ from luxrelay.node._health.problems import Problem
 UNATTENDED_MS: Final = 30_000
 """How long a backlog may have no member, as while workers are replaced."""
 EXPIRED_MS: Final = 600_000
-"""How long the warning about expired messages lasts."""
+"""How long the warning about lost messages lasts."""
 _REMEDIES: Final = {
     "payload": "start the relay that has it; the group goes on when it comes, or expires",
     "dead_letter": "carry the dead-letter topic, and let the relay's key write to it",
@@ -58,6 +58,10 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
         text = f"{_named(losing)} has lost messages that expired or were evicted unhandled"
         remedy = "add workers, raise the topic's ttl_ms, or make it a queue with queue_groups"
         yield Problem("group-expired", text, remedy, failing=False)
+    if evicted := [x for x in runners if x.evictions.at_ms > now_ms - EXPIRED_MS]:
+        text = f"{_named(evicted)} has lost dead letters, because their topic or the store is full"
+        remedy = "put the others back with `group retry`, and raise their topic's quota_bytes"
+        yield Problem("group-dead-letters", text, remedy, failing=False)
 
 
 def _named(runners: list[GroupRunner]) -> str:

@@ -121,7 +121,7 @@ class WaitingDriver:
         try:
             return await self._work.wait_and_run(call)
         except OSError as error:
-            self._retry_at = 0.0 if self.table.lost else trio.current_time() + _RETRY_S
+            self._retry_at = trio.current_time() + _RETRY_S
             self._warn("the table of a group's waiting jobs cannot be used", why=error.strerror)
             return None
 
