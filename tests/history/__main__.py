@@ -58,7 +58,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--faults", type=names, help=f"of {', '.join(FAULTS)} and the workloads' own; default all")
     add("--release", help="the commit of a release that the third relay runs")
     add(
-        "--without", type=names, default=[], help="defences to take out: record, displaced, fitness"
+        "--without",
+        type=names,
+        default=[],
+        help="defences to take out: record, displaced, fitness, id, delay",
     )
     add("--must-break", type=names, help="a word of each promise that a seed must break to pass")
     add("--turnover", type=int, default=100, help="times lanes_max that pass through `life`")
