@@ -48,14 +48,14 @@ class DeadLetter:
     @property
     def attributes(self) -> Mapping[str, str]:
         """The job's attributes; empty without ``payload``."""
-        return self._fields().attributes
+        return self._decoded_envelope().attributes
 
     @property
     def id(self) -> str | None:
         """The id that the job was published with; None without ``payload``."""
-        return self._fields().id
+        return self._decoded_envelope().id
 
-    def _fields(self) -> MessageEnvelope:
+    def _decoded_envelope(self) -> MessageEnvelope:
         return unwrap(self.envelope)[0] or MessageEnvelope()
 
     def encode(self) -> bytes:
