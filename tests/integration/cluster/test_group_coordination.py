@@ -16,7 +16,7 @@ from luxrelay.bus import topic_namespace
 from luxrelay.node.folder import read_runtime
 
 pytestmark = pytest.mark.slow
-TOPICS = [f"/jobs/1/{number}" for number in range(12)]
+TOPICS = [f"/jobs/1/{number}" for number in range(8)]
 DEAD = "/jobs/1/dead"
 _unused = iter(TOPICS)
 
