@@ -45,7 +45,7 @@ def group_json(status: GroupStatus) -> dict[str, Any]:
         "maxAttempts": status.max_attempts,
         "deadLetters": status.dead_letters,
         "idsPerSender": status.ids_per_sender,
-        "duplicates": status.duplicates,
+        "duplicates": counts.duplicates,
         "peerMembers": status.peer_members,
         "coordinator": status.coordinator or None,
         "blocked": len(status.blocked),

@@ -617,15 +617,16 @@ class GroupRunner:
         return overdue_job(self._state, self._clock.current_time(), self._parts.clock_ms())
 
     def activity(self) -> GroupActivity:
-        """Return what its coordinator sends to the other relays; it reads no store."""
+        """Return what its coordinator sends to the other relays; blocks."""
         state, now, now_ms = self._state, self._clock.current_time(), self._parts.clock_ms()
         return GroupActivity(
             members=self.members,
             unacknowledged=state.unacknowledged,
             redelivered=state.counts.redelivered,
             dead_lettered=state.counts.dead_lettered,
+            duplicates=state.jobs.ids.duplicates,
             blocked=self.blocked()[:_BLOCKED_SENT_MAX],
-            oldest=oldest_job(state, self._parts.store, (), now, now_ms),
+            oldest=oldest_job(state, self._parts.store, (), now, now_ms, table=self._waiting.table),
             overdue=self.overdue(),
         )
 

@@ -111,6 +111,7 @@ class GroupActivity:
     unacknowledged: int
     redelivered: int
     dead_lettered: int
+    duplicates: int
     blocked: Sequence[Blocked]
     oldest: JobStatus | None
     overdue: JobStatus | None

@@ -46,6 +46,7 @@ from luxrelay._relay.groups.membership import rejoin_error
 from luxrelay._relay.groups.replication import Replication
 from luxrelay._relay.groups.runner import GroupRunner
 from luxrelay._relay.groups.values import GroupActivity, GroupKey
+from luxrelay._relay.limits.threads import in_thread
 from luxrelay._relay.log import field_log
 from luxrelay._relay.parts import GroupPeers, RelayParts
 from luxrelay.errors import FrameError
@@ -58,6 +59,8 @@ from luxrelay.net.streams import RelayStream
 log = field_log(logging.getLogger("luxrelay.node.gateway"))
 
 TICK_S: Final = 0.25
+CHECK_S: Final = 1.0
+"""Between two checks of forwarded tokens, and of split groups."""
 ACTIVITY_S: Final = 1.0
 JOIN_WAIT_S: Final = 1.5
 """How long a join waits for an agreement. It then goes on, and waits for jobs instead, because a
@@ -121,7 +124,8 @@ class Coordination:
         self._host.handle(frames.MEMBERS, partial(self._serve, faults))
         try:
             async with trio.open_nursery() as nursery:
-                for work in (self._keep_time, *(each.keep for each in self._outbound.values())):
+                streams = (each.keep for each in self._outbound.values())
+                for work in (self._keep_time, self._send_activity, *streams):
                     nursery.start_soon(faults.keep, "group", work)
                 async for flush in self._flushes:
                     faults.start(nursery, "group", self._flush, flush)
@@ -242,13 +246,13 @@ class Coordination:
         self._act()
 
     async def _keep_time(self) -> None:
-        report_at = 0.0
+        check_at = 0.0
         while True:
             self._election.wake(self._condition(), now := trio.current_time())
             self._act()
-            if now >= report_at:
-                report_at = now + ACTIVITY_S
-                self._report(now)
+            if now >= check_at:
+                check_at = now + CHECK_S
+                self._check(now)
             await trio.sleep(TICK_S)
 
     def _condition(self) -> Condition:
@@ -259,18 +263,23 @@ class Coordination:
         is_fit = impairment is None or impairment.trouble == CUT_OFF
         return Condition.FIT if is_fit else Condition.IMPAIRED
 
-    def _report(self, now: float) -> None:
+    def _check(self, now: float) -> None:
         for upstream in self._upstreams.values():
             upstream.check_tokens(now)
         splits = {}
         for key, runner in self._groups.runners.items():
-            if key in self._serving and self._election.followers(key):
-                self._pass_down(ActivityFrame(key, runner.activity()))
             serving = bool(runner.members) + self._replication.relays_serving(key)
             if serving > 1 or (runner.members and self._election.is_outnumbered):
                 splits[key] = serving > 1
         self._split_since = {key: self._split_since.get(key, now) for key in splits}
         self.splits = {x: splits[x] for x, at in self._split_since.items() if at + SPLIT_S <= now}
+
+    async def _send_activity(self) -> None:
+        while True:
+            await trio.sleep(ACTIVITY_S)
+            for key in list(filter(self._election.followers, self._serving)):
+                if (runner := self._groups.runners.get(key)) is not None:
+                    self._pass_down(ActivityFrame(key, await in_thread(runner.activity)))
 
     def _pass_down(self, frame: ActivityFrame) -> None:
         for peer in self._election.followers(frame.key):
