@@ -20,7 +20,7 @@ import trio
 from luxrelay._limits.cost import Payer
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.replica_window import ReplicaWindow
-from luxrelay._relay.limits.waiting_line import LineLimits, Waiting, WaitingLine
+from luxrelay._relay.limits.waiting_line import LineEntry, LineLimits, WaitingLine
 from luxrelay.errors import GatewayError
 
 OPERATOR_BYTES: Final = 64 * 1024
@@ -134,7 +134,9 @@ class CommitScheduler(Generic[Request]):
         stage, line = self._routes[kind, payer.known]
         # An empty request has a cost too.
         size_bytes, now = request.size_bytes or 1, self._clock()
-        new = Waiting(request, payer.name, request.connection, size_bytes, now, request.replicated)
+        new = LineEntry(
+            request, payer.name, request.connection, size_bytes, now, request.replicated
+        )
         if refused := line.add(new):
             why = "too many publish requests wait"
             self._refuse_all([each for each in refused if each is not new], line, why)
@@ -197,7 +199,7 @@ class CommitScheduler(Generic[Request]):
         self._watched.remove(stage)
 
     def _refuse_all(
-        self, refused: Sequence[Waiting[Request]], line: WaitingLine[Request], why: str
+        self, refused: Sequence[LineEntry[Request]], line: WaitingLine[Request], why: str
     ) -> None:
         for each in refused:
             self._refuse(each.request, self._refusal(line, why))

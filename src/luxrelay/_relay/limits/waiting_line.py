@@ -55,7 +55,7 @@ class LineLimits(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Waiting(Generic[Request]):
+class LineEntry(Generic[Request]):
     """A request in a line."""
 
     request: Request
@@ -88,7 +88,7 @@ class WaitingLine(Generic[Request]):
 
     def __init__(self, limits: LineLimits) -> None:
         self._limits = limits
-        self.waiting: list[Waiting[Request]] = []
+        self.waiting: list[LineEntry[Request]] = []
         """Those of one connection are in their order of arrival."""
         self._bytes = 0
         self._root, self._shares = _Share(), 0
@@ -101,7 +101,7 @@ class WaitingLine(Generic[Request]):
         ratio = self._refused_bytes / max(self._served_bytes, self._limits.group_bytes)
         return round(min(max(_RETRY_MS * ratio, RETRY_MIN_MS), RETRY_MAX_MS))
 
-    def add(self, new: Waiting[Request]) -> list[Waiting[Request]]:
+    def add(self, new: LineEntry[Request]) -> list[LineEntry[Request]]:
         """Queue a request; return those that are refused for lack of room, perhaps this one."""
         self.waiting.append(new)
         self._bytes += new.size_bytes
@@ -119,12 +119,16 @@ class WaitingLine(Generic[Request]):
 
     def take(
         self, now: float, *, replicated: bool = True
-    ) -> tuple[list[Waiting[Request]], list[Waiting[Request]]]:
+    ) -> tuple[list[LineEntry[Request]], list[LineEntry[Request]]]:
         """Return the next group, and the requests that are refused for their delay.
 
         Without ``replicated``, those that ask for replicas are passed over.
         """
-        limits, taken, refused = self._limits, list[Waiting[Request]](), list[Waiting[Request]]()
+        limits, taken, refused = (
+            self._limits,
+            list[LineEntry[Request]](),
+            list[LineEntry[Request]](),
+        )
         if replicated and (self._bytes <= limits.group_bytes or len(self.waiting) == 1):
             self._count(self._bytes, 0, now)
             taken, self.waiting, self._bytes = self.waiting, [], 0
@@ -151,11 +155,11 @@ class WaitingLine(Generic[Request]):
         self._served_bytes = kept * self._served_bytes + served_bytes
         self._refused_bytes = kept * self._refused_bytes + refused_bytes
 
-    def _in_order(self) -> list[Waiting[Request]]:
+    def _in_order(self) -> list[LineEntry[Request]]:
         """Return the line in the order in which it would be served."""
         if self._shares > SHARES_MAX:
             self._root, self._shares = _Share(), 0
-        found: dict[Hashable, dict[Hashable, list[Waiting[Request]]]] = {}
+        found: dict[Hashable, dict[Hashable, list[LineEntry[Request]]]] = {}
         for each in self.waiting:
             found.setdefault(each.caller, {}).setdefault(each.connection, []).append(each)
         by_caller = {}
@@ -165,9 +169,9 @@ class WaitingLine(Generic[Request]):
         return self._merged(self._root, by_caller)
 
     def _merged(
-        self, share: _Share, parts: Mapping[Hashable, list[Waiting[Request]]]
-    ) -> list[Waiting[Request]]:
-        tagged: list[tuple[float, int, Waiting[Request]]] = []
+        self, share: _Share, parts: Mapping[Hashable, list[LineEntry[Request]]]
+    ) -> list[LineEntry[Request]]:
+        tagged: list[tuple[float, int, LineEntry[Request]]] = []
         for key, requests in parts.items():
             tag = self._part(share, key, requests[0]).tag
             for each in requests:
@@ -175,7 +179,7 @@ class WaitingLine(Generic[Request]):
                 tag = max(tag, share.clock) + each.size_bytes
         return [each for _, _, each in sorted(tagged)]
 
-    def _part(self, share: _Share, key: Hashable, first: Waiting[Request]) -> _Share:
+    def _part(self, share: _Share, key: Hashable, first: LineEntry[Request]) -> _Share:
         if key not in share.parts:
             # As if it had just been served, or new connections could keep the others waiting.
             share.parts[key] = _Share(share.clock + first.size_bytes)

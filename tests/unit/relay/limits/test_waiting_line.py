@@ -7,14 +7,14 @@ from itertools import count, pairwise
 import pytest
 
 from luxrelay._relay.limits import waiting_line
-from luxrelay._relay.limits.waiting_line import LineLimits, Waiting, WaitingLine
+from luxrelay._relay.limits.waiting_line import LineEntry, LineLimits, WaitingLine
 
 LIMITS = LineLimits(group_bytes=100, requests_max=4096, bytes_max=10**6, wait_s=1.5)
 
 
 def waiting(name, size_bytes=100, since=0.0, **more):
     """Return a request of the caller and the connection that its name begins with."""
-    return Waiting(name, name[0], name[1], size_bytes, since, **more)
+    return LineEntry(name, name[0], name[1], size_bytes, since, **more)
 
 
 def names(requests):
@@ -39,7 +39,7 @@ def simulate(sizes, *, reconnect=lambda _: False, seconds=120.0):
         while due and due[0][0] <= now:
             at, client = heapq.heappop(due)
             connection = next(numbers) if reconnect(client) else client
-            assert not line.add(Waiting(client, "token", connection, sizes[client], at))
+            assert not line.add(LineEntry(client, "token", connection, sizes[client], at))
         taken, refused = line.take(now)
         longest_s = max([longest_s, *(now - each.since for each in taken + refused)])
         refusals += len(refused)
@@ -115,7 +115,7 @@ def test_the_tags_are_bounded(monkeypatch):
     monkeypatch.setattr(waiting_line, "SHARES_MAX", 10)
     line = WaitingLine(LIMITS)
     for number in range(100):
-        line.add(Waiting("", "token", number, 100, 0.0))
+        line.add(LineEntry("", "token", number, 100, 0.0))
         if number % 2:
             drained(line)
     assert len(line._root.parts["token"].parts) <= 12
