@@ -64,6 +64,12 @@ query.awaitTermination()
 seen["query"] = query.id
 spark.sql(f"CREATE TABLE raw USING luxrelay OPTIONS (relays '{relays}', topics '/in')")
 seen["table"] = outcome(lambda: spark.sql("SELECT count(header) FROM raw").collect()[0][0])
+job = spark.sql("SELECT 'job' AS payload, map('k', 'v') AS attributes, 'one' AS id, 1.5 AS delay_s")
+names = {"attributesColumn": "attributes", "idColumn": "id", "delayColumn": "delay_s"}
+job.write.format("luxrelay").options(**sink, **names, topic="/jobs").mode("append").save()
+of_jobs = source | {"topics": "/jobs", "includeAttributes": "true"}
+(row,) = spark.read.format("luxrelay").options(**of_jobs).load().collect()
+seen["job"] = [row.payload.decode(), row.attributes, row.id, row.delay_s]
 seen["overwrite"] = outcome(lambda: publish(0, 1, "overwrite"))
 limited = copy("limited", maxRowsPerTrigger=5).trigger(availableNow=True)
 seen["limited"] = outcome(lambda: limited.start().awaitTermination())

@@ -21,6 +21,7 @@ from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.finality import FinalityRow
+from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.store import layout
 from luxrelay.store._documents import Documents
@@ -372,6 +373,11 @@ class RelayStore(StoreReading):
         with self._gate.passage():
             self._writer.skip_to(namespace_id, parent, seq)
             self._make_durable()
+
+    def finished_jobs(self, lane: NamespaceId) -> SeqRanges:
+        """Return the sequences of a lane that its queue's groups and the archive no longer need."""
+        with self._gate.passage():
+            return self._writer.finished_jobs(lane)
 
     def close_finished_holes(self, lane: NamespaceId) -> None:
         """Stop expecting the jobs of a lane that peers have finished and no longer have.

@@ -19,6 +19,7 @@ from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.seq_ranges import inside
 from luxrelay.errors import LuxRelayError
 from luxrelay.node._catch_up.refill import Attempt
 from luxrelay.node._catch_up.side import CatchUpSide
@@ -237,8 +238,14 @@ class Payloads:
         """Wait until each was asked for once; return how many have not come."""
         for header, parent, sidecar in some:
             self._wanted.add(header, parent, sidecar=sidecar)
-        waiting = lacks = [(header.content_id, sidecar) for header, _, sidecar in some]
+        waiting = [(header.content_id, sidecar) for header, _, sidecar in some]
         while waiting := list(filter(self._wanted.is_awaited, waiting)):  # noqa: ASYNC110  no event
             await trio.sleep(_LOOK_S)
-        has = self._store.has_payload
-        return await abandoned_on_cancel(lambda: sum(not has(x, sidecar=kind) for x, kind in lacks))
+        return await abandoned_on_cancel(partial(self._count_owed, some))
+
+    def _count_owed(self, some: Sequence[tuple[MsgHeader, NamespaceId, bool]]) -> int:
+        store = self._store
+        lacks = [x for x, _, kind in some if not store.has_payload(x.content_id, sidecar=kind)]
+        # A peer's queue may have released a finished job before its payload was fetched.
+        finished = {lane: store.finished_jobs(lane) for lane in {x.namespace_id for x in lacks}}
+        return sum(not inside(finished[x.namespace_id], x.seq) for x in lacks)

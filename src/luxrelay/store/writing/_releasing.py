@@ -129,6 +129,13 @@ class Releaser:
                     found.append(ReleasedRun(first, last, above.timestamp))
         return found
 
+    def finished(self, lane: NamespaceId) -> SeqRanges:
+        """Return the sequences of a lane that may be released; none unless it is of a queue."""
+        state = self._ledger.states.get(lane)
+        if state is None or state.parent not in self._config.queues:
+            return ()
+        return self._releasable(state.parent, state).finished
+
     def _releasable(self, queue: NamespaceId, state: NamespaceState) -> Releasable:
         free = self._queues.released(queue, state.head())
         if (read := self._ledger.watermark(state)) is None:

@@ -26,6 +26,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.finality import FinalityRow
+from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.store._locks import FairLock
 from luxrelay.store._queues import QueueReleases
@@ -382,6 +383,11 @@ class StoreWriter:
         """Delete one chunk of the queue messages that no consumer group still needs."""
         with self.lock:
             return self._release(self._releaser.for_disk(self._config.gc_chunk_size))
+
+    def finished_jobs(self, lane: NamespaceId) -> SeqRanges:
+        """Return the sequences of a lane that its queue may release."""
+        with self.lock:
+            return self._releaser.finished(lane)
 
     def close_finished_holes(self, lane: NamespaceId) -> None:
         """Stop expecting what a queue's groups have finished at peers; not yet durable."""

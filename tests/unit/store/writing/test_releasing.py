@@ -86,6 +86,7 @@ def test_what_the_archive_has_not_read_stays(queue, parent, unfinished):
     queue.store.set_watermark(queue.lane, parent, 3)
     queue.put(*range(1, 20))
     assert queue.stored()[: len(unfinished) + 1] == [*unfinished, 4]
+    assert queue.store.finished_jobs(queue.lane) == [(1 + len(unfinished), 3)]
     assert "not archived yet" in queue.store.why_full(queue.job(20))
 
 
