@@ -16,34 +16,21 @@ sequence (8) and the newest timestamp (8).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
+from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database, RowBatch
 
 _PREFIX: Final = layout.RELEASED_PREFIX
 _VALUE: Final = Struct(">QQ")
-
-
-class ReleasedRun(NamedTuple):
-    """Consecutive sequences of a lane that were finished and deleted."""
-
-    first: int
-    last: int
-    newest_ms: int
-    """None of their messages is dated later."""
-
-
-def spans(runs: Iterable[ReleasedRun]) -> list[tuple[int, int]]:
-    """Return the first and the last sequence of each run."""
-    return [(run.first, run.last) for run in runs]
 
 
 def read_runs(

@@ -1,12 +1,28 @@
-"""`HeldRuns`: the sequences stored beyond the contiguous head, and the gaps between them.
+"""Runs of a lane's sequences: those stored beyond its contiguous head, and those released.
 
-Runs are disjoint, never adjacent, and sorted. There is at most one per stored message, so
+Held runs are disjoint, never adjacent, and sorted. There is at most one per stored message, so
 ``max_storage_bytes`` bounds their number. Adding costs O(log runs) and one list insertion.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from typing import NamedTuple
+
+
+class ReleasedRun(NamedTuple):
+    """Consecutive sequences of a lane that were finished and deleted."""
+
+    first: int
+    last: int
+    newest_ms: int
+    """None of their messages is dated later."""
+
+
+def spans(runs: Iterable[ReleasedRun]) -> list[tuple[int, int]]:
+    """Return the first and the last sequence of each run."""
+    return [(run.first, run.last) for run in runs]
 
 
 class HeldRuns:

@@ -29,7 +29,7 @@ from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import FrameError
-from luxrelay.store._released import ReleasedRun
+from luxrelay.store._runs import ReleasedRun
 
 GROUPS: Final = "/lux/relay/groups/1.0.0"
 FRAME_BYTES_MAX: Final = 1024 * 1024

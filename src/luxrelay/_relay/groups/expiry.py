@@ -17,7 +17,7 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import SeqRanges, minus, union
 from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceHead, RelayStore
-from luxrelay.store._released import spans
+from luxrelay.store._runs import spans
 
 _RUNS_MAX: Final = 4096
 """Released runs of one lane that a check reads."""

@@ -20,7 +20,7 @@ from luxrelay._relay.parts import RelayParts
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, of_seqs, union, within
-from luxrelay.store._released import ReleasedRun, spans
+from luxrelay.store._runs import ReleasedRun, spans
 
 _AHEAD: Final = 1024
 """Sequences above the store's latest whose content ids a peer is asked for."""

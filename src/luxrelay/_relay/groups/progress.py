@@ -14,7 +14,7 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union, within
 from luxrelay.store import NamespaceHead, StoredMessage
-from luxrelay.store._released import spans
+from luxrelay.store._runs import spans
 
 RANGES_MAX: Final = 256
 """The most ranges in each of a lane's lists."""

@@ -23,7 +23,7 @@ from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, inside, of_seqs
 from luxrelay.store import NamespaceHead, NamespaceQuery, RelayStore, StoredMessage
-from luxrelay.store._released import ReleasedRun, spans
+from luxrelay.store._runs import ReleasedRun, spans
 from luxrelay.store.reading.merge import LaneFrom
 
 

@@ -10,7 +10,7 @@ from luxrelay._model.groups import Blocked
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.store import NamespaceHead, StoredMessage
-from luxrelay.store._released import ReleasedRun, spans
+from luxrelay.store._runs import ReleasedRun, spans
 
 ID_KEY_BYTES: Final = 16
 TIME_MS_MAX: Final = 2**53

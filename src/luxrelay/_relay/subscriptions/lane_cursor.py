@@ -11,7 +11,7 @@ from luxrelay._relay.subscriptions.values import ReadPage
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.store import NamespaceHead
-from luxrelay.store._released import ReleasedRun
+from luxrelay.store._runs import ReleasedRun
 
 
 @dataclass(slots=True)

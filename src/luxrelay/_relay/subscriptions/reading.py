@@ -13,7 +13,7 @@ from luxrelay._relay.subscriptions.values import LaneRead, MergedPages, ReadPage
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.store import NamespaceHead, NamespaceQuery, QueryPage, RelayStore, StoredMessage
-from luxrelay.store._released import ReleasedRun
+from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.reading.merge import LaneFrom, MergedPage
 
 READ_BYTES: Final = 1024 * 1024

@@ -13,7 +13,7 @@ from luxrelay.bus import MsgHeader, NamespaceId, Verdict, VerifyKey, sender_addr
 from luxrelay.bus import constants as c
 from luxrelay.errors import BusArgumentError, KeyFormatError
 from luxrelay.store import NamespaceHead, QueryPage, StoredMessage
-from luxrelay.store._released import ReleasedRun
+from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.reading.merge import MergeKey
 
 

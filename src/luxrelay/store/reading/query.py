@@ -21,7 +21,8 @@ from luxrelay.bus.seq_ranges import gaps_begin, union
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import blobs, layout
 from luxrelay.store._hot_cache import HotCache
-from luxrelay.store._released import ReleasedRuns, spans
+from luxrelay.store._released import ReleasedRuns
+from luxrelay.store._runs import spans
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.layout import BlobLocation, MessageRow, RowParts
 from luxrelay.store.messages import StoredMessage, require_ms

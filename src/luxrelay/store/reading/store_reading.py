@@ -21,7 +21,7 @@ from luxrelay.store._head_log import Changed
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT
-from luxrelay.store._released import ReleasedRun
+from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.blobs import (
     header_lacking,
     holds_blob,

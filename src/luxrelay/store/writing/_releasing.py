@@ -21,7 +21,7 @@ from luxrelay.bus.seq_ranges import SeqRanges, minus, within
 from luxrelay.store import layout
 from luxrelay.store._queues import QueueReleases, Releasable
 from luxrelay.store._quotas import RELEASE_LANES_PERCENT, Lack, Shortage, low_water
-from luxrelay.store._released import ReleasedRun, spans
+from luxrelay.store._runs import ReleasedRun, spans
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.namespaces import NamespaceState
