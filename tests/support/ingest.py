@@ -86,7 +86,11 @@ class IngestPaths:
             announced=lambda *said: self.announced.append(said),
         )
         audience = Audience(
-            is_standalone=lambda: False, is_gossiped=lambda _: True, peer_follows=lambda _: False
+            is_there=lambda: True,
+            linked=lambda _: 0,
+            is_standalone=lambda: False,
+            is_gossiped=lambda _: True,
+            peer_follows=lambda _: False,
         )
         self.client_ingest = ClientIngest(
             self.ingest,

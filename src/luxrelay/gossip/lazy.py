@@ -449,7 +449,8 @@ class Lazy:
             for message in self._memory.cache.newest():
                 if left <= 0 or count <= 0:
                     break
-                if message.topic not in state.topics or state.has_beside(message.beside):
+                subscribed = state.peer in self._peers.subscribers(message.topic)
+                if not subscribed or state.has_beside(message.beside):
                     continue
                 left, count = left - message.size, count - 1
                 found.setdefault(message.topic, {})[message.message_id] = None

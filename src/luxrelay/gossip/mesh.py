@@ -178,6 +178,13 @@ class Mesh:
         if topic in self.fanouts:
             self.fanouts[topic].peers.pop(state.peer, None)
 
+    def peer_is_direct(self, topic: str, state: PeerState, now: float) -> None:
+        """Take a peer out of a mesh or fan-out without a word; it does the same on its side."""
+        if topic in self.topics:
+            self._remove_from_mesh(topic, state, now, forgiven=True)
+        if topic in self.fanouts:
+            self.fanouts[topic].peers.pop(state.peer, None)
+
     def peer_left(self, peer: PeerId) -> None:
         """Forget a peer that disconnected; its back-offs stay."""
         for mesh in self.topics.values():
@@ -237,7 +244,8 @@ class Mesh:
         A GRAFT for a topic that we do not subscribe to is ignored, so that it cannot make us write.
         """
         mesh = self.topics.get(topic)
-        if mesh is None or state.peer in mesh:
+        # A PRUNE to a direct peer would keep it out for a minute after its link has ended.
+        if mesh is None or state.peer in mesh or state.bypasses(topic):
             return
         if self.backoffs.left(topic, state.peer, now) > 0:
             state.stats.grafts_refused += 1

@@ -15,7 +15,7 @@ from typing import Final
 
 from luxrelay.bus import MessageId
 from luxrelay.gossip._peer_ids import PeerId
-from luxrelay.gossip._topics import fold_topic
+from luxrelay.gossip._topics import TopicKind, fold_topic, parse_topic
 from luxrelay.gossip.params import GossipParams
 from luxrelay.gossip.rpc import (
     MESSAGE_ID_WIRE_BYTES,
@@ -30,6 +30,8 @@ from luxrelay.gossip.rpc import (
 from luxrelay.gossip.score import PeerLedger
 from luxrelay.gossip.seen import CachedMessage
 from luxrelay.gossip.stats import GossipStats, PeerStats
+
+_OF_HEADERS: Final = frozenset({TopicKind.NAMESPACE, TopicKind.HEADERS_GLOBAL})
 
 
 class PeerOutbox:
@@ -252,6 +254,7 @@ class PeerState:
         "declined_sent",
         "declines",
         "delivered_at",
+        "direct",
         "flooded",
         "heard_at",
         "ihave_heard",
@@ -285,7 +288,7 @@ class PeerState:
         "wanted",
     )
 
-    def __init__(
+    def __init__(  # noqa: PLR0915  a statement for each attribute
         self, peer: PeerId, protocol: str, *, outbound: bool, outbox: PeerOutbox, ledger: PeerLedger
     ) -> None:
         self.peer = peer
@@ -307,6 +310,8 @@ class PeerState:
         """Chosen by the operator: not subject to rotation and diversity."""
         self.unmetered = False
         """Its messages are neither checked against a topic's byte quota nor charged to it."""
+        self.direct = False
+        """It gets headers in another way, and does not count as a subscriber of their topics."""
         self.light = False
         """A light node, which is in no mesh (G26)."""
         self.passes_on = False
@@ -371,6 +376,10 @@ class PeerState:
             return False
         self.room -= size
         return True
+
+    def bypasses(self, topic: str) -> bool:
+        """Return True if it is direct, and the canonical topic is one of headers."""
+        return self.direct and parse_topic(topic).kind in _OF_HEADERS
 
     def has_beside(self, topic: str) -> bool:
         """Return True if it gets headers on ``topic`` and needs no copy on ``headers/global``."""
@@ -483,8 +492,20 @@ class PeerTable:
             self._stats.subscriptions_refused += 1
             return None
         state.topics[topic] = spelled
-        self._subscribers.setdefault(topic, {})[state.peer] = state
+        if not state.bypasses(topic):
+            self._subscribers.setdefault(topic, {})[state.peer] = state
         return topic
+
+    def set_direct(self, state: PeerState, *, direct: bool) -> list[str]:
+        """Change `PeerState.direct`; return the topics whose subscribers have changed."""
+        state.direct = direct
+        topics = [each for each in state.topics if parse_topic(each).kind in _OF_HEADERS]
+        for topic in topics:
+            if direct:
+                self._unlist(state, topic)
+            else:
+                self._subscribers.setdefault(topic, {})[state.peer] = state
+        return topics
 
     def unsubscribe(self, state: PeerState, spelled: str) -> str | None:
         """Note the end of a subscription; return the canonical topic when there was one."""
@@ -500,6 +521,10 @@ class PeerTable:
 
     def _leave(self, state: PeerState, topic: str) -> None:
         del state.topics[topic]
+        if not state.bypasses(topic):
+            self._unlist(state, topic)
+
+    def _unlist(self, state: PeerState, topic: str) -> None:
         subscribers = self._subscribers[topic]
         del subscribers[state.peer]
         if not subscribers:

@@ -373,6 +373,20 @@ class GossipRouter:
         if state is not None:
             state.unmetered = True
 
+    def peer_is_direct(self, peer: PeerId, now: float, *, direct: bool) -> None:
+        """Record whether a connected peer gets headers in another way.
+
+        Like a direct peer of gossipsub it is then in no mesh, without a PRUNE or a back-off. It is
+        neither sent nor offered anything on the topics of headers, and what it sends still counts.
+        """
+        state = self._peers.get(peer)
+        if state is not None and state.direct != direct:
+            for topic in self._peers.set_direct(state, direct=direct):
+                if direct:
+                    self._mesh.peer_is_direct(topic, state, now)
+                else:
+                    self._mesh.peer_subscribed(topic, now)
+
     def peer_room(self, peer: PeerId, room: int | None, now: float) -> None:
         """Record how many bytes a connected peer's link can take.
 
@@ -585,7 +599,7 @@ class GossipRouter:
 
     def stats(self) -> GossipStats:
         """Return a copy of all counters and sizes; cost grows with peers and topics."""
-        memory = self._memory
+        memory, direct = self._memory, [state for state in self._peers if state.direct]
         return replace(
             self._stats,
             resigned=0 if self._signer is None else self._signer.signatures,
@@ -598,7 +612,7 @@ class GossipRouter:
             slow=sum(state.room is not None for state in self._peers),
             pulling=self._mesh.pulls,
             pulling_peers=sum(state.pulls_until > 0 for state in self._peers),
-            mesh={topic: len(mesh) for topic, mesh in self._mesh.topics.items()},
+            mesh={topic: self._neighbours(topic, direct) for topic in self._mesh.topics},
             forward_ms=self._stats.forward_ms.copy(),
             durations_s=self._stats.durations_s.copy(),
             topics={topic: replace(found) for topic, found in self._stats.topics.items()},
@@ -627,6 +641,11 @@ class GossipRouter:
         return self._admission.refuses(address, outbound=outbound)
 
     # Helpers.
+
+    def _neighbours(self, topic: str, direct: Sequence[PeerState]) -> int:
+        """Return how many peers get a topic's messages at once: its mesh, and the direct ones."""
+        linked = sum(topic in state.topics and state.bypasses(topic) for state in direct)
+        return len(self._mesh.topics[topic]) + linked
 
     def _start(self, now: float) -> None:
         if self._heartbeat_at is None:

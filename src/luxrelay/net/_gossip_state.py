@@ -24,6 +24,12 @@ class GossipState:
         """Whether any peer has connected since the start."""
         self.pulling_hosts: frozenset[str] = frozenset()
         """IP addresses of the peers whose own links are slow (G41)."""
+        self.direct: frozenset[PeerId] = frozenset()
+        """The peers that get messages by a link instead."""
+
+    def all_are_direct(self) -> bool:
+        """Return whether there are peers, and none of them needs messages by gossip."""
+        return bool(self.direct) and self.direct.issuperset(self.links.copy())
 
     def hello_of(self, peer: PeerId) -> Hello | None:
         """Return what a connected peer has said of itself, if anything."""

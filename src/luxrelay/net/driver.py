@@ -374,6 +374,12 @@ class GossipDriver:
         """Lift a peer's ban; return False if it had none."""
         return self._host.bans.lift(peer)
 
+    def set_direct(self, peer: PeerId, direct: bool) -> None:
+        """Record whether a peer gets messages by a link, and so none by gossip."""
+        self._state.direct = self._state.direct | {peer} if direct else self._state.direct - {peer}
+        self._router.peer_is_direct(peer, self._clock(), direct=direct)
+        self._act()
+
     def app_score(self, peer: PeerId, score: float) -> None:
         """Set the application's part of a connected peer's score (gossipsub's P5)."""
         self._router.app_score(peer, score, self._clock())
@@ -751,6 +757,7 @@ class GossipDriver:
         peer, now = link.peer, self._clock()
         self._greet(peer, protocol)
         self._log.met(link)
+        self._router.peer_is_direct(peer, now, direct=peer in self._state.direct)
         if self.unmetered(peer):
             self._router.peer_is_unmetered(peer)
         if link.hello is None:

@@ -68,11 +68,18 @@ from luxrelay.node._health.problems import Health
 from luxrelay.node._health.provider import provider_problems
 from luxrelay.node._health.throttling import Throttling
 from luxrelay.node._lifecycle.rounds import Rounds
-from luxrelay.node._link.assembly import topic_streams_of
-from luxrelay.node._link.links import TopicStreams
+from luxrelay.node._link.assembly import links_of
+from luxrelay.node._link.backlog import WorkKind
+from luxrelay.node._link.links import PeerLinks
+from luxrelay.node._link.onward import OnwardGossip
 from luxrelay.node._parts.foundation import BaseParts, base_of
 from luxrelay.node._parts.gossip import driver_of, gossip_ingest_of
-from luxrelay.node._parts.ingest import admission_rules_of, client_ingest_of, ingest_of
+from luxrelay.node._parts.ingest import (
+    admission_rules_of,
+    announcer_of,
+    client_ingest_of,
+    ingest_of,
+)
 from luxrelay.node._parts.message_limits import MessageLimits, make_guards
 from luxrelay.node._parts.replicas import replicas_of
 from luxrelay.node._parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
@@ -110,7 +117,8 @@ class Parts:
     revocation_streams: RevocationStreams
     hosted: HostedNamespaces
     names: TopicDirectory
-    topic_streams: TopicStreams
+    links: PeerLinks
+    onward: OnwardGossip
     network: NetworkHealth
     health: Health
     fitness: FitnessMonitor
@@ -167,8 +175,22 @@ def assemble(
     driver = driver_of(base, gossip_ingest, receipts, progress, catch_up_due)
     spread, blame = LoopSpread(driver), GossipBlame(driver.app_score, steady_ms)
     replicas, policy_streams = replicas_of(base, ingest), policy_streams_of(base)
-    topic_streams = topic_streams_of(base, ingest, barrier)
-    feed = _feed(base, progress, topic_streams)
+    announcer = announcer_of(base, spread, blobs.topics)
+    onward = OnwardGossip(announcer, base.hosted, driver.publish)
+    feed = _feed(base, progress)
+    displaced_sync = displaced_sync_of(base, ingest)
+    links = links_of(
+        base,
+        ingest,
+        barrier,
+        signer=replicas.signer,
+        receipts=receipts,
+        driver=driver,
+        gossip=gossip_ingest,
+        onward=onward,
+        take_losses=displaced_sync.take_losses,
+        exchange_policies=policy_streams.before_messages,
+    )
 
     # Catching up.
     context = catch_up_context_of(base, ingest, progress, blame, stopping)
@@ -184,10 +206,9 @@ def assemble(
         base,
         ingest,
         barrier=barrier,
-        rules=admission_rules_of(base, ingest.validator, first, topic_streams),
+        rules=admission_rules_of(base, ingest.validator, first, links),
         receipts=receipts,
-        spread=spread,
-        globals_=blobs.topics,
+        announcer=announcer,
     )
     revocations = Revocations(config.data_dir)
     revocations.check()
@@ -218,13 +239,14 @@ def assemble(
         policy_streams=policy_streams,
         revocations=revocations,
         revocation_streams=RevocationStreams(base.host, listed_peers(config), revocations),
-        topic_streams=topic_streams,
+        links=links,
         feed=feed,
         peer_heads=peer_heads,
         first=first,
         catch_up=catch_up,
         catch_up_due=catch_up_due,
-        displaced_sync=displaced_sync_of(base, ingest, feed),
+        displaced_sync=displaced_sync,
+        onward=onward,
         client_ingest=client_ingest,
         server=server,
         streams=streams,
@@ -235,7 +257,7 @@ def assemble(
             catch_up_due,
             streams=streams,
             policies=policy_streams,
-            topic_streams=topic_streams,
+            links=links,
             wanted=blobs.wanted,
             rounds=rounds,
         ),
@@ -251,11 +273,13 @@ def assemble(
     return parts
 
 
-def _feed(base: BaseParts, catch_up: CatchUpState, topic_streams: TopicStreams) -> CommitFeed:
+def _feed(base: BaseParts, catch_up: CatchUpState) -> CommitFeed:
     return CommitFeed(
         trio.lowlevel.current_trio_token().run_sync_soon,
         base.clock.now_ms,
-        expects=lambda topic: catch_up.expects(topic) or topic_streams.expects(topic),
+        expects=lambda topic: (
+            catch_up.expects(topic) or base.links.expects(base.hosted.by_pattern(topic))
+        ),
         credit=base.meters.stored,
     )
 
@@ -264,9 +288,12 @@ def _subscribe(parts: Parts) -> None:
     """Subscribe the observers of commits, in the order in which they are called."""
     parts.ingest.commits.subscribe(parts.feed.committed)
     parts.ingest.commits.subscribe(parts.replicas.committed)
-    parts.replicas.commits.subscribe(parts.topic_streams.committed)
+    parts.replicas.commits.subscribe(parts.links.server.committed)
     parts.ingest.commits.subscribe(parts.replicas.signer.committed)
-    parts.topic_streams.compared.subscribe(parts.displaced_sync.start_over)
+    parts.links.compared.subscribe(parts.displaced_sync.start_over)
+    parts.links.changed.subscribe(parts.catch_up_due.tell)
+    parts.displaced_sync.lost.subscribe(parts.feed.lost)
+    parts.displaced_sync.lost.subscribe(lambda _: parts.links.server.changed(WorkKind.COMPARE))
 
 
 def _add_health_checks(base: BaseParts, parts: Parts) -> None:
@@ -281,7 +308,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         parts.displacements.problems,
         Evictions(parts.store, parts.hosted).problems,
         partial(lane_problems, parts.store),
-        parts.topic_streams.problems,
+        partial(parts.links.problems, parts.load.is_high),
         parts.certificates.problems,
         partial(policy_problems, parts.policies.store, base.config),
         parts.refill.pending,

@@ -452,7 +452,7 @@ class Node:
             tokens=lambda: self._tokens.fault,
             channels=lambda: {} if self._lent is None else self._lent.totals(),
         )
-        parts.server.report_readiness(lambda: parts.fitness.look().ready)
+        parts.server.report_readiness(lambda: parts.fitness.look().ready, parts.host.peer_id)
         return modules
 
     def _offered(self, parts: Parts) -> list[Service]:

@@ -1,4 +1,4 @@
-"""Relays from ``cluster init --pattern`` carry the topics that match, on the topic stream."""
+"""Relays from ``cluster init --pattern`` carry the topics that match, on their links."""
 
 import asyncio
 import json
@@ -114,17 +114,6 @@ def test_topics_travel_with_names_and_payloads_and_a_lost_disk_is_refilled(two, 
     assert two.metric(2, "luxrelay_storage_copies_stored_total") == 0
     assert two.metric(2, "luxrelay_followed_namespaces") == 1
     assert sum("/namespace/" in each for each in two.status(2)["mesh"]) == 1
-
-    def traffic():
-        runs = two.status(2)["catch_up"]["runs"]
-        return runs, [two.metric(x, "luxrelay_topic_stream_frames_total") for x in (1, 2)]
-
-    def quiet_for_a_catch_up():
-        runs, frames = traffic()
-        eventually(lambda: traffic()[0] > runs + 1, WAIT_S)
-        return traffic()[1] == frames
-
-    eventually(quiet_for_a_catch_up, WAIT_S)
 
     with pytest.raises(LuxRelayError) as refused:
         two.publish(1, ["/cars/1/van"])

@@ -25,11 +25,13 @@ from luxrelay.node._blobs.fetching import FETCHING
 from luxrelay.node._catch_up.blobs import BlobCatchUp
 from luxrelay.node._catch_up.context import CatchUpContext, heads_max_of
 from luxrelay.node._catch_up.driver import CatchUpLoop
+from luxrelay.node._catch_up.linked_peers import LinkedPeers
 from luxrelay.node._catch_up.reconciler import Reconciler
 from luxrelay.node._catch_up.side import CatchUpSide
 from luxrelay.node._catch_up.sink import StoreSink
 from luxrelay.node._catch_up.state import CatchUpState
 from luxrelay.node._catch_up.sync_peers import SyncPeers
+from luxrelay.node._link.table import LinkTable
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig, WhenFull
 from luxrelay.store._queues import Releasable
 from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig, SyncStore
@@ -105,6 +107,7 @@ class OwnNode(IngestPaths):
         )
         postponed = PostponedMessages(65_536)
         context = CatchUpContext(
+            linked=LinkedPeers(LinkTable((), b""), int),
             store=self.store,
             sink=StoreSink(self.store, self.ingest, postponed, counts=self.state.received),
             peers=self.peers,
@@ -547,7 +550,7 @@ def test_a_liar_is_named_and_asked_last(
     assert view["complete"]
     assert node.store.head(sender.lane).contiguous_seq == 20
     assert node.side.lag() == {PARENT: 0}
-    assert [client.address for client in node.loop._best_first()] == [good, liar]
+    assert [client.address for client in node.loop._best_first({good, liar})] == [good, liar]
 
 
 @pytest.mark.parametrize("forged", [True, False])

@@ -209,9 +209,12 @@ class RelaySyncServer:
         self._pool: ThreadPoolExecutor | None = None
         self._acceptor: GrpcAcceptor | None = None
 
-    def report_readiness(self, ready: Callable[[], bool]) -> None:
-        """Answer health checks of the service ``luxrelay.ready``; ``ready`` must not block."""
-        self._health.ready = ready
+    def report_readiness(self, ready: Callable[[], bool], peer_id: bytes = b"") -> None:
+        """Answer health checks of the service ``luxrelay.ready``; ``ready`` must not block.
+
+        By ``peer_id`` the relays that have a link with this one know that they need not poll it.
+        """
+        self._health.ready, self._health.peer_id = ready, peer_id
 
     def start(self) -> int:
         """Start serving; return the port, which the system chooses if the configured one is 0.

@@ -46,11 +46,15 @@ class Audience:
     """Who would get an announcement now; any thread may ask."""
 
     is_standalone: Callable[[], bool]
-    """Whether the relay has never had a peer and expects none, so that nothing is announced."""
+    """Whether the relay has never had a peer and expects none."""
+    is_there: Callable[[], bool]
+    """False if it is standalone, or all its peers have links; nothing is announced then."""
     is_gossiped: Callable[[NamespaceId], bool]
-    """Whether a namespace's messages travel by gossip, and not only on the topic stream."""
+    """Whether a namespace's messages travel by gossip, and not only on the links."""
     peer_follows: Callable[[NamespaceId], bool]
     """Whether a connected peer is subscribed to a namespace's gossip topic."""
+    linked: Callable[[NamespaceId], int]
+    """How many peers get a namespace's messages by their links."""
 
 
 class MeshAnnouncer:
@@ -68,14 +72,14 @@ class MeshAnnouncer:
     ) -> None:
         self._identity = identity
         self._spread = spread
-        self._audience = audience
+        self.audience = audience
         self._globals = globals_
         self._network = network
         self._inline_blob_max = inline_blob_max
 
     def sign(self, batch: Batch, now_ms: int) -> Envelopes:
         """Return the announcements of stored messages."""
-        runs = [] if self._audience.is_standalone() else list(self._runs(batch))
+        runs = list(self._runs(batch)) if self.audience.is_there() else []
         signed = [self._signed(batch, rows, now_ms) for rows in runs]
         # Namespaces first: a peer that has got a header there is spared its global copy.
         items = [own for own, _ in signed] + [item for _, others in signed for item in others]
@@ -91,7 +95,7 @@ class MeshAnnouncer:
         by_parent: dict[NamespaceId, list[int]] = {}
         for row, parent in enumerate(batch.parents):
             by_parent.setdefault(parent, []).append(row)
-        for rows in (by_parent[each] for each in filter(self._audience.is_gossiped, by_parent)):
+        for rows in (by_parent[each] for each in filter(self.audience.is_gossiped, by_parent)):
             for shares, run in groupby(rows, partial(self._shares, batch)):
                 if shares:
                     yield from split(run, partial(_entry, batch))

@@ -47,7 +47,7 @@ class Publication(NamedTuple):
     """A commit of clients that is ready to be announced."""
 
     receipts: list[PublishReceipt]
-    """One for each input; none counts a peer yet."""
+    """One for each input; they count only the linked peers yet."""
     envelopes: Envelopes
     positions: list[int]
     """Of each stored row among the receipts."""
@@ -149,9 +149,12 @@ class ClientIngest:
         """Issue the receipts of a commit of clients, and sign its announcements."""
         verdicts = commit.batch.in_input_order(commit.verdicts)
         self._ingest.counts.add_all(Origin.CLIENT.value, verdicts)
+        linked = {
+            each: self._announcer.audience.linked(each) for each in set(commit.stored.parents)
+        }
         # The receipts are cached from here on: a peer may echo a message before `announce` returns.
         return Publication(
-            self._receipts.issue(commit),
+            self._receipts.issue(commit, linked if any(linked.values()) else {}),
             self._announcer.sign(commit.stored, self._clock_ms()),
             [position for position, verdict in enumerate(verdicts) if verdict.accepted],
         )
@@ -166,7 +169,8 @@ class ClientIngest:
         receipts = publication.receipts
         for row, peers in self._announcer.send(publication.envelopes).items():
             at = publication.positions[row]
-            receipts[at] = self.receipt_cache.note(replace(receipts[at], peers_sent=peers))
+            sent = replace(receipts[at], peers_sent=receipts[at].peers_sent + peers)
+            receipts[at] = self.receipt_cache.note(sent)
         return receipts
 
     def _with_sidecars(self, batch: Batch) -> Batch:

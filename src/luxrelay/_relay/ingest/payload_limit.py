@@ -48,5 +48,6 @@ class PayloadLimit:
             return None
         if size > self._inline_max or self._audience.is_standalone():
             return self._too_large
-        # Only the topic's own gossip carries payloads; headers/global and catch-up do not.
-        return None if self._audience.peer_follows(batch.parents[row]) else self._no_peer
+        # Only links and the topic's own gossip carry payloads; headers/global and catch-up do not.
+        parent, audience = batch.parents[row], self._audience
+        return None if audience.linked(parent) or audience.peer_follows(parent) else self._no_peer

@@ -5,7 +5,7 @@ Source: user-05, user-07; H3, H17, P56.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Protocol
 
@@ -69,18 +69,20 @@ class ReceiptIssuer:
         self._clock_ms = clock_ms
         self.cache = ReceiptCache()
 
-    def issue(self, commit: Commit) -> list[PublishReceipt]:
+    def issue(self, commit: Commit, linked: Mapping[NamespaceId, int]) -> list[PublishReceipt]:
         """Return and cache a receipt for each input of a commit.
 
         A message that was already stored is answered as stored, so publishing again is safe.
+        ``linked`` has, by topic, the number of peers to which links have taken the new ones.
         """
         now_ms, receipts = self._clock_ms(), []
         for row in commit.batch.inputs():
             if isinstance(row, Verdict):
                 receipts.append(PublishReceipt(verdict=row.kind, code=row.code, reason=row.reason))
                 continue
-            header = commit.batch.headers[row]
-            receipt = self._receipt(header, commit.verdicts[row])
+            header, verdict = commit.batch.headers[row], commit.verdicts[row]
+            peers = linked[commit.batch.parents[row]] if linked and verdict.accepted else 0
+            receipt = self._receipt(header, verdict, peers)
             receipts.append(self.cache.note(receipt, MessageTrace.of(header, now_ms)))
         return receipts
 
@@ -113,7 +115,7 @@ class ReceiptIssuer:
             expected_seq=self._store.head(trace.namespace_id).latest_seq + 1 if winner else 0,
         )
 
-    def _receipt(self, header: MsgHeader, verdict: Verdict) -> PublishReceipt:
+    def _receipt(self, header: MsgHeader, verdict: Verdict, peers: int) -> PublishReceipt:
         lost = verdict.code in _WRONG_SEQUENCE
         expected = self._store.head(header.namespace_id).latest_seq + 1 if lost else 0
         # A late repetition of a stored message fails the clock rule before the duplicate rule.
@@ -131,6 +133,7 @@ class ReceiptIssuer:
             stored=stored,
             fate=_STORED if stored else "",
             message_id=header.message_id,
+            peers_sent=peers,
             expected_seq=expected,
             digest=header.digest,
             retry_after_ms=verdict.retry_after_ms,

@@ -94,6 +94,10 @@ class TopicDirectory:
         """Return the name of a topic; empty if it is not known. It does not block."""
         return self._names.get(topic, "")
 
+    def id_of(self, name: str) -> NamespaceId:
+        """Return the id of a topic's name, without a hash if it is known."""
+        return self._ids.get(name) or topic_namespace(name)
+
     def mention(self, names: Iterable[str]) -> None:
         """Remember for `get` what a request names; it is not listed or saved. It does not block."""
         for name in names:

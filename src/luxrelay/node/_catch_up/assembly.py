@@ -18,6 +18,7 @@ from luxrelay.node._catch_up.displaced import DisplacedSync
 from luxrelay.node._catch_up.driver import CatchUpLoop
 from luxrelay.node._catch_up.first import FirstCatchUp
 from luxrelay.node._catch_up.gossip_blame import GossipBlame
+from luxrelay.node._catch_up.linked_peers import LinkedPeers
 from luxrelay.node._catch_up.listed_peers import listed_peers
 from luxrelay.node._catch_up.policies import PolicyStreams, exchange_over_grpc
 from luxrelay.node._catch_up.reconciler import Reconciler
@@ -88,6 +89,7 @@ def catch_up_context_of(
         sink=StoreSink(base.store, ingest, postponed, limits.declined_ms, state.received),
         peers=peers,
         state=state,
+        linked=LinkedPeers(base.links, steady_ms),
         parents=base.hosted.caught_up,
         stopping=stopping,
         clock_ms=base.clock.now_ms,
@@ -128,17 +130,21 @@ def policy_streams_of(base: BaseParts) -> PolicyStreams:
     private = base.config.sync_limits.tls_client_ca is not None
     listed = listed_peers(base.config)
     return PolicyStreams(
-        base.policies.store, base.host, base.meters.peers, listed, named_only=private
+        base.policies.store,
+        base.host,
+        base.meters.peers,
+        listed,
+        named_only=private,
+        has_link=base.links.epoch,
     )
 
 
-def displaced_sync_of(base: BaseParts, ingest: Ingest, feed: CommitFeed) -> DisplacedSync:
+def displaced_sync_of(base: BaseParts, ingest: Ingest) -> DisplacedSync:
     """Return what fetches the displaced messages of configured peers."""
     return DisplacedSync(
         base.store,
         ingest.history,
         parents=base.hosted.caught_up,
         by_pattern=base.hosted.by_pattern,
-        lost=feed.lost,
         clock_ms=base.clock.now_ms,
     )

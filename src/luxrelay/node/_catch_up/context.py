@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from luxrelay.bus import NamespaceId
+from luxrelay.node._catch_up.linked_peers import LinkedPeers
 from luxrelay.node._catch_up.sink import StoreSink
 from luxrelay.node._catch_up.state import CatchUpState
 from luxrelay.node._catch_up.sync_peers import SyncPeers
@@ -22,6 +23,7 @@ class CatchUpContext:
     sink: StoreSink
     peers: SyncPeers
     state: CatchUpState
+    linked: LinkedPeers
     parents: Callable[[], Sequence[NamespaceId | None]]
     """Returns the namespaces that are caught up; None stands for every one that a peer has."""
     stopping: threading.Event

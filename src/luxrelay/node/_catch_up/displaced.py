@@ -1,8 +1,9 @@
 """Fetches the displaced messages of configured peers, and the winners of their slots.
 
 Heads and reconciliation show only the winner of a slot, but its loser may have been acknowledged.
-So a relay polls each configured peer's list, and what it lacks enters as history: the store decides
-by its own slot which content is displaced. A relay of an earlier release declines the call.
+So a relay polls the list of each configured peer that has no link, and what it lacks enters as
+history: the store decides by its own slot which content is displaced. A relay of an earlier release
+declines the call.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Final
 
+from luxrelay._observers import Observers
 from luxrelay._relay.log import field_log
 from luxrelay.bus import Code, MsgHeader, NamespaceId, Verdict, VerdictKind
 from luxrelay.bus.answers import DisplacedLoss
@@ -51,7 +53,6 @@ class DisplacedSync:
         ingest: `Ingest.history`.
         parents: The namespaces that the relay keeps; None stands for all.
         by_pattern: Whether it keeps a further one.
-        lost: Called with the losses that were new.
         clock_ms: Unix milliseconds.
 
     """
@@ -63,14 +64,14 @@ class DisplacedSync:
         *,
         parents: Callable[[], Sequence[NamespaceId | None]],
         by_pattern: Callable[[NamespaceId], bool],
-        lost: Callable[[Sequence[DisplacedLoss]], None],
         clock_ms: Callable[[], int],
     ) -> None:
         self._store = store
         self._ingest = ingest
         self._parents = parents
         self._by_pattern = by_pattern
-        self._lost = lost
+        self.lost: Observers[Sequence[DisplacedLoss]] = Observers()
+        """Notified of the losses that were new."""
         self._clock_ms = clock_ms
         self._kept: frozenset[NamespaceId | None] = frozenset()
         self._peers: dict[str, _ListCursor] = {}
@@ -121,7 +122,7 @@ class DisplacedSync:
             verdicts += self._take_winners(client, parent, listed)
             for batch in self._lacking(client, listed):
                 verdicts += self._ingest(parent, batch)
-        self._take_losses([x for x in page.lost if self._keeps(x.parent)])
+        self.take_losses([x for x in page.lost if self._keeps(x.parent)])
         return all(x.kind is not VerdictKind.IGNORE or x.code in _SETTLED for x in verdicts)
 
     def _keeps(self, parent: NamespaceId) -> bool:
@@ -158,14 +159,15 @@ class DisplacedSync:
         if small:
             yield small
 
-    def _take_losses(self, losses: Sequence[DisplacedLoss]) -> None:
+    def take_losses(self, losses: Sequence[DisplacedLoss]) -> None:
+        """Record the ranges in which a peer has dropped displaced messages."""
         now_ms, ttl_ms_of = self._clock_ms(), self._store.config.ttl_ms_of
         losses = [
             x._replace(expires_at=min(x.expires_at, now_ms + ttl_ms_of(x.parent))) for x in losses
         ]
         if losses:
             new = self._store.record_losses(losses)
-            self._lost([each for each, is_new in zip(losses, new, strict=True) if is_new])
+            self.lost.notify([each for each, is_new in zip(losses, new, strict=True) if is_new])
 
 
 def _with_payloads(

@@ -1,7 +1,8 @@
 """Fetches missed messages from the configured relays: at the start, and periodically after it.
 
 Runs in a worker thread; what arrives goes through `Ingest` like any other message. After
-the sequences come the blobs that stored headers still lack.
+the sequences come the blobs that stored headers still lack. Peers with a link are left out
+(`linked_peers.py`), and nothing is fetched while a link brings missed messages.
 
 Source: LP-6421 §2.2, §2.3; decisions J7, P24, P25, P26, P39.
 """
@@ -13,7 +14,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from luxrelay._observers import Observers
 from luxrelay._relay.ingest.startup import StartupBarrier
@@ -48,6 +49,20 @@ BESIDE_BLOBS: Final = CatchUpConfig(few_blob_bytes=INLINE_BLOB_MAX)
 """The newest blobs would come twice: in a page, and after their header."""
 
 
+class _Either(NamedTuple):
+    """Cancels a catch-up for either of two reasons."""
+
+    one: Callable[[], bool]
+    other: Callable[[], bool]
+
+    def is_set(self) -> bool:
+        return self.one() or self.other()
+
+
+def _served(report: CatchUpReport) -> set[str]:
+    return {each.peer for each in report.peers if not each.given_up}
+
+
 class CatchUpLoop:
     """One round of catching up, for every namespace this node carries.
 
@@ -74,6 +89,7 @@ class CatchUpLoop:
         self._peers, self._state = context.peers, context.state
         self._parents, self._stopping = context.parents, context.stopping
         self._clock_ms, self._steady_ms = context.clock_ms, context.steady_ms
+        self._linked = context.linked
         self.barrier = barrier
         self._blobs = blobs
         self._exchange_policies = exchange_policies
@@ -89,23 +105,35 @@ class CatchUpLoop:
 
     def once(self) -> None:
         """Bring every namespace level with the peers, as far as they can be reached."""
-        self._peers.clients()  # opens them for this round
+        clients = self._peers.clients()  # opens them for this round
+        due = {each.address for each in self._linked.due(clients, complete=self._state.complete)}
+        if due and not self._linked.links.is_bringing():
+            self._round(due)
+        else:
+            self.ended.notify({})
+
+    def _round(self, due: set[str]) -> None:
         self._state.begin()
         complete = answered = True
         away = set(self._peers.away)
-        self._exchange_policies([x for x in self._best_first() if x.address not in away])
+        self._exchange_policies([x for x in self._best_first(due) if x.address not in away])
         postponed = self._sink.postponed(self._clock_ms())
         reports: dict[NamespaceId | None, CatchUpReport] = {}
         for parent in self._parents():
             if self._stopping.is_set():
                 return
             try:
-                report = self._run(parent, postponed)
+                report = self._run(parent, postponed, due)
             except LuxRelayError as error:
                 log(logging.ERROR, "catch-up failed", namespace=log_name(parent), error=str(error))
                 complete = answered = False
                 continue
             if report is None:
+                return
+            if len(due) < len(self._peers.addresses) and all(x.given_up for x in report.peers):
+                self._peers.note(report)  # the links of the others keep this relay level
+                self._state.note_progress(None)
+                self.ended.notify({})
                 return
             complete &= report.complete
             answered &= not (report.cancelled or all(peer.given_up for peer in report.peers))
@@ -121,6 +149,8 @@ class CatchUpLoop:
             reports.clear()
         if answered:
             self.barrier.open()
+            if complete or not any(each.stored for each in reports.values()):
+                self._linked.listed(due.intersection(*map(_served, reports.values())))
         self._state.note_messages_fetched()
         self._blobs.fetch_due()
         self._state.end(complete=complete)
@@ -131,7 +161,7 @@ class CatchUpLoop:
         return self._state.pause_s(PAUSE_FIRST_S if self.barrier.left_ms() else math.inf)
 
     def _run(
-        self, parent: NamespaceId | None, postponed: Mapping[str, Spans]
+        self, parent: NamespaceId | None, postponed: Mapping[str, Spans], due: set[str]
     ) -> CatchUpReport | None:
         """Catch one parent up; None if it stopped because gossip is bringing the same messages."""
         # After a complete one only the newest lack, whose headers gossip is about to bring.
@@ -146,13 +176,13 @@ class CatchUpLoop:
         self.behind.began()
         with self._state.running():
             report = run_catchup(
-                self._best_first(),
+                self._best_first(due),
                 self._sink,
                 self._state.handover.listing(config),
                 parent=parent,
                 windows=self._windows,
                 postponed=postponed,
-                cancelled=self._stopping,
+                cancelled=_Either(self._stopping.is_set, self._linked.links.is_bringing),
                 gives_way=self._state.handover.gives_way,
                 on_progress=progressed,
                 own_head=partial(self._sink.own_head, now_ms=self._clock_ms()),
@@ -164,11 +194,11 @@ class CatchUpLoop:
             totals.gave_way += 1
         return None
 
-    def _best_first(self) -> list[RelaySyncClient]:
+    def _best_first(self, due: set[str]) -> list[RelaySyncClient]:
         # Each listing costs a full link messages; while nothing is missing it can wait.
         with self._state.counting() as totals:
             spare_slow = self._state.complete and totals.runs % SPARED_TURNS != 0
-        return self._peers.best_first(spare_slow=spare_slow)
+        return self._peers.best_first(due, spare_slow=spare_slow)
 
     def _note(self, parent: NamespaceId | None, report: CatchUpReport) -> None:
         self._peers.note(report)

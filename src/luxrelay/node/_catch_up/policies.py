@@ -1,15 +1,16 @@
 """Exchanges policy versions with other relays.
 
 With a gossip peer: when it connects, after each change, before a comparison of messages, and every
-`INTERVAL_S`. With a sync peer: before each catch-up. Either way both sides learn. A relay of an
-earlier release declines the protocol or the call, and a relay without signed policies asks nobody.
+`INTERVAL_S` unless it has a link. With a sync peer: before each catch-up. Either way both sides
+learn. A relay of an earlier release declines the protocol or the call, and a relay without signed
+policies asks nobody.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -29,11 +30,10 @@ from luxrelay.errors import FrameError, LuxRelayError, NetError, PolicyError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
 from luxrelay.net.addresses import peer_id_from_text, peer_text
-from luxrelay.net.host import declined
+from luxrelay.net.peer_streams import OutboundStream
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.node._health.problems import Problem
 from luxrelay.node.config import NodeConfig
-from luxrelay.pause import doubled
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync._policy_exchange import FRAME_BYTES_MAX, POLICIES, ROUNDS_MAX, encode, openings
 from luxrelay.sync.rpc.stream_kinds import PREFIX
@@ -45,8 +45,6 @@ STREAM_S: Final = 120.0
 """The longest life of a stream: a full frame at 64 kbit/s."""
 PEER_STREAMS_MAX: Final = 2
 _BEFORE_COMPARISON_S: Final = 5.0
-_PAUSE_S: Final = 0.25
-"""Between two exchanges with one peer, which admits few streams a second."""
 _THREADS: Final = 4
 _AGREED: Final = encode(())
 _BROKEN: Final = (FrameError, PolicyError, trio.BrokenResourceError, trio.TooSlowError)
@@ -93,12 +91,14 @@ class PolicyStreams:
         listed: Container[bytes],
         *,
         named_only: bool,
+        has_link: Callable[[PeerId], object] = lambda _: False,
     ) -> None:
         self._store = store
         self._host = host
         self._meter = meter
         self._listed = listed
         self._named_only = named_only
+        self._has_link = has_link
         self._work = WorkerPool(_THREADS, 0, meter)
         self._serving: Counter[PeerId] = Counter()
         self._due: dict[PeerId, tuple[LoopWakeup, trio.CancelScope]] = {}
@@ -129,38 +129,48 @@ class PolicyStreams:
                 await self._host.wait_changed()
 
     async def _keep_peer(self, peer: PeerId, due: LoopWakeup, scope: trio.CancelScope) -> None:
-        failures = 0
+        exchanged: object = None
+
+        async def talk(stream: RelayStream) -> None:
+            nonlocal exchanged
+            exchanged = self._store.chains
+            await self._talk(stream)
+
+        def is_due() -> bool:
+            changed = self._store.chains is not exchanged or not self._has_link(peer)
+            return bool(self._store.chains) and self._admits(peer) and changed
+
+        async def rest() -> None:
+            await due.wait(INTERVAL_S)
+            while not is_due():
+                await due.wait(INTERVAL_S)
+
         with scope:
-            while True:
-                failures = 0 if await self._exchange(peer) else failures + 1
-                await trio.sleep(_PAUSE_S)
-                await due.wait(doubled(_PAUSE_S, failures, INTERVAL_S) if failures else INTERVAL_S)
+            if not is_due():
+                await rest()
+            await OutboundStream(self._host, peer, [POLICIES], talk, rest=rest).keep()
 
-    async def before_comparison(self, clients: Iterable[RelaySyncClient]) -> None:
-        """Fetch the versions that the messages of these peers may be bound to."""
-        with trio.move_on_after(_BEFORE_COMPARISON_S):
-            async with trio.open_nursery() as nursery:
-                for each in clients:
-                    peer = peer_id_from_text(each.address.removeprefix(PREFIX))
-                    nursery.start_soon(self._exchange, peer)
-
-    async def _exchange(self, peer: PeerId) -> bool:
-        """Return False if it is worth trying again soon."""
-        if not self._store.chains or not self._admits(peer):
-            return True
-        try:
-            with trio.fail_after(STREAM_S):
+    async def before_messages(self, peer: PeerId) -> None:
+        """Fetch the versions that the messages of a peer may be bound to, if that is quick."""
+        if self._store.chains and self._admits(peer):
+            with trio.move_on_after(_BEFORE_COMPARISON_S), suppress(NetError, *_BROKEN):
                 stream = await self._host.open_stream(peer, POLICIES)
                 try:
-                    for request in map(encode, openings(self._store.chains)):
-                        await self._ask(stream, request)
+                    await self._talk(stream)
                 finally:
                     await stream.reset()
-        except _BROKEN:
-            return False
-        except NetError as error:
-            return declined(error)
-        return True
+
+    async def before_comparison(self, clients: Iterable[RelaySyncClient]) -> None:
+        """Do as `before_messages` does, for the peers of these clients."""
+        async with trio.open_nursery() as nursery:
+            for each in clients:
+                peer = peer_id_from_text(each.address.removeprefix(PREFIX))
+                nursery.start_soon(self.before_messages, peer)
+
+    async def _talk(self, stream: RelayStream) -> None:
+        with trio.fail_after(STREAM_S):
+            for request in map(encode, openings(self._store.chains)):
+                await self._ask(stream, request)
 
     async def _ask(self, stream: RelayStream, request: bytes) -> None:
         for _ in range(ROUNDS_MAX):

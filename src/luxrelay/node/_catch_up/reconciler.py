@@ -63,6 +63,7 @@ class Reconciler:
         self._peers, self._state = context.peers, context.state
         self._parents, self._stopping = context.parents, context.stopping
         self._clock_ms, self._steady_ms = context.clock_ms, context.steady_ms
+        self._links = context.linked.links
         self._plan = plan
         self._turns = turns
         self.compared = compared
@@ -79,7 +80,7 @@ class Reconciler:
             others: Peers that are reached over streams, beside the configured ones.
 
         """
-        if self._state.is_advancing():
+        if self._state.is_advancing() or self._links.is_bringing():
             log(logging.DEBUG, "not compared: a catch-up is under way")
             return
         candidates = [*self._peers.clients(), *others]

@@ -65,7 +65,7 @@ class StartupRefill:
         needed: Whether the relay has peers; without, it is refilled from the start.
         patience_s: Time without progress after which a step is given up.
         ttl_s: Time after which a warning ends, because what was missing has expired.
-        unheard: Returns whether the relay must go on waiting for its first peer.
+        unheard: Returns whether the relay must go on waiting: for its first peer, or for a link.
 
     """
 

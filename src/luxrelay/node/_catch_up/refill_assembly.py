@@ -18,7 +18,7 @@ from luxrelay.node._catch_up.refill_steps import ContentsStep, Payloads, Sequenc
 from luxrelay.node._catch_up.side import CatchUpSide
 from luxrelay.node._catch_up.state import PAUSE_MIN_S
 from luxrelay.node._lifecycle.rounds import Rounds
-from luxrelay.node._link.links import TopicStreams
+from luxrelay.node._link.links import PeerLinks
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc.stream_kinds import PREFIX
@@ -32,7 +32,7 @@ def refill_of(
     *,
     streams: ReconcileStreams,
     policies: PolicyStreams,
-    topic_streams: TopicStreams,
+    links: PeerLinks,
     wanted: WantedBlobs,
     rounds: Rounds,
 ) -> StartupRefill:
@@ -44,15 +44,16 @@ def refill_of(
     # Any host can have been a peer, so those count only for a relay that has lost its store.
     gossip_peers = named | (known.earlier if known.store_replaced else frozenset())
     refill = StartupRefill(
-        needed=bool(config.sync_peers or (compares and gossip_peers) or topic_streams.awaited),
+        needed=bool(config.sync_peers or (compares and gossip_peers) or links.awaited),
         patience_s=config.sync_limits.refill_wait_ms / 1000,
         ttl_s=config.longest_ttl_ms / 1000,
-        unheard=first.unheard,
+        unheard=lambda: first.unheard() or base.links.is_bringing(),
     )
 
     async def clients(stack: ExitStack) -> Sequence[RelaySyncClient]:
         while barrier.left_ms():  # noqa: ASYNC110  the first comparison would bring the same
             await trio.sleep(PAUSE_MIN_S)
+        await links.first_comparisons()
         peers = [peer for peer in host.connected() if peer_text(peer) in gossip_peers]
         others = [stack.enter_context(streams.client(peer)) for peer in peers]
         await policies.before_comparison(others)
@@ -66,8 +67,8 @@ def refill_of(
         empty = not newest_timestamp(store, clock_ms())
         sequences = Sequences(catch_up, config.sync_peers, catch_up_due.tell, empty=empty)
         refill.add("messages", lambda: sequences.attempt(hurried=not refill.done))
-    if topic_streams.awaited:
-        refill.add("the topics of patterns", topic_streams.attempt)
+    if links.awaited:
+        refill.add("the topics of patterns", links.attempt)
     if compares and not refill.done:
         lost_some = known.store_replaced or store.loss is not None
         contents = ContentsStep(

@@ -93,7 +93,8 @@ class Sequences:
             progressed, self._progressed = self._progressed, False
             silent = {x for x in self._peers for each in parents if (x, each) not in self._served}
             # A peer that has nothing either may have lost its disk too.
-            unserved = self._empty or not {each for _, each in self._served} >= set(parents)
+            empty = self._empty and not self._catch_up.context.linked.links.brought()
+            unserved = empty or not {each for _, each in self._served} >= set(parents)
         if silent:
             return Attempt(_unanswered(silent), progressed, unserved=unserved)
         lacking = sum(self._catch_up.lag().values())

@@ -93,9 +93,9 @@ class SyncPeers:
         """Return the clients without opening any, so that `close` ends a round that hangs."""
         return list(self._clients)
 
-    def best_first(self, *, spare_slow: bool) -> list[RelaySyncClient]:
-        """Return the open clients by standing; ``spare_slow`` leaves out slow links, if not all."""
-        clients = {client.address: client for client in self.open_clients()}
+    def best_first(self, among: Container[str], *, spare_slow: bool) -> list[RelaySyncClient]:
+        """Return open clients by standing; ``spare_slow`` leaves out slow links, if not all."""
+        clients = {x.address: x for x in self.open_clients() if x.address in among}
         names = list(clients)
         if spare_slow:
             slow = self._slow_hosts()

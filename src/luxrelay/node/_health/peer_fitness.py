@@ -24,14 +24,13 @@ import trio
 from luxrelay._model.fitness import Service
 from luxrelay._parsing.text import parse_json
 from luxrelay._relay.fitness.assessment import Offers
-from luxrelay.errors import FrameError, NetError
+from luxrelay.errors import FrameError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
-from luxrelay.net.host import declined
 from luxrelay.net.peer_clocks import PeerClocks
+from luxrelay.net.peer_streams import InboundStreams, OutboundStream
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.node.config import NodeConfig
-from luxrelay.pause import doubled
 
 FITNESS: Final = "/lux/relay/fitness/1.0.0"
 FRAME_BYTES_MAX: Final = 4096
@@ -40,9 +39,7 @@ SILENT_S: Final = 4.0
 """A peer that has sent no byte for this long offers nothing. Its answers alone do not count,
 because on a slow link they wait behind the very messages that a refill fetches."""
 _ANSWER_S: Final = 120.0
-_PAUSE_MAX_S: Final = 30.0
 _TIME_MAX_MS: Final = 2**53
-_BROKEN: Final = (FrameError, trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
 
 
 def topics_digest(config: NodeConfig) -> str:
@@ -70,7 +67,10 @@ class PeerFitness:
         self._listed = [PeerId(each) for each in listed if each != host.peer_id]
         self._offers: dict[PeerId, frozenset[Service]] = {}
         self._offered = Offers()
-        self._answering: dict[PeerId, trio.CancelScope] = {}
+        self._answering = InboundStreams()
+        self._asking = {
+            peer: OutboundStream(host, peer, [FITNESS], self._ask) for peer in self._listed
+        }
 
     def offered(self) -> Offers:
         """Return the services that some peer can give in full."""
@@ -83,16 +83,15 @@ class PeerFitness:
         self._host.handle(FITNESS, partial(self._answer, own))
         try:
             async with trio.open_nursery() as nursery:
-                for peer in self._listed:
-                    nursery.start_soon(self._follow, peer)
+                for each in self._asking.values():
+                    nursery.start_soon(each.keep)
                 while True:
                     self._sum_up()
                     with trio.move_on_after(ASK_S):
                         await self._host.wait_changed()
         finally:
             self._host.unhandle(FITNESS)
-            for scope in self._answering.values():
-                scope.cancel()
+            self._answering.close()
 
     def _sum_up(self) -> None:
         heard = (x for peer, x in self._offers.items() if self._host.silent_s(peer) < SILENT_S)
@@ -100,26 +99,8 @@ class PeerFitness:
         presumed = (self._offers.get(peer, Service) for peer in connected)
         self._offered = Offers(set[Service]().union(*heard), set[Service]().union(*presumed))
 
-    async def _follow(self, peer: PeerId) -> None:
-        failures = 0
-        while True:
-            while not self._host.is_connected(peer):
-                failures = 0
-                await self._host.wait_changed()
-            try:
-                with suppress(*_BROKEN):
-                    await self._ask(peer)
-            except NetError as error:
-                failures += 2 * declined(error)
-            finally:
-                failures = 1 if self._offers.pop(peer, None) is not None else failures + 1
-                self._sum_up()
-            with trio.move_on_after(doubled(ASK_S / 8, failures, _PAUSE_MAX_S)):
-                while self._host.is_connected(peer):  # one that comes back may be upgraded
-                    await self._host.wait_changed()
-
-    async def _ask(self, peer: PeerId) -> None:
-        stream = await self._host.open_stream(peer, FITNESS)
+    async def _ask(self, stream: RelayStream) -> None:
+        peer = stream.peer
         try:
             while True:
                 asked_ms = self._host.steady_ms()
@@ -131,14 +112,14 @@ class PeerFitness:
                 self._sum_up()
                 await trio.sleep(ASK_S)
         finally:
-            await stream.reset()
+            self._offers.pop(peer, None)
+            self._sum_up()
 
     async def _answer(self, own: Callable[[], Collection[Service]], stream: RelayStream) -> None:
         if stream.peer not in self._listed:
             return
-        if (earlier := self._answering.get(stream.peer)) is not None:
-            earlier.cancel()
-        with trio.CancelScope() as self._answering[stream.peer], suppress(*_BROKEN):
+        self._asking[stream.peer].retry()  # it may have declined while it was starting
+        with self._answering.serving(stream):
             while True:
                 with trio.fail_after(_ANSWER_S):
                     await read_frame(stream, FRAME_BYTES_MAX)

@@ -20,7 +20,7 @@ from luxrelay._relay.log import field_log
 from luxrelay._relay.provider.lookups import RETRY_S
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.gossip import PeerId, TopicKind, global_topic
-from luxrelay.net.addresses import peer_id_from_text
+from luxrelay.net.addresses import peer_id_from_text, peer_text
 from luxrelay.net.scopes import ReadyReport
 from luxrelay.node._blobs.hint_renewal import BLOBS_MAX, ROWS_MAX, renew_hints
 from luxrelay.node._blobs.providers import ProviderFetcher
@@ -96,7 +96,8 @@ class Background:
                     ("displaced loop", self._keep_fetching_displaced),
                     ("refill", parts.refill.keep),
                     ("policies loop", parts.policy_streams.keep),
-                    ("topic streams", parts.topic_streams.keep),
+                    ("topic streams", parts.links.keep),
+                    ("onward gossip", parts.onward.keep),
                     ("finality loop", self._keep_finality),
                     ("provider loop", self._keep_releasing),
                     ("followed loop", self._keep_saving_followed),
@@ -135,17 +136,26 @@ class Background:
     async def _keep_fetching_displaced(self) -> None:
         while self._config.sync_peers or self._config.gossip_peers:
             await trio.sleep(self._config.sync_interval_ms / 1000)
-            await self._fetch_displaced()
+            await self._fetch_displaced(unlinked_only=True)
 
-    async def _fetch_displaced(self) -> Attempt:
+    async def _fetch_displaced(self, *, unlinked_only: bool = False) -> Attempt:
         """Read the lists of the sync peers that are up, or else of the configured gossip peers."""
-        fetch = self._parts.displaced_sync.fetch
+        fetch, context, read = self._parts.displaced_sync.fetch, self._catch_up.context, []
         if self._config.sync_peers:
-            read = await abandoned_on_cancel(lambda: fetch(self._catch_up.context.peers.serving()))
+
+            def from_sync_peers() -> list[bool]:
+                serving, has_link = context.peers.serving(), context.linked.has_link
+                return fetch([x for x in serving if not (unlinked_only and has_link(x.address))])
+
+            read = await abandoned_on_cancel(from_sync_peers)
         else:
-            named = configured_peers(self._config)
-            async with self._parts.streams.clients(self._rng, named) as peers:
-                read = await abandoned_on_cancel(partial(fetch, peers))
+            linked = filter(context.linked.links.epoch, context.linked.links.inbound)
+            named = configured_peers(self._config) - set(
+                map(peer_text, linked) if unlinked_only else ()
+            )
+            if named:
+                async with self._parts.streams.clients(self._rng, named) as peers:
+                    read = await abandoned_on_cancel(partial(fetch, peers))
         return Attempt("" if all(read) else "a peer has not sent its displaced messages")
 
     async def _fetch_progress(self) -> Attempt:
@@ -250,6 +260,7 @@ class Background:
             pause = self._rounds.pause_s("reconcile", wanted_s, 10 * pause_s)
             # Not all nodes at once: half the time, and up to as much again.
             among = await self._parts.first.next_comparison(pause * (0.5 + self._rng.random()))
+            await self._parts.links.first_comparisons()  # or their messages would come twice
             async with self._parts.streams.clients(self._rng, among) as others:
                 await self._parts.policy_streams.before_comparison(others)
 

@@ -1,1 +1,1 @@
-"""The stream on which configured peers exchange topic names, and the topics of their patterns."""
+"""The link on which configured peers exchange their commits, and what either has missed."""

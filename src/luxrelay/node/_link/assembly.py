@@ -1,25 +1,67 @@
-"""Builds the parts of a relay that carry the topics of patterns."""
+"""Builds the links of a relay to its configured peers."""
 
 from __future__ import annotations
 
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+
+from luxrelay._relay.batch import Batch
+from luxrelay._relay.ingest.envelopes import GossipIngest
 from luxrelay._relay.ingest.pipeline import Ingest
+from luxrelay._relay.ingest.receipts import ReceiptIssuer
 from luxrelay._relay.ingest.startup import StartupBarrier
-from luxrelay.node._catch_up.listed_peers import listed_peers
-from luxrelay.node._link.links import TopicStreams
-from luxrelay.node._link.parts import StreamParts
+from luxrelay._relay.replication.storage_signer import StorageSigner
+from luxrelay.bus.answers import DisplacedLoss
+from luxrelay.gossip import NodeRole, PeerId
+from luxrelay.net import GossipDriver
+from luxrelay.node._link.links import PeerLinks
+from luxrelay.node._link.onward import OnwardGossip
+from luxrelay.node._link.outbound import LinkServer
+from luxrelay.node._link.parts import OwnSelection, StreamParts
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.subscription_config import headers_only_of
 
 
-def topic_streams_of(base: BaseParts, ingest: Ingest, barrier: StartupBarrier) -> TopicStreams:
-    """Return both sides of the stream; the host answers it from now on."""
+def links_of(
+    base: BaseParts,
+    ingest: Ingest,
+    barrier: StartupBarrier,
+    *,
+    signer: StorageSigner,
+    receipts: ReceiptIssuer,
+    driver: GossipDriver,
+    gossip: GossipIngest,
+    onward: OnwardGossip,
+    take_losses: Callable[[Sequence[DisplacedLoss]], None],
+    exchange_policies: Callable[[PeerId], Awaitable[None]],
+) -> PeerLinks:
+    """Return both sides of the links; the host answers them from now on."""
+    config = base.config
+
+    def arrived(batch: Batch) -> None:
+        now_ms = base.clock.now_ms()
+        gossip.latency.observe_all([now_ms - each.timestamp for each in batch.headers])
+        onward.announce(batch, now_ms)
+
+    own = OwnSelection(
+        base.hosted,
+        headers_only_of(config),
+        others_whole=config.peering.role != NodeRole.VALIDATOR,
+        fetches=config.following.blob_streams,
+    )
     parts = StreamParts(
         store=base.store,
         names=base.names,
         hosted=base.hosted,
         policies=base.policies.store,
         ingest=ingest,
-        headers_only=headers_only_of(base.config),
+        own=own,
         clock_ms=base.clock.now_ms,
+        sign=signer.sign_claims,
+        arrived=arrived,
+        shown=receipts.cache.shown,
+        take_losses=take_losses,
+        exchange_policies=exchange_policies,
     )
-    return TopicStreams(parts, base.host, listed_peers(base.config), barrier)
+    server = LinkServer(parts, base.links, driver.set_direct, secrets.token_bytes)
+    return PeerLinks(parts, base.host, base.links, server, barrier)

@@ -1,7 +1,8 @@
 """`PeerBacklog`: what is still to be sent to one peer; no I/O.
 
-What clients have published here is pushed. What came from elsewhere is only offered, and a moment
-later, because in a full mesh the peer gets it from its source.
+A fresh commit is pushed. What the peer gets from the same source is only offered, and a moment
+later, in case that source has died after reaching this relay alone. The backlog outlasts a stream,
+so after a break the peer is offered what it has missed, and nothing is compared.
 
 Each bound trades memory for work and loses nothing: payloads beyond `PAYLOAD_BYTES_MAX` are read
 from the store again, and messages beyond `QUEUED_MAX` are found by a comparison.
@@ -12,29 +13,35 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from typing import Final
 
 from luxrelay._relay.batch import Batch
+from luxrelay._relay.replication.claims import CommitClaims
 from luxrelay.bus import NamespaceId, topic_namespace
-from luxrelay.bus._patterns import PatternIndex, TopicPattern
-from luxrelay.node._link.wire import ENTRIES_MAX, MESSAGES_MAX, NAMES_MAX, Entry
+from luxrelay.node._link import wire
+from luxrelay.node._link.pushes import Push, TopicTerms, pushes_of, with_claims
+from luxrelay.node._link.refusals import Refusals
+from luxrelay.node._link.selection import Selection, Share
+from luxrelay.node._link.wire import Entry, Fate
 from luxrelay.pause import doubled
-from luxrelay.sync import WireMessage
 
 PAYLOAD_BYTES_MAX: Final = 8 * 1024 * 1024
 QUEUED_MAX: Final = 32_768
-"""Messages in each of the two queues, and names that wait to be repeated."""
-OFFER_DELAY_S: Final = 0.1
+"""Messages in each queue, and names that wait to be repeated."""
+OFFER_DELAY_S: Final = 1.0
+"""Long enough for a busy peer to have the message from its source."""
+UNLINKED_DELAY_S: Final = 0.1
+"""A relay of the last release gets all that it is not pushed by these offers."""
+STALE_S: Final = 2.0
+"""A push that has waited this long is offered instead, because another peer may have brought it."""
 REPEAT_NAME_S: Final = 10.0
 """A peer forgets a name when the topic has no messages there, which may be sooner than here. So the
 name of a topic whose messages travel without it is repeated this often while messages come."""
 AGAIN_S: Final = 1.0
 """The pause before a further comparison; it doubles while each calls for another."""
 AGAIN_MAX_S: Final = 300.0
-
-Queued = tuple[Entry, WireMessage | None]
 
 
 class WorkKind(Enum):
@@ -43,38 +50,50 @@ class WorkKind(Enum):
     NAME = auto()
     PUSH = auto()
     OFFER = auto()
+    RETRY = auto()
     COMPARE = auto()
+    """Also the displaced messages."""
 
 
 class PeerBacklog:
     """The names, messages and comparisons that wait for one peer; thread-safe.
 
     Args:
-        patterns: The peer's.
+        selection: The peer's.
         name_of: Returns a topic's name; empty if it is not known.
         wake: Called when work of a kind appears where there was none; it must not block.
+        peer: The peer's id, as bytes and as text.
+        cursor: By which the peer resumes; empty for a relay of the last release.
         unnamed_max: Topics that are remembered as passed over because they have no name.
 
     """
 
     def __init__(
         self,
-        patterns: Iterable[TopicPattern],
+        selection: Selection,
         name_of: Callable[[NamespaceId], str],
         wake: Callable[[WorkKind], None],
         *,
+        peer: tuple[bytes, str],
+        cursor: bytes,
         unnamed_max: int,
     ) -> None:
-        self._patterns: PatternIndex[bool] = PatternIndex()
-        for each in patterns:
-            self._patterns.add(each, True)
+        self.selection, self.cursor, self.wake = selection, cursor, wake
+        self._peer, self.relay = peer
+        self.sources: frozenset[bytes] = frozenset()
+        """The relays whose commits the peer gets."""
+        self.attached = False
+        """Whether a stream takes from it."""
+        self.names_cursor = b""
+        self.displaced_mark = 0
         self._name_of = name_of
-        self._wake = wake
         self._unnamed_max = unnamed_max
         self._lock = threading.Lock()
-        self._own: deque[Queued] = deque()
-        self._own_bytes = 0
-        self._relayed: deque[tuple[float, Entry]] = deque()
+        self._pushes: deque[Push] = deque()
+        self._pushed_bytes = self._pushed_count = 0
+        self._offers: deque[tuple[float, Entry]] = deque()
+        self._refused = Refusals()
+        self._whole: dict[Entry, None] = {}
         self._unnamed: set[NamespaceId] = set()
         self._names: set[str] = set()
         self._repeated: set[NamespaceId] = set()
@@ -84,26 +103,50 @@ class PeerBacklog:
         self._repeats = 0
 
     def __len__(self) -> int:
-        return len(self._own) + len(self._relayed)
+        return self._pushed_count + len(self._offers) + len(self._refused) + len(self._whole)
 
-    @property
-    def subscribed(self) -> bool:
-        """Whether the peer has any pattern."""
-        return bool(self._patterns)
+    # The stream.
 
-    def matches(self, name: str) -> bool:
-        """Return whether the peer wants the messages of a topic."""
-        return bool(self._patterns.match(name))
+    def attach(self) -> None:
+        """Begin a stream; a comparison that is due at all is due now."""
+        with self._lock:
+            self.attached, self._compare_at = True, -math.inf
 
-    def wanted(self, topics: Iterable[NamespaceId], now: float) -> set[NamespaceId]:
+    def detach(self, unanswered: Iterable[Push]) -> list[Push]:
+        """End a stream; return the pushes that will get no answer, which are offered later."""
+        with self._lock:
+            self.attached, lost = False, [*unanswered, *self._pushes]
+            self._pushes.clear()
+            self._pushed_bytes = self._pushed_count = 0
+            self._offer((entry for push in lost for entry in push.entries), 0.0)
+        return lost
+
+    def select(self, selection: Selection, now: float) -> None:
+        """Take the peer's new selection, and schedule the earlier messages of its new topics."""
+        with self._lock:
+            before, self.selection = self.selection, selection
+            if selection.exceeds(before):
+                self.displaced_mark = 0
+                self._compare(0, now, soon=True)
+
+    # Topics.
+
+    def terms(self, topics: Iterable[NamespaceId], now: float) -> dict[NamespaceId, TopicTerms]:
         """Return those that the peer wants; the unnamed ones are looked at again in `named`."""
+        wanted: dict[NamespaceId, TopicTerms] = {}
         with self._lock:  # or a name could be learnt between the lookup and the note
-            names = {each: self._name_of(each) for each in topics}
-            self._unnamed.update(each for each, name in names.items() if not name)
+            selection = self.selection
+            whole_max = wire.INLINE_BYTES_MAX if selection.fetches else wire.FRAME_BYTES_MAX
+            for topic in topics:
+                if share := selection.share(topic, name := self._name_of(topic)):
+                    payload_max = whole_max if share is Share.WHOLE else 0
+                    wanted[topic] = TopicTerms(wire.topic_field(topic, name), payload_max)
+                elif selection.patterns and not name:
+                    self._unnamed.add(topic)
             if len(self._unnamed) > self._unnamed_max:  # more than a store holds: some are gone
                 self._unnamed.clear()
                 self._compare(0, now)
-        return {each for each, name in names.items() if name and self.matches(name)}
+        return wanted
 
     def named(self, names: Iterable[str], now: float) -> None:
         """Schedule the earlier messages of topics whose names have become known."""
@@ -111,38 +154,8 @@ class PeerBacklog:
             for name in names if self._unnamed else ():
                 if (topic := topic_namespace(name)) in self._unnamed:
                     self._unnamed.remove(topic)
-                    if self.matches(name):
+                    if self.selection.matches(name):
                         self._compare(0, now)
-
-    def add(
-        self, batch: Batch, peer: bytes, pushed: Callable[[NamespaceId], bool], now: float
-    ) -> None:
-        """Queue the stored messages that the peer wants and has not sent itself."""
-        topics = set(batch.parents)
-        wanted = self.wanted(topics, now) if self._patterns else set()
-        self._repeat_names(topics - wanted, now)
-        if not wanted:
-            return
-        own = set(filter(pushed, wanted))
-        with self._lock:
-            had_own, had_relayed = bool(self._own), bool(self._relayed)
-            for row, parent in enumerate(batch.parents):
-                if parent not in wanted or batch.sources[row] == peer:
-                    continue
-                entry = Entry.of(parent, batch.headers[row])
-                if len(self._own if parent in own else self._relayed) >= QUEUED_MAX:
-                    self._compare(entry.timestamp, now, soon=True)
-                elif parent not in own:
-                    self._relayed.append((now + OFFER_DELAY_S, entry))
-                elif self._own_bytes >= PAYLOAD_BYTES_MAX:
-                    self._own.append((entry, None))
-                else:
-                    self._own.append((entry, message := _message(batch, row)))
-                    self._own_bytes += _size(message)
-            if self._own and not had_own:
-                self._wake(WorkKind.PUSH)
-            if self._relayed and not had_relayed:
-                self._wake(WorkKind.OFFER)
 
     def _repeat_names(self, topics: set[NamespaceId], now: float) -> None:
         with self._lock:
@@ -153,32 +166,137 @@ class PeerBacklog:
             if names := set(filter(None, map(self._name_of, topics - self._repeated))):
                 self._repeated |= topics
                 self._names |= names
-                self._wake(WorkKind.NAME)
+                self.wake(WorkKind.NAME)
 
     def take_names(self) -> list[str]:
         """Remove names that are to be repeated."""
         with self._lock:
-            return [self._names.pop() for _ in range(min(len(self._names), NAMES_MAX))]
+            return [self._names.pop() for _ in range(min(len(self._names), wire.NAMES_MAX))]
 
-    def take_own(self) -> list[Queued]:
-        """Remove the oldest messages of clients; either all have their payloads, or none has."""
-        taken: list[Queued] = []
+    # Commits.
+
+    def add(self, batch: Batch, claims: CommitClaims | None, now: float, *, fresh: bool) -> None:
+        """Queue the stored messages that the peer wants and has not sent itself."""
+        topics = set(batch.parents)
+        terms = self.terms(topics, now)
+        if not self.cursor:
+            self._repeat_names(topics - terms.keys(), now)
+        pushed, offered = list[int](), list[int]()
+        pushes = fresh and self.attached and self._has_room()
+        for row, (parent, source) in enumerate(zip(batch.parents, batch.sources, strict=True)):
+            if parent in terms and source != self._peer:
+                (pushed if pushes and source not in self.sources else offered).append(row)
+        frames = pushes_of(batch, pushed, terms, now) if pushed else []
+        entries = [Entry.of(batch.parents[row], batch.headers[row]) for row in offered]
         with self._lock:
-            while self._own and len(taken) < MESSAGES_MAX:
-                message = self._own[0][1]
-                if taken and (message is None) != (taken[0][1] is None):
-                    break
-                taken.append(self._own.popleft())
-                self._own_bytes -= 0 if message is None else _size(message)
+            if frames and self.attached:
+                if claims is not None and self.cursor:
+                    frames = [with_claims(each, claims, self.relay) for each in frames]
+                self._push(frames)
+            else:
+                entries += [entry for each in frames for entry in each.entries]
+            self._offer(entries, now + (OFFER_DELAY_S if self.cursor else UNLINKED_DELAY_S), now)
+
+    def _has_room(self) -> bool:
+        return self._pushed_bytes < PAYLOAD_BYTES_MAX and self._pushed_count < QUEUED_MAX
+
+    def _push(self, frames: Sequence[Push]) -> None:
+        if not self._pushes:
+            self.wake(WorkKind.PUSH)
+        self._pushes += frames
+        for each in frames:
+            self._pushed_bytes += len(each.messages)
+            self._pushed_count += len(each.entries)
+
+    def take_pushes(self, size_bytes: int, now: float) -> list[Push]:
+        """Remove the oldest commits, until they have so many bytes."""
+        taken: list[Push] = []
+        with self._lock:
+            while self._pushes and size_bytes > 0:
+                push = self._pushes.popleft()
+                self._pushed_bytes -= len(push.messages)
+                self._pushed_count -= len(push.entries)
+                if now - push.at >= STALE_S and (push.claims is None or push.claims.over):
+                    self._offer(push.entries, now, now)
+                else:
+                    taken.append(push)
+                    size_bytes -= len(push.messages)
         return taken
 
-    def take_relayed(self, now: float) -> tuple[list[Entry], float]:
+    # Offers.
+
+    def offer_again(self, entries: Iterable[Entry]) -> None:
+        """Take back messages whose stream has ended."""
+        with self._lock:
+            self._offer(entries, 0.0)
+
+    def _offer(self, entries: Iterable[Entry], due: float, now: float = 0.0) -> None:
+        had_offers = bool(self._offers)
+        for entry in entries:
+            if len(self._offers) < QUEUED_MAX:
+                self._offers.append((due, entry))
+            else:
+                self._compare(entry.timestamp, now, soon=True)
+        if self._offers and not had_offers:
+            self.wake(WorkKind.OFFER)
+
+    @property
+    def offer_count(self) -> int:
+        """The messages that wait to be offered."""
+        return len(self._offers)
+
+    def take_offers(self, now: float) -> tuple[list[Entry], float]:
         """Remove the messages that are due to be offered; also return when the next one is."""
         taken: list[Entry] = []
         with self._lock:
-            while self._relayed and self._relayed[0][0] <= now and len(taken) < ENTRIES_MAX:
-                taken.append(self._relayed.popleft()[1])
-            return taken, self._relayed[0][0] if self._relayed else math.inf
+            while self._offers and self._offers[0][0] <= now and len(taken) < wire.ENTRIES_MAX:
+                taken.append(self._offers.popleft()[1])
+            return taken, self._offers[0][0] if self._offers else math.inf
+
+    # What the peer has not taken.
+
+    def answered(self, entries: Sequence[Entry], fates: bytes, now: float) -> None:
+        """Take the peer's answer to some messages; raises `FrameError`."""
+        if not fates:
+            return
+        if not self.cursor:
+            self.compare_again(int.from_bytes(fates[:8], "big"), now)
+            return
+        if len(fates) != len(entries):
+            raise wire.malformed()
+        with self._lock:
+            for entry, fate in zip(entries, fates, strict=True):
+                if fate == Fate.WHOLE and len(self._whole) < QUEUED_MAX:
+                    self._whole[entry] = None
+                elif fate == Fate.AGAIN and len(self._refused) < QUEUED_MAX:
+                    self._refused.add(entry)
+                elif fate:
+                    self._compare(entry.timestamp, now)
+        self.wake(WorkKind.RETRY)
+
+    def take_whole(self) -> list[Entry]:
+        """Remove messages whose payloads the peer wants in a frame."""
+        with self._lock:
+            return [self._whole.popitem()[0] for _ in range(min(len(self._whole), 16))]
+
+    def take_refused(self, passing: Iterable[NamespaceId]) -> list[Entry]:
+        """See `Refusals.take`."""
+        with self._lock:
+            return self._refused.take(passing)
+
+    def hurry(self, now: float) -> bool:
+        """Bring forward a comparison that waits; return whether there is one."""
+        with self._lock:
+            if self._compare_from_ms is not None:
+                self._compare(self._compare_from_ms, now, soon=True)
+            return self._compare_from_ms is not None
+
+    @property
+    def refused_count(self) -> int:
+        """The messages that wait to be tried again."""
+        return len(self._refused)
+
+    # Comparisons.
 
     def compare_again(self, from_ms: int, now: float) -> None:
         """Schedule a comparison of the messages from a timestamp on, after a pause."""
@@ -190,11 +308,11 @@ class PeerBacklog:
             self._repeats += 1
             self._compare_at = now + doubled(AGAIN_S, self._repeats, AGAIN_MAX_S)
             self._compare_from_ms = from_ms
-            self._wake(WorkKind.COMPARE)
+            self.wake(WorkKind.COMPARE)
         self._compare_from_ms = min(from_ms, self._compare_from_ms)
         if soon and self._compare_at > now + AGAIN_S:  # they are not what the peer keeps declining
             self._compare_at = now + AGAIN_S
-            self._wake(WorkKind.COMPARE)
+            self.wake(WorkKind.COMPARE)
 
     def take_comparison(self, now: float) -> tuple[int | None, float]:
         """Return the timestamp at which a due comparison begins, or None and when one is due."""
@@ -208,12 +326,3 @@ class PeerBacklog:
             if not from_ms:
                 self._unnamed.clear()  # the comparison meets those that are still stored
             return from_ms, now
-
-
-def _message(batch: Batch, row: int) -> WireMessage:
-    blob, sidecar = batch.blobs[row] or b"", batch.sidecars[row] or b""
-    return WireMessage(header=batch.headers[row].encode(), blob=blob, sidecar=sidecar)
-
-
-def _size(message: WireMessage) -> int:
-    return len(message.header) + len(message.blob) + len(message.sidecar)

@@ -1,254 +1,126 @@
-"""`TopicStreams`: keeps the topic stream open to and from each configured peer.
+"""`PeerLinks`: keeps the link open to and from each peer that lists this relay too.
 
-Topics that a pattern carries have no gossip mesh and no catch-up by heads. A relay subscribes at
-each peer in ``gossip.peers`` with its patterns, and serves the subscriptions of those peers. It
-passes on what it receives, so peers may form any connected graph. A relay of an earlier release
-declines the protocol.
+A relay subscribes at each peer in ``gossip.peers`` to the topics that it carries, and serves the
+subscriptions of those peers. It passes on what it receives, so peers may form any connected graph.
+While a link is open, gossip and catch-up leave its peer out. A relay of the last release subscribes
+to its patterns alone, and an earlier one declines the protocol.
+
+Source: docs/development/link.md.
 """
 
 from __future__ import annotations
 
-import logging
-import math
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, replace
-from enum import StrEnum
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 import trio
 
 from luxrelay._observers import Observers
-from luxrelay._relay.batch import Commit, Origin
 from luxrelay._relay.ingest.startup import StartupBarrier
-from luxrelay._relay.log import field_log
 from luxrelay._relay.wakeup import LoopWakeup
-from luxrelay.bus import NamespaceId
-from luxrelay.bus._patterns import TopicPattern
-from luxrelay.errors import LuxRelayError, NetError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
 from luxrelay.net.addresses import peer_text
-from luxrelay.net.host import declined
-from luxrelay.net.streams import RelayStream, encode_frame, read_frame
+from luxrelay.net.peer_streams import Obstacle, OutboundStream
 from luxrelay.node._catch_up.refill import Attempt
+from luxrelay.node._health.behind import LASTING_MS
 from luxrelay.node._health.problems import Problem
 from luxrelay.node._link import wire
+from luxrelay.node._link.backlog import WorkKind
+from luxrelay.node._link.inbound import LinkReader, SharedWork
+from luxrelay.node._link.outbound import LinkServer
 from luxrelay.node._link.parts import StreamMetrics, StreamParts
-from luxrelay.node._link.receiver import Receiver
-from luxrelay.node._link.sender import TopicSender
-from luxrelay.node._link.wire import Kind
-from luxrelay.pause import doubled
+from luxrelay.node._link.table import LinkTable, State
 
-log = field_log(logging.getLogger("luxrelay.node._topic_stream"))
-
-_SUBSCRIBE_S: Final = 10.0
-_PAUSE_S: Final = 0.25
-"""Before a stream is opened again; it doubles while streams end before their comparison."""
-_PAUSE_MAX_S: Final = 10.0
 _ATTEMPT_S: Final = 0.5
-_PART_S: Final = 60.0
-"""How long a refill waits for the next part of a comparison under way. Nothing of a Noise message
-can be read before its last byte, and its 64 KiB take this long at about 1 kB/s."""
-_BROKEN: Final = (
-    LuxRelayError,
-    trio.BrokenResourceError,
-    trio.ClosedResourceError,
-    trio.TooSlowError,
-)
-
-
-class State(StrEnum):
-    """How far a subscription at a peer has come."""
-
-    AWAY = "away"
-    COMPARING = "comparing"
-    LIVE = "live"
-    REFUSED = "refused"
-    UNSUPPORTED = "unsupported"
-
-
+_OPENING_S: Final = 2.0
+"""How long a connected peer's link may take to open before others fetch what it would bring."""
+_LOOK_S: Final = 0.05
 _OBSTACLES: Final = {
     State.REFUSED: ("does not list this relay", "add this relay to that one's gossip.peers"),
     State.UNSUPPORTED: ("is of an earlier release", "upgrade it"),
 }
 
 
-@dataclass(slots=True)
-class _PeerSubscription:
-    """The subscription at one peer."""
-
-    state: State = State.AWAY
-    compared: bool = False
-    """Whether a comparison has ended since this relay's start."""
-    working: bool = False
-    """Whether a frame of that comparison is being stored or answered."""
-    worked_at: float = -math.inf
-    """When the last such frame was answered."""
-    part_at: float = -math.inf
-    """When a part of the next frame last came."""
-    lacking: int = 0
-    """Messages that the last comparison found, and that could not be stored yet."""
-
-    def note_part(self) -> None:
-        self.part_at = trio.current_time()
-
-    def is_advancing(self) -> bool:
-        """Return whether the first comparison is under way, however slow the link is."""
-        recent = trio.current_time() - max(self.worked_at, self.part_at) < _PART_S
-        return self.working or (recent and self.state is State.COMPARING and not self.compared)
-
-
-class TopicStreams:
-    """Create it on the loop; any thread may call `committed`, `expects` and what reports."""
+class PeerLinks:
+    """Create it on the loop; any thread may call what reports."""
 
     def __init__(
         self,
         parts: StreamParts,
         host: RelayHost,
-        listed: Collection[bytes],
+        table: LinkTable,
+        server: LinkServer,
         barrier: StartupBarrier,
     ) -> None:
-        self._parts = parts
-        self._host = host
-        self._links = {PeerId(x): _PeerSubscription() for x in sorted(listed) if x != host.peer_id}
-        self._senders: dict[PeerId, TopicSender] = {}
-        """Replaced whole, so that other threads need no lock."""
-        self._serving: dict[PeerId, trio.CancelScope] = {}
-        # One frame at a time, so that an offer is answered after the same message was stored.
-        self._worker = trio.CapacityLimiter(1)
+        self._parts, self._host = parts, host
+        self.table, self._links, self.server = table, table.inbound, server
+        shared = SharedWork()
+        self._readers = {
+            peer: LinkReader(parts, table, peer, shared, partial(self._enter, peer))
+            for peer in self._links
+        }
         self._progress = LoopWakeup()
-        self._progressed = self._has_policies = False
+        self._attempted_at = time.monotonic()
         self.awaited = bool(self._links and parts.hosted.patterns)
         """Whether the relay may lack messages until a peer has compared with it."""
+        self.changed: Observers[()] = Observers()
+        """Notified when a link has opened or ended, or its peer has brought what was missed."""
         self.compared: Observers[()] = Observers()
-        """Notified when a peer has brought what was missed."""
+        """Notified when a relay of the last release has brought what was missed."""
         self._open_barrier = barrier.require("patterns") if self.awaited else lambda: None
-        parts.names.learnt.subscribe(lambda _: self._names_changed())
-        parts.policies.changed.subscribe(self._names_changed)
-        host.handle(wire.TOPICS, self._serve)
-
-    # Sending.
-
-    def committed(self, commit: Commit, _claims: object) -> None:
-        """Pass on the messages that a commit has stored."""
-        batch, published = commit.stored, commit.origin is Origin.CLIENT
-        for sender in self._senders.values() if batch else ():
-            sender.stored(batch, self._parts.hosted.by_pattern if published else lambda _: False)
-
-    def _names_changed(self) -> None:
-        for sender in self._senders.values():
-            sender.names_changed()
-
-    async def _serve(self, stream: RelayStream) -> None:
-        """Serve a peer's subscription, which replaces its earlier one."""
-        try:
-            if stream.peer not in self._links:
-                await stream.send_all(encode_frame(wire.encode(Kind.REFUSED)))
-                with trio.move_on_after(_SUBSCRIBE_S):  # a reset would overtake the frame
-                    await read_frame(stream, wire.ANSWER_BYTES_MAX)
-                    await stream.receive_some(1)
-                return
-            with trio.fail_after(_SUBSCRIBE_S):
-                kind, fields = wire.decode(await read_frame(stream, wire.ANSWER_BYTES_MAX))
-            if kind is not Kind.SUBSCRIBE:
-                raise wire.malformed()
-            patterns = [TopicPattern.parse(wire.text_of(each)) for each in fields]
-            await self._send(stream.peer, TopicSender(self._parts, stream, patterns))
-        except* _BROKEN as errors:
-            _log_end(stream.peer, errors.exceptions[0])
-
-    async def _send(self, peer: PeerId, sender: TopicSender) -> None:
-        if peer in self._serving:
-            self._serving[peer].cancel()
-        self._senders = {**self._senders, peer: sender}
-        with trio.CancelScope() as scope:
-            self._serving[peer] = scope
-            try:
-                await sender.run()
-            finally:
-                if self._serving[peer] is scope:
-                    self._senders = {k: v for k, v in self._senders.items() if k != peer}
-
-    # Receiving.
+        parts.names.learnt.subscribe(lambda _: server.changed(WorkKind.NAME))
+        parts.policies.changed.subscribe(partial(server.changed, WorkKind.NAME))
+        parts.hosted.changed.subscribe(lambda *_: self._tell_peers())
+        for protocol in (wire.LINK, wire.TOPICS):
+            host.handle(protocol, server.serve)
 
     async def keep(self) -> None:
         """Subscribe at each peer whenever it is connected, until cancelled."""
         async with trio.open_nursery() as nursery:
-            for peer, link in self._links.items():
-                nursery.start_soon(self._keep_peer, peer, link)
+            for peer, reader in self._readers.items():
+                protocols, ended = (wire.LINK, wire.TOPICS), partial(self._ended, peer)
+                stream = OutboundStream(self._host, peer, protocols, reader.talk, ended=ended)
+                nursery.start_soon(stream.keep)
 
-    async def _keep_peer(self, peer: PeerId, link: _PeerSubscription) -> None:
-        failures = 0
-        while True:
-            while not self._host.is_connected(peer):
-                failures = 0
-                self._enter(link, State.AWAY)
-                await self._host.wait_changed()
-            connections, ended = self._host.connections(peer), State.AWAY
-            try:
-                ended = await self._subscribe(peer, link)
-            except _BROKEN as error:
-                _log_end(peer, error)
-                if isinstance(error, NetError) and declined(error):
-                    ended = State.UNSUPPORTED
-            failures = 1 if link.state is State.LIVE else failures + 1
-            self._enter(link, ended)
-            if ended is State.AWAY:
-                await trio.sleep(doubled(_PAUSE_S, failures, _PAUSE_MAX_S))
-            while ended is not State.AWAY and self._host.connections(peer) == connections:
-                await self._host.wait_changed()  # only a restart changes its answer
+    def _ended(self, peer: PeerId, obstacle: Obstacle | None) -> None:
+        self._enter(peer, State.AWAY if obstacle is None else State(obstacle.value))
 
-    async def _subscribe(self, peer: PeerId, link: _PeerSubscription) -> State:
-        """Answer the peer's frames until the stream fails, which raises, or the peer refuses."""
-        stream, receiver = (
-            await self._host.open_stream(peer, wire.TOPICS),
-            Receiver(self._parts, peer),
-        )
-        try:
-            self._enter(link, State.COMPARING)
-            patterns = [each.text.encode() for each in self._parts.hosted.patterns]
-            await stream.send_all(encode_frame(wire.encode(Kind.SUBSCRIBE, patterns)))
-            last = None
-            while True:
-                frame = await read_frame(stream, wire.FRAME_BYTES_MAX, link.note_part)
-                link.part_at = -math.inf
-                kind, fields = wire.decode(frame)
-                if kind is Kind.REFUSED:
-                    return State.REFUSED
-                link.working = not link.compared and _is_of_comparison(kind, fields, last)
-                last = kind if link.working else last
-                work = partial(receiver.answer, kind, fields)
-                answer = await trio.to_thread.run_sync(work, limiter=self._worker)
-                self._has_policies |= kind is not Kind.POLICY  # a peer sends them first
-                await stream.send_all(encode_frame(wire.encode(Kind.ANSWER, [answer])))
-                if link.working:
-                    self._progressed, link.worked_at = True, trio.current_time()
-                link.working = False
-                if kind is Kind.COMPARED:
-                    self._compared(link, receiver.lacking)
-        finally:
-            link.working = False
-            await stream.reset()
-
-    def _compared(self, link: _PeerSubscription, lacking: int) -> None:
-        link.compared, link.lacking = True, lacking
-        if self.awaited and link.state is not State.LIVE:
+    def _enter(self, peer: PeerId, state: State) -> None:
+        link = self._links[peer]
+        if self.awaited and not link.linked and state is State.LIVE is not link.state:
             self.compared.notify()
-        self._enter(link, State.LIVE)
-
-    def _enter(self, link: _PeerSubscription, state: State) -> None:
         link.state = state
         self._progress.tell()
+        self._tell_peers()
+        self.changed.notify()
         links = self._links.values()
         under_way = any(x.state is State.COMPARING and not x.compared for x in links)
         if (any(x.compared for x in links) and not under_way) or not self._silent():
             self._open_barrier()
 
+    def _tell_peers(self) -> None:
+        for reader in self._readers.values():
+            reader.changed.tell()
+
     def _silent(self) -> list[PeerId]:
         """Return the peers that may have what this relay has missed before its start."""
         links = self._links.items()
         return [peer for peer, x in links if not x.compared and x.state not in _OBSTACLES]
+
+    async def first_comparisons(self) -> None:
+        """Wait while the link of a connected peer opens, or compares for the first time."""
+        until = time.monotonic() + _OPENING_S
+
+        def is_pending(peer: PeerId) -> bool:
+            opening = time.monotonic() < until and self._host.is_connected(peer)
+            return opening or (self._links[peer].linked and self._links[peer].is_advancing())
+
+        while any(map(is_pending, self._silent())):  # noqa: ASYNC110  no event says that it stalls
+            await trio.sleep(_LOOK_S)
 
     # Reporting.
 
@@ -257,9 +129,9 @@ class TopicStreams:
         with trio.move_on_after(_ATTEMPT_S):
             while self._silent():
                 await self._progress.wait(_ATTEMPT_S)
-        progressed, self._progressed = self._progressed, False
+        since, self._attempted_at = self._attempted_at, time.monotonic()
         # On a slow link or a busy machine, one frame may take longer than a refill waits.
-        progressed |= any(each.is_advancing() for each in self._links.values())
+        progressed = any(x.worked_at >= since or x.is_advancing() for x in self._links.values())
         if silent := ", ".join(map(peer_text, self._silent())):
             missing = f"no complete answer on the topics of patterns from {silent}"
             unserved = not any(each.compared for each in self._links.values())
@@ -270,20 +142,23 @@ class TopicStreams:
 
     def awaits_policies(self) -> bool:
         """Return whether no peer has sent its signed policies yet, and one may still do so."""
-        return not self._has_policies and bool(self._silent())
+        return not any(x.has_policies for x in self._readers.values()) and bool(self._silent())
 
-    def expects(self, topic: NamespaceId) -> bool:
-        """Return whether a comparison is under way or due that may fill the gaps of a topic."""
-        due = any(x.state in {State.AWAY, State.COMPARING} for x in self._links.values())
-        return due and self._parts.hosted.by_pattern(topic)
-
-    def problems(self) -> Iterator[Problem]:
-        """Warn of the peers from which the topics of patterns cannot come."""
-        for peer, link in self._links.items() if self.awaited else ():
-            if link.state in _OBSTACLES:
+    def problems(self, loaded: Callable[[], bool]) -> Iterator[Problem]:
+        """Report links that cannot open or keep up; the latter only warn while ``loaded``."""
+        for peer, link in self._links.items():
+            if self.awaited and link.state in _OBSTACLES:
                 why, remedy = _OBSTACLES[link.state]
                 text = f"{peer_text(peer)} {why}, so it sends no topics that patterns carry"
                 yield Problem("patterns", text, remedy, failing=False)
+            behind_s = link.brought_at - link.bringing_since
+            if link.is_bringing() and 1000 * behind_s >= LASTING_MS:
+                text = (
+                    f"this relay has been behind its peers for {behind_s:,.0f} s: "
+                    f"{peer_text(peer)} is sending messages that it has missed"
+                )
+                remedy = "check the connection to that peer, and this machine's CPU and disk"
+                yield Problem("behind-peers", text, remedy, failing=not loaded())
 
     def view(self) -> dict[str, Any]:
         """Return the state for the status page."""
@@ -291,16 +166,6 @@ class TopicStreams:
 
     def metrics(self) -> StreamMetrics:
         """Return the counters, and the current backlog."""
-        backlog = sum(len(each.backlog) for each in self._senders.values())
-        return replace(self._parts.metrics, backlog=backlog)
-
-
-def _is_of_comparison(kind: Kind, fields: Sequence[bytes], last: Kind | None) -> bool:
-    """Return whether a frame is progress; new traffic is none, or a refill might never end."""
-    if kind is Kind.NAMES:
-        return len(fields) == wire.NAMES_MAX
-    return kind in {Kind.COMPARE, Kind.HISTORY} or (kind is Kind.OFFER and last is Kind.COMPARE)
-
-
-def _log_end(peer: PeerId, error: BaseException) -> None:
-    log(logging.DEBUG, "a topic stream has ended", peer=peer_text(peer), error=repr(error))
+        backlog = sum(map(len, self.table.backlogs.values()))
+        links = sum(each.linked for each in self._links.values())
+        return replace(self._parts.metrics, backlog=backlog, links=links)

@@ -1,48 +1,59 @@
-"""The frames of the topic stream; no I/O.
+"""The frames of the link; no I/O.
 
 A frame is a `Kind` in one byte, then any number of fields, each with its length as a big-endian
-u32. The receiver opens the stream and subscribes. From then on the sender sends one frame at a
-time, and the receiver answers each.
+u32. The receiver opens the stream and subscribes. The sender then has two sequences of frames, each
+answered in its order: commits, many of which may be under way, and all others, one at a time.
 
-Source: docs/reference/wire-formats.md.
+`TOPICS` is the link of the last release. It has no commits, and only the topics of patterns.
+
+Source: docs/development/link.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from hashlib import sha256
-from struct import Struct
+from struct import Struct, error
 from typing import Final, NamedTuple
 
+from luxrelay._relay.replication.claims import SEED_BYTES, Claimed, Signed
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus._patterns import NAME_BYTES_MAX
+from luxrelay.bus._storage_receipt import NONCE_BYTES, SIGNATURE_BYTES
+from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.errors import FrameError
 from luxrelay.sync import WireMessage
 
+LINK: Final = "/lux/relay/topics/1.1.0"
 TOPICS: Final = "/lux/relay/topics/1.0.0"
 FRAME_BYTES_MAX: Final = c.MAX_WIRE_BLOB_BYTES + c.MAX_BLOB_BYTES + c.MAX_HEADER_BYTES + 4096
 """One message with the largest blob and sidecar."""
-ANSWER_BYTES_MAX: Final = 256 * (NAME_BYTES_MAX + 4) + 1
-"""The largest frame of a receiver, which is its subscription."""
-FIELDS_MAX: Final = 4096
-ENTRIES_MAX: Final = FIELDS_MAX
+ENTRIES_MAX: Final = 4096
 """Messages that one frame compares or offers."""
-MESSAGES_MAX: Final = FIELDS_MAX // 4
+MESSAGES_MAX: Final = ENTRIES_MAX // 4
+FIELDS_MAX: Final = ENTRIES_MAX + 1
 BATCH_BYTES: Final = 512 * 1024
-"""Size up to which messages or names share a frame."""
+"""Size up to which stored messages or names share a frame."""
 NAMES_MAX: Final = BATCH_BYTES // NAME_BYTES_MAX
+INLINE_BYTES_MAX: Final = 64 * 1024
+"""A larger payload is left to the peer's fetcher, which can resume it and delays no frame."""
 
 _LENGTH: Final = Struct(">I")
 _ENTRY: Final = Struct(f">{c.NAMESPACE_BYTES}sQ{c.NAMESPACE_BYTES}sQ{c.HASH_BYTES}s")
+ENTRY_BYTES: Final = _LENGTH.size + _ENTRY.size
+_LOSS: Final = Struct(f">{c.NAMESPACE_BYTES}s{c.NAMESPACE_BYTES}sQQQ")
+_CLAIM: Final = Struct(f">?{NONCE_BYTES}sH")
+_UNNAMED: Final = b"\xff"
+"""Stands before a topic's id in place of its name; no UTF-8 has this byte."""
 
 
 class Kind(IntEnum):
     """The type of a frame; the fields of its answer follow the arrow."""
 
     SUBSCRIBE = 0
-    """The receiver's patterns, possibly none."""
+    """The receiver's cursor and `Selection`, again when that changes; in `TOPICS`, its patterns."""
     ANSWER = 1
     REFUSED = 2
     """The sender does not list the receiver as a peer, and ends the stream."""
@@ -51,15 +62,37 @@ class Kind(IntEnum):
     POLICY = 4
     """A name, then the signed policy documents that the sender's operator gave for it."""
     LIVE = 5
-    """Name, header, blob and sidecar of each message → a timestamp, if it must be sent again."""
+    """Topic, header, blob and sidecar of each message → a `Fate` for each, or none if all are
+    settled; in `TOPICS`, a timestamp from which they must be compared again."""
     HISTORY = 6
     """The same, for messages that a comparison has found."""
     COMPARE = 7
-    """The key after which a range begins, its last key, its `digest` → one byte, 1 if equal."""
+    """The key after which a range begins, its last key, its `digest` → one byte, 1 if equal; in
+    `LINK` then the receiver's number of messages there, as u32."""
     OFFER = 8
     """An `Entry` for each message → a byte for each, 1 if it is wanted."""
     COMPARED = 9
     """The receiver has been offered all that the sender had when a comparison began."""
+    CURSOR = 10
+    """What the receiver presents to resume after a break."""
+    COMMIT = 11
+    """The claims, then messages as in `LIVE`; it is answered by `STORED`."""
+    STORED = 12
+    """The fates as for `LIVE`, a byte for each claim that is 1 if it is held, the signatures."""
+    PEERS = 13
+    """Of the receiver, without an answer: the ids of the peers whose commits it gets."""
+    LOSSES = 14
+    """Ranges in which the sender has dropped displaced messages."""
+
+
+class Fate(IntEnum):
+    """What the sender has to do about a message that it has sent."""
+
+    SETTLED = 0
+    AGAIN = 1
+    """It is refused for the moment."""
+    WHOLE = 2
+    """The fetcher has no room for its payload, which must come in a frame."""
 
 
 class Entry(NamedTuple):
@@ -94,22 +127,35 @@ def digest(keys: Iterable[bytes]) -> bytes:
 
 
 def encode(kind: Kind, fields: Iterable[bytes] = ()) -> bytes:
-    """Return the bytes of a frame."""
-    parts = [part for each in fields for part in (_LENGTH.pack(len(each)), each)]
-    return b"".join([bytes([kind]), *parts])
+    """Return the bytes of a frame; further `packed` fields may be appended."""
+    return bytes([kind]) + packed(fields)
+
+
+def packed(fields: Iterable[bytes]) -> bytes:
+    """Return fields as a frame has them."""
+    return b"".join([part for each in fields for part in (_LENGTH.pack(len(each)), each)])
 
 
 def decode(data: bytes) -> tuple[Kind, list[bytes]]:
     """Parse a frame; raises only `FrameError`."""
     fields: list[bytes] = []
-    at = 1
-    while len(data) - at >= _LENGTH.size and len(fields) < FIELDS_MAX:
+    at, last = 1, len(data) - _LENGTH.size
+    for _ in range(FIELDS_MAX):
+        if at > last:
+            break
         start = at + _LENGTH.size
         at = start + _LENGTH.unpack_from(data, at)[0]
         fields.append(data[start:at])
     if at != len(data) or data[0] >= len(Kind):
         raise malformed()
     return Kind(data[0]), fields
+
+
+def split(field: bytes, size: int) -> list[bytes]:
+    """Return the parts of a field, which all have one size; raises only `FrameError`."""
+    if len(field) % size:
+        raise malformed()
+    return [field[at : at + size] for at in range(0, len(field), size)]
 
 
 def text_of(field: bytes) -> str:
@@ -122,32 +168,85 @@ def text_of(field: bytes) -> str:
     raise malformed()
 
 
-def batches(messages: Iterable[tuple[str, WireMessage]]) -> Iterator[list[bytes]]:
-    """Yield the fields of the frames for some messages with their topics, in order."""
-    fields: list[bytes] = []
-    size = 0
-    for name, message in messages:
-        more = [name.encode(), message.header, message.blob, message.sidecar]
-        more_bytes = sum(map(len, more))
-        if fields and (size + more_bytes > BATCH_BYTES or len(fields) == FIELDS_MAX):
-            yield fields
-            fields, size = [], 0
-        fields += more
-        size += more_bytes
-    if fields:
-        yield fields
+def topic_field(topic: NamespaceId, name: str) -> bytes:
+    """Return the first field of a message: the name of its topic if that is known, or its id."""
+    return name.encode() or _UNNAMED + topic
 
 
-def messages_of(fields: Sequence[bytes]) -> list[tuple[str, WireMessage]]:
-    """Undo `batches` for one frame; raises only `FrameError`."""
+def topic_of(field: bytes) -> str | NamespaceId:
+    """Undo `topic_field`; raises only `FrameError`."""
+    if len(field) == 1 + c.NAMESPACE_BYTES and field.startswith(_UNNAMED):
+        return NamespaceId(field[1:])
+    return text_of(field)
+
+
+def packed_message(topic: bytes, header: bytes, blob: bytes, sidecar: bytes) -> bytes:
+    """Return the four fields of a message, `packed`."""
+    size = _LENGTH.pack
+    first = size(len(topic)), topic, size(len(header)), header
+    return b"".join((*first, size(len(blob)), blob, size(len(sidecar)), sidecar))
+
+
+def messages_of(fields: Sequence[bytes]) -> list[tuple[bytes, WireMessage]]:
+    """Return the messages of a frame, each with its `topic_field`; raises only `FrameError`."""
     if len(fields) % 4:
         raise malformed()
     return [
-        (text_of(name), WireMessage(header=header, blob=blob, sidecar=sidecar))
-        for name, header, blob, sidecar in zip(*[iter(fields)] * 4, strict=True)
+        (topic, WireMessage(header=header, blob=blob, sidecar=sidecar))
+        for topic, header, blob, sidecar in zip(*[iter(fields)] * 4, strict=True)
     ]
+
+
+def claims_field(seed: bytes, claims: Iterable[tuple[Claimed, Sequence[int]]]) -> bytes:
+    """Return the field of some claims, each with the places of its messages in the frame."""
+    parts = [
+        _CLAIM.pack(claim.shared, claim.nonce, len(rows)) + Struct(f">{len(rows)}H").pack(*rows)
+        for claim, rows in claims
+    ]
+    return b"".join([seed, *parts])
+
+
+def claims_of(field: bytes, ids: Sequence[ContentId | None]) -> tuple[bytes, list[Claimed]]:
+    """Undo `claims_field`, given the frame's content ids; raises only `FrameError`.
+
+    A claim of a message whose id is None gets no ids, and so no signature.
+    """
+    claims: list[Claimed] = []
+    at = SEED_BYTES
+    try:
+        while at < len(field) and len(claims) < MESSAGES_MAX:
+            shared, nonce, count = _CLAIM.unpack_from(field, at)
+            rows = Struct(f">{count}H").unpack_from(field, at + _CLAIM.size)
+            at += _CLAIM.size + 2 * count
+            known = [each for row in rows if (each := ids[row]) is not None]
+            claims.append(Claimed(nonce, known if len(known) == count else (), shared))
+    except (error, IndexError):
+        raise malformed() from None
+    if at != len(field):
+        raise malformed()
+    return field[:SEED_BYTES], claims
+
+
+def stored_of(fields: Sequence[bytes]) -> tuple[bytes, Signed]:
+    """Return the fates and the signatures of a `Kind.STORED`; raises only `FrameError`."""
+    if len(fields) != 3:
+        raise malformed()
+    return fields[0], Signed(fields[1], split(fields[2], SIGNATURE_BYTES))
+
+
+def loss_field(loss: DisplacedLoss) -> bytes:
+    """Return the field of a loss."""
+    return _LOSS.pack(*loss)
+
+
+def loss_of(field: bytes) -> DisplacedLoss:
+    """Undo `loss_field`; raises only `FrameError`."""
+    loss = DisplacedLoss(*_LOSS.unpack(field)) if len(field) == _LOSS.size else None
+    if loss is None or not 0 < loss.first <= loss.last:
+        raise malformed()
+    return loss
 
 
 def malformed() -> FrameError:
     """Return the error for a frame that breaks the protocol."""
-    return FrameError("the frame is malformed or over a limit", where="topic stream")
+    return FrameError("the frame is malformed or over a limit", where="link")

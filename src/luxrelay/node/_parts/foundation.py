@@ -27,6 +27,7 @@ from luxrelay.node._catch_up.known_peers import KnownPeers
 from luxrelay.node._catch_up.listed_peers import listed_peers
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._lifecycle.repair import names_peers
+from luxrelay.node._link.table import LinkTable
 from luxrelay.node._parts.peering import (
     diversity_of,
     gossip_params_of,
@@ -68,6 +69,7 @@ class BaseParts:
     hosted: HostedNamespaces
     names: TopicDirectory
     known: KnownPeers
+    links: LinkTable
 
     @property
     def expects_peers(self) -> bool:
@@ -115,6 +117,7 @@ def base_of(
         hosted=hosted,
         names=TopicDirectory(store, hosted.topics, names),
         known=KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new),
+        links=LinkTable(listed_peers(config), host.peer_id),
     )
 
 

@@ -27,7 +27,7 @@ from luxrelay.bus.kzg import load_kzg_setup
 from luxrelay.node._catch_up.first import FirstCatchUp
 from luxrelay.node._catch_up.listed_peers import is_unlisted, listed_peers
 from luxrelay.node._catch_up.state import CatchUpState
-from luxrelay.node._link.links import TopicStreams
+from luxrelay.node._link.links import PeerLinks
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.message_limits import MessageLimits
 from luxrelay.node._parts.peering import (
@@ -96,6 +96,30 @@ def ingest_of(
     )
 
 
+def announcer_of(base: BaseParts, spread: Spread, globals_: GlobalTopics) -> MeshAnnouncer:
+    """Return what passes stored messages on to gossip."""
+    alone, gossip = not base.expects_peers, base.gossip
+
+    def is_standalone() -> bool:
+        return alone and not gossip.has_had_peers
+
+    audience = Audience(
+        is_standalone=is_standalone,
+        is_there=lambda: not (is_standalone() or gossip.all_are_direct()),
+        is_gossiped=base.hosted.is_gossiped,
+        peer_follows=base.peer_follows,
+        linked=lambda topic: base.links.receivers(topic, base.names.name_of(topic)),
+    )
+    return MeshAnnouncer(
+        base.identity,
+        spread,
+        audience,
+        globals_,
+        network=base.config.network,
+        inline_blob_max=base.config.inline_blob_max,
+    )
+
+
 def client_ingest_of(
     base: BaseParts,
     ingest: Ingest,
@@ -103,35 +127,20 @@ def client_ingest_of(
     barrier: StartupBarrier,
     rules: Sequence[AdmissionRule],
     receipts: ReceiptIssuer,
-    spread: Spread,
-    globals_: GlobalTopics,
+    announcer: MeshAnnouncer,
 ) -> ClientIngest:
     """Return the way of what clients publish."""
-    config, limits, alone = base.config, base.config.store_limits, not base.expects_peers
-    audience = Audience(
-        is_standalone=lambda: alone and not base.gossip.has_had_peers,
-        is_gossiped=base.hosted.is_gossiped,
-        peer_follows=base.peer_follows,
-    )
-    inline_max = config.inline_blob_max
+    limits = base.config.store_limits
     stored_max = min(limits.largest_blob, limits.blob_cache_bytes or MAX_BLOB_BYTES)
-    announcer = MeshAnnouncer(
-        base.identity,
-        spread,
-        audience,
-        globals_,
-        network=config.network,
-        inline_blob_max=inline_max,
-    )
     return ClientIngest(
         ingest,
         barrier=barrier,
         rules=rules,
-        payloads=PayloadLimit(stored_max, inline_max, audience),
+        payloads=PayloadLimit(stored_max, base.config.inline_blob_max, announcer.audience),
         budgets=UserBudgets(
             base.store,
-            config.gateway,
-            UserLaneFile(config.data_dir / LANES_FILE),
+            base.config.gateway,
+            UserLaneFile(base.config.data_dir / LANES_FILE),
             base.clock.now_ms,
         ),
         receipts=receipts,
@@ -143,7 +152,7 @@ def client_ingest_of(
 
 
 def admission_rules_of(
-    base: BaseParts, validator: Validator, first: FirstCatchUp, streams: TopicStreams
+    base: BaseParts, validator: Validator, first: FirstCatchUp, streams: PeerLinks
 ) -> list[AdmissionRule]:
     """Return the rules that only clients' messages must pass, in their order."""
     hosted = base.hosted

@@ -1,4 +1,4 @@
-"""What a relay takes from the topic stream, and for how long it keeps the names."""
+"""What a relay takes from a link, and for how long it keeps the names."""
 
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -15,10 +15,10 @@ from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.client import LaneSigner
-from luxrelay.node._link import wire
-from luxrelay.node._link.parts import StreamParts
+from luxrelay.node._link import receiver
+from luxrelay.node._link.parts import OwnSelection, StreamParts
 from luxrelay.node._link.receiver import Receiver
-from luxrelay.node._link.wire import Entry, Kind
+from luxrelay.node._link.wire import Entry, Fate, Kind
 from luxrelay.store import RelayStore, RelayStoreConfig
 from luxrelay.store._topic_rules import TopicRule, TopicRules
 from luxrelay.sync import WireMessage
@@ -57,10 +57,15 @@ class Relay:
             hosted=hosted,
             policies=None,
             ingest=paths.ingest,
-            headers_only=frozenset(),
+            own=OwnSelection(hosted, frozenset(), others_whole=True, fetches=True),
+            sign=None,
+            arrived=lambda _: None,
+            shown=None,
+            take_losses=None,
+            exchange_policies=None,
             clock_ms=lambda: self.now,
         )
-        self.receiver = Receiver(parts, b"peer")
+        self.receiver = Receiver(parts, b"peer", linked=True)
 
     def name(self, *names):
         self.receiver.answer(Kind.NAMES, [each.encode() for each in names])
@@ -72,8 +77,7 @@ class Relay:
         """Offer messages and send those wanted; return how many, and whether it asks again."""
         entries = [Entry.of(topic_namespace(x), MsgHeader.decode(y.header)) for x, y in messages]
         answer = self.receiver.answer(Kind.OFFER, [each.encode() for each in entries])
-        frames = wire.batches(compress(messages, answer))
-        again = [self.receiver.answer(Kind.HISTORY, each) for each in frames]
+        again = self.receiver.answer(Kind.HISTORY, fields_of(compress(messages, answer)))
         self.receiver.answer(Kind.COMPARED, [])
         return sum(answer), any(again)
 
@@ -85,6 +89,10 @@ class Relay:
 def relay_with(tmp_path):
     with ExitStack() as stack:
         yield lambda **limits: Relay(stack, tmp_path, **limits)
+
+
+def fields_of(messages):
+    return [each for name, x in messages for each in (name.encode(), x.header, x.blob, x.sidecar)]
 
 
 def signed(name, at_ms, count=1, size=2):
@@ -172,3 +180,19 @@ def test_the_names_level_off_while_topics_come_and_go(relay_with):
         assert stored.keys() == relay.store.config.namespace_ttls.keys()
         sizes.append(len(relay.names))
     assert max(sizes[6:]) <= max(sizes[:6]) <= 40
+
+
+def test_payloads_are_asked_for_in_frames_once_the_fetcher_is_crowded(relay_with, monkeypatch):
+    monkeypatch.setattr(receiver, "WANTED_MAX", 2)
+    relay = relay_with()
+    bare = [(name, replace(each, blob=b"")) for name, each in signed("/fleet/1", NOW, 3)]
+    assert relay.receiver.answer(Kind.LIVE, fields_of(bare[:2])) == b""
+    assert relay.receiver.answer(Kind.LIVE, fields_of(bare[2:])) == bytes([Fate.WHOLE])
+
+
+def test_a_topic_that_the_relay_does_not_carry_is_dropped_for_good(relay_with):
+    relay = relay_with()
+    assert (relay.receiver.answer(Kind.LIVE, fields_of(signed("/other", NOW))), len(relay)) == (
+        b"",
+        0,
+    )

@@ -1,0 +1,278 @@
+"""The links of a cluster from ``cluster init``; its relays run in threads, to be counted."""
+
+import asyncio
+import re
+import threading
+from collections import Counter
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import trio
+from clusters import Cluster  # in tests/support
+
+from luxrelay import AsyncClient, Client, connect
+from luxrelay._relay.ingest import commit_queue
+from luxrelay.bus import topic_namespace
+from luxrelay.cli.main import main
+from luxrelay.client import PublisherConfig
+from luxrelay.errors import StoreError
+from luxrelay.gossip import topic_for_namespace
+from luxrelay.node.config import load_config
+from luxrelay.node import node as node_module
+from luxrelay.node._link import wire
+
+pytestmark = pytest.mark.slow
+WAIT_S = 120
+ROOM, DEVICE = "/chat/1/room", "/fleet/1/device"
+
+
+class Relay:
+    """A relay on a loop of its own."""
+
+    def __init__(self, config, built):
+        self.config, self._built, self._started = config, built, threading.Event()
+        self._thread = threading.Thread(target=trio.run, args=(self._run,))
+        self._thread.start()
+
+    async def _run(self):
+        async with trio.open_nursery() as nursery:
+            self._scope, self._token = nursery.cancel_scope, trio.lowlevel.current_trio_token()
+            self.runtime = await nursery.start(node_module.Node(self.config).run)
+            self.parts = self._built[self.config.name]
+            self._started.set()
+
+    def is_level(self, links):
+        """Whether it is ready, and has so many links."""
+        if not self._started.is_set():
+            return False
+        live = list(self.parts.links.view().values()).count("live")
+        return self.parts.fitness.look().ready and live == self.metrics.links == links
+
+    @property
+    def metrics(self):
+        return self.parts.links.metrics()
+
+    @property
+    def holds(self):
+        return self.parts.store.stats().messages
+
+    def on_loop(self, call, *arguments):
+        return trio.from_thread.run(call, *arguments, trio_token=self._token)
+
+    def gossip(self):
+        return trio.from_thread.run_sync(self.parts.driver.stats, trio_token=self._token).router
+
+    def stop(self):
+        if self._thread.is_alive():
+            self._token.run_sync_soon(self._scope.cancel)
+            self._thread.join(WAIT_S)
+
+
+class Relays:
+    def __init__(self, folder, stack, monkeypatch, eventually):
+        self.folder, self._stack, self._eventually = folder, stack, eventually
+        self._built, assemble = {}, node_module.assemble
+
+        def kept(config, *arguments, **options):
+            self._built[config.name] = assemble(config, *arguments, **options)
+            return self._built[config.name]
+
+        monkeypatch.setattr(node_module, "assemble", kept)
+
+    def init(self, count):
+        words = ["cluster", "init", "--relays", str(count), "--topic", ROOM]
+        assert main([*words, "--pattern", "/fleet/**", "--out", str(self.folder)]) == 0
+        Cluster(self.folder)
+        self.token = (self.folder / "app.token").read_text().strip()
+
+    def edit(self, number, old, new):
+        path = self.folder / f"relay-{number}" / "relay.toml"
+        text, count = re.subn(old, new, path.read_text())
+        assert count
+        path.write_text(text)
+
+    def start(self, number):
+        config = load_config(self.folder / f"relay-{number}" / "relay.toml", {})
+        relay = Relay(replace(config, sync_interval_ms=100), self._built)
+        self._stack.callback(relay.stop)
+        return relay
+
+    def linked(self, count):
+        self.init(count)
+        relays = [self.start(number) for number in range(1, count + 1)]
+        self._eventually(lambda: all(each.is_level(count - 1) for each in relays), WAIT_S)
+        return relays
+
+    def client(self, relay, kind=Client, **options):
+        return kind(connect(relay.runtime.gateway, self.token), **options)
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch, eventually):
+    with ExitStack() as stack:
+        yield Relays(tmp_path / "cluster", stack, monkeypatch, eventually)
+
+
+def test_requests_that_share_a_commit_share_its_frame_sync_and_signature(
+    cluster, monkeypatch, eventually
+):
+    first, *peers = relays = cluster.linked(3)
+    seen, held, free = Counter(), threading.Event(), threading.Event()
+
+    def counted(name, call):
+        def count(*arguments):
+            seen[name] += 1
+            return call(*arguments)
+
+        return count
+
+    def hold_first_commit():
+        put_many = first.parts.store.put_many
+
+        def holding(*arguments):
+            outcomes = put_many(*arguments)
+            held.set()
+            assert free.wait(WAIT_S)
+            return outcomes
+
+        monkeypatch.setattr(first.parts.store, "put_many", holding)
+
+    def totals():
+        signed = [each.parts.replicas.signer.counters.signed for each in relays]
+        return [first.metrics.commits, *(each.metrics.hops for each in peers), *signed]
+
+    async def publish():
+        config = PublisherConfig(wait_s=WAIT_S)
+        async with AsyncExitStack() as stack:
+            opened = partial(cluster.client, first, AsyncClient, config=config)
+            blocker = await stack.enter_async_context(opened())
+            clients = [await stack.enter_async_context(opened(replicas=2)) for _ in range(32)]
+            await asyncio.gather(*(each.publish(DEVICE, "known") for each in clients))
+            eventually(lambda: {each.holds for each in relays} == {32}, WAIT_S)
+            eventually(lambda: not any(each.metrics.backlog for each in relays), WAIT_S)
+            hold_first_commit()
+            blocked = asyncio.create_task(blocker.publish(ROOM, "first"))
+            await asyncio.to_thread(held.wait, WAIT_S)
+            queue = commit_queue.CommitQueue
+            monkeypatch.setattr(queue, "submit", counted("requests", queue.submit))
+            hop = commit_queue.start_in_thread
+            monkeypatch.setattr(commit_queue, "start_in_thread", counted("hops", hop))
+            for number, relay in enumerate(relays):
+                store = relay.parts.store
+                monkeypatch.setattr(store, "_make_durable", counted(number, store._make_durable))
+            before, asked = totals(), first.parts.replicas.counters.asked
+            calls = asyncio.gather(*(each.publish(DEVICE, "shared") for each in clients))
+            await asyncio.to_thread(eventually, lambda: seen["requests"] == 32, WAIT_S)
+            free.set()
+            assert {len(each.stored_by) for each in await calls} <= {2, 3}
+            await blocked
+            return before, first.parts.replicas.counters.asked - asked
+
+    before, asked = asyncio.run(publish())
+    eventually(lambda: [x - y for x, y in zip(totals(), before, strict=True)][3:] == [1] * 3, WAIT_S)
+    commits, *writes = [x - y for x, y in zip(totals(), before, strict=True)][:3]
+    # The blocker's commit has a frame too, which may share a peer's write with the next.
+    assert (commits, seen["hops"], seen[0], asked) == (2 * 2, 1, 1, 0)
+    assert writes == [seen[1], seen[2]]
+    assert set(writes) <= {1, 2}
+
+
+def test_an_idle_cluster_polls_nothing_and_a_busy_one_gossips_nothing(cluster, eventually):
+    relays = cluster.linked(3)
+    with cluster.client(relays[0], replicas=3) as client:
+        assert [client.publish(each, "on").peers_sent for each in (ROOM, DEVICE)] == [2, 2]
+    rounds = Counter()
+    for relay in relays:
+        relay.parts.catch_up.loop.ended.subscribe(lambda _, relay=relay: rounds.update([relay]))
+
+    def traffic():
+        return [(x.parts.server.counters.snapshot(), x.metrics.frames) for x in relays]
+
+    def is_quiet_for_some_rounds():
+        before = traffic()
+        rounds.clear()
+        eventually(lambda: min(rounds[each] for each in relays) >= 15, WAIT_S)
+        return traffic() == before
+
+    eventually(is_quiet_for_some_rounds, 30)
+    assert [each.gossip().received for each in relays] == [0, 0, 0]
+    assert [each.metrics.received for each in relays] == [0, 2, 2]
+
+
+def test_a_link_resumes_after_a_break_and_compares_after_a_restart(cluster, eventually):
+    first, second = cluster.linked(2)
+    peer = second.parts.host.peer_id
+    with cluster.client(first) as client:
+        client.publish(DEVICE, "before")
+        first.on_loop(first.parts.driver.ban, peer, 3600, "a test")
+        eventually(lambda: not first.parts.links.table.receivers(topic_namespace(ROOM), ROOM))
+        client.publish(DEVICE, "during")
+        first.parts.host.bans.lift(peer)
+        eventually(lambda: second.holds == 2 and second.is_level(1), WAIT_S)
+        assert (first.metrics.comparisons, first.metrics.resumed) == (1, 1)
+        second.stop()
+        client.publish(DEVICE, "while it is down")
+    second = cluster.start(2)
+    eventually(lambda: second.is_level(1), WAIT_S)
+    assert (second.holds, first.metrics.comparisons, first.metrics.resumed) == (3, 2, 1)
+
+
+def test_what_a_peer_refuses_for_the_moment_comes_again(cluster, monkeypatch, eventually):
+    first, second = cluster.linked(2)
+    refused = []
+
+    def refuse(messages, _now_ms):
+        refused.extend(messages)
+        raise StoreError("the disk is busy")
+
+    with monkeypatch.context() as patch, cluster.client(first) as client:
+        patch.setattr(second.parts.store, "put_many", refuse)
+        for number in range(50):
+            client.send(DEVICE, str(number))
+        client.flush()
+        eventually(lambda: len(refused) > 50, WAIT_S)
+    eventually(lambda: second.holds == 50, WAIT_S)
+    assert first.metrics.comparisons == 1
+
+
+def test_a_source_that_has_reached_one_peer_has_reached_all(cluster, monkeypatch, eventually):
+    first, second, third = cluster.linked(3)
+    backlog = first.parts.links.table.backlogs[third.parts.host.peer_id]
+    monkeypatch.setattr(backlog, "add", lambda *_, **__: None)
+    with cluster.client(first, replicas=2) as client:
+        client.publish(DEVICE, "on")
+    eventually(lambda: third.holds == 1, WAIT_S)
+    assert second.metrics.sent == 1
+
+
+def test_a_peer_signs_for_a_large_payload_only_once_it_has_fetched_it(cluster):
+    first, second = cluster.linked(2)
+    with cluster.client(first, replicas=2) as client:
+        client.publish(ROOM, payload := bytes(wire.INLINE_BYTES_MAX + 1))
+        assert not second.parts.blobs.wanted
+    with cluster.client(second) as client:
+        assert [each.payload for each in client.history(ROOM)] == [payload]
+
+
+def test_an_unlisted_peer_gets_by_gossip_what_came_by_a_link(cluster, eventually):
+    cluster.init(3)
+    for number in (1, 2):  # the third is not of the cluster, and knows only the second
+        cluster.edit(number, r"(peers = \[\n.*\n).*\n", r"\1")
+    cluster.edit(3, r'(peers = \[\n).*\n(.*"/ip4)', r"\1\2")
+    cluster.edit(3, r'peers = \[\n\s*"127[^\]]*\]', "refill_wait_ms = 100")
+    for number in (1, 2, 3):
+        cluster.edit(number, r"\[gossip\]", "[gossip]\noutbound_target = 0")
+    first, second, outsider = map(cluster.start, (1, 2, 3))
+    eventually(lambda: first.is_level(1) and second.is_level(1) and outsider.is_level(0), WAIT_S)
+    eventually(lambda: second.parts.driver.has_subscribers(_gossip_topic(second)), WAIT_S)
+    with cluster.client(first) as client:
+        client.publish(DEVICE, "of a pattern")
+        client.publish(ROOM, "of a mesh")
+    eventually(lambda: outsider.gossip().accepted, WAIT_S)
+    assert (outsider.holds, second.holds, first.gossip().published) == (1, 2, 0)
+
+
+def _gossip_topic(relay):
+    return topic_for_namespace(relay.config.network, topic_namespace(ROOM))
