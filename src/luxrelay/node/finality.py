@@ -56,9 +56,9 @@ class FinalityFile:
         self._waiting: OrderedDict[tuple[NamespaceId, int, bytes], FinalityRow] = OrderedDict()
         self._waiting_max = waiting_max
         self.applied = 0
-        """Statements taken over."""
+        """ClaimDigests taken over."""
         self.refused = 0
-        """Statements that did not check."""
+        """ClaimDigests that did not check."""
         self.refresh(starting=True)
 
     def state(self, namespace_id: NamespaceId, seq: int, header_hash: bytes) -> FinalityState:

@@ -19,9 +19,9 @@ from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
 from luxrelay.errors import StoreError
 from luxrelay.gossip import topic_for_namespace
-from luxrelay.node.config import load_config
 from luxrelay.node import node as node_module
 from luxrelay.node._link import wire
+from luxrelay.node.config import load_config
 
 pytestmark = pytest.mark.slow
 WAIT_S = 120
@@ -171,7 +171,9 @@ def test_requests_that_share_a_commit_share_its_frame_sync_and_signature(
             return before, first.parts.replicas.counters.asked - asked
 
     before, asked = asyncio.run(publish())
-    eventually(lambda: [x - y for x, y in zip(totals(), before, strict=True)][3:] == [1] * 3, WAIT_S)
+    eventually(
+        lambda: [x - y for x, y in zip(totals(), before, strict=True)][3:] == [1] * 3, WAIT_S
+    )
     commits, *writes = [x - y for x, y in zip(totals(), before, strict=True)][:3]
     # The blocker's commit has a frame too, which may share a peer's write with the next.
     assert (commits, seen["hops"], seen[0], asked) == (2 * 2, 1, 1, 0)

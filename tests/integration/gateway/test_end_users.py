@@ -147,12 +147,12 @@ def test_users_wait_for_replicas_as_one_caller(
     """One caller has half of the requests that may wait, so the rest is left for the operator."""
     stand, owners, users = stand_with(**issuer.settings), [], []
 
-    async def busy(*arguments: Any, user: bytes) -> None:
+    def busy(*arguments: Any, user: bytes) -> None:
         owners.append(arguments[-1])
         users.append(user)
         raise GatewayError("too many wait", code="gateway.busy")
 
-    monkeypatch.setattr(stand.relay.parts.replicas, "publish", busy)
+    monkeypatch.setattr(stand.relay.parts.replicas, "submit", busy)
     for token in (issuer.token("alice"), issuer.token("bob"), stand.token("publish")):
         headers = {"Authorization": f"Bearer {token}", "Content_Type": "application/json"}
         stand.fetch("/v1/messages?replicas=1", method="POST", body=b"{}", admin=False, **headers)

@@ -43,7 +43,7 @@ class _Tree(NamedTuple):
     proofs: ProofTree | None
 
 
-class Statements:
+class ClaimDigests:
     """The digests that are signed for some claims; ``seed`` hides the claims from each other."""
 
     def __init__(self, seed: bytes, claims: Sequence[Claimed]) -> None:
@@ -91,7 +91,7 @@ class CommitClaims:
 
     def __init__(self, claims: Sequence[Claim], seed: bytes) -> None:
         self.claims = claims
-        self.statements = Statements(seed, [Claimed(x.nonce, x.ids, x.shared) for x in claims])
+        self.statements = ClaimDigests(seed, [Claimed(x.nonce, x.ids, x.shared) for x in claims])
 
     @property
     def over(self) -> bool:

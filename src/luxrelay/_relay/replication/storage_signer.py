@@ -28,7 +28,7 @@ from luxrelay._relay.batch import Batch, Commit
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.limits.threads import SharedThread
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.replication.claims import Signed, Statements
+from luxrelay._relay.replication.claims import ClaimDigests, Signed
 from luxrelay.bus import ContentId, NamespaceId, SigningKey, Verdict
 from luxrelay.bus._storage_receipt import StorageReceipt
 from luxrelay.errors import StoreError
@@ -133,7 +133,7 @@ class StorageSigner:
         """Return the receipt for those messages that are whole and synced, if any is."""
         return await self._look(lambda: self._sign(nonce, ids, self._synced(ids)), ids, free=True)
 
-    def sign_claims(self, statements: Statements) -> Signed:
+    def sign_claims(self, statements: ClaimDigests) -> Signed:
         """Sign for those claims of a commit whose messages are all whole and synced; it blocks."""
         ids = [each for claim in statements.claims for each in claim.ids]
         synced = {ids[at] for at in self._synced(ids)}

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from luxrelay._metrics import counter, gauge
 from luxrelay._relay.batch import Batch
 from luxrelay._relay.ingest.pipeline import Ingest
-from luxrelay._relay.replication.claims import Signed, Statements
+from luxrelay._relay.replication.claims import ClaimDigests, Signed
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.policy_store import PolicyStore
@@ -99,7 +99,7 @@ class StreamParts:
     ingest: Ingest
     own: OwnSelection
     clock_ms: Callable[[], int]
-    sign: Callable[[Statements], Signed]
+    sign: Callable[[ClaimDigests], Signed]
     arrived: Callable[[Batch], None]
     """Called with the fresh messages that a link has stored, in the thread that wrote them."""
     shown: Callable[[bytes, Sequence[MessageId]], None]

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from luxrelay._relay.batch import Batch, Commit
 from luxrelay._relay.blobs.missing import SENDER_MAX
 from luxrelay._relay.log import field_log
-from luxrelay._relay.replication.claims import Signed, Statements
+from luxrelay._relay.replication.claims import ClaimDigests, Signed
 from luxrelay.bus import (
     Code,
     ContentId,
@@ -127,7 +127,7 @@ class Receiver:
         for (claims, *_), own in zip(frames, messages, strict=True):
             part, signed = slice(end, end := end + len(own)), _UNSIGNED
             if claims:
-                statements = Statements(*wire.claims_of(claims, taken.ids[part]))
+                statements = ClaimDigests(*wire.claims_of(claims, taken.ids[part]))
                 signed = self._parts.sign(statements)
             fields = _fates(taken.fates[part]), signed.held, b"".join(signed.signatures)
             answers.append(wire.encode(Kind.STORED, fields))
@@ -227,6 +227,8 @@ class Receiver:
     def _wants(self, entry: Entry, now_ms: int) -> bool:
         parts, store = self._parts, self._parts.store
         if store.has(entry.content_id) or store.keeps_loser(entry.content_id, now_ms):
+            return False
+        if store.is_released(entry.lane, entry.seq, entry.timestamp):
             return False
         if not self._linked and entry.parent in parts.own.current.headers:
             return False
