@@ -97,7 +97,7 @@ def two(tmp_path, eventually):
         yield relays
 
 
-def test_topics_travel_with_names_and_payloads_and_a_lost_disk_is_refilled(two, eventually):
+def test_topics_travel_with_names_and_payloads_and_a_lost_disk_is_refilled(two):
     two.start(1, 2)
     large = bytes(range(256)) * 4096
     example = [sys.executable, EXAMPLE, two.at(1).gateway, two.at(2).gateway, "40"]

@@ -10,7 +10,7 @@ derived from its parent and its sender's key. Without it, a header must belong t
 namespace or to a lane of one.
 
 A topic that is not followed is carried *by pattern* if its name is known and matches one of the
-configuration's. It has the default policy, takes no entry here, and travels on the topic stream.
+configuration's. It has the default policy, takes no entry here, and travels on the links.
 
 At most ``followed_max`` namespaces are followed at run time. A new one evicts the least recently
 requested of the applications', never an operator's. Untrusted applications may request

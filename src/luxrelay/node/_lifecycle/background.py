@@ -96,7 +96,7 @@ class Background:
                     ("displaced loop", self._keep_fetching_displaced),
                     ("refill", parts.refill.keep),
                     ("policies loop", parts.policy_streams.keep),
-                    ("topic streams", parts.links.keep),
+                    ("links", parts.links.keep),
                     ("onward gossip", parts.onward.keep),
                     ("finality loop", self._keep_finality),
                     ("provider loop", self._keep_releasing),
