@@ -159,6 +159,15 @@ def link(run: Run) -> None:
         _last(run)
 
 
+def flap(run: Run) -> None:
+    """The connections between two relays end several times, also while their link resumes."""
+    site, _ = _relay(run)
+    for _ in range(run.rng.randint(3, 6)):
+        with _cut(run, site, (site + 1) % 3):
+            time.sleep(run.rng.uniform(0.05, 0.5))
+        time.sleep(run.rng.uniform(0.2, 2.0))
+
+
 def restart_client(run: Run, client: Client, site: int, *, loses_files: bool = False) -> None:
     client.kill()
     if loses_files := loses_files and client.settings.get("may_lose_files", False):
@@ -207,6 +216,6 @@ def lost_files(run: Run) -> None:
 FAULTS: dict[str, Fault] = {
     each.__name__.replace("_", "-"): each
     for each in (
-        kill, pause, restart, wipe, old_disk, flip, isolate, link, client, machine, lost_files,
+        kill, pause, restart, wipe, old_disk, flip, isolate, link, flap, client, machine, lost_files,
     )
 }  # fmt: skip

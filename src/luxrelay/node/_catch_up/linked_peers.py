@@ -14,7 +14,7 @@ from typing import Final
 from luxrelay.errors import LuxRelayError
 from luxrelay.node._link.table import LinkTable
 from luxrelay.sync import RelaySyncClient
-from luxrelay.sync.rpc._readiness import peer_id_at
+from luxrelay.sync.rpc._readiness import is_peer
 
 AGAIN_MS: Final = 60_000
 
@@ -41,12 +41,18 @@ class LinkedPeers:
     def due(self, clients: Sequence[RelaySyncClient], *, complete: bool) -> list[RelaySyncClient]:
         """Return those that a round lists; ``complete`` says that the last left nothing missing."""
         for client in clients:
-            linked = set(filter(self.links.epoch, self.links.inbound))
-            if linked.difference(self._ids.values()) and not self.has_link(client.address):
-                with suppress(LuxRelayError):
-                    self._ids[client.address] = peer_id_at(client)
+            if not self.has_link(client.address):
+                self._identify(client)
         self._begun = {each.address: self._epoch(each.address) for each in clients}
         return [each for each in clients if self._is_due(each.address, complete=complete)]
+
+    def _identify(self, client: RelaySyncClient) -> None:
+        linked = set(filter(self.links.epoch, self.links.inbound))
+        with suppress(LuxRelayError):
+            for peer in linked.difference(self._ids.values()):
+                if is_peer(client, peer):
+                    self._ids[client.address] = peer
+                    return
 
     def _is_due(self, address: str, *, complete: bool) -> bool:
         epoch, listed_ms = self._listed.get(address, (0, 0))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import grpc
@@ -14,22 +15,20 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 
 READY: Final = "luxrelay.ready"
 """Apart from the port's own services, which an unready relay still serves to its peers."""
-IDENTITY: Final = "luxrelay.identity"
-"""Its answer has the relay's peer id as trailing metadata."""
-_PEER_METADATA: Final = "luxrelay-peer-bin"
+PEER: Final = "luxrelay.peer."
+"""Followed by a peer id in hex, it is a service of that relay alone."""
 _IDENTITY_S: Final = 2.0
 
 
 class ReadinessServicer(HealthServicer):  # type: ignore[misc]  # the library has no types
-    """Answers ``Check`` for `READY` and `IDENTITY` as well, once these are set."""
+    """Answers ``Check`` for `READY` and `PEER` as well, once these are set."""
 
     ready: Callable[[], bool] | None = None
     peer_id = b""
 
     def Check(self, request: Any, context: grpc.ServicerContext) -> Any:  # noqa: N802
         """Return the status of one service."""
-        if request.service == IDENTITY and self.peer_id:
-            context.set_trailing_metadata(((_PEER_METADATA, self.peer_id),))
+        if self.peer_id and request.service == PEER + self.peer_id.hex():
             return HealthCheckResponse(status=HealthCheckResponse.SERVING)
         if request.service != READY or self.ready is None:
             return super().Check(request, context)
@@ -37,15 +36,20 @@ class ReadinessServicer(HealthServicer):  # type: ignore[misc]  # the library ha
         return HealthCheckResponse(status=serving if self.ready() else not_serving)
 
 
-def peer_id_at(client: RelaySyncClient) -> bytes:
-    """Return the peer id that a relay gives, unproven; raises `LuxRelayError` if it gives none."""
+def is_peer(client: RelaySyncClient, peer_id: bytes) -> bool:
+    """Return whether a relay says that it has a peer id; raises `LuxRelayError` if it is silent."""
+    return bool(client._unary(partial(_check, PEER + peer_id.hex(), _IDENTITY_S)))  # noqa: SLF001
 
-    def ask(channel: grpc.Channel) -> bytes:
-        request = HealthCheckRequest(service=IDENTITY)
-        _, call = HealthStub(channel).Check.with_call(request, timeout=_IDENTITY_S)
-        return bytes(dict(call.trailing_metadata() or ()).get(_PEER_METADATA, b""))
 
-    return client._unary(ask)  # noqa: SLF001
+def _check(service: str, timeout_s: float, channel: grpc.Channel) -> bool | None:
+    """Return whether a service is serving; None if the relay does not know it."""
+    try:
+        answer = HealthStub(channel).Check(HealthCheckRequest(service=service), timeout=timeout_s)
+    except grpc.RpcError as error:
+        if error.code() in {grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED}:
+            return None
+        raise
+    return bool(answer.status == HealthCheckResponse.SERVING)
 
 
 class ReadinessClient(RelaySyncClient):
@@ -58,15 +62,4 @@ class ReadinessClient(RelaySyncClient):
             LuxRelayError: it does not answer.
 
         """
-
-        def check(channel: grpc.Channel) -> bool | None:
-            request = HealthCheckRequest(service=READY)
-            try:
-                answer = HealthStub(channel).Check(request, timeout=self.config.call_s)
-            except grpc.RpcError as error:
-                if error.code() in {grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED}:
-                    return None
-                raise
-            return bool(answer.status == HealthCheckResponse.SERVING)
-
-        return self._unary(check)
+        return self._unary(partial(_check, READY, self.config.call_s))
