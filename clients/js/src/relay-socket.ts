@@ -79,6 +79,8 @@ export class RelaySocket implements Carrier {
   #parts: Parts | undefined;
   /** Whether the relay shows that long messages move, in both directions. */
   #paced = false;
+  /** Whether the relay lets the requests of a commit share the signatures of their storage receipts. */
+  #proves = false;
   #heardAt = performance.now();
   #answerIsDue = false;
   #closed = false;
@@ -147,7 +149,8 @@ export class RelaySocket implements Carrier {
     const usable = this.#multiplexed && this.#streams.size && token === this.token && !this.#refreshes;
     if (!usable || this.#unanswered.size >= UNANSWERED_MAX) return undefined;
     const id = ++this.#lastId;
-    const head = utf8(JSON.stringify({ type: "publish", id, ...members }));
+    const proof = this.#proves && members["replicas"] ? true : undefined;
+    const head = utf8(JSON.stringify({ type: "publish", id, ...members, proof }));
     if (4 + head.length + body.length > Math.min(bytesMax, PUBLISH_BYTES_MAX)) return undefined;
     const frame = concat(new Uint8Array(4), head, body);
     viewOf(frame).setUint32(0, head.length);
@@ -283,7 +286,11 @@ export class RelaySocket implements Carrier {
       const { type, id, cost, problem } = value;
       const stream = this.#streams.get(value["stream"] as number);
       const refused = (): Error => refusal(url, integer(object(problem)["status"]), object(problem));
-      if (type === "hello") this.#paced = array(value["features"] ?? []).includes("pacing");
+      if (type === "hello") {
+        const features = array(value["features"] ?? []);
+        this.#paced = features.includes("pacing");
+        this.#proves = features.includes("proof");
+      }
       if (type === "pong") this.#pongs.get(id as number)?.(value);
       if (value["receiving"]) this.#moved();
       if (type === "parts") {

@@ -8,6 +8,7 @@ import { array, object, string } from "./json.js";
 import { ED25519, verifySignature } from "./schemes.js";
 
 const REPLICAS_MAX = 16;
+const PATH_BYTES = 256;
 const BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz";
 /** What libp2p puts before an Ed25519 key to make a peer id. */
 const PEER_ID_PREFIX = "002408011220";
@@ -60,6 +61,17 @@ export function replicaQuery({ replicas, nonce, relays, timeoutMs }: ReplicaRequ
   return `?replicas=${replicas}&nonce=${nonce}&timeout_ms=${timeoutMs}${relays.length ? `&relays=${relays.join(",")}` : ""}`;
 }
 
+/** Returns where a Merkle path leads from a statement; undefined if it has a wrong length. */
+function rootOf(statement: Uint8Array, path: Uint8Array): Uint8Array | undefined {
+  if (path.length && path.length !== PATH_BYTES) return undefined;
+  let node = statement;
+  for (let at = 0; at < path.length; at += 32) {
+    const pair = [toHex(node), toHex(path.subarray(at, at + 32))].sort();
+    node = sha3_256(concat(utf8("lux.relay.storage-proof.v1\0"), fromHex(pair.join(""))));
+  }
+  return node;
+}
+
 /** Returns, for each content id of a batch, the trusted relays that have signed for it and this nonce. */
 export function signersOf(
   receipts: unknown,
@@ -78,7 +90,8 @@ export function signersOf(
     const ids = places.map((place, index) => (place > (places[index - 1] ?? -1) ? contentIds[place] : undefined));
     if (!ids.every(Boolean)) continue;
     const statement = sha3_256(concat(utf8("lux.relay.storage-receipt.v1\0"), nonce, fromHex(ids.join(""))));
-    if (!verifySignature(fromHex(string(receipt["signature"])), statement, key)) continue;
+    const root = rootOf(statement, fromHex(string(receipt["path"] ?? "")));
+    if (!root || !verifySignature(fromHex(string(receipt["signature"])), root, key)) continue;
     for (const place of places) signers[place]?.push(relay);
   }
   return signers;

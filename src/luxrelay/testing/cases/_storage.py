@@ -8,7 +8,14 @@ from typing import Final
 
 from luxrelay._parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._storage_receipt import MESSAGES_MAX, StorageReceipt, content_ids, tally
+from luxrelay.bus._storage_proof import ProofTree
+from luxrelay.bus._storage_receipt import (
+    MESSAGES_MAX,
+    StorageReceipt,
+    content_ids,
+    statement,
+    tally,
+)
 from luxrelay.errors import FrameError
 from luxrelay.net._storage_wire import Answer, Ask, Copy, decode
 from luxrelay.sync import WireMessage
@@ -34,7 +41,12 @@ def _receipt_cases(headers: list[bytes]) -> Iterator[Case]:
     keys = [signing_key(number=number) for number in (70, 71, 72)]
     one, two, untrusted = (StorageReceipt.signed(key, _NONCE, ids, (0, 1, 2)) for key in keys)
     part = StorageReceipt.signed(keys[1], _NONCE, ids, (0, 2))
+    tree = ProofTree([bytes(32), statement(_NONCE, ids), bytes(range(32))], b"seed")
+    shared = replace(two, signature=keys[1].sign(tree.root), path=tree.path(1))
     for name, second, copies, refused in (
+        ("a signature of a commit", shared, [2, 2, 2], 0),
+        ("the path of another request", replace(shared, path=tree.path(0)), [1, 1, 1], 1),
+        ("a short path", replace(shared, path=shared.path[:-32]), [1, 1, 1], 1),
         ("two relays", two, [2, 2, 2], 0),
         ("a part of the batch", part, [2, 1, 2], 0),
         ("a relay that is not trusted", untrusted, [1, 1, 1], 0),
