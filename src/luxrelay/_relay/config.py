@@ -255,8 +255,8 @@ class GatewayConfig:
     )
     """Maximum WebSockets and event streams of one end user: a JWT's subject, or a token that is
     limited to topics."""
-    user_bytes_percent: int = setting(
-        10, key="gateway.user_bytes_percent", unit="percent", low=1, high=100
+    user_storage_percent: int = setting(
+        10, key="gateway.user_storage_percent", unit="percent", low=1, high=100
     )
     """Share of each quota, and of store.max_storage_bytes, that the stored messages of one end user
     may take; 100 for no limit."""

@@ -16,7 +16,7 @@ from .messages import Messages
 
 PATTERN, ROOM = "/history/site/**", "/history/site/room"
 QUOTA_BYTES, LANES_MAX = 4_000_000, 2000
-_BUDGETS = ("gateway.user_bytes_percent", "gateway.user_lanes_percent")
+_BUDGETS = ("gateway.user_storage_percent", "gateway.user_lanes_percent")
 
 
 class Flood(Messages):

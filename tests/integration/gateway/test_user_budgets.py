@@ -87,7 +87,7 @@ def test_new_tokens_and_keys_share_a_budget_that_the_refusal_names(relay, issuer
 
     assert (taken, error.verdict_code, error.payloads) == (3, Code.RATE_LIMITED, (PART,))
     assert "budget of 20,000 bytes" in error.what
-    assert "gateway.user_bytes_percent" in error.what
+    assert "gateway.user_storage_percent" in error.what
     assert "expire within 6" in error.what
     assert fill(relay, lambda: issuer.token("bob"), 1) == (1, None)
 
@@ -97,7 +97,7 @@ def test_the_operator_has_no_budget(relay):
 
 
 def test_a_full_share_is_no_limit(relays):
-    relay = relays(user_bytes_percent=100, user_lanes_percent=100)
+    relay = relays(user_storage_percent=100, user_lanes_percent=100)
 
     assert all(stored(relay, [each for _ in range(40) for each in signed(PART)]))
 

@@ -107,7 +107,7 @@ class UserBudgets:
         clock_ms: Callable[[], int],
     ) -> None:
         self._store, self._file, self._clock_ms = store, file, clock_ms
-        self._bytes_percent = config.user_bytes_percent
+        self._bytes_percent = config.user_storage_percent
         self._lanes_percent = config.user_lanes_percent
         self._lock = threading.Lock()
         self._users: dict[bytes, _UserCharges] = {}

@@ -21,10 +21,10 @@ from luxrelay._relay.batch import Batch
 from luxrelay._relay.replication.claims import CommitClaims
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.node._link import wire
-from luxrelay.node._link.pushes import Push, TopicTerms, pushes_of, with_claims
-from luxrelay.node._link.refusals import Refusals
+from luxrelay.node._link.pushes import Push, TopicFraming, pushes_of, with_claims
+from luxrelay.node._link.refusals import RefusedMessages
 from luxrelay.node._link.selection import Selection, Share
-from luxrelay.node._link.wire import Entry, Fate
+from luxrelay.node._link.wire import Disposition, Entry
 from luxrelay.pause import doubled
 
 PAYLOAD_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -92,7 +92,7 @@ class PeerBacklog:
         self._pushes: deque[Push] = deque()
         self._pushed_bytes = self._pushed_count = 0
         self._offers: deque[tuple[float, Entry]] = deque()
-        self._refused = Refusals()
+        self._refused = RefusedMessages()
         self._whole: dict[Entry, None] = {}
         self._unnamed: set[NamespaceId] = set()
         self._names: set[str] = set()
@@ -131,16 +131,16 @@ class PeerBacklog:
 
     # Topics.
 
-    def terms(self, topics: Iterable[NamespaceId], now: float) -> dict[NamespaceId, TopicTerms]:
+    def terms(self, topics: Iterable[NamespaceId], now: float) -> dict[NamespaceId, TopicFraming]:
         """Return those that the peer wants; the unnamed ones are looked at again in `named`."""
-        wanted: dict[NamespaceId, TopicTerms] = {}
+        wanted: dict[NamespaceId, TopicFraming] = {}
         with self._lock:  # or a name could be learnt between the lookup and the note
             selection = self.selection
             whole_max = wire.INLINE_BYTES_MAX if selection.fetches else wire.FRAME_BYTES_MAX
             for topic in topics:
                 if share := selection.share(topic, name := self._name_of(topic)):
                     payload_max = whole_max if share is Share.WHOLE else 0
-                    wanted[topic] = TopicTerms(wire.topic_field(topic, name), payload_max)
+                    wanted[topic] = TopicFraming(wire.topic_field(topic, name), payload_max)
                 elif selection.patterns and not name:
                     self._unnamed.add(topic)
             if len(self._unnamed) > self._unnamed_max:  # more than a store holds: some are gone
@@ -266,9 +266,9 @@ class PeerBacklog:
             raise wire.malformed()
         with self._lock:
             for entry, fate in zip(entries, fates, strict=True):
-                if fate == Fate.WHOLE and len(self._whole) < QUEUED_MAX:
+                if fate == Disposition.WHOLE and len(self._whole) < QUEUED_MAX:
                     self._whole[entry] = None
-                elif fate == Fate.AGAIN and len(self._refused) < QUEUED_MAX:
+                elif fate == Disposition.AGAIN and len(self._refused) < QUEUED_MAX:
                     self._refused.add(entry)
                 elif fate:
                     self._compare(entry.timestamp, now)
@@ -280,7 +280,7 @@ class PeerBacklog:
             return [self._whole.popitem()[0] for _ in range(min(len(self._whole), 16))]
 
     def take_refused(self, passing: Iterable[NamespaceId]) -> list[Entry]:
-        """See `Refusals.take`."""
+        """See `RefusedMessages.take`."""
         with self._lock:
             return self._refused.take(passing)
 

@@ -22,8 +22,8 @@ from luxrelay.node._link.backlog import PeerBacklog
 from luxrelay.node._link.frames import FrameStream
 from luxrelay.node._link.parts import StreamParts
 from luxrelay.node._link.pushes import parts_of
-from luxrelay.node._link.window import Window
-from luxrelay.node._link.wire import Entry, Fate, Kind
+from luxrelay.node._link.window import AnswerWindow
+from luxrelay.node._link.wire import Disposition, Entry, Kind
 from luxrelay.store import StoredMessage
 
 log = field_log(logging.getLogger("luxrelay.node._topic_stream"))
@@ -39,7 +39,7 @@ class PeerCalls:
         self._parts, self._stream, self._backlog = parts, stream, backlog
         self._turn = trio.Lock()
         self._answers, self._answered = trio.open_memory_channel[list[bytes]](1)
-        self._window = Window(wire.BATCH_BYTES)
+        self._window = AnswerWindow(wire.BATCH_BYTES)
 
     @property
     def entries_max(self) -> int:
@@ -98,7 +98,7 @@ class PeerCalls:
                 (sent, packed), found = zip(*found[part], strict=True), found[part.stop :]
                 fates = await self.send_packed(kind, sent, b"".join(packed))
                 refused.update(
-                    x for x, fate in zip(sent, fates, strict=False) if fate == Fate.AGAIN
+                    x for x, fate in zip(sent, fates, strict=False) if fate == Disposition.AGAIN
                 )
         return refused
 

@@ -17,7 +17,7 @@ from luxrelay.node._link.calls import ANSWER_S
 from luxrelay.node._link.frames import FrameStream
 from luxrelay.node._link.parts import StreamParts
 from luxrelay.node._link.pushes import Push
-from luxrelay.node._link.window import Window
+from luxrelay.node._link.window import AnswerWindow
 from luxrelay.node._link.wire import Kind
 
 WINDOW_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -38,7 +38,7 @@ class CommitSender:
         self, parts: StreamParts, stream: FrameStream, backlog: PeerBacklog, due: LoopWakeup
     ) -> None:
         self._parts, self._stream, self._backlog, self._due = parts, stream, backlog, due
-        self._window = Window(WINDOW_BYTES_MAX)
+        self._window = AnswerWindow(WINDOW_BYTES_MAX)
         self._sent: deque[_Sent] = deque()
         self._sent_bytes = 0
         self._answered_at = -math.inf

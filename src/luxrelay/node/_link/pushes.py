@@ -15,7 +15,7 @@ _COMMIT_BYTES_MAX: Final = wire.FRAME_BYTES_MAX // 2
 """Leaves room for the claims."""
 
 
-class TopicTerms(NamedTuple):
+class TopicFraming(NamedTuple):
     """How the messages of a topic go to one peer."""
 
     field: bytes
@@ -47,7 +47,7 @@ class Push(NamedTuple):
 
 
 def pushes_of(
-    batch: Batch, rows: Sequence[int], terms: Mapping[NamespaceId, TopicTerms], now: float
+    batch: Batch, rows: Sequence[int], terms: Mapping[NamespaceId, TopicFraming], now: float
 ) -> list[Push]:
     """Return the frames for some rows of a commit; more than one only if they do not fit."""
     headers, parents = batch.headers, batch.parents

@@ -30,7 +30,7 @@ from luxrelay.net.addresses import peer_text
 from luxrelay.node._link import wire
 from luxrelay.node._link.parts import StreamParts
 from luxrelay.node._link.selection import Selection, Share
-from luxrelay.node._link.wire import Entry, Fate, Kind
+from luxrelay.node._link.wire import Disposition, Entry, Kind
 from luxrelay.store.config import WhenFull
 from luxrelay.sync import WireMessage
 
@@ -153,7 +153,7 @@ class Receiver:
         if commit.stored:
             self.stored += len(commit.stored)
             self.oldest_ms = min(each.timestamp for each in commit.stored.headers)
-        again = {each for each, fate in zip(ids, fates, strict=True) if fate == Fate.AGAIN}
+        again = {each for each, fate in zip(ids, fates, strict=True) if fate == Disposition.AGAIN}
         batch, parts = commit.batch, self._parts
         rows = [row for row, each in enumerate(batch.headers) if each.content_id in again]
         if history:  # the catch-up reports what other topics lack
@@ -194,14 +194,22 @@ class Receiver:
         ids = [None if row is None else batch.headers[row].content_id for row in rows]
         return _Taken(commit, fates, ids)
 
-    def _fate(self, commit: Commit, row: int, *, crowded: bool) -> Fate:
+    def _fate(self, commit: Commit, row: int, *, crowded: bool) -> Disposition:
         batch, verdict = commit.batch, commit.verdicts[row]
         header, parent = batch.headers[row], batch.parents[row]
         if not verdict.accepted:
-            return Fate.AGAIN if self._may_come_again(header, parent, verdict) else Fate.SETTLED
+            return (
+                Disposition.AGAIN
+                if self._may_come_again(header, parent, verdict)
+                else Disposition.SETTLED
+            )
         lacks = batch.blobs[row] is None or (header.tfhe_sidecar and batch.sidecars[row] is None)
         wanted = self._selection().share(parent, self._parts.names.name_of(parent)) is Share.WHOLE
-        return Fate.WHOLE if crowded and lacks and wanted and self._linked else Fate.SETTLED
+        return (
+            Disposition.WHOLE
+            if crowded and lacks and wanted and self._linked
+            else Disposition.SETTLED
+        )
 
     def _may_come_again(self, header: MsgHeader, parent: NamespaceId, verdict: Verdict) -> bool:
         store = self._parts.store

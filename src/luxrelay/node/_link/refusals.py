@@ -1,4 +1,4 @@
-"""`Refusals`: the messages that a peer has refused for the moment; no I/O.
+"""`RefusedMessages`: the messages that a peer has refused for the moment; no I/O.
 
 A refusal may last, as with a full store, so only a few messages of each topic are tried at a time.
 Topics take turns, and one whose messages get through is sent at full speed.
@@ -17,7 +17,7 @@ PROBED_TOPICS: Final = 16
 PROBED_MESSAGES: Final = 2
 
 
-class Refusals:
+class RefusedMessages:
     """Each message once, by topic."""
 
     def __init__(self) -> None:

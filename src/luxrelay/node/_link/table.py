@@ -35,7 +35,7 @@ class State(StrEnum):
 
 
 @dataclass(slots=True)
-class Inbound:
+class InboundLink:
     """The subscription at one peer; times are monotonic seconds."""
 
     state: State = State.AWAY
@@ -78,7 +78,7 @@ class LinkTable:
     """Only the links write it."""
 
     def __init__(self, listed: Collection[bytes], own: PeerId) -> None:
-        self.inbound = {PeerId(each): Inbound() for each in sorted(listed) if each != own}
+        self.inbound = {PeerId(each): InboundLink() for each in sorted(listed) if each != own}
         self.backlogs: dict[PeerId, PeerBacklog] = {}
         """Of the peers that have subscribed; replaced whole, so that readers need no lock."""
 

@@ -1,4 +1,4 @@
-"""`Window`: how many bytes a peer answers promptly; no I/O.
+"""`AnswerWindow`: how many bytes a peer answers promptly; no I/O.
 
 What is under way beyond that would only wait in a queue, at the peer or on the path, where newer
 frames cannot overtake it and where it is lost with the connection.
@@ -15,7 +15,7 @@ LEAST_BYTES: Final = 8 * 1024
 _FIRST_BYTES: Final = 64 * 1024
 
 
-class Window:
+class AnswerWindow:
     """Doubles while it is used and answers are prompt."""
 
     def __init__(self, most_bytes: int) -> None:

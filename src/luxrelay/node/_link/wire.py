@@ -62,7 +62,7 @@ class Kind(IntEnum):
     POLICY = 4
     """A name, then the signed policy documents that the sender's operator gave for it."""
     LIVE = 5
-    """Topic, header, blob and sidecar of each message → a `Fate` for each, or none if all are
+    """Topic, header, blob and sidecar of each message → a `Disposition` for each, or none if all are
     settled; in `TOPICS`, a timestamp from which they must be compared again."""
     HISTORY = 6
     """The same, for messages that a comparison has found."""
@@ -85,7 +85,7 @@ class Kind(IntEnum):
     """Ranges in which the sender has dropped displaced messages."""
 
 
-class Fate(IntEnum):
+class Disposition(IntEnum):
     """What the sender has to do about a message that it has sent."""
 
     SETTLED = 0

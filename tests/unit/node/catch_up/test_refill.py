@@ -93,9 +93,14 @@ def test_history_is_impaired_until_some_peer_has_sent_all_its_messages(unserved)
     assert not seen[-1].impaired
 
 
-@pytest.mark.parametrize(("empty", "stored", "unserved"), [(1, 0, 1), (1, 5, 0), (0, 0, 0)])
-def test_an_empty_peer_does_not_fill_an_empty_relay(empty, stored, unserved):
-    context, loop = SimpleNamespace(parents=lambda: [None]), SimpleNamespace(ended=Observers())
+@pytest.mark.parametrize(
+    ("empty", "stored", "by_link", "unserved"),
+    [(1, 0, 0, 1), (1, 5, 0, 0), (1, 0, 5, 0), (0, 0, 0, 0)],
+)
+def test_an_empty_peer_does_not_fill_an_empty_relay(empty, stored, by_link, unserved):
+    linked = SimpleNamespace(links=SimpleNamespace(brought=lambda: by_link))
+    context = SimpleNamespace(parents=lambda: [None], linked=linked)
+    loop = SimpleNamespace(ended=Observers())
     catch_up = SimpleNamespace(context=context, loop=loop)
     served = SimpleNamespace(peer="b", stored=stored, given_up=False)
 

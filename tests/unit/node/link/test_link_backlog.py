@@ -15,9 +15,9 @@ from luxrelay.client import LaneSigner
 from luxrelay.errors import FrameError
 from luxrelay.node._link import backlog, wire
 from luxrelay.node._link.backlog import PeerBacklog, WorkKind
-from luxrelay.node._link.pushes import TopicTerms, parts_of
+from luxrelay.node._link.pushes import TopicFraming, parts_of
 from luxrelay.node._link.selection import Selection, Share
-from luxrelay.node._link.window import LEAST_BYTES, QUEUED_S, Window
+from luxrelay.node._link.window import LEAST_BYTES, QUEUED_S, AnswerWindow
 
 NOW, PEER = 1_700_000_000_000, b"peer"
 
@@ -108,7 +108,9 @@ def test_a_lasting_refusal_costs_little_and_delays_no_other_topic():
     waiting = Waiting(b"cursor", others=Share.WHOLE)
     waiting.add("/fleet/1", 100), waiting.add("/other", 50)
     for push in waiting.backlog.take_pushes(10**9, 0):
-        waiting.backlog.answered(push.entries, bytes([wire.Fate.AGAIN] * len(push.entries)), 0)
+        waiting.backlog.answered(
+            push.entries, bytes([wire.Disposition.AGAIN] * len(push.entries)), 0
+        )
     assert [each.seq for each in waiting.backlog.take_refused(())] == [1, 2, 1, 2]
     assert len(waiting.backlog.take_refused([topic_namespace("/other")])) == 48 + 2
 
@@ -123,7 +125,7 @@ def test_only_a_wider_selection_calls_for_a_comparison():
 
 
 def test_the_window_follows_the_queue_and_not_the_distance():
-    window = Window(1_000_000)
+    window = AnswerWindow(1_000_000)
     for _ in range(10):
         window.answered(window.size_bytes, 3.0)
     assert window.size_bytes == 1_000_000
@@ -187,7 +189,7 @@ def test_unnamed_topics_are_not_remembered_without_bound():
 
 
 def test_frames_stay_within_their_limits():
-    terms = TopicTerms(b"n" * 512, wire.FRAME_BYTES_MAX)
+    terms = TopicFraming(b"n" * 512, wire.FRAME_BYTES_MAX)
     small = terms.packed(b"h", None, None)
     sizes = c.MAX_HEADER_BYTES, c.MAX_WIRE_BLOB_BYTES, c.MAX_BLOB_BYTES
     packed = [*[small] * 1500, terms.packed(*map(bytes, sizes)), small]

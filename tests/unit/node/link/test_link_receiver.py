@@ -18,7 +18,7 @@ from luxrelay.client import LaneSigner
 from luxrelay.node._link import receiver
 from luxrelay.node._link.parts import OwnSelection, StreamParts
 from luxrelay.node._link.receiver import Receiver
-from luxrelay.node._link.wire import Entry, Fate, Kind
+from luxrelay.node._link.wire import Disposition, Entry, Kind
 from luxrelay.store import RelayStore, RelayStoreConfig
 from luxrelay.store._topic_rules import TopicRule, TopicRules
 from luxrelay.sync import WireMessage
@@ -187,7 +187,7 @@ def test_payloads_are_asked_for_in_frames_once_the_fetcher_is_crowded(relay_with
     relay = relay_with()
     bare = [(name, replace(each, blob=b"")) for name, each in signed("/fleet/1", NOW, 3)]
     assert relay.receiver.answer(Kind.LIVE, fields_of(bare[:2])) == b""
-    assert relay.receiver.answer(Kind.LIVE, fields_of(bare[2:])) == bytes([Fate.WHOLE])
+    assert relay.receiver.answer(Kind.LIVE, fields_of(bare[2:])) == bytes([Disposition.WHOLE])
 
 
 def test_a_topic_that_the_relay_does_not_carry_is_dropped_for_good(relay_with):
