@@ -216,6 +216,7 @@ def lost_files(run: Run) -> None:
 FAULTS: dict[str, Fault] = {
     each.__name__.replace("_", "-"): each
     for each in (
-        kill, pause, restart, wipe, old_disk, flip, isolate, link, flap, client, machine, lost_files,
+        kill, pause, restart, wipe, old_disk, flip, isolate, link, flap, client, machine,
+        lost_files,
     )
 }  # fmt: skip

@@ -62,8 +62,8 @@ class Kind(IntEnum):
     POLICY = 4
     """A name, then the signed policy documents that the sender's operator gave for it."""
     LIVE = 5
-    """Topic, header, blob and sidecar of each message → a `Disposition` for each, or none if all are
-    settled; in `TOPICS`, a timestamp from which they must be compared again."""
+    """Topic, header, blob and sidecar of each message → a `Disposition` for each, or none if all
+    are settled; in `TOPICS`, a timestamp from which they must be compared again."""
     HISTORY = 6
     """The same, for messages that a comparison has found."""
     COMPARE = 7
@@ -78,7 +78,7 @@ class Kind(IntEnum):
     COMMIT = 11
     """The claims, then messages as in `LIVE`; it is answered by `STORED`."""
     STORED = 12
-    """The fates as for `LIVE`, a byte for each claim that is 1 if it is held, the signatures."""
+    """The dispositions as for `LIVE`, a byte for each claim (1 if held), the signatures."""
     PEERS = 13
     """Of the receiver, without an answer: the ids of the peers whose commits it gets."""
     LOSSES = 14
