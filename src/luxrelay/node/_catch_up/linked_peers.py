@@ -12,15 +12,18 @@ from contextlib import suppress
 from typing import Final
 
 from luxrelay.errors import LuxRelayError
+from luxrelay.gossip import PeerId
+from luxrelay.net.addresses import peer_id_from_text
 from luxrelay.node._link.table import LinkTable
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc._readiness import is_peer
+from luxrelay.sync.rpc.stream_kinds import PREFIX
 
 AGAIN_MS: Final = 60_000
 
 
 class LinkedPeers:
-    """One thread catches up; any may call `has_link`."""
+    """One thread catches up; any may ask about a peer."""
 
     def __init__(self, links: LinkTable, steady_ms: Callable[[], int]) -> None:
         self.links = links
@@ -34,6 +37,13 @@ class LinkedPeers:
     def has_link(self, address: str) -> bool:
         """Return whether the commits of a sync peer arrive by a link."""
         return bool(self._epoch(address))
+
+    def has_compared(self, address: str) -> bool:
+        """Return whether the link of a sync or gossip peer has compared all since our start."""
+        by_id = address.startswith(PREFIX)
+        peer = peer_id_from_text(address.removeprefix(PREFIX)) if by_id else self._ids.get(address)
+        link = self.links.inbound.get(PeerId(peer or b""))
+        return link is not None and link.linked and link.compared
 
     def _epoch(self, address: str) -> int:
         return self.links.epoch(self._ids.get(address, b""))

@@ -111,7 +111,7 @@ def newest_timestamp(store: RelayStore, now_ms: int) -> int:
 
 
 class ContentsStep:
-    """Compares the messages since the relay's last one with each peer.
+    """Compares the messages since the relay's last one with each peer whose link has not.
 
     Args:
         catch_up: The relay's.
@@ -164,8 +164,8 @@ class ContentsStep:
         return Attempt("no peer has answered" if self._any_peer and not self._compared else "")
 
     def _compare(self, client: RelaySyncClient) -> None:
-        peer = client.address
-        for parent in self._catch_up.context.parents():
+        peer, context = client.address, self._catch_up.context
+        for parent in () if context.linked.has_compared(peer) else context.parents():
             while (from_ms := self._next_ms.get((peer, parent), self._from_ms)) is not None:
                 report = self._catch_up.reconciler.compare(client, parent, from_ms)
                 if report is None:
