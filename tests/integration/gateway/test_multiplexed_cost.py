@@ -100,7 +100,7 @@ def test_publishes_of_a_closed_connection_release_their_memory(stand, client, ev
     ("members", "range_us"),
     [
         ({"topics": ["/chat/1/room"]}, (Price.MESSAGE, 1.5 * Price.MESSAGE)),
-        ({"replicas": 1, "nonce": "00" * 16}, (Price.CALL, 2 * Price.CALL)),
+        ({"replicas": 1, "nonce": "00" * 16}, (Price.MESSAGE, 1.5 * Price.MESSAGE)),
         ({"unknown": [[]] * 900}, (3 * Price.JSON, Price.CALL)),
         ({"topics": [f"/{n}" for n in range(256)]}, (3_000, 6_000)),
         ({"lanes": [lane_of(SigningKey.generate())] * 255 + [{}]}, (6_000, 12_000)),
@@ -108,7 +108,7 @@ def test_publishes_of_a_closed_connection_release_their_memory(stand, client, ev
     ids=["plain", "replicas", "dense JSON", "names", "lanes"],
 )
 def test_a_frame_pays_for_its_work_on_the_loop(stand, client, monkeypatch, members, range_us):
-    requests = spy(monkeypatch, stand.relay.rates, "request")
+    requests = spy(monkeypatch, stand.relay.rates, "prepaid_request")
     client.ask("publish", signed(b"x"), **members)
     ((*_, cost_us),) = requests
     assert range_us[0] <= cost_us <= range_us[1]

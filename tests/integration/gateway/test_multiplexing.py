@@ -9,6 +9,7 @@ from base64 import b64decode
 from collections import defaultdict
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -238,13 +239,17 @@ def test_subscribers_of_both_subprotocols_share_one_encoding(stand, dial, monkey
 
 def test_publishes_overlap_up_to_a_limit_that_the_refusal_names(stand_with, dial):
     stand, go_on = stand_with(socket_requests_max=2), threading.Event()
-    publish = stand.relay.publish_replicated
+    submit = stand.relay.submit_replicated
 
-    async def slow(*arguments, **options):
+    async def answer_later(done, outcome):
         await trio.to_thread.run_sync(go_on.wait, 60)
-        return await publish(*arguments, **options)
+        done(outcome)
 
-    stand.relay.publish_replicated = slow
+    def slow(*arguments, **options):
+        later = partial(trio.lowlevel.spawn_system_task, answer_later, arguments[-1])
+        return submit(*arguments[:-1], later, **options)
+
+    stand.relay.submit_replicated = slow
     client, messages = dial(stand), signed(b"replicated")
     first = client.start("publish", messages, replicas=1, nonce="ab" * 16)
     assert client.ask("publish", signed(b"plain"))["receipts"][0]["stored"]

@@ -47,7 +47,7 @@ async def test_hello_tells_clocks_and_is_asked_again(world: Any) -> None:
         for relay in (one, two):  # the others jump: known with the next hello
             set_ahead(relay, AHEAD_MS)
         await world.until(lambda: offset(wrong) == 0)
-        await one.host.disconnect(wrong.host.peer_id)
+        await one.host.ban(wrong.host.peer_id, 3600, "or it may be back before the next look")
         await world.until(lambda: wrong.host.peer_id not in one.driver.stats().clock_offsets)
         nursery.cancel_scope.cancel()
 

@@ -433,9 +433,10 @@ def test_a_cursor_of_an_archive_holds_for_its_question_alone(
 def json_names(value: Any, frame: Any, *frame_only: str) -> set[str]:
     """Return protobuf's JSON names of a value's fields, which are those of its frame."""
     found = {f.name: f.json_name for f in frame.DESCRIPTOR.fields if f.name not in frame_only}
-    # The client derives `stored_by` from the storage receipts that it has verified, and a
-    # subscriber over gRPC has named its topics itself.
-    assert set(found) == {each.name for each in fields(value)} - {"stored_by", "topic"}
+    # The client derives `stored_by` from the storage receipts that it has verified, and `seq` and
+    # `content_id` from its header. A subscriber over gRPC has named its topics itself.
+    derived = {"stored_by", "seq", "content_id", "topic"}
+    assert set(found) - derived == {each.name for each in fields(value)} - derived
     return set(found.values())
 
 
