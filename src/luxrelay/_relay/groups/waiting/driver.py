@@ -100,10 +100,10 @@ class WaitingDriver:
 
     def next_step(self) -> Callable[[], Awaitable[Sequence[Gap]]] | None:
         """Return the work with the table that is due, if any."""
+        if self.table.lost:  # at once: each check for expiry would fail, and renew the pause
+            return self._recover
         if trio.current_time() < self._retry_at:
             return None
-        if self.table.lost:
-            return self._recover
         if self._state.waiting.has_surplus:
             return self._move_out
         due_ms = self.table.next_due_ms
