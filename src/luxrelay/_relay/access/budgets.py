@@ -111,7 +111,7 @@ class UserBudgets:
         self._lanes_percent = config.user_lanes_percent
         self._lock = threading.Lock()
         self._users: dict[bytes, _UserCharges] = {}
-        self._user_of = OrderedDict(file.read() if file else {})
+        self._user_of: OrderedDict[NamespaceId, bytes] = OrderedDict(file.read() if file else {})
         """By lane; the first is the next to be checked for expiry."""
         for name, key in self._user_of.items():
             self._users.setdefault(key, _UserCharges()).put(name, _ChargedLane())

@@ -21,6 +21,7 @@ from hashlib import sha3_256
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from luxrelay._model.tokens import REVOKED_USER
 from luxrelay._os.files import LOCK_WAIT_S, locked, read_bounded, write_whole
 from luxrelay._os.formats import check_version
 from luxrelay._parsing.text import clean, parse_json
@@ -116,7 +117,7 @@ class Revocations:
         if self._ends(user):
             raise GatewayError(
                 "the operator has revoked this user's tokens",
-                where="revoked user",
+                where=REVOKED_USER,
                 hint="get a new token; a JWT needs an iat after the revocation",
                 code="gateway.token",
             )

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from luxrelay._model.fitness import Service
 from luxrelay._model.rates import Exceeded
+from luxrelay._model.tokens import REVOKED_USER
 from luxrelay.bus import topic_namespace
 from luxrelay.client._wire.refusals import exceeded
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
@@ -118,6 +119,8 @@ def _another_may_serve(error: Fault) -> bool:
         return True
     if "replicas" in error.where:  # it is of an earlier release, or has too few peers
         return True
+    if error.problem.get("where") == REVOKED_USER:  # or a dead relay would hide the reason
+        return False
     # A relay that has lost its disk may no longer know the token. A rate limit is obeyed.
     return error.status in {401, 403} or (error.status != 429 and may_retry(error, known=True))
 

@@ -8,7 +8,7 @@ letters, also shortly after the member has left: a job that kills its worker fai
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -86,7 +86,7 @@ class Upstream:
         self._numbers = count(1)
         self._inboxes: dict[int, _Inbox] = {}
         self._vouched: dict[int, Caller] = {}
-        self._departed: dict[int, float] = {}
+        self._departed: OrderedDict[int, float] = OrderedDict()
         """Until when the tokens of members that have left are watched; the earliest first."""
 
     def receive(self, frame: _Answer) -> None:

@@ -11,6 +11,7 @@ different firsts and exchange their progress.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
@@ -48,7 +49,7 @@ class JobIds:
         self.window_ms = window_ms
         self._jobs: dict[bytes, dict[GroupJob, JobId]] = {}
         self._finished: dict[bytes, dict[JobId, None]] = {}
-        self.unsaved: dict[JobId, ContentId] = {}
+        self.unsaved: OrderedDict[JobId, ContentId] = OrderedDict()
         """Each with the message that has run."""
         self._saved: list[JobId] = []
         self.duplicates = 0
@@ -71,7 +72,7 @@ class JobIds:
 
     def forget_finished(self) -> None:
         """Forget the finished ids."""
-        self._finished, self.unsaved, self._saved = {}, {}, []
+        self._finished, self.unsaved, self._saved = {}, OrderedDict(), []
 
     def copies(self, job_id: JobId) -> list[GroupJob]:
         """Return the jobs that are the same as one with this id."""
