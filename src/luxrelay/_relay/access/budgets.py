@@ -255,13 +255,12 @@ class UserBudgets:
         return all(each == name or each in user.lanes for each in self._store.lanes_of(account))
 
     def _refusal(self, key: bytes, excess: _Excess) -> Verdict:
-        unit, percent = "bytes", self._bytes_percent
+        unit, setting, percent = "bytes", "gateway.user_storage_percent", self._bytes_percent
         if excess.counts_lanes:
-            unit, percent = "lanes", self._lanes_percent
+            unit, setting, percent = "lanes", "gateway.user_lanes_percent", self._lanes_percent
         words = (
             f"the user's budget of {excess.most:,} {unit} is used up, and the message needs "
-            f"{excess.needed - excess.most:,} more (gateway.user_{unit}_percent: {percent} % of "
-            f"{excess.of})"
+            f"{excess.needed - excess.most:,} more ({setting}: {percent} % of {excess.of})"
         )
         own = self._users[key].lanes.values() if key in self._users else ()
         lanes = [each for each in own if excess.account in (None, each.account)]
