@@ -8,7 +8,7 @@ import { topicNamespace } from "./namespace.js";
 import { PatternGateway } from "./pattern-gateway.js";
 import { Patterns } from "./patterns.js";
 import { probeRelay } from "./probe.js";
-import { LOGGED_OUT } from "./token.js";
+import { LOGGED_OUT, REVOKED_USER } from "./token.js";
 import { Condition, SharedPause, sleep, waitUpTo } from "./wait.js";
 
 export const PAUSE_MS_MIN = 100;
@@ -228,9 +228,11 @@ export class Failover {
       if (this.current.http.discardToken()) return;
     }
 
+    // Relays pass a revocation on, so it stands for all. Otherwise one that is down would hide the reason.
+    const revoked = error instanceof RefusedError && error.problem["where"] === REVOKED_USER;
     this.#round.set(this.current, error);
-    const errors = [...this.#round.values()];
-    const whole = errors.length === this.all.length;
+    const errors = revoked ? [error] : [...this.#round.values()];
+    const whole = revoked || errors.length === this.all.length;
     if (whole) this.#round.clear();
     const next = this.all.indexOf(this.current) + 1;
     const untried = [...this.all.slice(next), ...this.all.slice(0, next)].filter((each) => !this.#round.has(each));

@@ -42,6 +42,19 @@ test("only the job without progress times out, and its late failure is ignored",
   assert.equal(await member.receive(300), undefined);
 });
 
+test("a group runs one job for an id, and a delayed job no earlier than it is due", async (t) => {
+  const { client, member } = await joined(t, 0);
+  for (const text of ["first", "copy"]) await client.publish(topicOf(t), text, { id: "17" });
+  await client.publish(topicOf(t), "delayed", { delayMs: 1000 });
+
+  const first = await member.receive();
+  await first.ack();
+  const delayed = await member.receive();
+
+  assert.deepEqual([first.text, first.id, delayed.text], ["first", "17", "delayed"]);
+  assert.ok(Date.now() >= delayed.header.timestamp + 1000);
+});
+
 test("a job that waits behind a slow one goes to another member without an attempt", async (t) => {
   const { client, member } = await joined(t, 2, { maxInFlight: 2, ackWaitMs: 600_000 });
   await member.receive();

@@ -1,8 +1,10 @@
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 
 import { memoryStore, proveKey, provenSender, storedKey } from "../dist/index.js";
-import { a, eventually, jwt, keyNumber, Network, openPublisher, openSubscriber } from "./support.js";
+import { PYTHON } from "./dev-relay.js";
+import { a, b, eventually, jwt, keyNumber, Network, openPublisher, openSubscriber } from "./support.js";
 import { inSequence, loseAnswer, put, signed, storedIn, take, topicOf } from "./support.js";
 
 const withToken = (token) => ({ relay: new Network().connect([a], { token }) });
@@ -44,6 +46,20 @@ test("a fresh token that is refused is an error", async (t) => {
   const options = withToken(async () => (calls++, jwt({ topics: [topicOf(t)], aud: "others" })));
   await assert.rejects(openSubscriber(t, options), { code: "client.refused", status: 401 });
   assert.equal(calls, 2);
+});
+
+test("a revoked user learns why although another relay is down", async (t) => {
+  const [network, token] = [new Network(), jwt({ sub: t.name, topics: [topicOf(t)] })];
+  network.down.add(b);
+  const relay = network.connect([a, b], { token });
+  const [publisher, subscriber] = [await openPublisher(t, { relay }), await openSubscriber(t, { relay })];
+
+  execFileSync(PYTHON, ["-m", "luxrelay", "node", "token", "revoke-user", "--config", a.config, t.name]);
+
+  const revoked = { message: /has revoked this user's tokens/ };
+  await assert.rejects(subscriber.receive(60_000), revoked);
+  await assert.rejects(publisher.publish("refused"), revoked);
+  await assert.rejects(openSubscriber(t, { relay }), revoked);
 });
 
 test("a callback that fails is asked again", async (t) => {

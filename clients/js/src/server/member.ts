@@ -36,6 +36,8 @@ const SAVE_MS = 60_000;
 const PAYLOAD_PAUSE_MS = 1000;
 /** How long a job waits for an application that is busy with others. */
 const HOLD_MS = 500;
+/** The options that go to the relay, which refuses any other. */
+const GROUP_OPTIONS = ["start", "ordered", "ackWaitMs", "maxAttempts", "deadLetters", "idsPerSender"] as const;
 /** What a relay of a release before 0.2.0 refuses. */
 const NEWER_FIELDS: unknown[] = ["join.member", "join.holding", "join.timers"];
 
@@ -142,16 +144,7 @@ export class Member implements AsyncIterable<Job> {
     relay: Connection,
     readonly topic: string,
     readonly group: string,
-    {
-      maxInFlight = 1,
-      onEvent = logMemberEvent,
-      start,
-      ordered,
-      ackWaitMs,
-      maxAttempts,
-      deadLetters,
-      idsPerSender,
-    }: MemberOptions,
+    { maxInFlight = 1, onEvent = logMemberEvent, ...options }: MemberOptions,
   ) {
     if (!Number.isInteger(maxInFlight) || maxInFlight < 1 || maxInFlight > WINDOW_MAX) {
       throw new ArgumentError(`maxInFlight must be from 1 to ${WINDOW_MAX}`);
@@ -160,17 +153,8 @@ export class Member implements AsyncIterable<Job> {
     warnOfWildcards(topic);
     this.#window = this.#inFlightMax = maxInFlight;
     this.#onEvent = onEvent;
-    this.#request = {
-      topic,
-      group,
-      start,
-      ordered,
-      ackWaitMs,
-      maxAttempts,
-      deadLetters,
-      idsPerSender,
-      format: "binary",
-    };
+    const settings = Object.fromEntries(GROUP_OPTIONS.map((name) => [name, options[name]]));
+    this.#request = { topic, group, ...settings, format: "binary" };
   }
 
   /** How long a job may go without `inProgress`, as the group has it. */
