@@ -3,14 +3,20 @@
     make bench PART="defaults group"
     python tools/record_figures.py
 
-Each part of the run that a page shows is kept in docs/explanation/figures.json. The pages are then
-written from that file: a table between ``<!-- figures: PART -->`` and ``<!-- /figures -->``, and
-the value of one row between ``<!-- figure: PART/ROW -->`` and ``<!-- /figure -->``.
+Each part of the run that bench/figures.md shows is kept in docs/explanation/figures.json. The
+pages are then written from that file, at these marks:
+
+    <!-- figures: PART --> … <!-- /figures -->       a table of the part's rows
+    <!-- figure: PART/ROW --> … <!-- /figure -->     the value of one row
+    <!-- row: PART/ROW --> …                         its cells, to the end of the line
+    <!-- plan --> … <!-- /plan -->                   the machines for a fleet of devices
+    <!-- source --> … <!-- /source -->               where the page's rows were measured
 """
 
 from __future__ import annotations
 
 import json
+import math
 import re
 import sys
 from pathlib import Path
@@ -19,21 +25,75 @@ from typing import Any, Final
 ROOT: Final = Path(__file__).resolve().parents[1]
 RESULTS: Final = ROOT / "bench" / "results.json"
 FIGURES: Final = ROOT / "docs" / "explanation" / "figures.json"
-PAGES: Final = (FIGURES.with_name("performance.md"), ROOT / "README.md")
+PAGES: Final = (
+    FIGURES.with_name("performance.md"),
+    ROOT / "README.md",
+    RESULTS.with_name("figures.md"),
+)
 BLOCK: Final = re.compile(r"<!-- figures: ([\w-]+) -->\n.*?<!-- /figures -->", re.DOTALL)
 VALUE: Final = re.compile(r"<!-- figure: ([\w-]+)/(.+?) -->.*?<!-- /figure -->")
+ROW: Final = re.compile(r"<!-- row: ([\w-]+)/(.+?) -->.*")
+PLAN: Final = re.compile(r"<!-- plan -->.*?<!-- /plan -->", re.DOTALL)
+SOURCE: Final = re.compile(r"<!-- source -->.*?<!-- /source -->")
+
+# The assumptions of the plan; the performance page states them.
+FLEETS: Final = (10_000, 100_000, 1_000_000)
+INTERVAL_S: Final = 60
+RETENTION_S: Final = 3_600
+STORED_BYTES: Final = 100 + 700
+CLUSTER_DEVICES: Final = 20_000
+CAPACITY_ROWS: Final = ("most-replicated", "senders-replicated")
+"""The first that is recorded counts. In the second, the clients take CPU time from the relays."""
+
+Runs = dict[str, Any]
 
 
 def table(run: dict[str, Any]) -> str:
     """Return a run as Markdown."""
     with_cpu = any("cpu_us" in row for row in run["results"])
     heads = ["Measure", "LuxRelay", "Compared with", "Ratio", *["µs CPU a message"] * with_cpu]
-    lines = [f"| {' | '.join(heads)} |", "|---" * len(heads) + "|"]
-    for row in run["results"]:
-        value = f"{_number(row['value'])} {row['unit']}"
-        cells = [row["name"], value, row["against"], _number(row["ratio"]), row.get("cpu_us", "")]
-        lines.append(f"| {' | '.join(cells[: len(heads)])} |")
-    return "\n".join([*lines, "", f"Measured on {run['machine']}."])
+    rows = [[row["name"], *_cells(row), row.get("cpu_us", "")] for row in run["results"]]
+    return f"{_markdown(heads, rows)}\n\nMeasured on {run['machine']}."
+
+
+def plan(runs: Runs) -> str:
+    """Return the machines that fleets need, from the measured capacity of a cluster."""
+    capacity = next(filter(None, (_find(runs, "shapes", name) for name in CAPACITY_ROWS)))
+    rate = capacity["value"] / 2
+    rows = []
+    for devices in FLEETS:
+        load = devices / INTERVAL_S
+        by_rate, by_devices = math.ceil(load / rate), math.ceil(devices / CLUSTER_DEVICES)
+        clusters = max(by_rate, by_devices)
+        disk_mb = load / clusters * RETENTION_S * STORED_BYTES / 1e6
+        values = devices, load, by_rate, by_devices, 3 * clusters, disk_mb
+        rows.append([f"{value:,.0f}" for value in values])
+    heads = ["Devices", "Messages a second", "Clusters for that rate"]
+    heads += ["Clusters for the devices", "Machines", "MB stored on each"]
+    basis = f"half of the {_number(capacity['value'])} of `{capacity['name']}`"
+    return f"A cluster is given {rate:,.0f} messages a second, {basis}.\n\n{_markdown(heads, rows)}"
+
+
+def source(parts: set[str], runs: Runs) -> str:
+    """Return a sentence on the machines and commits of some parts."""
+    recorded = [runs[part] for part in parts if part in runs]
+    machines = " and ".join(sorted({run["machine"] for run in recorded}))
+    commits = len({run["commit"] for run in recorded})
+    return f"Measured on {machines}, at {'one commit' if commits == 1 else f'{commits} commits'}."
+
+
+def _find(runs: Runs, part: str, name: str) -> dict[str, Any] | None:
+    rows = runs[part]["results"] if part in runs else []
+    return next((row for row in rows if row["name"] == name), None)
+
+
+def _cells(row: dict[str, Any]) -> list[str]:
+    return [f"{_number(row['value'])} {row['unit']}", row["against"], _number(row["ratio"])]
+
+
+def _markdown(heads: list[str], rows: list[list[str]]) -> str:
+    first, *others = (f"| {' | '.join(cells[: len(heads)])} |" for cells in (heads, *rows))
+    return "\n".join([first, "|---" * len(heads) + "|", *others])
 
 
 def _number(value: float | None) -> str:
@@ -42,7 +102,7 @@ def _number(value: float | None) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.2f}"
 
 
-def filled(page: str, runs: dict[str, Any]) -> str:
+def filled(page: str, runs: Runs) -> str:
     """Return a page with its tables and values written from the runs."""
 
     def block(found: re.Match[str]) -> str:
@@ -52,10 +112,20 @@ def filled(page: str, runs: dict[str, Any]) -> str:
 
     def value(found: re.Match[str]) -> str:
         part, name = found.groups()
-        (row,) = (each for each in runs[part]["results"] if each["name"] == name)
+        if (row := _find(runs, part, name)) is None:
+            sys.exit(f"a page needs the row {name!r} of {part}; measure that part again")
         return f"<!-- figure: {part}/{name} -->{_number(row['value'])}<!-- /figure -->"
 
-    return VALUE.sub(value, BLOCK.sub(block, page))
+    def cells(found: re.Match[str]) -> str:
+        row = _find(runs, *found.groups())
+        text = " | ".join(_cells(row) if row else ["not recorded", "", ""])
+        text = re.sub(r"nats-py and JetStream[^:]*", "JetStream", text)
+        return f"<!-- row: {found[1]}/{found[2]} -->{text} |"
+
+    parts = {part for part, _ in ROW.findall(page)}
+    page = PLAN.sub(lambda _: f"<!-- plan -->\n\n{plan(runs)}\n\n<!-- /plan -->", page)
+    page = SOURCE.sub(lambda _: f"<!-- source -->{source(parts, runs)}<!-- /source -->", page)
+    return ROW.sub(cells, VALUE.sub(value, BLOCK.sub(block, page)))
 
 
 def main() -> None:
@@ -70,6 +140,9 @@ def main() -> None:
             runs[part] = run | {"results": rows}
             print(f"recorded {part}")
     pages = {path: filled(text, runs) for path, text in pages.items()}
+    for part, name in ROW.findall("".join(pages.values())):
+        if _find(runs, part, name) is None or runs[part]["commit"] != run["commit"]:
+            print(f"not from this commit: {part}/{name}")
     FIGURES.write_text(json.dumps(runs, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     for path, text in pages.items():
         path.write_text(text, encoding="utf-8")

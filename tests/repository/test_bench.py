@@ -125,6 +125,24 @@ def test_only_a_run_of_a_clean_commit_is_recorded(tmp_path, monkeypatch) -> None
     assert "| x | 5,678 s |" in page.read_text()
 
 
+@pytest.mark.parametrize(("capacity", "machines"), [(200, 501), (2000, 150)])
+def test_the_plan_and_the_chosen_rows_follow_the_figures(capacity, machines) -> None:
+    """A million devices need 167 clusters at 100 messages a second, and never fewer than 50."""
+    tool = load(BENCH.parent / "tools" / "record_figures.py")
+    row = {"name": "most-replicated", "value": capacity, "unit": "/s", "against": "", "ratio": None}
+    runs = {
+        "shapes": {"machine": "m", "commit": "one", "results": [row]},
+        "group": {"machine": "m", "commit": "two", "results": []},
+    }
+    page = "<!-- row: shapes/most-replicated -->\n<!-- row: group/x -->\n"
+
+    text = tool.filled(f"{page}<!-- source --><!-- /source --><!-- plan --><!-- /plan -->", runs)
+
+    assert f"-->{capacity:,} /s |  |  |\n<!-- row: group/x -->not recorded |" in text
+    assert "Measured on m, at 2 commits." in text
+    assert f"| 50 | {machines} |" in text
+
+
 def test_a_row_shows_the_figures_and_the_ratio_of_one_round() -> None:
     median_round = load(BENCH / "rounds.py").median_round
     assert median_round([(3477, 3000), (4100, 3950), (3000, 3910)]) == (4100, 3950)
