@@ -169,8 +169,12 @@ class CommitQueue:
         except Exception as error:  # noqa: BLE001  it would end the loop
             self._on_failed(group, ended, error)
         else:
+            # The next group lingers only once the scheduler knows that these await replicas.
+            if replicated := any(map(attrgetter("replicated"), group)):
+                self._answer(result, receipts)
             ended()
-            self._answer(result, receipts)
+            if not replicated:
+                self._answer(result, receipts)
 
     def _on_failed(self, group: list[PublishRequest], ended: _Ended, error: Exception) -> None:
         ended()

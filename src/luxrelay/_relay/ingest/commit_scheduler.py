@@ -78,6 +78,15 @@ class _Stage(Generic[Request]):
     free: int
     lines: dict[WaitingLine[Request], ReplicaWindow] = field(default_factory=dict)
 
+    def linger_s(self, now: float) -> float:
+        """Return how much longer the next group waits for more requests."""
+        least_s = math.inf
+        for line, window in self.lines.items():
+            if line.waiting:
+                own_s = window.linger_s(now)
+                least_s = min(least_s, own_s if own_s and line.may_linger else 0.0)
+        return least_s
+
 
 class CommitScheduler(Generic[Request]):
     """On the loop.
@@ -165,6 +174,8 @@ class CommitScheduler(Generic[Request]):
     def _advance(self, stage: _Stage[Request]) -> None:
         while stage.free:
             now, group, late = self._clock(), [], []
+            if stage.linger_s(now):
+                break
             for line, window in stage.lines.items():
                 if line.waiting:
                     taken, refused = line.take(now, replicated=window.is_open(now))
@@ -194,7 +205,7 @@ class CommitScheduler(Generic[Request]):
 
     async def _look(self, stage: _Stage[Request]) -> None:
         while stage.free and any(line.waiting for line in stage.lines):
-            await trio.sleep(_LOOK_S)
+            await trio.sleep(min(stage.linger_s(self._clock()) or _LOOK_S, _LOOK_S))
             self._advance(stage)
         self._watched.remove(stage)
 

@@ -6,6 +6,9 @@ cheap. Once committed, they would time out and be sent again, and nobody would g
 
 A request may also wait for a relay that is dead, or that does not carry its topic. That is no sign
 of load, so it stops counting when a later one is confirmed; and a later one is always tried.
+
+A commit costs each relay as much as a dozen small messages. So requests that arrive while the peers
+work on one commit wait for its receipts, and then share the next. A lone request never waits.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ LEAST_BYTES: Final = 128 * 1024
 """This much may be unconfirmed for any time, so distant peers delay no light load."""
 PROBE_S: Final = 1.0
 """The longest time for which nothing is committed."""
+LINGER_S: Final = 0.02
+"""The longest wait for the receipts of the last commit; all that distant peers add to a request."""
 
 
 class ReplicaWindow:
@@ -42,6 +47,10 @@ class ReplicaWindow:
         while request in self._unconfirmed:
             ended = next(iter(self._unconfirmed)) if confirmed else request
             self._bytes -= self._unconfirmed.pop(ended)[1]
+
+    def linger_s(self, now: float) -> float:
+        """Return how much longer requests for replicas may wait for others to share a commit."""
+        return max(0.0, self._added_at + LINGER_S - now) if self._unconfirmed else 0.0
 
     def is_open(self, now: float) -> bool:
         """Return whether further requests for replicas may be committed."""

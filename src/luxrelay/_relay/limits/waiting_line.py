@@ -26,6 +26,7 @@ from __future__ import annotations
 import math
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final, Generic, NamedTuple, TypeVar
 
 Request = TypeVar("Request")
@@ -41,6 +42,7 @@ _MEMORY_S: Final = 3.0
 """Time constant of the two sums that are compared."""
 _TRIMMED_PART: Final = 8
 """A full line loses this part at once, so that it is not sorted again for each arrival."""
+_REPLICATED: Final = attrgetter("replicated")
 
 
 class LineLimits(NamedTuple):
@@ -100,6 +102,11 @@ class WaitingLine(Generic[Request]):
         """When the requests that were just refused should come again."""
         ratio = self._refused_bytes / max(self._served_bytes, self._limits.group_bytes)
         return round(min(max(_RETRY_MS * ratio, RETRY_MIN_MS), RETRY_MAX_MS))
+
+    @property
+    def may_linger(self) -> bool:
+        """Whether a group has room for more, and all that wait ask for replicas."""
+        return self._bytes < self._limits.group_bytes and all(map(_REPLICATED, self.waiting))
 
     def add(self, new: LineEntry[Request]) -> list[LineEntry[Request]]:
         """Queue a request; return those that are refused for lack of room, perhaps this one."""
