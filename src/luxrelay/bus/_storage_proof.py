@@ -12,6 +12,7 @@ peer sign for a statement that the peer has never checked.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import reduce
 from hashlib import sha3_256, shake_256
 from typing import Final
 
@@ -43,9 +44,7 @@ class ProofTree:
 
 def root_of(leaf: bytes, path: bytes) -> bytes:
     """Return where a path leads; an empty one leads to the leaf itself."""
-    for sibling in _split(path):
-        leaf = _node(leaf, sibling)
-    return leaf
+    return reduce(_node, _split(path), leaf)
 
 
 def _node(one: bytes, other: bytes) -> bytes:

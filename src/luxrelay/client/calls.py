@@ -161,10 +161,7 @@ def publish(messages: Sequence[Outgoing]) -> Call[list[Receipt]]:
         parsed = json.loads(answer.body)
         if "receipts" not in parsed:
             raise refused(answer)
-        receipts = [Receipt.of(each) for each in parsed["receipts"]]
-        if len(receipts) != len(messages):
-            raise ClientRemoteError("receipts that do not match the messages", where="publish")
-        return receipts
+        return _receipts(parsed, len(messages))
 
     return Call(
         method="POST",
@@ -174,6 +171,12 @@ def publish(messages: Sequence[Outgoing]) -> Call[list[Receipt]]:
         body=b"".join([part for each in messages for part in each._parts()]),  # noqa: SLF001
         taken=frozenset({200, 409, 422, 429, 503, 507}),
     )
+
+
+def _receipts(members: Mapping[str, Any], count: int) -> list[Receipt]:
+    if len(receipts := list(map(Receipt.of, members["receipts"]))) != count:
+        raise ClientRemoteError("receipts that do not match the messages", where="publish")
+    return receipts
 
 
 def receipt(digest: bytes) -> Call[Receipt]:

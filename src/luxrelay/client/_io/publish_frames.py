@@ -24,13 +24,12 @@ from luxrelay.client._core.relay_choice import is_over_budget
 from luxrelay.client._io.multiplexed_socket import MultiplexedSocket
 from luxrelay.client._wire.events import format_errors
 from luxrelay.client._wire.refusals import exceeded
-from luxrelay.client._wire.replicas import checked_request
+from luxrelay.client._wire.replicas import checked_request, verified_receipts
 from luxrelay.client._wire.replicas import publish as publish_call
 from luxrelay.client.calls import refused
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import (
     ClientRefusedError,
-    ClientRemoteError,
     ClientUnreachableError,
     LuxRelayError,
     ReplicationError,
@@ -171,35 +170,23 @@ class PublishFrames:
         if conditions := [each.condition for each in batches if each.condition]:
             fields["lanes"] = conditions
         messages = [message for each in batches for message in each.messages]
+        wanted = None
         if (replicas := batches[0].replicas) is not None:
-            return await self._replicate(fields, messages, replicas, size_bytes)
-        body = [part for each in messages for part in each._parts()]  # noqa: SLF001
-        answered = await self._socket.exchange(fields, body, size_bytes)
-        assert answered.answer is not None
-        if answered.answer.status != 200:
-            raise refused(answered.answer)
-        with format_errors(self._where):
-            if len(receipts := answered.members["receipts"]) != len(messages):
-                raise ClientRemoteError("receipts that do not match the messages", where="publish")
-            return [Receipt.of(each) for each in receipts]
-
-    async def _replicate(
-        self,
-        fields: dict[str, Any],
-        messages: list[Outgoing],
-        replicas: ReplicaRequirement,
-        size_bytes: int,
-    ) -> list[Receipt]:
-        wanted = checked_request(replicas.count, replicas.trusted_relays, replicas.wait_s)
+            wanted = checked_request(replicas.count, replicas.trusted_relays, replicas.wait_s)
         if wanted is not None:
             fields |= {"replicas": wanted.replicas, "nonce": wanted.nonce.hex()}
             fields |= {"timeoutMs": wanted.timeout_ms}
             fields |= {"relays": list(wanted.relays)} if wanted.relays else {}
             fields |= self._proof
-        call = publish_call(messages, wanted)  # the answers are those of HTTP
-        answered = await self._socket.exchange(fields, [call.body], size_bytes)
+        body = [part for each in messages for part in each._parts()]  # noqa: SLF001
+        answered = await self._socket.exchange(fields, body, size_bytes)
         assert answered.answer is not None
-        return call.result(answered.answer)
+        if answered.answer.status == 200:
+            with format_errors(self._where):
+                return verified_receipts(answered.members, messages, wanted)
+        if replicas is None:
+            raise refused(answered.answer)
+        return publish_call(messages, wanted).result(answered.answer)  # a problem may have receipts
 
 
 def _replicated(receipts: list[Receipt], replicas: int, shortfall: str) -> list[Receipt]:

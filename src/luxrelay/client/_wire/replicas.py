@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 from urllib.parse import urlencode
 
 from luxrelay.bus._storage_receipt import (
@@ -56,18 +57,40 @@ def publish(messages: Sequence[Outgoing], request: ReplicaRequest | None) -> Cal
     def read(answer: GatewayResponse) -> list[Receipt]:
         if answer.status == 400:
             raise _explained(calls.refused(answer))
-        receipts, parsed = plain.read(answer), json.loads(answer.body)
-        if "storageReceipts" not in parsed:
-            raise _not_replicated(answer)
-        return ReplicatedAnswer(
-            receipts=receipts,
-            storage_receipts=[StorageReceipt.of(each) for each in parsed["storageReceipts"]],
-            relays=[str(each) for each in parsed["relays"]],
-            shortfall=str(parsed["where"]) if parsed.get("code") == "gateway.replicas" else "",
-        ).verified(request, [each.header for each in messages])
+        if "receipts" not in (members := json.loads(answer.body)):
+            raise calls.refused(answer)
+        return verified_receipts(members, messages, request)
 
     target = f"{plain.target}?{urlencode(fields)}"
     return replace(plain, target=target, read=read, taken=plain.taken | {400})
+
+
+def verified_receipts(
+    members: Mapping[str, Any], messages: Sequence[Outgoing], request: ReplicaRequest | None
+) -> list[Receipt]:
+    """Return the receipts of an answer's JSON; a malformed one raises a built-in error.
+
+    Raises:
+        ReplicationError: too few relays have signed for a stored message.
+        ClientRemoteError: the answer is not one to this request.
+
+    """
+    receipts = calls._receipts(members, len(messages))  # noqa: SLF001
+    if request is None:
+        return receipts
+    if "storageReceipts" not in members:
+        raise ClientRemoteError(
+            "the relay has answered without storage receipts; it may be the only one with the "
+            "messages",
+            where="publish",
+            hint="does a proxy drop the query of POST /v1/messages?",
+        )
+    return ReplicatedAnswer(
+        receipts=receipts,
+        storage_receipts=list(map(StorageReceipt.of, members["storageReceipts"])),
+        relays=list(map(str, members["relays"])),
+        shortfall=str(members["where"]) if members.get("code") == "gateway.replicas" else "",
+    ).verified(request, [each.header for each in messages])
 
 
 def _explained(error: ClientRefusedError) -> ClientRefusedError:
@@ -81,11 +104,3 @@ def _explained(error: ClientRefusedError) -> ClientRefusedError:
     )
     older.status, older.problem = error.status, error.problem
     return older
-
-
-def _not_replicated(answer: GatewayResponse) -> ClientRemoteError:
-    return ClientRemoteError(
-        "the relay has answered without storage receipts; it may be the only one with the messages",
-        where=f"status {answer.status}",
-        hint="does a proxy drop the query of POST /v1/messages?",
-    )
