@@ -291,10 +291,9 @@ def metrics_page() -> str:
         labels = ", ".join(f"`{label}`" for label in getattr(metric, "_labelnames", ()))
         lines.append(f"| `{name}` | {metric.type} | {labels} | {metric.documentation} |")
     lines.append(
-        "\nNames that begin with `relay_` are those of LP-6420 and LP-6421, `luxda_` those of "
-        "LP-6491. The retention specification's\n`p2pmes_` metrics have the prefix `luxrelay_`, "
-        "and count namespaces instead of chats.\nEvery label has a bounded set of values; `topic` "
-        "names only configured topics."
+        "\nThe specifications give the names that begin with `relay_` or `luxda_`. Their `p2pmes_` "
+        "metrics have the prefix `luxrelay_`,\nand count namespaces instead of chats. Every label "
+        "has a bounded set of values; `topic` names only configured topics."
     )
     return "\n".join(lines) + "\n"
 
@@ -394,6 +393,7 @@ PAGES: dict[str, Callable[[], str]] = {
     "tables.md": tables_page,
     "scenario.md": scenario_page,
     "python.md": python_reference.client_page,
+    "python-low-level.md": python_reference.low_level_page,
     "python-channel.md": python_reference.channel_page,
     "python-bus.md": python_reference.bus_page,
     "luxrelay.1": manual_page,

@@ -20,41 +20,63 @@ from luxrelay._settings.field import settings_of
 
 _WIDTH: Final = 88
 _SECTION: Final = re.compile(r"(?m)^(Args|Attributes|Raises|Returns|Yields):\n((?:    .*\n|\n)+)")
-_DECISIONS: Final = re.compile(r"\s\((?:(?:[HGPJSC]\d+|user-\d\d|\d\d-\d\d)(?:,\s)?)+\)")
+_CITED: Final = r"[HGPJSC]\d+|user-\d\d|\d\d-\d\d|LP-(?!64(?:11|20|21))\d+(?: §\d)?"
+"""Decisions, requirement rows, and specifications other than the three that LuxRelay implements."""
+_CITATIONS: Final = re.compile(rf"\s\((?:(?:{_CITED})(?:,\s)?)+\)|\n\nSource: .*")
 _NAME: Final = re.compile(r"(?<!`)`([\w.]+)`(?!`)")
+_CLIENT_SECTIONS: Final = {
+    "The client": ["Client", "AsyncClient", "connect", "Connection"],
+    "Messages and settings": [
+        *("TopicMessage", "Receipt", "Request", "Reply", "HistoryPage", "TopicInfo", "DeadLetter"),
+        *("Group", "Last", "PublisherConfig", "PublisherStats", "SubscriberConfig"),
+    ],
+    "Subscribers and responders": ["Subscriber", "AsyncSubscriber", "Responder", "AsyncResponder"],
+    "Events": [
+        *("Gap", "Missed", "Live", "Reconnected", "Blocked"),
+        *("Beyond", "Displaced", "Dropped", "Waiting"),
+    ],
+}
+_LOW_LEVEL: Final = "Classes for one topic, and single calls"
 
 
 def client_page() -> str:
     """Return python.md."""
-    one_topic = ("Publisher", "Subscriber", "Requester", "Responder")
+    sections = _sections(client, _CLIENT_SECTIONS, _LOW_LEVEL)
+    del sections[_LOW_LEVEL]
     return _page(
         "Python API: clients",
         "Most programs need only `Client` or `AsyncClient`, which you import from `luxrelay`. "
         "Every name below is in `luxrelay.client`, and the exceptions are in `luxrelay.errors`. "
-        "[The Python client](client.md) explains how they behave. [Channels](python-channel.md) "
+        "[The Python client](client.md) explains how they behave. "
+        "[Low-level calls](python-low-level.md), [channels](python-channel.md) "
         "and [keys, headers and policies](python-bus.md) have pages of their own.",
+        sections | {"Exceptions": _exceptions(of_client=True)},
+    )
+
+
+def low_level_page() -> str:
+    """Return python-low-level.md."""
+    return _page(
+        "Python API: low-level calls",
+        "These are the names of `luxrelay.client` and `luxrelay.errors` that a program with "
+        "[`Client`](python.md) rarely needs.",
         {
-            **_sections(
-                client,
-                {
-                    "The client": ["Client", "AsyncClient", "connect", "Connection"],
-                    "Messages and settings": [
-                        *("TopicMessage", "Receipt", "Request", "Reply", "Group", "DeadLetter"),
-                        *("PublisherConfig", "PublisherStats", "SubscriberConfig"),
-                    ],
-                    "Classes for one topic": [
-                        form + name for name in one_topic for form in ("", "Async")
-                    ],
-                },
-                "Events, values and low-level calls",
-            ),
-            "Exceptions": {
-                name: value
-                for name, value in vars(errors).items()
-                if inspect.isclass(value) and issubclass(value, errors.LuxRelayError)
-            },
+            _LOW_LEVEL: _sections(client, _CLIENT_SECTIONS, _LOW_LEVEL)[_LOW_LEVEL],
+            "Other exceptions": _exceptions(of_client=False),
         },
     )
+
+
+def _exceptions(*, of_client: bool) -> dict[str, Any]:
+    """Return the client's exceptions with their base classes, or all others."""
+    kinds = {
+        name: value
+        for name, value in vars(errors).items()
+        if inspect.isclass(value) and issubclass(value, errors.LuxRelayError)
+    }
+    own = [kind for kind in kinds.values() if kind.default_code.startswith("client.")]
+    bases = {base for kind in own for base in kind.__mro__}
+    return {name: kind for name, kind in kinds.items() if (kind in bases) == of_client}
 
 
 def channel_page() -> str:
@@ -248,5 +270,5 @@ def _prose(docstring: str | None) -> str:
         items = (re.sub(r"^([\w*]+):", r"`\1`:", each) for each in entries)
         return f"{title}:\n\n" + "".join(f"- {item}\n" for item in items) + "\n"
 
-    text = _DECISIONS.sub("", inspect.cleandoc(docstring or ""))
+    text = _CITATIONS.sub("", inspect.cleandoc(docstring or ""))
     return _SECTION.sub(section, text.replace("::\n", ":\n") + "\n").strip()

@@ -25,7 +25,7 @@ class Dropped:
     """What the relay did not deliver because a limit was reached."""
 
     lanes: int
-    """Lanes that are left out of the subscription; only a relay before 0.3.0 leaves out any."""
+    """Lanes that are left out of the subscription; 0 from a relay that follows all of them."""
     late: int
     """Late messages that were not delivered."""
     blobs: int = 0

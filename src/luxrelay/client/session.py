@@ -254,12 +254,11 @@ class Subscribe:
     delivered again, with `Message.completes`, when its payload arrives. ``none``: only headers.
     """
     displaced: bool = False
-    """Also yield `Displaced` when a delivered message loses its slot. Older relays send none."""
+    """Also yield `Displaced` when a delivered message loses its slot."""
     payload_prefix: bytes = b""
     """Deliver only messages whose payload starts with these bytes, 256 at most.
 
-    With ``blobs="later"``, one whose payload is late comes only then, with `Message.completes`. An
-    older relay sends all messages, and the client drops the others; it cannot with ``"none"``.
+    With ``blobs="later"``, one whose payload is late comes only then, with `Message.completes`.
     """
     last: int = 0
     """Start with this many of each topic's newest messages, 10,000 at most; not with ``after``."""

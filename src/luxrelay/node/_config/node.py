@@ -73,11 +73,11 @@ class NodeConfig:
     unsigned_sidecars: bool = setting(False, key="node.unsigned_sidecars")
     """Accept messages with a TFHE sidecar under signing = "literal", where no signature covers the
     sidecar reference and any relay can replace it."""
+    # Off by default, because clients of the first releases stop at a KZG message.
     kzg: str = setting("", key="node.kzg", check=one_of("", "auto", "on", "off"))
     """Whether to accept KZG commitments. `auto` does if `luxrelay[kzg]` is installed, and pauses
     for some seconds at the first one to load the trusted setup; `on` loads it at the start, and
-    fails without the extra. Empty means `off`, because clients of earlier releases stop at such a
-    message; under `luxrelay dev` it means `auto`."""
+    fails without the extra. Empty means `off`, and under `luxrelay dev` `auto`."""
     data_dir: Path = setting(REQUIRED, key="node.data_dir", unit="path", check=path_text(1))
     """Folder of the store and the identity key; created if missing. A relative path starts at the
     configuration file's folder."""

@@ -69,7 +69,8 @@ class SyncLimits:
     the next round begins."""
     reconcile_stream: bool = setting(True, key="sync.reconcile_stream")
     """Let gossip peers reconcile with this store, and read from it, over libp2p. With
-    tls_client_ca, only relays that gossip.peers and sync.peers both name with the same host may."""
+    tls_client_ca, only relays that gossip.peers and sync.peers both name with the same host may.
+    It does not restrict the link to a relay in gossip.peers."""
     tls_certificate: Path | None = setting(
         None, key="sync.tls_certificate", unit="path", check=path_text()
     )
