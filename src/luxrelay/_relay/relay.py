@@ -129,7 +129,8 @@ class Relay:
                 topics. Any other call is refused to a token that is limited to topics.
 
         Raises:
-            GatewayError: the token is invalid or lacks the scope, or the caller is too fast.
+            GatewayError: the token is invalid or lacks the scope, the caller is too fast, or it is
+                an end user whom a peer may have revoked while this relay was down.
 
         """
         if token is None:
@@ -141,6 +142,8 @@ class Relay:
                 self.rates.request_of(address)  # or guessing tokens would be free
                 raise
         self.rates.request(caller, trio.current_time())
+        if caller.user:
+            self.parts.revocations.require_fetched()
         authorize(caller, scope, where, topics=() if by_topic else None)
         return caller
 

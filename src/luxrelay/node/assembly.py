@@ -210,7 +210,7 @@ def assemble(
         receipts=receipts,
         announcer=announcer,
     )
-    revocations = Revocations(config.data_dir)
+    revocations = Revocations(config.data_dir, has_peers=bool(config.gossip_peers))
     revocations.check()
     subscriptions = subscriptions_of(base, ingest, feed)
     server = sync_server_of(base, client_ingest, subscriptions, replicas, blobs.uplink)

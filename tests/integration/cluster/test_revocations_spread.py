@@ -68,8 +68,11 @@ def test_it_reaches_peers_that_run_were_down_or_have_lost_their_data(relays, eve
     assert not admits(relays, 2, "ben")
 
     shutil.rmtree(relays.folder / "relay-1" / "data")
-    Cluster.start(relays, 1, 3)
-    eventually(lambda: not admits(relays, 1, "ben") and not admits(relays, 3, "ben"), WAIT_S)
+    Cluster.start(relays, 3)
+    assert not admits(relays, 3, "ben")
+    assert admits(relays, 3, "ann")  # although a peer is down
+    Cluster.start(relays, 1)
+    assert not admits(relays, 1, "ben")
 
 
 def test_a_relay_takes_none_from_a_peer_that_it_does_not_list(relays, eventually):

@@ -5,7 +5,9 @@ import time
 from contextlib import ExitStack
 
 import pytest
+import trio
 
+from luxrelay._relay.access import revocations
 from luxrelay._relay.access.revocations import user_id
 from luxrelay.errors import ClientRefusedError
 
@@ -33,6 +35,17 @@ def revoke(relay, user, ahead_ms=0):
 
 def status(relay, token):
     return relay.stand.fetch("/v1/limits", authorization=f"Bearer {token}").status
+
+
+def test_only_end_users_wait_for_the_revocations_of_peers(relay, issuer, monkeypatch):
+    monkeypatch.setattr(revocations, "HOLD_S", 0.01)
+    users = issuer.token("tester"), relay.stand.token("read", topics=[TOPIC])
+    fetched = relay.stand.relay.parts.revocations.fetched = trio.Event()
+
+    assert [status(relay, each) for each in users] == [503, 503]
+    assert status(relay, relay.stand.token("read")) == 200
+    fetched.set()
+    assert [status(relay, each) for each in users] == [200, 200]
 
 
 def test_only_that_users_earlier_tokens_end(relay, issuer):

@@ -26,6 +26,7 @@ from luxrelay._api.http.request_head import RequestHead
 from luxrelay._limits.cost import Payer, price_of_bytes
 from luxrelay._limits.metering import PAYER
 from luxrelay._relay.access.auth import Caller, Scope
+from luxrelay._relay.access.revocations import RevocationsPendingError
 from luxrelay._relay.access.topic_limit import TOPIC_HEADER, TOPICS_MAX, topics_in
 from luxrelay._relay.limits.client_rates import Rates, payer_of
 from luxrelay._relay.limits.cpu_account import UserInDebtError
@@ -128,6 +129,8 @@ class RoutedApp:
                 if head.path not in _CONNECTING:
                     raise
                 await debt.account.pay_off()
+            except RevocationsPendingError:
+                await self._relay.parts.revocations.hold()
             return self._admit(head)
         except GatewayError as error:
             self.refused[error.code] = self.refused.get(error.code, 0) + 1

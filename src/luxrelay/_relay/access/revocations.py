@@ -4,7 +4,8 @@ A revocation ends every JWT of a subject, and every limited token of that name, 
 to some time. Of two revocations of one user the later counts, so relays can merge theirs in any
 order. Users are listed by a hash of their name, the one by which a group records its owner.
 
-A running relay forgets no revocation because its file has lost it.
+A running relay forgets no revocation because its file has lost it. One that starts may have missed
+some, or lost its file, so it admits no end user before it has asked its peers.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from dataclasses import replace
 from hashlib import sha3_256
 from pathlib import Path
 from typing import Final, NamedTuple
+
+import trio
 
 from luxrelay._model.tokens import REVOKED_USER
 from luxrelay._os.files import LOCK_WAIT_S, locked, read_bounded, write_whole
@@ -37,6 +40,8 @@ REVOKED_LOCK: Final = f".{REVOKED_FILE}.lock"
 USERS_MAX: Final = 10_000
 """Revocations that are kept; the one that ends the oldest tokens is dropped first."""
 USER_ID: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
+HOLD_S: Final = 5.0
+"""How long a request may wait for the peers' revocations before it is refused."""
 _VERSION: Final = 1
 _FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 _TIME_MAX_MS: Final = 2**53
@@ -75,6 +80,10 @@ def _entry_of(item: tuple[str, object]) -> tuple[str, Revocation]:
     raise ValueError("expected an id of 32 hex digits with two times")
 
 
+class RevocationsPendingError(GatewayError):
+    """An end user is refused at the start, and the transport may use `Revocations.hold` instead."""
+
+
 class Revocations:
     """The file in a data folder; any thread, and a command beside the relay, may use it."""
 
@@ -84,12 +93,17 @@ class Revocations:
         clock: Callable[[], float] = time.monotonic,
         *,
         lock_wait_s: float = LOCK_WAIT_S,
+        has_peers: bool = False,
     ) -> None:
         self._path, self._clock, self._lock_wait_s = data_dir / REVOKED_FILE, clock, lock_wait_s
         self._users: RevokedUsers = {}
         self._merging = threading.Lock()
         self._looked = float("-inf")
         self._stamp: tuple[int, ...] = ()
+        self.fetched = trio.Event()
+        """Set on the loop once the peers have sent theirs, or are no longer waited for."""
+        if not has_peers:
+            self.fetched.set()
 
     def check(self) -> None:
         """Read the file, as a relay does when it starts; raises `TokenFileError`."""
@@ -122,6 +136,21 @@ class Revocations:
                 code="gateway.token",
             )
         return replace(user, is_valid=lambda: user.is_valid() and not self._ends(user))
+
+    def require_fetched(self) -> None:
+        """Raise `RevocationsPendingError` while a peer may know of further revocations."""
+        if not self.fetched.is_set():
+            raise RevocationsPendingError(
+                "the relay has just started, and asks its peers which users are revoked",
+                where="revoked users",
+                hint="try again shortly, or at another relay",
+                code="gateway.busy",
+            )
+
+    async def hold(self) -> None:
+        """Wait until `require_fetched` passes, for `HOLD_S` at most."""
+        with trio.move_on_after(HOLD_S):
+            await self.fetched.wait()
 
     def _ends(self, user: Caller) -> bool:
         users = self.current()
