@@ -93,9 +93,11 @@ PARTS: dict[str, Part] = {
     "history-policies": Part("history SEEDS=1-5 'ARGS=--workloads policies'", "SEEDS=1"),
     "history-workers": Part("history SEEDS=1-10 'ARGS=--workloads workers'", "SEEDS=1"),
     "history-neighbours": Part(
-        "history SEEDS=1-3 'ARGS=--workloads neighbours --faults calm'", "SEEDS=1"
+        "history SEEDS=1-3 'ARGS=--workloads neighbours,flood --faults calm'", "SEEDS=1"
     ),
-    "history-neighbours-faults": Part("history SEEDS=1-5 'ARGS=--workloads neighbours'", "SEEDS=1"),
+    "history-neighbours-faults": Part(
+        "history SEEDS=1-5 'ARGS=--workloads neighbours,flood'", "SEEDS=1"
+    ),
     "history-ids": Part("history SEEDS=1-6 'ARGS=--workloads ids'", "SEEDS=1"),
     "history-archive": Part(
         "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'", "SEEDS=1"
