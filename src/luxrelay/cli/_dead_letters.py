@@ -172,9 +172,11 @@ def _describe(found: _PublishedLetter, *, whole: bool) -> dict[str, object]:
     }
 
 
-def _retried(letter: DeadLetter) -> MessageEnvelope:
-    """Return the envelope with which a job runs again, at once and in spite of its id."""
-    return MessageEnvelope(letter.attributes, letter.id, retry=letter.id is not None)
+def _retried(letter: DeadLetter, payload: bytes) -> bytes:
+    """Return the blob with which a job runs again, at once and in spite of its id."""
+    if not letter.envelope:  # also one that begins with the marker, which may leave no room for one
+        return payload
+    return wrap(payload, MessageEnvelope(letter.attributes, letter.id, retry=letter.id is not None))
 
 
 def _retry(arguments: argparse.Namespace) -> int:
@@ -203,7 +205,7 @@ def _retry(arguments: argparse.Namespace) -> int:
                 failed += 1
                 print(f"luxrelay: {found.id[:_ID_CHARS]} has no payload", file=sys.stderr)
                 continue
-            publisher._publish_blob(wrap(found.letter.payload, _retried(found.letter)))  # noqa: SLF001
+            publisher._publish_blob(_retried(found.letter, found.letter.payload))  # noqa: SLF001
             done.append(found.id)
             if (mark := found.mark) is not None:
                 with file_errors(mark, "the record of retried dead letters"):

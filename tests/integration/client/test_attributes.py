@@ -3,6 +3,7 @@
 import json
 import os
 import pickle
+import random
 import re
 import subprocess
 import sys
@@ -291,6 +292,23 @@ def test_a_dead_letter_keeps_them_and_runs_again_in_spite_of_its_id(run, relay, 
     assert seen(again) == expected
     first, _, last = held(relay, again[0].header.namespace_id)
     assert (first, last) == (wrap(b"{}", MessageEnvelope(*expected[0][1:], retry=True)), b"plain")
+
+
+def test_the_largest_jobs_are_put_back_from_their_dead_letters(run, relay, topic):
+    envelope = MessageEnvelope(JSON, "17").encode()
+    payload = random.Random(1).randbytes(MAX_BLOB_BYTES - len(envelope))
+    malformed = (MARKER + b"\xff" * MAX_BLOB_BYTES)[:MAX_BLOB_BYTES]
+    with Client(relay) as client, relay.client() as direct:
+        jobs = client.subscribe(topic, group="workers")
+        client.publish(topic, payload, attributes=JSON, id="17")
+        jobs.receive(PATIENCE_S).reject("no")
+        signer = LaneSigner(SigningKey.generate(), topic_namespace(topic))
+        direct.publish([signer.sign(malformed, now_ms())])
+        jobs.receive(PATIENCE_S).reject("no")
+        taken(client.subscribe(f"{topic}/dead-letters"), 4)
+
+        assert run("group", "retry", topic, "--all")[0] == 0
+        assert seen(taken(jobs, 2)) == [(payload, JSON, "17"), (malformed, {}, None)]
 
 
 def test_a_channel_whose_ciphertext_begins_as_an_envelope_is_read_whole(relay, topic):
