@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -56,3 +58,40 @@ def test_an_id_counts_within_its_window_until_it_is_forgotten(tmp_path: Path) ->
     assert finished(900, 901, 1099, 1100) == [False, True, True, False]
     assert (table.forget_ids(1000, 9), table.forget_ids(1001, 9), finished(1000)) == (0, 1, [False])
     table.close()
+
+
+FILL = """
+import os, sys
+from pathlib import Path
+from luxrelay._relay.groups.values import JobId, TableVersion, WaitingRow
+from luxrelay._relay.groups.waiting.table import WaitingTable
+
+def peak():
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
+
+def row(seq):
+    key, due_ms = os.urandom(16), seq * 7919 % 1_000_003 + 1
+    return WaitingRow((b"a" * 20, seq), 2 * key, due_ms, due_ms, 1, job_id=JobId(key, seq))
+
+table = WaitingTable(Path(sys.argv[1]), TableVersion(7), exists=False)
+for number in range(1, 101):
+    table.add(map(row, range(10_000 * number, 10_000 * (number + 1))), number)
+    table.sync({}, number)
+    if number == 5:
+        early = peak()
+rows, _ = table.take(table.due(10**7, 256), 101)
+print(peak() - early, len(rows), table.oldest().due_ms > max(x.due_ms for x in rows))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_million_rows_cost_disk_and_not_memory(tmp_path: Path) -> None:
+    """In a process of its own, whose peak includes what SQLite allocates."""
+    line = [sys.executable, "-c", FILL, str(path := tmp_path / "table")]
+    printed = subprocess.run(line, capture_output=True, text=True, timeout=900, check=True).stdout
+    growth_kib, *first_due = printed.split()
+
+    assert first_due == ["256", "True"]
+    assert path.stat().st_size > 100 * 1_000_000
+    assert int(growth_kib) < 4096, "between the first 50,000 rows and all"
