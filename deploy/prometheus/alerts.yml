@@ -195,6 +195,12 @@ groups:
         annotations:
           summary: "messages expired at {{ $labels.instance }} before the group {{ $labels.group }} had handled them"
           action: "luxrelay group list; add members, raise the topic's ttl_ms, or delete the group if nobody uses it"
+      - alert: GroupLosesDeadLetters
+        expr: increase(luxrelay_group_dead_letters_evicted_total[15m]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has evicted dead letters of the group {{ $labels.group }}, which cannot be put back"
+          action: "put the others back with luxrelay group retry, and raise their topic's quota_bytes"
       - alert: GroupHasNoMembers
         expr: luxrelay_group_lag > 0 and luxrelay_group_members == 0 and luxrelay_group_peer_members == 0
         for: 2m

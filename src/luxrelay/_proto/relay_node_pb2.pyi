@@ -1121,6 +1121,8 @@ class GroupState(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     LANES_FIELD_NUMBER: _builtins.int
     IDS_PER_SENDER_FIELD_NUMBER: _builtins.int
+    REDELIVERED_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERED_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1137,6 +1139,10 @@ class GroupState(_message.Message):
     dead_letters: _builtins.str
     members: _builtins.int
     ids_per_sender: _builtins.bool
+    redelivered: _builtins.int
+    """at all relays, as far as the sender knows; the greater counts"""
+    dead_lettered: _builtins.int
+    """likewise"""
     @_builtins.property
     def lanes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLane]: ...
     def __init__(
@@ -1158,10 +1164,12 @@ class GroupState(_message.Message):
         members: _builtins.int = ...,
         lanes: _abc.Iterable[Global___GroupLane] | None = ...,
         ids_per_sender: _builtins.bool = ...,
+        redelivered: _builtins.int = ...,
+        dead_lettered: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_letters", b"dead_letters", "deleted", b"deleted", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "redelivered", b"redelivered", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,13 +17,14 @@ from luxrelay.node.folder import read_runtime
 
 pytestmark = pytest.mark.slow
 TOPICS = [f"/jobs/1/{number}" for number in range(8)]
-DEAD = "/jobs/1/dead"
+DEAD, REJECTED = "/jobs/1/dead", "/jobs/1/rejected"
 _unused = iter(TOPICS)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with closing(Cluster(tmp_path_factory.mktemp("groups") / "cluster", [*TOPICS, DEAD])) as made:
+    folder = tmp_path_factory.mktemp("groups") / "cluster"
+    with closing(Cluster(folder, [*TOPICS, DEAD, REJECTED])) as made:
         made.start()
         yield made
 
@@ -215,11 +216,11 @@ def test_the_members_of_a_killed_relay_resume_their_jobs_at_another(jobs):
 
 @pytest.mark.long
 def test_a_killed_coordinator_is_replaced_and_takes_nothing_back(jobs, eventually):
-    jobs.submit(["done", "held", "next"])
+    jobs.submit(["dead", "held", "next"])
     jobs.worker(0).enter()
-    worker = jobs.worker(1, member="worker").enter(window=2)
+    worker = jobs.worker(1, member="worker", deadLetters=REJECTED).enter(window=2)
     given = worker.jobs(2)
-    worker.report(ack=[given["done"]], window=1)
+    worker.report(reject=[given["dead"]], window=1)
     eventually(lambda: jobs.status(1)["lag"] == 2)
     jobs.relays[0].end()
 
@@ -232,6 +233,9 @@ def test_a_killed_coordinator_is_replaced_and_takes_nothing_back(jobs, eventuall
     jobs.submit(["new"], site=1)
     assert list(returned.jobs(1)) == ["new"]
     assert jobs.status(0)["coordinator"] == successor
+
+    returned.report(reject=list(returned.jobs().values()))
+    eventually(lambda: [jobs.status(site)["deadLettered"] for site in range(3)] == [2, 2, 2])
 
 
 def test_a_thawed_coordinator_repeats_nothing_that_was_finished_meanwhile(jobs):

@@ -127,7 +127,7 @@ def test_a_group_remembers_only_its_latest_tokens(relay, issuer, holder, eventua
 
     assert letters_once_decided(relay, eventually) == 1
     (runner,) = relay.stand.relay.groups.runners.values()
-    assert len(runner.tokens._callers) == 2
+    assert len(runner.letters.tokens._callers) == 2
 
 
 @pytest.mark.slow

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from luxrelay._relay.groups import open_jobs
-from luxrelay._relay.groups.exchange import LaneOffer
-from luxrelay._relay.groups.values import FinishedMessage
+from luxrelay._relay.groups.exchange import GroupOffer, LaneOffer
+from luxrelay._relay.groups.reading import heads_of
+from luxrelay._relay.groups.values import FinishedMessage, Totals
 from luxrelay._relay.groups.waiting import jobs as waiting
 from luxrelay._relay.groups.waiting.table import WaitingTable
 from luxrelay.bus import ContentId, MsgHeader, topic_namespace
@@ -272,7 +273,9 @@ def test_the_copies_of_a_dead_letter_do_not_run(relay: Works) -> None:
     assert (relay.status().dead_lettered, relay.status().duplicates) == (1, 1)
 
 
-def test_evicted_dead_letters_show_on_the_health_page(make: Callable[..., Works]) -> None:
+def test_evicted_dead_letters_are_counted_and_show_on_the_health_page(
+    make: Callable[..., Works],
+) -> None:
     relay = make(namespace_quotas={topic_namespace(DEAD): 100_000})
 
     def problems() -> list[str]:
@@ -284,6 +287,20 @@ def test_evicted_dead_letters_show_on_the_health_page(make: Callable[..., Works]
         fail(relay, count, maxAttempts=1)
         relay.eventually(lambda: relay.status().lag == 0)
         assert problems() == expected
+    (lane,) = heads_of(relay.stand.store, topic_namespace(DEAD))
+    assert relay.status().dead_letters_evicted == 5 - lane.messages > 0
+
+
+def test_the_totals_of_peers_are_kept_apart_from_a_relays_own_counts(relay: Works) -> None:
+    relay.work(0, maxAttempts=1)
+    for theirs in (Totals(7, 3), Totals(2, 1)):
+        offer = GroupOffer(relay.group.record, totals=theirs)
+        relay.on_loop(relay.stand.relay.groups.merge, offer)
+    relay.send(sender(), b"fails")
+    fail(relay, 1)
+    relay.eventually(lambda: relay.status().lag == 0)
+    restart(relay)
+    assert (relay.status().totals, relay.status().dead_lettered) == ((7, 4), 1)
 
 
 def test_old_ids_are_deleted_but_not_before_their_copies_are_read(relay: Works) -> None:

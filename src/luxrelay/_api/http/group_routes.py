@@ -30,22 +30,21 @@ _BLOCKED_SHOWN: Final = 8
 
 def group_json(status: GroupStatus) -> dict[str, Any]:
     """Return a group as any reader of the whole relay may see it."""
-    counts = status.at_coordinator or status
     return {
         "topic": status.topic,
         "group": status.name,
         "members": status.members,
         "lag": status.lag,
         "unacknowledged": status.unacknowledged,
-        "redelivered": counts.redelivered,
-        "deadLettered": counts.dead_lettered,
+        "redelivered": status.totals.redelivered,
+        "deadLettered": status.totals.dead_lettered,
         "expired": status.expired,
         "ordered": status.ordered,
         "ackWaitMs": status.ack_wait_ms,
         "maxAttempts": status.max_attempts,
         "deadLetters": status.dead_letters,
         "idsPerSender": status.ids_per_sender,
-        "duplicates": counts.duplicates,
+        "duplicates": (status.at_coordinator or status).duplicates,
         "peerMembers": status.peer_members,
         "coordinator": status.coordinator or None,
         "blocked": len(status.blocked),

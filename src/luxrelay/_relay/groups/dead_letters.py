@@ -9,11 +9,10 @@ from typing import Final
 
 from luxrelay._model.dead_letter import DeadLetter, messages_of
 from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._relay.groups.reading import heads_of
 from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.values import GroupRecord
 from luxrelay._relay.parts import RelayParts
-from luxrelay.bus import MsgHeader, NamespaceId, lane, sha3_commitment, topic_namespace
+from luxrelay.bus import MsgHeader, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import NamespacePolicy, WritersMode, default_policy_hash
@@ -91,27 +90,6 @@ class DeadLetters:
             payload=self._parts.blob(header.blob_commitment) if payload is None else payload,
         )
         return messages_of(letter)
-
-
-class LetterEvictions:
-    """Notices when a full topic or store deletes a group's dead letters before their time."""
-
-    def __init__(self, parts: RelayParts) -> None:
-        self._parts = parts
-        self._topic, self._evicted = "", dict[NamespaceId, int]()
-        self.at_ms = 0
-        """When it last noticed that."""
-
-    def check(self, topic: str) -> bool:
-        """Return whether messages of a topic were evicted since the last call; blocks."""
-        heads = heads_of(self._parts.store, topic_namespace(topic))
-        evicted = {head.namespace_id: head.evicted_seq for head in heads if head.evicted_seq}
-        found = topic == self._topic and any(
-            x > self._evicted.get(k, 0) for k, x in evicted.items()
-        )
-        self._topic, self._evicted = topic, evicted
-        self.at_ms = self._parts.clock_ms() if found else self.at_ms
-        return found
 
 
 def _limits_writers(policy: NamespacePolicy | None) -> bool:

@@ -23,6 +23,7 @@ from luxrelay._relay.groups.values import (
     GroupRecord,
     GroupSettings,
     JobId,
+    Totals,
 )
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
@@ -64,6 +65,7 @@ class GroupOffer(NamedTuple):
     lanes: Sequence[LaneOffer] = ()
     members: int = 0
     deleted: bool = False
+    totals: Totals = Totals()
 
 
 class Frame(NamedTuple):
@@ -113,6 +115,7 @@ def _from_group(offer: GroupOffer) -> pb.GroupState:
         members=offer.members,
         lanes=lanes,
         **asdict(record.settings),
+        **offer.totals._asdict(),
     )
 
 
@@ -144,6 +147,7 @@ def _to_group(state: pb.GroupState) -> GroupOffer:
         and ACK_WAIT_MS_MIN <= state.ack_wait_ms <= WAIT_MS_MAX
         and state.max_attempts <= ATTEMPTS_MAX
         and max(state.generation, state.created_ms, state.configured_ms) <= _NUMBER_MAX
+        and max(totals := Totals(state.redelivered, state.dead_lettered)) <= _NUMBER_MAX
     ):
         raise _malformed()
     record = GroupRecord(
@@ -162,7 +166,8 @@ def _to_group(state: pb.GroupState) -> GroupOffer:
         generation=Generation(state.generation, state.generation_relay),
         configured_ms=state.configured_ms,
     )
-    return GroupOffer(record, list(map(_to_lane, state.lanes)), state.members, state.deleted)
+    lanes = list(map(_to_lane, state.lanes))
+    return GroupOffer(record, lanes, state.members, state.deleted, totals)
 
 
 def _to_lane(lane: pb.GroupLane) -> LaneOffer:

@@ -36,6 +36,7 @@ from luxrelay._relay.groups.values import (
     SavedJob,
     SavedLane,
     TableVersion,
+    Totals,
 )
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import NAMESPACE_BYTES
@@ -145,7 +146,10 @@ def read_group(path: Path) -> SavedGroup:
             ),
             store_id=str(last["store"]),
             checked_ms=int(last["checked_ms"]),
-            counts=Counts(**{name: int(count) for name, count in last["counts"].items()}),
+            counts=Counts(
+                **{name: int(count) for name, count in last["counts"].items()},
+                elsewhere=Totals(*map(int, last.get("counted_elsewhere", ()))),
+            ),
             lanes={NamespaceId(from_hex(k, NAMESPACE_BYTES)): _lane(*v) for k, v in lanes.items()},
             forgotten=Forgotten(*map(int, last.get("forgotten", ()))),
             table=TableVersion(*map(int, last["table"])) if "table" in last else None,
@@ -203,9 +207,15 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         }
         if own := {key: value for key, value in more.items() if value}:
             details[name.hex()] = own
-    numbers = {"checked_ms": saved.checked_ms, "counts": asdict(saved.counts)}
+    counts = asdict(saved.counts)
+    elsewhere = counts.pop("elsewhere")  # a relay that is rolled back would refuse it there
+    numbers = {"checked_ms": saved.checked_ms, "counts": counts}
     value = {"store": saved.store_id, **numbers, "forgotten": saved.forgotten, "lanes": lanes}
-    given = {"details": details, "table": saved.table}
+    given = {
+        "details": details,
+        "table": saved.table,
+        "counted_elsewhere": any(elsewhere) and elsewhere,
+    }
     return value | {key: each for key, each in given.items() if each}
 
 

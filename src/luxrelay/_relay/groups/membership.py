@@ -67,7 +67,7 @@ class Membership:
 
     def renew(self, caller: Caller) -> None:
         """Replace its token."""
-        self._runner.callers[self._member] = caller
+        self._runner.letters.callers[self._member] = caller
 
     def report(
         self, report: MemberReport, report_id: int | None = None, *, urgent: bool = False

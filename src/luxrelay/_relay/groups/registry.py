@@ -183,7 +183,7 @@ class Groups:
     ) -> None:
         async with self._changing:
             runner = await self._admit(caller, request)
-            runner.tokens.add(caller)
+            runner.letters.tokens.add(caller)
             membership = Membership(runner, caller, request)
         await membership.serve(sink, joined)
 
@@ -194,7 +194,7 @@ class Groups:
         if member is not None:  # first, so that the old token ends whatever follows
             member.renew(caller)
         if (runner := self.runners.get((request.topic, request.group))) is not None:
-            runner.tokens.discard(before)
+            runner.letters.tokens.discard(before)
         access.require_reader(self._with_topics(caller, [request.topic]), request.topic)
         if access.owner_of(caller) != access.owner_of(before):
             raise GatewayError("the group belongs to another token", code="gateway.scope")
@@ -202,7 +202,7 @@ class Groups:
             access.require_owner(caller, runner.record)  # its join may still be undecided
             if letters := runner.record.settings.dead_letters:
                 access.require_dead_letters(caller, letters)
-            runner.tokens.add(caller)
+            runner.letters.tokens.add(caller)
 
     async def _wait_for_refill(self) -> None:
         """Refuse members until the relay knows what they have finished at its peers."""
@@ -313,7 +313,7 @@ class Groups:
     def offer(self, key: GroupKey) -> GroupOffer | None:
         """Return a group without its lanes, as it is sent to peers; None for an unknown one."""
         if (runner := self.runners.get(key)) is not None:
-            return GroupOffer(runner.record, members=runner.members)
+            return GroupOffer(runner.record, members=runner.members, totals=runner.totals)
         if key in self.deleted:
             record = replace(self._new_record(key), generation=self.deleted[key])
             return GroupOffer(record, deleted=True)
@@ -347,6 +347,7 @@ class Groups:
                 await runner.reset(theirs, latest=False)
             elif theirs.generation != known or not await _reconcile(runner, theirs):
                 return None
+            runner.hear(offer.totals)
             return await runner.progress.merge(offer.lanes) if offer.lanes else ()
 
     async def merge_deleted(self, answer: GroupOffer) -> None:
@@ -411,7 +412,7 @@ class Groups:
         """
         async with self._changing:
             runner = self._find(topic, name)
-            if members := runner.members + runner.members_elsewhere:
+            if members := runner.members + runner.overview.members_elsewhere():
                 raise GatewayError(
                     f"the group has {members} connected members",
                     where=name,

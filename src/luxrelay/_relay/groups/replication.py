@@ -382,7 +382,9 @@ class Replication:
         for (key, name), contents in lanes.items():
             if (runner := self._groups.runners.get(key)) is not None:
                 groups.setdefault(key, []).append(runner.progress.offer(name, contents))
-        offers = [GroupOffer(self._groups.runners[x].record, each) for x, each in groups.items()]
+        # The totals go with the finished messages, or a kill between the two would lose some.
+        runners = ((self._groups.runners[key], each) for key, each in groups.items())
+        offers = [GroupOffer(x.record, each, totals=x.totals) for x, each in runners]
         answer = await self._call(link, stream, Frame(offers)) if offers else Frame()
         for group in answer.groups:
             key = group.record.key

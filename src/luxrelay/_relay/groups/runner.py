@@ -2,46 +2,44 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 import trio
 
-from luxrelay._model.groups import Blocked, JoinRequest, MemberReport
-from luxrelay._relay.access.auth import Caller
+from luxrelay._model.groups import JoinRequest, MemberReport
 from luxrelay._relay.feed import PENDING_MAX, CommitNotice
 from luxrelay._relay.groups import comparison, reading
-from luxrelay._relay.groups.access import MemberTokens
-from luxrelay._relay.groups.dead_letters import DeadLetters, LetterEvictions
+from luxrelay._relay.groups.dead_letters import DeadLetters
 from luxrelay._relay.groups.dispatch import MemberRecord
 from luxrelay._relay.groups.expiry import Expiry
 from luxrelay._relay.groups.file import TABLE_SUFFIX, GroupFile, SavedGroup
+from luxrelay._relay.groups.group_letters import GroupLetters
 from luxrelay._relay.groups.lane_table import GroupLaneTable
-from luxrelay._relay.groups.oldest import oldest_job, overdue_job
+from luxrelay._relay.groups.overview import GroupOverview
+from luxrelay._relay.groups.payloads import PayloadFetcher
 from luxrelay._relay.groups.peer_progress import PeerProgress
+from luxrelay._relay.groups.ports import GroupRole, Peers
 from luxrelay._relay.groups.queue_release import QueueRelease
+from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.saver import Saver
 from luxrelay._relay.groups.state import GroupLimits, GroupMachine
 from luxrelay._relay.groups.values import (
     Arrival,
-    FinishedMessage,
-    GroupActivity,
-    GroupKey,
     GroupPage,
     GroupRecord,
     GroupStatus,
-    JobStatus,
     LaneChange,
+    Totals,
 )
 from luxrelay._relay.groups.waiting.driver import WaitingDriver
+from luxrelay._relay.groups.warnings import GroupWarnings
 from luxrelay._relay.limits.threads import in_thread
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.log import field_log
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.subscriptions.gaps import CATCH_UP_WAIT_S
 from luxrelay.bus import NamespaceId, topic_namespace
@@ -51,55 +49,16 @@ from luxrelay.net.guarded import Faults
 from luxrelay.store import NamespaceHead
 from luxrelay.store._queues import Releasable
 
-log = field_log(logging.getLogger("luxrelay.node.gateway"))
-
 EXPIRY_CHECK_S: Final = 5.0
-_LOG_S: Final = 60.0
 _FAILED_S: Final = 60.0
 HANDOVER_S: Final = 8.0
 """How long the first members wait for those that a peer still serves to follow them."""
 _HANDOVER_POLL_S: Final = 0.05
-_PAYLOAD_RETRY_S: Final = 2.0
-_BLOCKED_SENT_MAX: Final = 256
 _SLICE: Final = 1024
 """Lanes that are handled in one turn of the loop."""
 _EXPIRY_PAUSE_FACTOR: Final = 20
 """A check of many lanes is followed by a pause this many times as long."""
 _Item = TypeVar("_Item")
-
-
-class Peers(Protocol):
-    """The other relays, as a group sees them."""
-
-    def changed(
-        self,
-        record: GroupRecord,
-        handled: Sequence[FinishedMessage],
-        lanes: Collection[NamespaceId],
-    ) -> None:
-        """Learn that a group has changed, has finished messages, or has moved on in lanes."""
-
-    def members(self, key: GroupKey) -> int:
-        """Return how many members a group has there."""
-
-    def connected(self) -> tuple[int, int]:
-        """Return how many are connected, and how many are configured."""
-
-
-class GroupRole(Protocol):
-    """This relay's part in a group that other relays share; see `Coordination`."""
-
-    def may_deliver(self, key: GroupKey) -> bool:
-        """Return whether it may hand out jobs, and make dead letters."""
-
-    def clients(self, key: GroupKey) -> int:
-        """Return how many members are connected to it."""
-
-    def coordinator(self, key: GroupKey) -> str:
-        """Return the id of the coordinator."""
-
-    def activity(self, key: GroupKey) -> GroupActivity | None:
-        """Return what the coordinator says, if that is another relay."""
 
 
 def _machine(parts: RelayParts, saved: SavedGroup, now: float) -> GroupMachine:
@@ -117,7 +76,7 @@ def _machine(parts: RelayParts, saved: SavedGroup, now: float) -> GroupMachine:
 
 
 class GroupRunner:
-    """One group at run time; all methods but `status` are called on the loop."""
+    """One group at run time; all methods but `status` and `released` are called on the loop."""
 
     def __init__(
         self,
@@ -131,20 +90,17 @@ class GroupRunner:
         role: GroupRole | None,
     ) -> None:
         self._peers, self._role = peers, role
-        self._parts, self._work, self._letters = parts, work, letters
-        self._clock = trio.lowlevel.current_clock()
-        """The loop's, for other threads."""
-        self.record = saved.record
-        self.tokens, self.evictions = MemberTokens(), LetterEvictions(parts)
-        self.callers: dict[MemberRecord, Caller] = {}
-        """The present token of each member."""
+        self._parts, self._work, self.record = parts, work, saved.record
         self._topic = topic_namespace(saved.record.topic)
         config, now = parts.config, trio.current_time()
         self._state = _machine(parts, saved, now)
+        self.warnings = GroupWarnings(self.record.key, self._state.counts, parts.clock_ms)
+        self.letters = GroupLetters(parts, work, letters, self._state, self.warnings)
+        self._payloads = PayloadFetcher(parts, self._state.dispatcher, self._supply)
         table = file.path.with_suffix(TABLE_SUFFIX)
         is_queue = self.record.name in parts.queues.get(self.record.topic, ())
         self._waiting = WaitingDriver(
-            parts, work, self._state, table, saved.table, warn=self._warn, is_queue=is_queue
+            parts, work, self._state, table, saved.table, warn=self.warnings.warn, is_queue=is_queue
         )
         self.saver = Saver(file, self._waiting, self._to_save, self._on_saved)
         self._store_id = saved.store_id
@@ -175,9 +131,17 @@ class GroupRunner:
             moved=lambda lanes: peers.changed(self.record, (), lanes),
             releases=self._release is not None,
         )
-        self.unattended_since_ms = self.expired_at_ms = 0
-        """Since when it has a backlog and no member anywhere, and when a message last expired."""
-        self._payload_due, self._fetching = trio.Event(), False
+        self.overview = GroupOverview(
+            parts,
+            self.record.key,
+            self._state,
+            self._waiting,
+            self._members,
+            peers=peers,
+            role=role,
+        )
+        self.unattended_since_ms = 0
+        """Since when it has a backlog and no member anywhere."""
         self._work_due = trio.Event()
         self._timer = trio.CancelScope()
         self._expiry_at = now + EXPIRY_CHECK_S
@@ -185,7 +149,6 @@ class GroupRunner:
         """The code of the store's last error, and until when members are refused for it."""
         self._lost_mark = 0
         """How far the list of displaced messages has been searched for losses."""
-        self._logged_at: dict[str, float] = {}
         self.scope = trio.CancelScope()
         """Ends `run`."""
 
@@ -195,13 +158,13 @@ class GroupRunner:
         return len(self._members)
 
     @property
-    def members_elsewhere(self) -> int:
-        """How many other relays serve."""
-        shared = self._at_coordinator()
-        return max(self._peers.members(self.record.key), shared.members if shared else 0)
+    def totals(self) -> Totals:
+        """What the group has done at all relays, as far as this one knows."""
+        return self._state.counts.totals
 
-    def _at_coordinator(self) -> GroupActivity | None:
-        return self._role.activity(self.record.key) if self._role else None
+    def status(self) -> GroupStatus:
+        """Return its numbers; blocks."""
+        return self.overview.status(self.record, self.letters.evicted)
 
     def _may_deliver(self) -> bool:
         return self._role is None or self._role.may_deliver(self.record.key)
@@ -212,7 +175,7 @@ class GroupRunner:
         try:
             with self.scope:
                 async with trio.open_nursery() as nursery:
-                    for job in (self._use_store, self._keep_time, self._fetch, self.saver.run):
+                    for job in self._use_store, self._keep_time, self._payloads.run, self.saver.run:
                         nursery.start_soon(faults.keep, "group", job)
         finally:
             self._parts.feed.leave([self._topic], self)
@@ -241,7 +204,7 @@ class GroupRunner:
 
     def leave(self, member: MemberRecord) -> None:
         """Remove a member."""
-        del self._members[member], self.callers[member]
+        del self._members[member], self.letters.callers[member]
         self._peers.changed(self.record, (), ())
         # Its jobs may fail in the timer's task, which no longer runs if it is the relay that stops.
         member.window = 0
@@ -274,8 +237,7 @@ class GroupRunner:
         if state.handled:
             self._peers.changed(self.record, state.handled, ())
             state.handled = []
-        if state.dispatcher.lacking and not self._fetching:
-            self._payload_due.set()
+        self._payloads.wake()
         if state.lanes.changed:
             self.saver.request()
         for wake_at in () if waits else (state.wake_at(), self._waiting.wake_at()):
@@ -309,8 +271,8 @@ class GroupRunner:
 
     def note(self, notes: Sequence[CommitNotice]) -> None:
         """Take the notices of one lane."""
-        if notes[0].blob and self._state.dispatcher.lacking:
-            self._payload_due.set()
+        if notes[0].blob:
+            self._payloads.wake(arrived=True)
         if notes[0].lacking or (notes[0].blob and not (notes[0].displaced and notes[0].seq)):
             return
         if not self._store_lock.locked():
@@ -353,7 +315,7 @@ class GroupRunner:
         if self._search:
             return self._search_lanes
         if self._state.dispatcher.dead and self._may_deliver():
-            return self._publish_dead_letters
+            return lambda: self.letters.publish(self.record)
         if self._expiry_at <= trio.current_time():
             return self._expire
         if self._waiting.next_step() is not None:
@@ -362,7 +324,7 @@ class GroupRunner:
 
     async def _use_table(self) -> None:
         if (step := self._waiting.next_step()) is not None:
-            self._log_gaps(await step())
+            self.warnings.gaps(await step())
 
     async def _use_store(self) -> None:
         while True:
@@ -404,7 +366,7 @@ class GroupRunner:
             self._checked(overflows)
         if lost := sum(x.rewound is not None and x.reused_after is None for x in differences):
             words = "the store no longer has what a group has read; it may get messages again"
-            self._warn(words, lanes=lost)
+            self.warnings.warn(words, lanes=lost)
 
     def _checked(self, overflows: int) -> None:
         """Record that the state fits the store, unless notices were dropped since it was read."""
@@ -418,7 +380,7 @@ class GroupRunner:
         for at in range(0, len(items), _SLICE):
             if at:
                 await trio.lowlevel.cancel_shielded_checkpoint()
-            self._log_gaps(apply(items[at : at + _SLICE]) or ())
+            self.warnings.gaps(apply(items[at : at + _SLICE]) or ())
 
     async def _search_lanes(self) -> None:
         heads = await self._work.wait_and_run(
@@ -437,7 +399,7 @@ class GroupRunner:
         finally:
             now, catching_up = trio.current_time(), parts.feed.expects(self._topic)
             gaps = state.read(turn.reads, pages, now, parts.clock_ms(), catching_up=catching_up)
-            self._log_gaps(gaps)
+            self.warnings.gaps(gaps)
 
     async def _expire(self) -> None:
         """Report what has left the store unhandled, and drop the lanes that are idle."""
@@ -446,23 +408,23 @@ class GroupRunner:
         self._lost_mark, records = losers.since(self._lost_mark, now_ms, self._topic)
         if lost := [each.gap for each in records if isinstance(each, DisplacedLoss)]:
             state.tell(lost)
-            self._warn("displaced messages were dropped; their group may not have had them")
+            self.warnings.warn("displaced messages were dropped; their group may not have had them")
         if self._release is not None:  # first, or what the floor passes next would count as lost
             self._expiry.pass_released(await self._work.wait_and_run(self._expiry.find_released))
         state.wake(began, now_ms)  # the wall clock may have been set forward
-        self._log_gaps(await self._waiting.expire())
+        self.warnings.gaps(await self._waiting.expire())
         look = partial(self._expiry.look, state.expirable(), now_ms)
         survey, gone, lag = await self._work.wait_and_run(look)
         await self._in_slices(survey.news, self._expiry.account)
-        self._log_gaps(state.expire_jobs(gone, trio.current_time()))
+        self.warnings.gaps(state.expire_jobs(gone, trio.current_time()))
         state.lanes.forget_contested(survey.contested, began - 2 * comparison.MARGIN_MS / 1000)
         await self._in_slices(survey.idle, self._drop)  # last, since the survey names these lanes
-        await self._check_evictions()
+        await self.letters.check_evictions()
         now = trio.current_time()
         self._settle_holes(now_ms)
         if (shrinks := self._dropped > len(state.lanes)) or state.lanes.extended:
             self.saver.request(whole=shrinks)
-        unattended = lag and not (self._members or self.members_elsewhere)
+        unattended = lag and not (self._members or self.overview.members_elsewhere())
         self.unattended_since_ms = (self.unattended_since_ms or now_ms) if unattended else 0
         self._expiry_at = max(self._expiry_at, now + _EXPIRY_PAUSE_FACTOR * (now - began))
 
@@ -479,65 +441,16 @@ class GroupRunner:
             wait_ms = round(1000 * CATCH_UP_WAIT_S) if listed else self._parts.config.gap_wait_ms
             self._release.settled_ms = now_ms - wait_ms
 
-    async def _fetch(self) -> None:
-        """Get the payloads that jobs lack: all that have arrived, and one at a time from peers."""
-        parts, dispatcher = self._parts, self._state.dispatcher
-        while True:
-            while not dispatcher.lacking:
-                self._payload_due = trio.Event()
-                await self._payload_due.wait()
-            self._fetching = True
-            self._payload_due, jobs = trio.Event(), list(dispatcher.lacking)
-            for job in jobs:
-                commitment = job.message.header.blob_commitment
-                get = parts.blob if job is jobs[0] else parts.store.get_blob
-                # A peer may take long, which must not delay a stop.
-                blob = await trio.to_thread.run_sync(  # type: ignore[call-arg]  # old stubs
-                    get, commitment, abandon_on_cancel=True
-                )
-                if blob is not None:
-                    async with self._reading():
-                        await self._waiting.supply(job, blob)
-                    self._payload_due.set()
-                elif job is jobs[0] and job in dispatcher.lacking:
-                    dispatcher.lacking[job] = dispatcher.lacking.pop(job)  # the next one's turn
-            with trio.move_on_after(_PAYLOAD_RETRY_S):
-                await self._payload_due.wait()
-            self._fetching = False
-
-    async def _publish_dead_letters(self) -> None:
-        jobs = list(self._state.dispatcher.dead)
-        faults = ["no member has shown a valid token that may publish there"] * len(jobs)
-        # A peer may have stopped vouching for a token that a member elsewhere still uses.
-        for caller in self.callers.values():
-            self.tokens.add(caller)
-        if self.tokens.allow(self.record.settings.dead_letters):
-            await self._check_evictions()  # these may be the first, and evict each other
-            publish = partial(self._letters.publish, self.record, jobs)
-            faults = await self._work.wait_and_run(publish)
-        for job, fault in zip(jobs, faults, strict=False):
-            self._state.dead_lettered(job, trio.current_time(), fault=fault)
-        if fault := next(filter(None, faults), ""):
-            self._warn("a dead letter is not stored yet, and stays in its group", why=fault)
-
-    async def _check_evictions(self) -> None:
-        if not (topic := self.record.settings.dead_letters):
-            return
-        if await self._work.wait_and_run(partial(self.evictions.check, topic)):
-            self._warn("dead letters were evicted, and cannot be put back", dead_letters=topic)
-
-    def _log_gaps(self, gaps: Sequence[Gap]) -> None:
-        if any(gap.expired for gap in gaps):
-            self.expired_at_ms = self._parts.clock_ms()
-            words = "messages expired before their group handled them"
-            self._warn(words, total=self._state.counts.expired)
-
-    def _warn(self, event: str, **fields: object) -> None:
-        if (now := trio.current_time()) >= self._logged_at.get(event, -math.inf) + _LOG_S:
-            self._logged_at[event] = now
-            log(logging.WARNING, event, topic=self.record.topic, group=self.record.name, **fields)
+    async def _supply(self, job: GroupJob, blob: bytes) -> None:
+        async with self._reading():
+            await self._waiting.supply(job, blob)
 
     # Peers.
+
+    def hear(self, totals: Totals) -> None:
+        """Learn a peer's totals."""
+        if self._state.counts.hear(totals):
+            self.saver.request()
 
     def _ask(self, lanes: Collection[NamespaceId]) -> bool:
         self._peers.changed(self.record, (), lanes)
@@ -601,58 +514,3 @@ class GroupRunner:
             forgotten=lanes.forgotten,
         )
         return self._saving
-
-    # Any thread may call these.
-
-    def blocked(self) -> list[Blocked]:
-        """Return the messages that it can neither deliver nor finish."""
-        if shared := self._at_coordinator():
-            return list(shared.blocked)
-        return list(self._state.dispatcher.blocked.copy().values())
-
-    def overdue(self) -> JobStatus | None:
-        """Return a job that a member has held so long that its handler may hang."""
-        if shared := self._at_coordinator():
-            return shared.overdue
-        return overdue_job(self._state, self._clock.current_time(), self._parts.clock_ms())
-
-    def activity(self) -> GroupActivity:
-        """Return what its coordinator sends to the other relays; blocks."""
-        state, now, now_ms = self._state, self._clock.current_time(), self._parts.clock_ms()
-        return GroupActivity(
-            members=self.members,
-            unacknowledged=state.unacknowledged,
-            redelivered=state.counts.redelivered,
-            dead_lettered=state.counts.dead_lettered,
-            duplicates=state.jobs.ids.duplicates,
-            blocked=self.blocked()[:_BLOCKED_SENT_MAX],
-            oldest=oldest_job(state, self._parts.store, (), now, now_ms, table=self._waiting.table),
-            overdue=self.overdue(),
-        )
-
-    def status(self) -> GroupStatus:
-        """Return its numbers; blocks."""
-        state, record, store = self._state, self.record, self._parts.store
-        heads, shared = reading.heads_of(store, self._topic), self._at_coordinator()
-        now, now_ms = self._clock.current_time(), self._parts.clock_ms()
-        clients = self._role.clients(record.key) if self._role else self.members
-        return GroupStatus(
-            topic=record.topic,
-            name=record.name,
-            owner=record.owner,
-            members=clients,
-            lag=state.lag(heads),
-            unacknowledged=(shared or state).unacknowledged,
-            redelivered=state.counts.redelivered,
-            dead_lettered=state.counts.dead_lettered,
-            expired=state.counts.expired,
-            duplicates=state.jobs.ids.duplicates,
-            peer_members=max(0, self.members + self.members_elsewhere - clients),
-            blocked=self.blocked(),
-            oldest=(shared and shared.oldest)
-            or oldest_job(state, store, heads, now, now_ms, table=self._waiting.table),
-            overdue=self.overdue(),
-            coordinator=self._role.coordinator(record.key) if self._role else "",
-            at_coordinator=shared,
-            **asdict(record.settings),
-        )

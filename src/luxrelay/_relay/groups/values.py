@@ -76,6 +76,13 @@ class GroupRecord:
         return self.topic, self.name
 
 
+class Totals(NamedTuple):
+    """What a group has done, at whichever relay."""
+
+    redelivered: int = 0
+    dead_lettered: int = 0
+
+
 @dataclass(slots=True, kw_only=True)
 class Counts:
     """Numbers that are saved with each change."""
@@ -85,6 +92,27 @@ class Counts:
     expired: int = 0
     members: int = 0
     """Members at the last acknowledgement."""
+    elsewhere: Totals = Totals()  # noqa: RUF009  immutable
+    """What other coordinators have added; the other numbers are this relay's."""
+
+    @property
+    def totals(self) -> Totals:
+        """The sums over all relays."""
+        redelivered, dead_lettered = self.elsewhere
+        return Totals(redelivered + self.redelivered, dead_lettered + self.dead_lettered)
+
+    def hear(self, theirs: Totals) -> bool:
+        """Take a peer's totals; return whether ours have risen.
+
+        One relay counts at a time, so the greatest total is the latest. The two sides of a split
+        handle the same jobs, which a sum would count twice.
+        """
+        before = self.elsewhere
+        self.elsewhere = Totals(
+            max(before.redelivered, theirs.redelivered - self.redelivered),
+            max(before.dead_lettered, theirs.dead_lettered - self.dead_lettered),
+        )
+        return self.elsewhere != before
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,8 +137,7 @@ class GroupActivity:
     members: int
     """At all relays."""
     unacknowledged: int
-    redelivered: int
-    dead_lettered: int
+    totals: Totals
     duplicates: int
     blocked: Sequence[Blocked]
     oldest: JobStatus | None
@@ -142,6 +169,10 @@ class GroupStatus:
     ids_per_sender: bool = False
     duplicates: int = 0
     """Messages that were finished undelivered because of their id, since the relay's start."""
+    totals: Totals = Totals()  # noqa: RUF009  immutable
+    """Of all relays."""
+    dead_letters_evicted: int = 0
+    """Messages that were evicted from its dead-letter topic, since the relay's start."""
     peer_members: int = 0
     """Members at the configured peers."""
     blocked: Sequence[Blocked] = ()
@@ -152,7 +183,7 @@ class GroupStatus:
     coordinator: str = ""
     """The id of the relay that hands out its jobs; empty while none does, and at a lone relay."""
     at_coordinator: GroupActivity | None = None
-    """If that is another relay. The counters above are this relay's, so that they only rise."""
+    """If that is another relay. The counters are this relay's, so that metrics can be summed."""
 
 
 class Checkpoint(NamedTuple):

@@ -1,6 +1,6 @@
 """`RevocationStreams`: sends the revoked end users to the configured peers, and takes theirs.
 
-A relay that starts asks each peer for all that it has, and admits end users once they have answered.
+A relay that starts asks each peer for its list, and admits end users once they have answered.
 It does not wait long for a peer that is down, or one lost relay would lock every user out.
 
 A relay that knows a revocation keeps one stream to each peer. It sends all of them on a new stream,

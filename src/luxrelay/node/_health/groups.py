@@ -22,13 +22,13 @@ _REMEDIES: Final = {
 def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Problem]:
     """Yield one warning of each kind, which names the first group and counts the others."""
     runners, now_ms = [x for _, x in sorted(groups.runners.copy().items())], clock_ms()
-    if blocked := [(x, found[0]) for x in runners if (found := x.blocked())]:
+    if blocked := [(x, found[0]) for x in runners if (found := x.overview.blocked())]:
         first = blocked[0][1]
         text = (
             f"{_named([x for x, _ in blocked])} is blocked at message {first.seq}: {first.detail}"
         )
         yield Problem("group-blocked", text, _REMEDIES[first.reason], failing=False)
-    if overdue := [(x, job) for x in runners if (job := x.overdue())]:
+    if overdue := [(x, job) for x in runners if (job := x.overview.overdue())]:
         job = overdue[0][1]
         text = (
             f"{_named([x for x, _ in overdue])} may hang: {job.holder or 'a member'} has held "
@@ -54,11 +54,11 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
         text = f"{_named(idle)} has a backlog and no members"
         remedy = "start its workers before the messages expire, or delete the group"
         yield Problem("group-backlog", text, remedy, failing=False)
-    if losing := [x for x in runners if x.expired_at_ms > now_ms - EXPIRED_MS]:
+    if losing := [x for x in runners if x.warnings.expired_at_ms > now_ms - EXPIRED_MS]:
         text = f"{_named(losing)} has lost messages that expired or were evicted unhandled"
         remedy = "add workers, raise the topic's ttl_ms, or make it a queue with queue_groups"
         yield Problem("group-expired", text, remedy, failing=False)
-    if evicted := [x for x in runners if x.evictions.at_ms > now_ms - EXPIRED_MS]:
+    if evicted := [x for x in runners if x.letters.evicted_at_ms > now_ms - EXPIRED_MS]:
         text = f"{_named(evicted)} has lost dead letters, because their topic or the store is full"
         remedy = "put the others back with `group retry`, and raise their topic's quota_bytes"
         yield Problem("group-dead-letters", text, remedy, failing=False)

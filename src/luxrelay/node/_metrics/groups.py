@@ -15,6 +15,7 @@ _METRICS: Final = (
     (gauge_family, "peer_members", "Its members at the configured peers."),
     (counter_family, "redelivered", "Deliveries of a consumer group after a message's first."),
     (counter_family, "dead_lettered", "Messages that a group has given up as dead letters."),
+    (counter_family, "dead_letters_evicted", "Messages evicted from a group's dead-letter topic."),
     (counter_family, "duplicates", "Messages that were not delivered because their id had run."),
     (counter_family, "expired", "Messages that left the store before a group had handled them."),
 )

@@ -279,7 +279,7 @@ class Coordination:
             await trio.sleep(ACTIVITY_S)
             for key in list(filter(self._election.followers, self._serving)):
                 if (runner := self._groups.runners.get(key)) is not None:
-                    self._pass_down(ActivityFrame(key, await in_thread(runner.activity)))
+                    self._pass_down(ActivityFrame(key, await in_thread(runner.overview.activity)))
 
     def _pass_down(self, frame: ActivityFrame) -> None:
         for peer in self._election.followers(frame.key):

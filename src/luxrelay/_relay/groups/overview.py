@@ -1,0 +1,108 @@
+"""`GroupOverview`: one group as operators and the other relays see it."""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+from dataclasses import asdict
+from typing import Final
+
+import trio
+
+from luxrelay._model.groups import Blocked
+from luxrelay._relay.groups.oldest import oldest_job, overdue_job
+from luxrelay._relay.groups.ports import GroupRole, Peers
+from luxrelay._relay.groups.reading import heads_of
+from luxrelay._relay.groups.state import GroupMachine
+from luxrelay._relay.groups.values import (
+    GroupActivity,
+    GroupKey,
+    GroupRecord,
+    GroupStatus,
+    JobStatus,
+)
+from luxrelay._relay.groups.waiting.driver import WaitingDriver
+from luxrelay._relay.parts import RelayParts
+from luxrelay.bus import topic_namespace
+
+_BLOCKED_SENT_MAX: Final = 256
+
+
+class GroupOverview:
+    """Created on the loop; any thread may call it. ``members`` are those that this relay serves."""
+
+    def __init__(
+        self,
+        parts: RelayParts,
+        key: GroupKey,
+        state: GroupMachine,
+        waiting: WaitingDriver,
+        members: Sized,
+        *,
+        peers: Peers,
+        role: GroupRole | None,
+    ) -> None:
+        self._parts, self._key, self._state, self._waiting = parts, key, state, waiting
+        self._members, self._peers, self._role = members, peers, role
+        self._clock = trio.lowlevel.current_clock()
+
+    def _at_coordinator(self) -> GroupActivity | None:
+        return self._role.activity(self._key) if self._role else None
+
+    def members_elsewhere(self) -> int:
+        """Return how many members other relays serve."""
+        shared = self._at_coordinator()
+        return max(self._peers.members(self._key), shared.members if shared else 0)
+
+    def blocked(self) -> list[Blocked]:
+        """Return the messages that it can neither deliver nor finish."""
+        if shared := self._at_coordinator():
+            return list(shared.blocked)
+        return list(self._state.dispatcher.blocked.copy().values())
+
+    def overdue(self) -> JobStatus | None:
+        """Return a job that a member has held so long that its handler may hang."""
+        if shared := self._at_coordinator():
+            return shared.overdue
+        return overdue_job(self._state, self._clock.current_time(), self._parts.clock_ms())
+
+    def activity(self) -> GroupActivity:
+        """Return what its coordinator sends to the other relays; blocks."""
+        state, now, now_ms = self._state, self._clock.current_time(), self._parts.clock_ms()
+        return GroupActivity(
+            members=len(self._members),
+            unacknowledged=state.unacknowledged,
+            totals=state.counts.totals,
+            duplicates=state.jobs.ids.duplicates,
+            blocked=self.blocked()[:_BLOCKED_SENT_MAX],
+            oldest=oldest_job(state, self._parts.store, (), now, now_ms, table=self._waiting.table),
+            overdue=self.overdue(),
+        )
+
+    def status(self, record: GroupRecord, dead_letters_evicted: int) -> GroupStatus:
+        """Return its numbers; blocks."""
+        state, store, members = self._state, self._parts.store, len(self._members)
+        heads, shared = heads_of(store, topic_namespace(record.topic)), self._at_coordinator()
+        now, now_ms = self._clock.current_time(), self._parts.clock_ms()
+        clients = self._role.clients(record.key) if self._role else members
+        return GroupStatus(
+            topic=record.topic,
+            name=record.name,
+            owner=record.owner,
+            members=clients,
+            lag=state.lag(heads),
+            unacknowledged=(shared or state).unacknowledged,
+            redelivered=state.counts.redelivered,
+            dead_lettered=state.counts.dead_lettered,
+            totals=(shared or state.counts).totals,
+            dead_letters_evicted=dead_letters_evicted,
+            expired=state.counts.expired,
+            duplicates=state.jobs.ids.duplicates,
+            peer_members=max(0, members + self.members_elsewhere() - clients),
+            blocked=self.blocked(),
+            oldest=(shared and shared.oldest)
+            or oldest_job(state, store, heads, now, now_ms, table=self._waiting.table),
+            overdue=self.overdue(),
+            coordinator=self._role.coordinator(record.key) if self._role else "",
+            at_coordinator=shared,
+            **asdict(record.settings),
+        )
