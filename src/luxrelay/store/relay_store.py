@@ -102,6 +102,8 @@ class RelayStore(StoreReading):
             database, self._gate, lambda: self._ledger.displaced, now_ms
         )
         self._recovery = Recovery(database, self._gate, release=self._release, attach=self._attach)
+        self.reopened = self._recovery.reopened
+        """Notified when the database was opened again after a failed write."""
 
         def note_names(names: Mapping[NamespaceId, str], gone: Sequence[NamespaceId]) -> None:
             ruled.update(names, gone)

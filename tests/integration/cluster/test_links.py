@@ -20,7 +20,7 @@ from luxrelay.client import PublisherConfig
 from luxrelay.errors import StoreError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.node import node as node_module
-from luxrelay.node._link import wire
+from luxrelay.node._link import calls, inbound, wire
 from luxrelay.node.config import load_config
 
 pytestmark = pytest.mark.slow
@@ -163,10 +163,10 @@ def test_requests_that_share_a_commit_share_its_frame_sync_and_signature(
                 store = relay.parts.store
                 monkeypatch.setattr(store, "_make_durable", counted(number, store._make_durable))
             before, asked = totals(), first.parts.replicas.counters.asked
-            calls = asyncio.gather(*(each.publish(DEVICE, "shared") for each in clients))
+            sends = asyncio.gather(*(each.publish(DEVICE, "shared") for each in clients))
             await asyncio.to_thread(eventually, lambda: seen["requests"] == 32, WAIT_S)
             free.set()
-            assert {len(each.stored_by) for each in await calls} <= {2, 3}
+            assert {len(each.stored_by) for each in await sends} <= {2, 3}
             await blocked
             return before, first.parts.replicas.counters.asked - asked
 
@@ -237,6 +237,52 @@ def test_what_a_peer_refuses_for_the_moment_comes_again(cluster, monkeypatch, ev
         eventually(lambda: len(refused) > 50, WAIT_S)
     eventually(lambda: second.holds == 50, WAIT_S)
     assert first.metrics.comparisons == 1
+
+
+@pytest.mark.parametrize("reopens", [0, 1], ids=["the one that has it", "the one that lacks it"])
+def test_relays_compare_when_either_has_reopened_its_store(
+    reopens, cluster, monkeypatch, eventually
+):
+    """A failed write may be there afterwards, and an unsynced one may be gone."""
+    first, second = relays = cluster.linked(2)
+    with monkeypatch.context() as patch, cluster.client(first) as client:
+        backlog = first.parts.links.table.backlogs[second.parts.host.peer_id]
+        patch.setattr(backlog, "add", lambda *_, **__: None)
+        client.publish(DEVICE, "on")
+    assert (first.holds, second.holds) == (1, 0)
+    store = relays[reopens].parts.store
+    store._database.write_error = "Input/output error"
+    store.recover()
+    eventually(lambda: second.holds == 1 and first.metrics.comparisons == 2, 30)
+
+
+def test_peers_take_turns_at_a_refill_and_send_each_message_once(cluster, monkeypatch, eventually):
+    """So a slow peer that has made the first offer does not keep a fast one from sending."""
+    *peers, third = cluster.linked(3)
+    third.stop()
+    with cluster.client(peers[0]) as client:
+        for number in range(40):
+            client.send(DEVICE, str(number))
+    eventually(lambda: peers[1].holds == 40, WAIT_S)
+    before, offering, offer = [each.metrics.sent for each in peers], set(), calls.PeerCalls.offer
+
+    async def together(self, kind, entries):
+        if len(entries) == 40:
+            offering.add(self)
+            while len(offering) < 2:  # noqa: ASYNC110  they are on two loops
+                await trio.sleep(0.001)
+        return await offer(self, kind, entries)
+
+    monkeypatch.setattr(calls.PeerCalls, "offer", together)
+    monkeypatch.setattr(calls.PeerCalls, "entries_max", 40)
+    monkeypatch.setattr(calls, "parts_of", lambda *_: iter([slice(0, 1)]))
+    monkeypatch.setattr(calls, "TURN_S", 0.0)
+    monkeypatch.setattr(inbound, "_PROMISE_S", WAIT_S)
+    third = cluster.start(3)
+    eventually(lambda: third.is_level(2), WAIT_S)
+    sent = [each.metrics.sent - count for each, count in zip(peers, before, strict=True)]
+    assert (third.holds, sum(sent)) == (40, 40)
+    assert all(sent)
 
 
 def test_a_source_that_has_reached_one_peer_has_reached_all(cluster, monkeypatch, eventually):

@@ -6,6 +6,7 @@ None is larger than the peer answers promptly, so a commit never waits long behi
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -22,7 +23,7 @@ from luxrelay.node._link.backlog import PeerBacklog
 from luxrelay.node._link.frames import FrameStream
 from luxrelay.node._link.parts import StreamParts
 from luxrelay.node._link.pushes import parts_of
-from luxrelay.node._link.window import AnswerWindow
+from luxrelay.node._link.window import LEAST_BYTES, AnswerWindow
 from luxrelay.node._link.wire import Disposition, Entry, Kind
 from luxrelay.store import StoredMessage
 
@@ -30,6 +31,9 @@ log = field_log(logging.getLogger("luxrelay.node._topic_stream"))
 
 ANSWER_S: Final = 120.0
 """How long the peer may take to answer a frame that has been written."""
+TURN_S: Final = 2.0
+"""How long the messages of one offer are sent before the rest is offered again. The receiver takes
+them from no other peer meanwhile, and another may be much faster."""
 
 
 class PeerCalls:
@@ -38,6 +42,8 @@ class PeerCalls:
     def __init__(self, parts: StreamParts, stream: FrameStream, backlog: PeerBacklog) -> None:
         self._parts, self._stream, self._backlog = parts, stream, backlog
         self._turn = trio.Lock()
+        self._offering = trio.Lock()
+        """To the receiver, a further offer means that the last one's messages have been sent."""
         self._answers, self._answered = trio.open_memory_channel[list[bytes]](1)
         self._window = AnswerWindow(wire.BATCH_BYTES)
 
@@ -61,7 +67,8 @@ class PeerCalls:
             await self._stream.send([frame])
             with trio.fail_after(ANSWER_S):
                 answer = b"".join(await self._answered.receive())
-            self._window.answered(len(frame), trio.current_time() - began)
+            if kind is not Kind.OFFER or len(frame) > LEAST_BYTES:  # it may have waited its turn
+                self._window.answered(len(frame), trio.current_time() - began)
         return answer
 
     async def name(self, topics: Iterable[NamespaceId]) -> None:
@@ -72,20 +79,36 @@ class PeerCalls:
 
     async def offer(self, kind: Kind, entries: Sequence[Entry]) -> set[Entry]:
         """Send those of some messages that the peer wants; return those that it has refused."""
-        refused: set[Entry] = set()
+        refused, count = set[Entry](), wire.ENTRIES_MAX
         while entries:
-            part, entries = entries[: self.entries_max], entries[self.entries_max :]
-            answer = await self.call(Kind.OFFER, map(Entry.encode, part))
-            if len(answer) != len(part):
-                raise wire.malformed()
-            refused |= await self.send(kind, compress(part, answer))
+            count = min(count, self.entries_max)
+            part, entries = entries[:count], entries[count:]
+            async with self._offering:
+                answer = await self.call(Kind.OFFER, map(Entry.encode, part))
+                if len(answer) != len(part):
+                    raise wire.malformed()
+                wanted = list(compress(part, answer))
+                left = await self._send(kind, wanted, refused, until=time.monotonic() + TURN_S)
+            if left:
+                entries, count = [*left, *entries], len(wanted) - len(left)
+            count *= 2
         return refused
 
-    async def send(
-        self, kind: Kind, entries: Iterable[Entry], *, whole: bool = False
-    ) -> set[Entry]:
-        """Send stored messages, with ``whole`` also large payloads; return the refused ones."""
-        wanted, refused = {each.content_id: each for each in entries}, set[Entry]()
+    async def send_whole(self, entries: Iterable[Entry]) -> None:
+        """Send stored messages with their payloads, however large."""
+        await self._send(Kind.LIVE, entries, set(), whole=True)
+
+    async def _send(
+        self,
+        kind: Kind,
+        entries: Iterable[Entry],
+        refused: set[Entry],
+        *,
+        whole: bool = False,
+        until: float = math.inf,
+    ) -> list[Entry]:
+        """Send stored messages and add to ``refused``; return those left at ``until``."""
+        wanted = {each.content_id: each for each in entries}
         while wanted:
             from_ms = min(each.timestamp for each in wanted.values())
             try:
@@ -100,7 +123,9 @@ class PeerCalls:
                 refused.update(
                     x for x, fate in zip(sent, fates, strict=False) if fate == Disposition.AGAIN
                 )
-        return refused
+                if time.monotonic() >= until:
+                    return [*(entry for entry, _ in found), *wanted.values()]
+        return []
 
     async def send_packed(self, kind: Kind, entries: Sequence[Entry], packed: bytes) -> bytes:
         """Send one frame of messages; return the answer, which the backlog has taken."""

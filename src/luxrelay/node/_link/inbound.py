@@ -17,7 +17,6 @@ import trio
 
 from luxrelay._relay.limits.threads import in_thread
 from luxrelay._relay.wakeup import LoopWakeup
-from luxrelay.errors import StoreError
 from luxrelay.gossip import PeerId
 from luxrelay.net.peer_streams import Obstacle
 from luxrelay.net.streams import RelayStream
@@ -32,6 +31,8 @@ LATE_MS: Final = 10_000
 """An offered message that is older than this was missed, and not merely slow."""
 _FRAMES_AT_ONCE: Final = 256
 _PROMISE_S: Final = 5.0
+_HOLD_S: Final = 20.0
+"""The longest wait of an offer for other peers; one of the last release does not take turns."""
 _LOOK_S: Final = 0.02
 
 
@@ -41,6 +42,8 @@ class SharedWork:
 
     turn: trio.Lock = field(default_factory=trio.Lock)
     """One frame at a time, so that an offer is answered after the same message was stored."""
+    offers: trio.Lock = field(default_factory=trio.Lock)
+    """Offers are answered in the order of arrival, so that no peer keeps another waiting."""
     promised: dict[PeerId, tuple[set[bytes], float]] = field(default_factory=dict)
     """The entries that were last wanted of each peer, and until when they may come."""
 
@@ -64,7 +67,7 @@ class LinkReader:
         self._parts, self._table, self._peer = parts, table, peer
         self._link = table.inbound[peer]
         self._shared, self._enter = shared, enter
-        self._cursor, self._generation = b"", -1
+        self._cursor, self._reopened = b"", False
         self._awaited = 0
         """How many of the promised messages have not come."""
         self.changed = LoopWakeup()
@@ -89,36 +92,35 @@ class LinkReader:
             self._shared.promised.pop(self._peer, None)
         return Obstacle.REFUSED
 
+    def store_reopened(self) -> None:
+        """Have the peer compare, because what was answered may have been lost; any thread."""
+        self._reopened = True
+        self.changed.tell()
+
     def _note_part(self) -> None:
         self._link.part_at = time.monotonic()
 
     async def _subscribe(self, stream: FrameStream) -> None:
         parts = self._parts
-        if not stream.linked:
+        if self._reopened:
+            self._cursor, self._reopened = b"", False
+        if stream.linked:
+            await parts.exchange_policies(self._peer)  # messages may be bound to versions we lack
+        else:
             patterns = map(str.encode, parts.own.patterns.patterns)
             await stream.send([wire.encode(Kind.SUBSCRIBE, patterns)])
-            return
-        await parts.exchange_policies(self._peer)  # messages may be bound to versions that we lack
-        generation = await trio.to_thread.run_sync(self._store_generation)
-        if generation != self._generation:  # what was answered may not have reached the disk
-            self._cursor, self._generation = b"", generation
         selection, peers = None, list[PeerId]()
-        while True:
+        while not self._reopened:
             frames = []
             if selection != parts.own.current:
                 selection = parts.own.current
                 frames.append(wire.encode(Kind.SUBSCRIBE, [self._cursor, *selection.encode()]))
             if peers != (linked := [x for x, link in self._table.inbound.items() if link.linked]):
                 frames.append(wire.encode(Kind.PEERS, peers := linked))
-            if frames:
+            if frames and stream.linked:
                 await stream.send(frames)
             await self.changed.wait(math.inf)
-
-    def _store_generation(self) -> int:
-        try:
-            return self._parts.store.topic_rows.generation()
-        except StoreError:  # it refuses every message until it has reopened
-            return -1
+        raise trio.ClosedResourceError("the store was reopened")
 
     async def _read(
         self, stream: FrameStream, receiver: Receiver, calls: trio.MemorySendChannel[Frame]
@@ -150,7 +152,9 @@ class LinkReader:
             if link.working:
                 link.working, link.worked_at = False, time.monotonic()
             late = kind is Kind.HISTORY or self._parts.clock_ms() - receiver.oldest_ms > LATE_MS
-            if receiver.stored > stored and late:
+            # From the offer on, or a catch-up that began earlier would fetch each message first.
+            wanted = kind is Kind.OFFER and link.state is State.COMPARING and any(answer)
+            if wanted or (receiver.stored > stored and late):
                 link.note_brought(receiver.stored - stored)
             self.has_policies |= kind not in {Kind.CURSOR, Kind.POLICY}  # it sends them first
             if kind is Kind.CURSOR:
@@ -163,15 +167,23 @@ class LinkReader:
 
     async def _answer(self, receiver: Receiver, kind: Kind, fields: Sequence[bytes]) -> bytes:
         shared, peer = self._shared, self._peer
-        if kind not in {Kind.LIVE, Kind.HISTORY}:
+        if kind not in {Kind.LIVE, Kind.HISTORY, Kind.NAMES}:
             shared.promised.pop(peer, None)
-        while True:
-            async with shared.turn:
-                if not (kind is Kind.OFFER and shared.is_coming(peer, fields)):
-                    answer = await trio.to_thread.run_sync(receiver.answer, kind, fields)
-                    self._note_promise(kind, fields, answer)
-                    return answer
-            await trio.sleep(_LOOK_S)
+        if kind is not Kind.OFFER:
+            return await self._answer_in_turn(receiver, kind, fields)
+        until = time.monotonic() + _HOLD_S
+        async with shared.offers:
+            while shared.is_coming(peer, fields) and time.monotonic() < until:  # noqa: ASYNC110
+                await trio.sleep(_LOOK_S)
+            return await self._answer_in_turn(receiver, kind, fields)
+
+    async def _answer_in_turn(
+        self, receiver: Receiver, kind: Kind, fields: Sequence[bytes]
+    ) -> bytes:
+        async with self._shared.turn:
+            answer = await trio.to_thread.run_sync(receiver.answer, kind, fields)
+            self._note_promise(kind, fields, answer)
+        return answer
 
     def _note_promise(self, kind: Kind, fields: Sequence[bytes], answer: bytes) -> None:
         promised, until = self._shared.promised, time.monotonic() + _PROMISE_S
@@ -179,7 +191,7 @@ class LinkReader:
             self._awaited = sum(answer)
             wanted = {each for each, wants in zip(fields, answer, strict=True) if wants}
             promised[self._peer] = wanted, until
-        elif self._peer in promised:
+        elif kind is not Kind.NAMES and self._peer in promised:
             self._awaited -= len(fields) // 4
             promised[self._peer] = promised[self._peer][0], until if self._awaited > 0 else 0.0
 

@@ -75,6 +75,7 @@ class PeerLinks:
         parts.names.learnt.subscribe(lambda _: server.changed(WorkKind.NAME))
         parts.policies.changed.subscribe(partial(server.changed, WorkKind.NAME))
         parts.hosted.changed.subscribe(lambda *_: self._tell_peers())
+        parts.store.reopened.subscribe(self._store_reopened)
         for protocol in (wire.LINK, wire.TOPICS):
             host.handle(protocol, server.serve)
 
@@ -101,6 +102,13 @@ class PeerLinks:
         under_way = any(x.state is State.COMPARING and not x.compared for x in links)
         if (any(x.compared for x in links) and not under_way) or not self._silent():
             self._open_barrier()
+
+    def _store_reopened(self) -> None:
+        """Compare both ways: an unsynced write may be lost, and a failed one may be there."""
+        for reader in self._readers.values():
+            reader.store_reopened()
+        for backlog in self.table.backlogs.values():
+            backlog.compare_again(0, time.monotonic())
 
     def _tell_peers(self) -> None:
         for reader in self._readers.values():

@@ -173,7 +173,7 @@ class LinkSender:
         while True:
             while entries := backlog.take_whole():
                 with self._owing(entries):
-                    await self._calls.send(Kind.LIVE, entries, whole=True)
+                    await self._calls.send_whole(entries)
             if not backlog.refused_count:
                 in_vain = 0
                 await self._due[WorkKind.RETRY].wait(math.inf)

@@ -68,7 +68,7 @@ class InboundLink:
         return self.linked and time.monotonic() - self.brought_at < BRINGING_S
 
     def note_brought(self, count: int) -> None:
-        """Count missed messages that were stored now."""
+        """Count missed messages that were stored now; 0 when some are about to come."""
         if not self.is_bringing():
             self.bringing_since = time.monotonic()
         self.brought, self.brought_at = self.brought + count, time.monotonic()

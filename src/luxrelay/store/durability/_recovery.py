@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from luxrelay._observers import Observers
 from luxrelay.errors import StoreError
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.rocks import Database
@@ -49,6 +50,7 @@ class Recovery:
         self._next = 0.0
         self.recovered = 0
         """Times the database was opened again."""
+        self.reopened: Observers[()] = Observers()
 
     def try_again(self) -> None:
         """Reopen the database if it has failed and its disk has free space.
@@ -73,6 +75,7 @@ class Recovery:
                 finally:
                     self._attach()
                 self.recovered += 1
+        self.reopened.notify()
 
     def _is_due(self) -> bool:
         """Return True if the database is still failed and there is enough free space."""
