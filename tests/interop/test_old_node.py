@@ -74,6 +74,8 @@ FIRST_RELEASES = (OLD, "ba98f2a9")
 """The releases without replicas, groups, batches and KZG."""
 LATER_RELEASES = ("e2253339", "f31dd203")
 RELEASES = (*FIRST_RELEASES, *LATER_RELEASES)
+WITHOUT_PATTERNS = (*FIRST_RELEASES, "e2253339")
+"""Also without pages of history."""
 PARENT = topic_namespace("/chat/1/room")
 COUNT = 20
 """Messages published at each node."""
@@ -218,7 +220,7 @@ def test_a_relay_of_a_release_refuses_a_group(release: str, new_node: Callable[[
         Subscriber("/chat/1/room", group="billing", relay=relay)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", WITHOUT_PATTERNS)
 def test_a_relay_of_a_release_refuses_a_pattern(
     release: str, new_node: Callable[[str], Any]
 ) -> None:
@@ -601,7 +603,7 @@ def test_how_to_upgrade_and_roll_back(
     assert (back.peer_id, messages(back)) == (before.peer_id, 3 * COUNT)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", WITHOUT_PATTERNS)
 def test_history_over_an_upgrade_a_rollback_and_another_upgrade(
     release: str, new_node: Callable[[str], Any]
 ) -> None:
