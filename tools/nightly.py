@@ -54,6 +54,15 @@ PARTS: dict[str, Part] = {
     "adversary": Part("adversary SEQUENCES=100000", "SEQUENCES=600"),
     "model": Part("model-short model HISTORIES=150", "HISTORIES=4"),
     "history": Part("history SEEDS=1-15 'ARGS=--workloads messages'", "SEEDS=1"),
+    "history-links": Part(
+        "history SEEDS=1-5 'ARGS=--workloads messages,fleet --faults link,flap,kill,restart'",
+        "SEEDS=1",
+    ),
+    "history-links-release": Part(
+        "history SEEDS=1-5 'ARGS=--workloads messages,fleet --release f31dd203 "
+        "--faults link,flap,kill,restart'",
+        "SEEDS=1",
+    ),
     "history-progress": Part("npm history SEEDS=1-2 'ARGS=--workloads progress_node'", "SEEDS=1"),
     "history-progress-release": Part(
         "history SEEDS=1-3 'ARGS=--release f31dd203 --faults full-disk,slow-refill,wipe'", "SEEDS=1"
