@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.seq_ranges import SeqRanges, minus
 from luxrelay.store.namespaces import NamespaceHead
 
@@ -42,3 +42,5 @@ class QueueReleases:
 
     released: Callable[[NamespaceId, NamespaceHead], Releasable] = lambda _queue, _: Releasable()
     """Answers for a queue and one of its lanes; it is called under the writer's lock."""
+    is_other: Callable[[NamespaceId, NamespaceId, int, ContentId], bool] = lambda *_: False
+    """For a queue, lane and sequence: whether a content is known not to be the finished job."""

@@ -9,11 +9,11 @@ import pytest
 from clusters import Cluster  # in tests/support
 from relay_pages import get, is_ready
 
-from luxrelay import Publisher, Subscriber, connect
+from luxrelay import Client, Group, Publisher, Subscriber, connect
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.groups.file import read_group
 from luxrelay.cli.main import main
-from luxrelay.client import PublisherConfig
+from luxrelay.client import PublisherConfig, Query
 from luxrelay.client.calls import Call
 from luxrelay.errors import PublishError
 from luxrelay.node.folder import read_runtime
@@ -113,6 +113,36 @@ def test_a_full_queue_refuses_until_jobs_are_finished(relays, eventually):
     assert relays.work(2, 12) == [str(each) for each in range(18, 30)]
     eventually(lambda: relays.lags(1) == {GROUP: 0})
     assert get(relays.at(1).http, "/healthz")[1]["problems"] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("slow", [False, True], ids=["below the floor", "behind a slow job"])
+def test_jobs_run_whose_slots_were_used_again_and_released_while_their_relay_was_away(relays, slow):
+    relays.submit(1, ["first"], replicas=2)
+    relays.stop(1)
+    relays.submit(2, ["apart-1", "apart-2"])
+    relays.kill(2)
+    Cluster.start(relays, 1)  # alone, it serves without becoming ready
+    relay, group = connect(relays.at(1).gateway, relays.token), Group(GROUP, ack_wait_s=600)
+    with Client(relay) as worker, worker.subscribe(TOPIC, group=group) as jobs:
+        first = jobs.receive(WAIT_S)
+        if not slow:
+            first.ack(wait=True)
+        for _ in range(3):
+            relays.submit(1, range(9), 10_000)
+            for _ in range(9):
+                jobs.receive(WAIT_S).ack(wait=True)
+        with relay.client() as client:
+            stored = client.messages(Query(namespace_id=first.header.namespace_id))
+            assert not {2, 3} & {each.header.seq for each in stored}
+
+        relays.start(2)
+        late = [jobs.receive(WAIT_S) for _ in range(2)]
+        assert sorted(each.text for each in late) == ["apart-1 ", "apart-2 "]
+        for each in (first, *late):
+            each.ack(wait=True)
+        relays.submit(2, ["last"])
+        assert jobs.receive(WAIT_S).text == "last "
 
 
 def test_progress_is_taken_only_from_a_configured_peer(relays, eventually):

@@ -8,9 +8,11 @@ import pytest
 
 from luxrelay._relay.groups import exchange
 from luxrelay._relay.groups.exchange import Frame, GroupOffer
+from luxrelay._relay.groups.finished_slots import KEEP_MS
 from luxrelay.client import Gap, Group, LaneSigner, Outgoing
+from luxrelay.sync import WireMessage
 
-from .conftest import now_ms
+from .conftest import PARENT, now_ms
 from .test_consumer_groups import WAIT_S, payloads_of
 from .test_group_lanes import QUEUE, Works, copy, sender, works
 
@@ -82,9 +84,26 @@ def test_a_peer_that_was_away_repeats_no_released_job(
     relay, peer, one = works(**SMALL), works("peer", **SMALL), sender()
     jobs = work_behind_a_slow_job(relay, one)
     copy(peer, [*jobs[:2], jobs[2] if case == "same" else sender(one, 3).sign(b"new", now_ms())])
+    relay.pass_time(KEEP_MS)
     exchange_progress(peer, relay)
     expected = [b"slow"] if case == "same" else [b"slow", JOB, b"new"]
     assert peer.work(len(expected), window=5) == expected
+
+
+def test_an_earlier_job_that_a_peer_has_in_a_released_slot_runs(
+    works: Callable[..., Works],
+) -> None:
+    relay, peer, one = works(**SMALL), works("peer", **SMALL), sender()
+    earlier = sender(one, 3).sign(b"earlier", now_ms() + 2)
+    jobs = work_behind_a_slow_job(relay, one)
+    copy(peer, [*jobs[:2], earlier])
+    exchange_progress(peer, relay)
+    _name_finished(relay, peer, one)
+    assert peer.status().lag == 2
+
+    wire = [WireMessage(header=each.header, blob=each.blob) for each in (jobs[1], earlier)]
+    relay.stand.ingest.history(PARENT, wire)
+    assert sorted(relay.work(2, window=5)) == [b"earlier", b"slow"]
 
 
 def test_a_peer_stops_expecting_the_jobs_that_it_never_had(works: Callable[..., Works]) -> None:

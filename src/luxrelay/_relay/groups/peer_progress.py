@@ -11,6 +11,7 @@ import trio
 
 from luxrelay._relay.groups import comparison, reading
 from luxrelay._relay.groups.exchange import RANGES_MAX, RUNS_MAX, LaneOffer
+from luxrelay._relay.groups.finished_slots import FinishedSlots
 from luxrelay._relay.groups.lane_table import gone_up_to
 from luxrelay._relay.groups.state import GroupMachine
 from luxrelay._relay.groups.values import Deleted, FinishedMessage, Known, StoredSlots
@@ -38,6 +39,7 @@ class PeerProgress:
         waiting: Has its jobs that wait on disk, and its finished ids.
         compared: Keeps notices from the state, which fits the store by then.
         moved: Called with the lanes in which a peer's word has finished something.
+        finished: What its queue may have deleted, and can still be named.
         releases: The topic is a queue for this group.
 
     """
@@ -51,10 +53,12 @@ class PeerProgress:
         *,
         compared: Callable[[], AbstractAsyncContextManager[None]],
         moved: Callable[[Collection[NamespaceId]], None],
+        finished: FinishedSlots,
         releases: bool,
     ) -> None:
         self._parts, self._work, self._state, self._waiting = parts, work, state, waiting
         self._compared, self._moved, self._releases = compared, moved, releases
+        self._finished = finished
 
     async def lanes(self) -> list[NamespaceId]:
         """Return the lanes that the group has a state of, read or not."""
@@ -91,9 +95,13 @@ class PeerProgress:
     ) -> tuple[list[FinishedMessage], int]:
         """Return the finished messages in ranges, and the last sequence read if more follow."""
         store, state, now_ms = self._parts.store, self._state, self._parts.clock_ms()
+        remembered = self._finished.within(name, ranges)
 
         def read(known: Known) -> tuple[dict[int, list[ContentId]], set[ContentId]]:
             found = reading.contents(store, name, ranges, limit, now_ms)
+            if remembered:
+                seqs = sorted(found.keys() | remembered.keys())[:limit]
+                found = {x: list({*found.get(x, ()), *remembered.get(x, ())}) for x in seqs}
             return found, comparison.recent(store, name, known, found, now_ms)
 
         async with self._compared():
@@ -133,12 +141,12 @@ class PeerProgress:
             reopened = await self._waiting.reopen([*named, *(x[:2] for x in offers)])
             for offer, (stored, is_current, runs) in zip(offers, found, strict=True):
                 before = state.finished(name := offer.namespace_id)
-                deleted = self._deleted(offer, stored)
-                if runs:
-                    deleted = (deleted or Deleted(0))._replace(runs=runs)
+                deleted = self._unnamed(name, self._deleted(offer, stored), runs)
                 if is_current:
                     state.hear(name, offer.ranges, offer.newest_ms)
                 if offer.contents:
+                    if self._releases:
+                        self._finished.add(offer.contents, now_ms)
                     state.merge(offer.contents, stored, trio.current_time())
                     moved += [name] * (state.finished(name) != before)
                 head = stored.head
@@ -170,6 +178,21 @@ class PeerProgress:
             return None
         deleted = self._state.lanes.deleted(stored.head, releases=self._releases)
         return deleted if deleted and minus([(1, deleted.seq)], offer.ranges) else None
+
+    def _unnamed(
+        self, name: NamespaceId, deleted: Deleted | None, runs: Sequence[ReleasedRun]
+    ) -> Deleted | None:
+        """Return the word on deleted messages, without those that `contents` can still name.
+
+        The peer finishes whatever it has in those slots, which may be another job.
+        """
+        if name not in self._state.lanes:  # nothing is named of a lane that was dropped
+            return (deleted or Deleted(0))._replace(runs=runs) if runs else deleted
+        if deleted and deleted.header_hash and self._finished.within(name, [(1, deleted.seq)]):
+            deleted = Deleted(deleted.seq)
+        named = of_seqs(self._finished.within(name, spans(runs))) if runs else ()
+        rest = [ReleasedRun(*x, run.newest_ms) for run in runs for x in minus([run[:2]], named)]
+        return (deleted or Deleted(0))._replace(runs=rest[:RUNS_MAX]) if rest else deleted
 
     async def merge_deleted(self, answers: Sequence[LaneOffer]) -> None:
         """Accept a peer's report of finished messages that it has deleted, and so cannot name."""

@@ -44,7 +44,7 @@ from luxrelay._relay.limits.refusals import busy_refusal
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.log import field_log
 from luxrelay._relay.parts import RelayParts
-from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.errors import GatewayError, NodeError
 from luxrelay.net.guarded import Faults
 from luxrelay.net.scopes import ReadyReport
@@ -116,6 +116,7 @@ class Groups:
                 if key not in self.runners:
                     await self._create(self._new_record(key))
             parts.store.queues.released = self.released
+            parts.store.queues.is_other = self._is_other
             self._nursery.start_soon(self._replication.run, self._faults)
             if self._coordination is not None:
                 self._nursery.start_soon(self._coordination.run, self._faults)
@@ -366,6 +367,12 @@ class Groups:
         runners = [self.runners.get((topic, name)) for name in self._parts.queues[topic]]
         found = [Releasable() if each is None else each.released(head) for each in runners]
         return reduce(Releasable.shared_with, found)
+
+    def _is_other(self, queue: NamespaceId, lane: NamespaceId, seq: int, x: ContentId) -> bool:
+        if (topic := self._queues.get(queue)) is None:
+            return False
+        runners = (self.runners.get((topic, name)) for name in self._parts.queues[topic])
+        return any(each.finished.is_other(lane, seq, x) for each in runners if each is not None)
 
     # Administration.
 

@@ -18,6 +18,7 @@ from luxrelay._relay.groups.dead_letters import DeadLetters
 from luxrelay._relay.groups.dispatch import MemberRecord
 from luxrelay._relay.groups.expiry import Expiry
 from luxrelay._relay.groups.file import TABLE_SUFFIX, GroupFile, SavedGroup
+from luxrelay._relay.groups.finished_slots import FinishedSlots
 from luxrelay._relay.groups.group_letters import GroupLetters
 from luxrelay._relay.groups.lane_table import GroupLaneTable
 from luxrelay._relay.groups.overview import GroupOverview
@@ -122,6 +123,8 @@ class GroupRunner:
             self._release.saved(saved.lanes, saved.checked_ms)
         idle_max = min(config.group_lanes_max, parts.store.config.namespaces_max)
         self._expiry = Expiry(parts.store, self._topic, self._state, idle_max, self._ask)
+        self.finished = FinishedSlots()
+        """Stays empty unless the topic is a queue for this group."""
         self.progress = PeerProgress(
             parts,
             work,
@@ -129,6 +132,7 @@ class GroupRunner:
             self._waiting,
             compared=self._compared,
             moved=lambda lanes: peers.changed(self.record, (), lanes),
+            finished=self.finished,
             releases=self._release is not None,
         )
         self.overview = GroupOverview(
@@ -235,6 +239,8 @@ class GroupRunner:
             if (wake := self._members.get(state.dispatcher.woken.pop())) is not None:
                 wake()
         if state.handled:
+            if self._release is not None:
+                self.finished.add(state.handled, self._parts.clock_ms())
             self._peers.changed(self.record, state.handled, ())
             state.handled = []
         self._payloads.wake()
@@ -437,6 +443,7 @@ class GroupRunner:
 
     def _settle_holes(self, now_ms: int) -> None:
         connected, listed = self._peers.connected()
+        self.finished.expire(now_ms, all_connected=connected == listed)
         if self._release and connected == listed and not self._parts.feed.expects(self._topic):
             wait_ms = round(1000 * CATCH_UP_WAIT_S) if listed else self._parts.config.gap_wait_ms
             self._release.settled_ms = now_ms - wait_ms

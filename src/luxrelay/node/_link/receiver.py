@@ -236,6 +236,8 @@ class Receiver:
         parts, store = self._parts, self._parts.store
         if store.has(entry.content_id) or store.keeps_loser(entry.content_id, now_ms):
             return False
+        if store.queues.is_other(entry.parent, entry.lane, entry.seq, entry.content_id):
+            return True
         if store.is_released(entry.lane, entry.seq, entry.timestamp):
             return False
         if not self._linked and entry.parent in parts.own.current.headers:

@@ -33,6 +33,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.finality import FinalityState
 from luxrelay.errors import StoreError
 from luxrelay.store import blobs, layout
+from luxrelay.store._queues import QueueReleases
 from luxrelay.store._quotas import Lack, Shortage
 from luxrelay.store._released import RunChanges
 from luxrelay.store._slots import Equivocation, SlotCandidate, settle
@@ -360,7 +361,14 @@ _NEVER = 2**64
 class PendingWrite:
     """Decides messages one by one; `commit` makes all of it true at once."""
 
-    def __init__(self, database: Database, ledger: Ledger, config: RelayStoreConfig) -> None:
+    def __init__(
+        self,
+        database: Database,
+        ledger: Ledger,
+        config: RelayStoreConfig,
+        queues: QueueReleases | None = None,
+    ) -> None:
+        self._queues = queues
         self._database = database
         self._ledger = ledger
         self._slices = ledger.slices
@@ -830,6 +838,9 @@ class PendingWrite:
         is_copy = message.replicated and self._ledger.is_released(
             state, header.seq, header.timestamp
         )
+        if is_copy and self._queues is not None:
+            name, content = state.namespace_id, header.content_id
+            is_copy = not self._queues.is_other(state.parent, name, header.seq, content)
         return is_copy or (header.seq <= state.contiguous and self._is_thinned(slot))
 
     def _is_thinned(self, slot: bytes) -> bool:

@@ -145,6 +145,7 @@ class StoreWriter:
         self._database = database
         self._ledger = ledger
         self._config = config
+        self._queues = queues
         self._evictor = Evictor(ledger, config)
         self._releaser = Releaser(ledger, config, queues)
         self._blobs = BlobCapacity(ledger, config)
@@ -458,7 +459,7 @@ class StoreWriter:
 
     def _begin(self) -> PendingWrite:
         self._require_changeable()
-        return PendingWrite(self._database, self._ledger, self._config)
+        return PendingWrite(self._database, self._ledger, self._config, self._queues)
 
     def _begin_release(self) -> ReleaseGroup:
         self._require_changeable()
