@@ -134,7 +134,9 @@ def refused(answer: GatewayResponse) -> ClientRefusedError:
     else:
         error = ClientRefusedError(
             f"status {answer.status} without the error details that a gateway sends",
-            hint="Check the address and the port: this is another service, or a proxy in front; "
+            hint="a proxy in front cannot reach the relay: is the relay running?"
+            if answer.status in {502, 503, 504}
+            else "Check the address and the port: this is another service, or a proxy in front; "
             "a relay's gateway is on gateway.listen",
         )
     error.status, error.problem = answer.status, problem

@@ -106,7 +106,8 @@ class Connection:
         ]
         for client, probe, stall in zip(clients, probes, stalls, strict=True):
             client._stall = probe._stall = stall  # noqa: SLF001
-        places = [each.endpoint.place for each in clients]
+        # Behind a reverse proxy, only their paths may tell the relays apart.
+        places = [each.endpoint.place + each.endpoint.prefix for each in clients]
         return RelayChoice(clients, places, probes, self.failover_s, stalls, clock=time.monotonic)
 
 

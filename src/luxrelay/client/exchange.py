@@ -111,14 +111,14 @@ class Endpoint:
 
     @property
     def place(self) -> str:
-        """Host and port for the text of errors, the port also where none was given."""
+        """Host and port, the port also where none was given."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port}"
 
     @property
     def route(self) -> str:
-        """`place`, and the proxy on the way if there is one."""
-        return f"{self.place} through {self.proxy}" if self.proxy else self.place
+        """`place` with the path, and the proxy on the way if there is one."""
+        return self.place + self.prefix + (f" through {self.proxy}" if self.proxy else "")
 
     def headers(self, more: Mapping[str, str]) -> list[tuple[str, str]]:
         """Return the headers of a request."""

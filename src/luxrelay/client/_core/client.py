@@ -203,7 +203,7 @@ class ClientCore(Generic[Port]):
         (what, at), now = self._reported, self.runtime.now()
         if error.what != what or now - at > _REPORTED_S:
             self._reported = error.what, now
-            LOG.warning("%s; %s; trying again", error.what, error.where)
+            LOG.warning("%s; trying again", "; ".join(filter(None, (error.what, error.where))))
 
     def report_incomplete(self, reason: str) -> None:
         """Log that history may lack messages; once while the reason stays the same."""
