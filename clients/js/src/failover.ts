@@ -8,7 +8,8 @@ import { topicNamespace } from "./namespace.js";
 import { PatternGateway } from "./pattern-gateway.js";
 import { Patterns } from "./patterns.js";
 import { probeRelay } from "./probe.js";
-import { LOGGED_OUT, REVOKED_USER } from "./token.js";
+import { isRevocation } from "./responses.js";
+import { LOGGED_OUT } from "./token.js";
 import { Condition, SharedPause, sleep, waitUpTo } from "./wait.js";
 
 export const PAUSE_MS_MIN = 100;
@@ -19,6 +20,8 @@ const BUSY_MS_MAX = 60_000;
 const OTHERS_SHARE = 0.4;
 /** The longest time between two moves to one relay that reports no impairment, and then fails. */
 const HOLD_MS_MAX = 300_000;
+/** How long a revoked user's fresh tokens are tried: `iat` has whole seconds, so the first may count as revoked. */
+const REVOKED_MS = 2000;
 
 /** The pauses before the next relay and after all have failed. Users of a `connect` share them, and so one probe. */
 const pauses = new WeakMap<Connection, Record<"next" | "backoff", SharedPause>>();
@@ -91,6 +94,8 @@ export class Failover {
   readonly #holds = new Map<Gateway, [number, number]>();
   /** Whether a refusal for the token's scope has already been answered with a fresh token. */
   #renewed = false;
+  /** When the user was first called revoked since the last success. */
+  #revokedAt: number | undefined;
   #wasOffline = false;
   #failedRounds = 0;
 
@@ -205,6 +210,7 @@ export class Failover {
     this.#round.clear();
     this.#failedRounds = 0;
     this.#renewed = false;
+    this.#revokedAt = undefined;
   }
 
   /** Waits as long as a relay has asked. */
@@ -229,7 +235,9 @@ export class Failover {
     }
 
     // Relays pass a revocation on, so it stands for all. Otherwise one that is down would hide the reason.
-    const revoked = error instanceof RefusedError && error.problem["where"] === REVOKED_USER;
+    const revoked = error instanceof RefusedError && isRevocation(error.problem);
+    if (revoked) this.#revokedAt ??= performance.now();
+    if (!(error instanceof RefusedError) || error.status >= 500) this.current.http.state.probe.outdated = true;
     this.#round.set(this.current, error);
     const errors = revoked ? [error] : [...this.#round.values()];
     const whole = revoked || errors.length === this.all.length;
@@ -285,6 +293,7 @@ export class Failover {
     const { status, problem } = error;
     if ([408, 429].includes(status) || (status >= 500 && ![501, 505].includes(status))) return true;
     if (!this.#waitsOutOutages) return false;
+    if (isRevocation(problem) && performance.now() - (this.#revokedAt ?? 0) > REVOKED_MS) return false;
     // The backend may hand out a bad token for a while. To end a session it returns null, or fewer rights.
     if (status === 401) return this.current.http.connection.token.renewable;
     // Some proxies answer 404, 403 or a redirect while their relay restarts.

@@ -26,9 +26,10 @@ import {
   type Sign,
   type Signed,
 } from "./outbox.js";
+import { probeRelay } from "./probe.js";
 import { encodeRecord } from "./records.js";
 import type { Replication } from "./replicas.js";
-import { exceeded } from "./responses.js";
+import { exceeded, isRevocation } from "./responses.js";
 import type { Spool } from "./spool.js";
 import { KEEP_MS_UNKNOWN, type Store, storing, valueName } from "./store.js";
 import { sleep, waitUpTo } from "./wait.js";
@@ -69,6 +70,12 @@ function isBusy(error: unknown): error is RefusedError {
 function storedNothing(error: unknown): error is RefusedError {
   if (isBusy(error)) return true;
   return error instanceof RefusedError && error.status >= 400 && error.status < 500 && error.status !== 408;
+}
+
+/** Only Node says that no connection came about; a browser hides it. */
+function neverLeft(error: unknown): boolean {
+  const failure = (error as { cause?: { cause?: { code?: unknown } } } | undefined)?.cause?.cause;
+  return error instanceof NoTokenError || failure?.code === "ECONNREFUSED";
 }
 
 function isTooLarge(error: RefusedError): boolean {
@@ -171,8 +178,9 @@ export class LaneWriter {
     this.trouble = "";
     try {
       await storing(this.#name, this.#load.bind(this));
-      if (this.outbox.entries.length) await this.#settle();
-      else if (spools[0]) this.#take(spools[0], this.#batchLength(spools[0].entries));
+      const resumes = this.outbox.entries.length > 0;
+      if (!resumes && spools[0]) this.#take(spools[0], this.#batchLength(spools[0].entries));
+      if (resumes || this.outbox.entries.some(({ outcome }) => outcome)) await this.#settle();
       while (this.outbox.entries.length) await this.#attempt();
     } finally {
       await release();
@@ -220,6 +228,8 @@ export class LaneWriter {
 
   #batchLength(queue: readonly Entry[]): number {
     let count = 0;
+    while (queue[count]?.outcome) count++;
+    if (count) return count; // they were refused in the queue, and need no request
     let bytes = 0;
     for (const { payload } of queue.slice(0, this.#fitting(queue, BATCH_MAX)[0])) {
       count++;
@@ -294,9 +304,23 @@ export class LaneWriter {
   /** Every relay refuses to take messages, so whatever is queued fails, and later ones may try again. */
   async #refused(refusal: RefusedError): Promise<void> {
     for (const spool of this.#spools) this.#take(spool, Infinity);
-    this.outbox.refuse(refusal);
+    // A message that a relay may have waits for a better token, if one can come.
+    const { code } = refusal.problem;
+    const { renewable } = this.#relays.current.http.connection.token;
+    const tokenStays = !renewable && (code === "gateway.token" || code === "gateway.scope");
+    this.outbox.refuse(refusal, tokenStays || isRevocation(refusal.problem));
     await this.#settle();
     if (this.outbox.entries.length) await this.#options.idle(REFUSED_PAUSE_MS);
+  }
+
+  /** After a message has failed for a budget, the waiting ones that are no smaller fail without a request each. */
+  #refuseOverBudget(answered: readonly Entry[]): void {
+    const failed = answered.find(({ outcome, verdict }) => outcome && verdict?.code === Code.rateLimited);
+    if (!failed) return;
+    for (const entry of [this.outbox, ...this.#spools].flatMap(({ entries }) => entries)) {
+      if (entry.header || entry.outcome || entry.payload.length < failed.payload.length) continue;
+      [entry.outcome, entry.verdict] = ["refused", failed.verdict];
+    }
   }
 
   /** Sends one batch; returns how long the relay asks us to wait. */
@@ -305,6 +329,8 @@ export class LaneWriter {
     // A relay goes on accepting a time that only it has, so no refusal would prompt this check.
     const checkClock = this.#offsetMs && this.#relays.all[1] && performance.now() - this.#surveyedAt > ADOPTED_TIME_MS;
     if (this.#surveyed !== gateway || checkClock) await this.#survey(gateway);
+    // If the relay is gone, a question leaves no message in doubt.
+    else if (gateway.http.state.probe.outdated) await probeRelay(gateway.http, true);
     const { uplink } = gateway.http.state;
     const { entries } = this.outbox;
     const signed = entries.filter(({ header }) => header);
@@ -348,6 +374,7 @@ export class LaneWriter {
         this.outbox.slotHas(entry, await gateway.header(this.lane, entry.header.seq, this.#limits.boundNetwork));
       }
       this.outbox.review(unclear, view);
+      this.#refuseOverBudget(unclear);
       await this.#settle();
     }
     for (const entry of batch) {
@@ -383,7 +410,7 @@ export class LaneWriter {
       // The relay might close the connection on a larger request before its answer is read.
       if (body.length <= this.#limits.bodyBytesMax) return await gateway.publish(body, ids, this.#options.replication);
     } catch (error) {
-      const unsent = storedNothing(error) || error instanceof NoTokenError;
+      const unsent = storedNothing(error) || neverLeft(error);
       if (!unsent) for (const entry of batch) entry.holders.add(gateway.http.url);
       // Smaller batches would only be more requests. One refusal may be for the costs of other lanes.
       this.#overBudget = storedNothing(error) && error.status === 429 && exceeded(error) !== "requests";

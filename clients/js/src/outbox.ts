@@ -16,6 +16,7 @@ import { covers, type Range } from "./ranges.js";
 export const Code = {
   notCarried: 1001,
   sequenceGap: 1002,
+  rateLimited: 1006,
   timestampInvalid: 1008,
   blobTooLarge: 1108,
   contention: 1208,
@@ -62,7 +63,7 @@ export class Entry {
   sendings = 0;
   /** The relays that may have stored this header without confirming it. */
   holders = new Set<string>();
-  /** When it was first refused while another relay might have it. */
+  /** When it or a message of its lane was first refused while another relay might have it. */
   refusedAtMs: number | undefined;
   /** Times that it was signed again because a relay had the same bytes from another publisher. */
   duplicates = 0;
@@ -139,10 +140,16 @@ export class Outbox {
     this.taken = new Map([...this.taken, [queueId, entries.at(-1)?.number ?? 0] as const].slice(-QUEUES_MAX));
   }
 
-  /** Ends the messages that no relay can have, after every relay has refused to take any. */
-  refuse(cause: Error): void {
-    for (const entry of this.entries.filter(({ holders, outcome }) => !holders.size && !outcome)) {
-      [entry.outcome, entry.cause, entry.verdict] = ["refused", cause, undefined];
+  /**
+   * Ends the messages that no relay can have, after every relay has refused to take any. If that is `forGood`, the
+   * others end too, except those of a saved outbox: no caller waits for them, and a later run may finish them.
+   */
+  refuse(cause: Error, forGood: boolean): void {
+    for (const entry of this.entries) {
+      const inDoubt = entry.holders.size > 0;
+      if (entry.outcome || (inDoubt && !(forGood && entry.number))) continue;
+      if (inDoubt) this.usedSeq = Math.max(this.usedSeq, entry.header?.seq ?? 0);
+      [entry.outcome, entry.cause, entry.verdict] = [inDoubt ? "unknown" : "refused", cause, undefined];
     }
   }
 
@@ -203,6 +210,8 @@ export class Outbox {
     let freeSeq = Infinity;
     for (const entry of absent) {
       const { seq } = entry.header;
+      // A budget refuses all that follows in a request, also smaller messages that would fit.
+      if (seq > freeSeq && entry.verdict?.code === Code.rateLimited) continue;
       if (!this.#isOutdated(entry, view)) entry.outcome = "refused";
       else if (seq <= fixedSeq) this.#sign(entry, seq);
       if (seq > fixedSeq) freeSeq = Math.min(freeSeq, seq);
@@ -273,8 +282,10 @@ export class Outbox {
     // Without contention, the slot may have been taken by this very message, which has expired.
     if (contended || !taken) entry.holders.delete(relay);
     if (entry.holders.size) {
-      entry.refusedAtMs ??= this.ownClock();
-      if (entry.holders.has(relay) || Math.abs(this.ownClock() - entry.refusedAtMs) >= DOUBT_MS) {
+      const nowMs = this.ownClock();
+      // The messages of a lost request wait together, and not one after another.
+      if (!entry.refusedAtMs) for (const each of this.entries) if (each.holders.size) each.refusedAtMs ??= nowMs;
+      if (entry.holders.has(relay) || Math.abs(nowMs - (entry.refusedAtMs ?? nowMs)) >= DOUBT_MS) {
         entry.outcome = "unknown";
         this.usedSeq = Math.max(this.usedSeq, seq);
       }

@@ -431,8 +431,10 @@ export class Publisher {
 
   /** Returns the error that names the first of these messages, and gives all of them back. */
   #failure(entries: Entry[], which: string, remark = ""): PublishError {
-    const { outcome, verdict, cause } = entries[0] ?? {};
-    const fate = outcome === "refused" ? "was refused" : "may have been stored";
+    const { outcome, verdict, cause, holders = [] } = entries[0] ?? {};
+    const silent = [...holders].filter(Boolean).join(" or ");
+    const doubt = silent && ` by ${silent}, which did not confirm it; a later attempt was refused`;
+    const fate = outcome === "refused" ? "was refused" : `may have been stored${doubt}`;
     const why = cause?.message ?? verdict?.reason ?? "";
     const error = this.#error(`${which} ${fate}: ${why}${remark}`, verdict?.code, cause && { cause });
     const given = entries.map(({ payload }) => unwrap(payload));

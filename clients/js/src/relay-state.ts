@@ -32,6 +32,8 @@ export class ProbeState {
   last: Probed | undefined;
   /** Whether the last request has no such answer. */
   failing = false;
+  /** Whether the relay has failed for some publisher or subscriber since that answer. */
+  outdated = false;
   /** The request that is under way. */
   running: { result: Promise<Probed>; stop: AbortController; waiters: number } | undefined;
   /** The last impairment that the application was warned of since the relay was healthy. */
@@ -39,7 +41,7 @@ export class ProbeState {
 
   succeeded(probed: Probed): Probed {
     if (!probed.limits["impaired"]) this.#warnedOf = "";
-    this.failing = false;
+    this.failing = this.outdated = false;
     return (this.last = probed);
   }
 

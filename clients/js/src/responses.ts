@@ -9,14 +9,23 @@ export interface HttpAnswer {
   readonly body: Uint8Array;
 }
 
+/** Returns whether a problem document says that the operator has revoked the user. */
+export function isRevocation(problem: JsonObject): boolean {
+  return problem["where"] === "revoked user";
+}
+
 /** Returns the error for a problem document, or for a proxy's page. */
 export function refusal(url: string, status: number, problem: JsonObject, retryAfterS = 0): RefusedError {
-  const { code, detail, where, hint, retryAfterMs } = problem;
+  const { code, detail, where, retryAfterMs } = problem;
+  // Relays advise a new token also to a user whose new ones they refuse.
+  const hint = isRevocation(problem) ? "a token with a later iat works, unless the user is banned" : problem["hint"];
   const parts = [code, detail, where, hint].filter((part) => typeof part === "string" && part);
   const text =
     typeof code === "string"
       ? parts.join(": ").slice(0, 600)
-      : `status ${status} is not a gateway's answer; check the address (redirects are not followed)`;
+      : [502, 503, 504].includes(status)
+        ? `status ${status} from a proxy: the relay behind it is down or cannot be reached`
+        : `status ${status} is not a gateway's answer; check the address (redirects are not followed)`;
   const waitMs = typeof retryAfterMs === "number" ? retryAfterMs : retryAfterS * 1000;
   return new RefusedError(`${url}: ${text}`, status, problem, waitMs > 0 ? waitMs : 0);
 }

@@ -11,8 +11,6 @@ export type TokenCallback = () => string | null | Promise<string | null>;
 
 /** The code in the problem of a logout. */
 export const LOGGED_OUT = "client.logged_out";
-/** The `where` in the problem of a revocation. */
-export const REVOKED_USER = "revoked user";
 const FORM = "a token is text of letters, digits and _ . ~ + -";
 
 /** These characters fit both a header and a WebSocket subprotocol. */

@@ -1,11 +1,13 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import { once } from "node:events";
+import { createServer } from "node:net";
 import { test } from "node:test";
 
 import { memoryStore, proveKey, provenSender, storedKey } from "../dist/index.js";
 import { PYTHON } from "./dev-relay.js";
 import { a, b, eventually, jwt, keyNumber, Network, openPublisher, openSubscriber } from "./support.js";
-import { inSequence, loseAnswer, put, signed, storedIn, take, topicOf } from "./support.js";
+import { inSequence, loseAnswer, put, signed, storedIn, take, timeless, topicOf, untilEvent } from "./support.js";
 
 const withToken = (token) => ({ relay: new Network().connect([a], { token }) });
 
@@ -48,18 +50,120 @@ test("a fresh token that is refused is an error", async (t) => {
   assert.equal(calls, 2);
 });
 
+const revoke = (t, ...options) =>
+  execFileSync(PYTHON, ["-m", "luxrelay", "node", "token", "revoke-user", "--config", a.config, ...options, t.name]);
+const bytesOf = (text) => new TextEncoder().encode(text);
+const badGateway = () => new Response("<html>", { status: 502 });
+
 test("a revoked user learns why although another relay is down", async (t) => {
   const [network, token] = [new Network(), jwt({ sub: t.name, topics: [topicOf(t)] })];
   network.down.add(b);
   const relay = network.connect([a, b], { token });
   const [publisher, subscriber] = [await openPublisher(t, { relay }), await openSubscriber(t, { relay })];
 
-  execFileSync(PYTHON, ["-m", "luxrelay", "node", "token", "revoke-user", "--config", a.config, t.name]);
+  revoke(t);
 
   const revoked = { message: /has revoked this user's tokens/ };
   await assert.rejects(subscriber.receive(60_000), revoked);
   await assert.rejects(publisher.publish("refused"), revoked);
   await assert.rejects(openSubscriber(t, { relay }), revoked);
+});
+
+test("a banned user with a token callback learns why, also of a line that a proxy has left in doubt", async (t) => {
+  const [network, token] = [new Network(), () => jwt({ sub: t.name, topics: [topicOf(t)] })];
+  const relay = network.connect([a, b], { token });
+  const publisher = await openPublisher(t, { relay });
+  const subscriber = await openSubscriber(t, { relay: new Network().connect([a], { token }) });
+  network.onRequest = (_, to) => (to === b ? badGateway() : undefined);
+  network.onPublish.push(badGateway);
+
+  revoke(t, "--days", "1");
+
+  await assert.rejects(subscriber.receive(60_000), /has revoked this user's tokens.*unless the user is banned/);
+  await assert.rejects(publisher.publish("in doubt"), /may have been stored by http.*has revoked this user's tokens/);
+  await assert.rejects(publisher.publish("next"), /was refused.*has revoked this user's tokens/);
+  await publisher.flush();
+  assert.deepEqual(publisher.stats, { stored: 0, refused: 1, unknown: 1, pending: 0 });
+  assert.match(publisher.warnings[0].message, /status 502 from a proxy: the relay behind it is down/);
+});
+
+test("a revoked user goes on if only the first fresh token is too early", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a], { token: () => a.token }) });
+  const revoked = () => Response.json({ code: "gateway.token", where: "revoked user" }, { status: 401 });
+  network.onPublish.push(revoked, revoked);
+  await publisher.publish("with the second");
+});
+
+test("a line in doubt is given back when a fixed token ends, and keeps its sequence", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]) });
+  network.onPublish.push(badGateway, () => Response.json({ code: "gateway.token" }, { status: 401 }));
+
+  await assert.rejects(publisher.publish("in doubt"), { message: /may have been/, payloads: [bytesOf("in doubt")] });
+
+  assert.equal((await publisher.publish("next")).seq, 2);
+});
+
+/** Answers a publish as a relay at which the user's budget has no room for its first message. */
+function overBudget(network) {
+  const count = Buffer.from(network.published.at(-1).body).toString("latin1").split("line").length - 1;
+  const receipt = { verdict: "ignore", stored: false, code: 1006, reason: "budget" };
+  return Response.json({ receipts: Array(count).fill(receipt) });
+}
+
+test("lines that are no smaller than one over the budget fail without a request, and others go on", async (t) => {
+  const [network, store] = [new Network(), memoryStore()];
+  const publisher = await openPublisher(t, { relay: network.connect([a]), store });
+  await publisher.publish("a longer line, before");
+  network.onPublish.push(() => overBudget(network));
+  const long = (count) => Array(count).fill("a long line");
+
+  const results = await Promise.allSettled([...long(2), "line", ...long(298)].map((text) => publisher.publish(text)));
+
+  assert.equal(results.filter(({ reason }) => reason?.verdictCode === 1006).length, 300);
+  assert.equal(network.published.length, 3);
+  await publisher.publish("a long line, later");
+  await publisher.close();
+  await (await openPublisher(t, { store })).close();
+  assert.deepEqual(
+    await storedIn(a, publisher.lane),
+    inSequence(["a longer line, before", "line", "a long line, later"]),
+  );
+});
+
+test("the lines of a lost request wait together for the relay that may have them", async (t) => {
+  const network = timeless();
+  let offsetMs = 0;
+  const publisher = await openPublisher(t, { relay: network.connect([a, b]), clock: () => Date.now() + offsetMs });
+  await publisher.publish("first line");
+  const refusals = [0, 15_000, 0, 0].map((ms) => () => ((offsetMs += ms), overBudget(network)));
+  network.onPublish.push(() => (network.down.add(a), badGateway()), ...refusals);
+
+  const results = await Promise.allSettled([1, 2, 3].map(() => publisher.publish("line")));
+
+  for (const { reason } of results) assert.match(reason.message, /stored by http.*later attempt was refused: budget/);
+});
+
+test("a relay that a subscription has lost, or that takes no connection, leaves no line in doubt", async (t) => {
+  const server = createServer().listen(0, "127.0.0.1");
+  await once(server, "listening");
+  const closed = `http://127.0.0.1:${server.address().port}`;
+  await once(server.close(), "close");
+
+  for (const subscribes of [true, false]) {
+    const network = new Network();
+    const relay = network.connect([a, b]);
+    const publisher = await openPublisher(t, { relay });
+    if (subscribes) {
+      const subscriber = await openSubscriber(t, { relay });
+      network.stop(a);
+      await untilEvent(subscriber, "reconnected");
+    } else network.onPublish.push(() => (network.down.add(a), fetch(closed)));
+    network.onPublish.push(() => overBudget(network));
+
+    await assert.rejects(publisher.publish("line"), /the message was refused: budget/);
+  }
 });
 
 test("a callback that fails is asked again", async (t) => {
