@@ -8,7 +8,8 @@ import pytest
 
 from luxrelay._relay.groups import exchange
 from luxrelay._relay.groups.exchange import Frame, GroupOffer
-from luxrelay._relay.groups.finished_slots import KEEP_MS
+from luxrelay._relay.groups.replication import Replication
+from luxrelay._relay.groups.waiting.finished_slots import KEEP_MS
 from luxrelay.client import Gap, Group, LaneSigner, Outgoing
 from luxrelay.sync import WireMessage
 
@@ -84,18 +85,22 @@ def test_a_peer_that_was_away_repeats_no_released_job(
     relay, peer, one = works(**SMALL), works("peer", **SMALL), sender()
     jobs = work_behind_a_slow_job(relay, one)
     copy(peer, [*jobs[:2], jobs[2] if case == "same" else sender(one, 3).sign(b"new", now_ms())])
-    relay.pass_time(KEEP_MS)
     exchange_progress(peer, relay)
     expected = [b"slow"] if case == "same" else [b"slow", JOB, b"new"]
     assert peer.work(len(expected), window=5) == expected
 
 
 def test_an_earlier_job_that_a_peer_has_in_a_released_slot_runs(
-    works: Callable[..., Works],
+    works: Callable[..., Works], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Also after a restart, and however long that peer was away."""
+    monkeypatch.setattr(Replication, "connected", lambda _: (0, 1))
     relay, peer, one = works(**SMALL), works("peer", **SMALL), sender()
     earlier = sender(one, 3).sign(b"earlier", now_ms() + 2)
     jobs = work_behind_a_slow_job(relay, one)
+    relay.stand.stop()
+    relay.start()
+    relay.pass_time(2 * KEEP_MS)
     copy(peer, [*jobs[:2], earlier])
     exchange_progress(peer, relay)
     _name_finished(relay, peer, one)

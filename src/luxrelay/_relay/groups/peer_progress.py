@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -11,7 +12,6 @@ import trio
 
 from luxrelay._relay.groups import comparison, reading
 from luxrelay._relay.groups.exchange import RANGES_MAX, RUNS_MAX, LaneOffer
-from luxrelay._relay.groups.finished_slots import FinishedSlots
 from luxrelay._relay.groups.lane_table import gone_up_to
 from luxrelay._relay.groups.state import GroupMachine
 from luxrelay._relay.groups.values import Deleted, FinishedMessage, Known, StoredSlots
@@ -39,7 +39,6 @@ class PeerProgress:
         waiting: Has its jobs that wait on disk, and its finished ids.
         compared: Keeps notices from the state, which fits the store by then.
         moved: Called with the lanes in which a peer's word has finished something.
-        finished: What its queue may have deleted, and can still be named.
         releases: The topic is a queue for this group.
 
     """
@@ -53,12 +52,11 @@ class PeerProgress:
         *,
         compared: Callable[[], AbstractAsyncContextManager[None]],
         moved: Callable[[Collection[NamespaceId]], None],
-        finished: FinishedSlots,
         releases: bool,
     ) -> None:
         self._parts, self._work, self._state, self._waiting = parts, work, state, waiting
         self._compared, self._moved, self._releases = compared, moved, releases
-        self._finished = finished
+        self._finished = waiting.finished
 
     async def lanes(self) -> list[NamespaceId]:
         """Return the lanes that the group has a state of, read or not."""
@@ -95,11 +93,10 @@ class PeerProgress:
     ) -> tuple[list[FinishedMessage], int]:
         """Return the finished messages in ranges, and the last sequence read if more follow."""
         store, state, now_ms = self._parts.store, self._state, self._parts.clock_ms()
-        remembered = self._finished.within(name, ranges)
 
         def read(known: Known) -> tuple[dict[int, list[ContentId]], set[ContentId]]:
             found = reading.contents(store, name, ranges, limit, now_ms)
-            if remembered:
+            if remembered := self._finished.within(name, ranges, limit):
                 seqs = sorted(found.keys() | remembered.keys())[:limit]
                 found = {x: list({*found.get(x, ()), *remembered.get(x, ())}) for x in seqs}
             return found, comparison.recent(store, name, known, found, now_ms)
@@ -127,26 +124,34 @@ class PeerProgress:
         # An offer without a date is about messages that were signed by now.
         offers = [x._replace(newest_ms=x.newest_ms or now_ms + LIVE_TOLERANCE_MS) for x in offers]
 
-        def read(offer: LaneOffer) -> tuple[StoredSlots, bool, list[ReleasedRun]]:
+        def read(offer: LaneOffer) -> tuple[StoredSlots, bool, list[ReleasedRun], float]:
             name, ranges, contents, newest_ms, _ = offer
             stored = reading.stored_slots(store, name, (x.seq for x in contents), now_ms)
             again = partial(comparison.has_begun_again, store, stored.head)
             is_current = bool(ranges) and not again(ranges[-1][1], newest_ms)
-            return stored, is_current, self._released(offer)
+            runs, named_from = self._released(offer), math.inf
+            # The peer finishes whatever it has in slots that are reported as deleted, which may be
+            # another job. So those that `contents` can name are left to it.
+            if self._releases and not contents and name in state.lanes:
+                runs = self._unnamed(name, runs)
+                named_from = min(self._finished.within(name, [(1, MAX_U64)], 1), default=math.inf)
+            return stored, is_current, runs, named_from
 
         answers, moved = [], []
         async with self._compared():
             found = await self._work.wait_and_run(lambda: list(map(read, offers)))
             named = [(x.namespace_id, of_seqs(each.seq for each in x.contents)) for x in offers]
             reopened = await self._waiting.reopen([*named, *(x[:2] for x in offers)])
-            for offer, (stored, is_current, runs) in zip(offers, found, strict=True):
+            for offer, (stored, is_current, runs, named_from) in zip(offers, found, strict=True):
                 before = state.finished(name := offer.namespace_id)
-                deleted = self._unnamed(name, self._deleted(offer, stored), runs)
+                deleted = self._deleted(offer, stored, named_from)
+                if runs:
+                    deleted = (deleted or Deleted(0))._replace(runs=runs)
                 if is_current:
                     state.hear(name, offer.ranges, offer.newest_ms)
                 if offer.contents:
                     if self._releases:
-                        self._finished.add(offer.contents, now_ms)
+                        self._finished.add(offer.contents)
                     state.merge(offer.contents, stored, trio.current_time())
                     moved += [name] * (state.finished(name) != before)
                 head = stored.head
@@ -172,27 +177,22 @@ class PeerProgress:
                 found += self._parts.store.released_runs(offer.namespace_id, *span, RUNS_MAX)
         return list(dict.fromkeys(found))[:RUNS_MAX]
 
-    def _deleted(self, offer: LaneOffer, stored: StoredSlots) -> Deleted | None:
+    def _deleted(self, offer: LaneOffer, stored: StoredSlots, named_from: float) -> Deleted | None:
         """Return what the peer has not finished of a lane, and can learn in no other way."""
         if offer.contents:
             return None
         deleted = self._state.lanes.deleted(stored.head, releases=self._releases)
+        if deleted and deleted.seq >= named_from:
+            deleted = Deleted(deleted.seq)
         return deleted if deleted and minus([(1, deleted.seq)], offer.ranges) else None
 
-    def _unnamed(
-        self, name: NamespaceId, deleted: Deleted | None, runs: Sequence[ReleasedRun]
-    ) -> Deleted | None:
-        """Return the word on deleted messages, without those that `contents` can still name.
-
-        The peer finishes whatever it has in those slots, which may be another job.
-        """
-        if name not in self._state.lanes:  # nothing is named of a lane that was dropped
-            return (deleted or Deleted(0))._replace(runs=runs) if runs else deleted
-        if deleted and deleted.header_hash and self._finished.within(name, [(1, deleted.seq)]):
-            deleted = Deleted(deleted.seq)
-        named = of_seqs(self._finished.within(name, spans(runs))) if runs else ()
+    def _unnamed(self, name: NamespaceId, runs: Sequence[ReleasedRun]) -> list[ReleasedRun]:
+        """Return the first parts of runs in which no finished content is known; blocks."""
+        known = self._finished.within(name, spans(runs), _DELETED_SLOTS_MAX)
+        unread = [(max(known), MAX_U64)] if len(known) == _DELETED_SLOTS_MAX else []
+        named = union(of_seqs(known), unread)
         rest = [ReleasedRun(*x, run.newest_ms) for run in runs for x in minus([run[:2]], named)]
-        return (deleted or Deleted(0))._replace(runs=rest[:RUNS_MAX]) if rest else deleted
+        return rest[:RUNS_MAX]
 
     async def merge_deleted(self, answers: Sequence[LaneOffer]) -> None:
         """Accept a peer's report of finished messages that it has deleted, and so cannot name."""

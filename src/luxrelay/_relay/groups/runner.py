@@ -18,7 +18,6 @@ from luxrelay._relay.groups.dead_letters import DeadLetters
 from luxrelay._relay.groups.dispatch import MemberRecord
 from luxrelay._relay.groups.expiry import Expiry
 from luxrelay._relay.groups.file import TABLE_SUFFIX, GroupFile, SavedGroup
-from luxrelay._relay.groups.finished_slots import FinishedSlots
 from luxrelay._relay.groups.group_letters import GroupLetters
 from luxrelay._relay.groups.lane_table import GroupLaneTable
 from luxrelay._relay.groups.overview import GroupOverview
@@ -123,8 +122,8 @@ class GroupRunner:
             self._release.saved(saved.lanes, saved.checked_ms)
         idle_max = min(config.group_lanes_max, parts.store.config.namespaces_max)
         self._expiry = Expiry(parts.store, self._topic, self._state, idle_max, self._ask)
-        self.finished = FinishedSlots()
-        """Stays empty unless the topic is a queue for this group."""
+        self.finished = self._waiting.finished
+        self._remembers_finished = is_queue and peers.connected()[1] > 0
         self.progress = PeerProgress(
             parts,
             work,
@@ -132,7 +131,6 @@ class GroupRunner:
             self._waiting,
             compared=self._compared,
             moved=lambda lanes: peers.changed(self.record, (), lanes),
-            finished=self.finished,
             releases=self._release is not None,
         )
         self.overview = GroupOverview(
@@ -239,8 +237,8 @@ class GroupRunner:
             if (wake := self._members.get(state.dispatcher.woken.pop())) is not None:
                 wake()
         if state.handled:
-            if self._release is not None:
-                self.finished.add(state.handled, self._parts.clock_ms())
+            if self._remembers_finished:
+                self.finished.add(state.handled)
             self._peers.changed(self.record, state.handled, ())
             state.handled = []
         self._payloads.wake()
@@ -426,8 +424,8 @@ class GroupRunner:
         state.lanes.forget_contested(survey.contested, began - 2 * comparison.MARGIN_MS / 1000)
         await self._in_slices(survey.idle, self._drop)  # last, since the survey names these lanes
         await self.letters.check_evictions()
+        await self._follow_peers(now_ms)
         now = trio.current_time()
-        self._settle_holes(now_ms)
         if (shrinks := self._dropped > len(state.lanes)) or state.lanes.extended:
             self.saver.request(whole=shrinks)
         unattended = lag and not (self._members or self.overview.members_elsewhere())
@@ -441,12 +439,12 @@ class GroupRunner:
         if self._release is not None:
             self._release.forget(names)
 
-    def _settle_holes(self, now_ms: int) -> None:
+    async def _follow_peers(self, now_ms: int) -> None:
         connected, listed = self._peers.connected()
-        self.finished.expire(now_ms, all_connected=connected == listed)
         if self._release and connected == listed and not self._parts.feed.expects(self._topic):
             wait_ms = round(1000 * CATCH_UP_WAIT_S) if listed else self._parts.config.gap_wait_ms
             self._release.settled_ms = now_ms - wait_ms
+        await self._waiting.forget_finished(all_connected=connected == listed)
 
     async def _supply(self, job: GroupJob, blob: bytes) -> None:
         async with self._reading():

@@ -2,29 +2,45 @@
 
 import pytest
 
-from luxrelay._relay.groups.finished_slots import KEEP_MS, SLOTS_MAX, FinishedSlots
-from luxrelay._relay.groups.values import FinishedMessage
+from luxrelay._relay.groups.values import FinishedMessage, TableVersion
+from luxrelay._relay.groups.waiting import table as table_module
+from luxrelay._relay.groups.waiting.finished_slots import KEEP_MS, FinishedSlots
 
 LANE, ALL, START_MS = b"a" * 20, [(1, 2**63)], 10**12
 
 
-def finished(count):
-    return [FinishedMessage(LANE, seq, seq.to_bytes(32)) for seq in range(1, count + 1)]
+def finished(*seqs):
+    return [FinishedMessage(LANE, seq, seq.to_bytes(32)) for seq in seqs]
 
 
-@pytest.mark.parametrize(("all_connected", "first"), [(True, 3), (False, 1)])
-def test_at_the_limit_it_keeps_the_earliest_only_while_a_peer_is_away(all_connected, first):
-    slots = FinishedSlots()
-    slots.expire(START_MS, all_connected=all_connected)
-    slots.add(finished(SLOTS_MAX + 2), START_MS)
-    assert list(slots.within(LANE, ALL)) == list(range(first, first + SLOTS_MAX))
+@pytest.fixture
+def table(tmp_path):
+    opened = table_module.WaitingTable(tmp_path / "table", TableVersion(1), exists=False)
+    yield opened
+    opened.close()
 
 
-def test_it_forgets_once_a_peer_that_was_away_has_had_time_to_compare():
-    slots = FinishedSlots()
-    slots.add(finished(1), START_MS)
-    slots.expire(START_MS + 9 * KEEP_MS, all_connected=False)
-    slots.expire(START_MS + 10 * KEEP_MS - 1, all_connected=True)
-    assert [slots.is_other(LANE, 1, x.to_bytes(32)) for x in (1, 2)] == [False, True]
-    slots.expire(START_MS + 10 * KEEP_MS, all_connected=True)
-    assert not slots.is_other(LANE, 1, bytes(32))
+def test_at_the_limit_the_earliest_stay_until_they_are_forgotten(table, monkeypatch):
+    monkeypatch.setattr(table_module, "FINISHED_MAX", 3)
+    table.sync({}, 0, finished(1, 2, 1), START_MS)
+    table.sync({}, 0, finished(3, 4), START_MS + 1)
+    assert list(table.finished(LANE, ALL, 9)) == [1, 2, 3]
+    assert table.forget_finished(START_MS + 1, 9) == 2
+    table.sync({}, 0, finished(5, 6, 7), START_MS + 2)
+    assert list(table.finished(LANE, ALL, 9)) == [3, 5, 6]
+
+
+def test_only_an_unknown_content_of_a_known_slot_is_another_job(table):
+    slots = FinishedSlots(lambda: table, START_MS)
+    table.sync({}, 0, [*finished(1), FinishedMessage(LANE, 1, (2).to_bytes(32))], START_MS)
+    assert [slots.is_other(LANE, 1, x.to_bytes(32)) for x in (1, 2, 3)] == [False, False, True]
+    assert not slots.is_other(LANE, 2, bytes(32))
+
+
+def test_they_are_needed_until_a_peer_that_was_away_has_had_time_to_compare(table):
+    slots, horizon_ms = FinishedSlots(lambda: table, START_MS), 7
+    steps = [(KEEP_MS - 1, True), (9 * KEEP_MS, False), (10 * KEEP_MS - 1, True)]
+    for after_ms, connected in steps:
+        assert slots.needed_from_ms(START_MS + after_ms, horizon_ms, all_connected=connected) == 7
+    now_ms = START_MS + 10 * KEEP_MS
+    assert slots.needed_from_ms(now_ms, horizon_ms, all_connected=True) == now_ms - KEEP_MS

@@ -27,6 +27,7 @@ from luxrelay._relay.groups.values import (
     TableVersion,
     WaitingRow,
 )
+from luxrelay._relay.groups.waiting.finished_slots import FinishedSlots
 from luxrelay._relay.groups.waiting.ids import marks_of
 from luxrelay._relay.groups.waiting.table import WaitingTable
 from luxrelay._relay.limits.threads import in_thread
@@ -95,6 +96,8 @@ class WaitingDriver:
         self._saved_table: WaitingTable | None = self.table
         """The table that the group's file names; None between a new one and the next save."""
         self._retry_at = 0.0
+        self.finished = FinishedSlots(lambda: self.table, parts.clock_ms())
+        """Stays empty unless the topic is a queue for this group, and the relay has peers."""
 
     # Steps.
 
@@ -292,6 +295,19 @@ class WaitingDriver:
                 gaps += self._state.expire_rows(rows, heads)
         return gaps
 
+    async def forget_finished(self, *, all_connected: bool) -> None:
+        """Delete the finished slots that no peer needs any more."""
+        now_ms = self._parts.clock_ms()
+        horizon_ms = self._parts.store.horizon_ms(self._topic, now_ms)
+        from_ms = self.finished.needed_from_ms(now_ms, horizon_ms, all_connected=all_connected)
+
+        def forget() -> None:
+            while self.table.forget_finished(from_ms, FORGOTTEN_MAX) == FORGOTTEN_MAX:
+                pass
+
+        if self._is_queue and self.table.exists:
+            await self._try(forget)
+
     def _take_gone(self, heads: dict[NamespaceId, NamespaceHead]) -> _Taken:
         store, slots = self._parts.store, list[Slot]()
         horizon_ms = store.horizon_ms(self._topic, self._parts.clock_ms())
@@ -335,14 +351,16 @@ class WaitingDriver:
         table, version, saved, ids = self.table, self._version, self._saved, self._state.jobs.ids
         # With a lost table the file names a version that none has, so a restart finds the loss too.
         unsaved = {} if table.lost else dict(ids.unsaved)
-        is_due = not table.lost and bool(unsaved or version.number > saved)
+        finished = [] if table.lost else self.finished.unsaved.copy()
+        is_due = not table.lost and bool(unsaved or finished or version.number > saved)
 
         def before() -> None:
             if is_due:
-                table.sync(unsaved, saved)
+                table.sync(unsaved, saved, finished, self._parts.clock_ms())
 
         def after() -> None:
             ids.saved(unsaved)
+            del self.finished.unsaved[: len(finished)]
             if table is self.table:
                 self._saved, self._saved_table = version.number, table
 

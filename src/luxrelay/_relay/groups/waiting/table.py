@@ -1,4 +1,4 @@
-"""`WaitingTable`: a group's waiting jobs and finished ids, in SQLite beside the group's file.
+"""`WaitingTable`: a group's waiting jobs, finished ids and slots, in SQLite beside its file.
 
 The group's file names a *version* of the table, and the two are synced one after the other, the
 table first. A row therefore records in which version it was added and in which it was taken, and
@@ -22,13 +22,22 @@ from typing import Any, Final
 
 from luxrelay._os.files import make_folder, sync_folder
 from luxrelay._os.system import open_file
-from luxrelay._relay.groups.values import JobId, JobMarks, Slot, TableVersion, WaitingRow
+from luxrelay._relay.groups.values import (
+    FinishedMessage,
+    JobId,
+    JobMarks,
+    Slot,
+    TableVersion,
+    WaitingRow,
+)
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges
 
 CACHE_KIB: Final = 1024
 """All that a table keeps in memory, however many rows it has."""
+FINISHED_MAX: Final = 4 * 1024 * 1024
+"""Finished slots. The jobs of an absent peer follow the last that it sent, so the earliest stay."""
 _LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 _SCHEMA: Final = (
     "CREATE TABLE version (identity, newest, oldest, syncs)",
@@ -44,6 +53,8 @@ _SCHEMA: Final = (
     "CREATE TABLE ids (id_key, sent_ms, content_id, PRIMARY KEY (id_key, sent_ms)) WITHOUT ROWID",
     "CREATE INDEX ids_by_content ON ids (content_id)",
     "CREATE INDEX ids_by_age ON ids (sent_ms)",
+    # Rows are deleted in the order of their arrival, so their rowids have no holes.
+    "CREATE TABLE finished (slot, content_id, at_ms, UNIQUE (slot, content_id))",
 )
 _ROWS: Final = (
     "SELECT slot, content_id, due_ms, since_ms, attempts, suspect, reason, error FROM jobs"
@@ -52,6 +63,9 @@ _ROWS: Final = (
 _SLOTS: Final = "SELECT slot FROM jobs WHERE taken = 0 AND slot BETWEEN ? AND ? ORDER BY slot "
 _WAKE_COPIES: Final = (
     "UPDATE jobs SET due_ms = 0, since_ms = sent_ms WHERE id_key = ? AND is_copy = 1 AND due_ms > 0"
+)
+_FINISHED: Final = (
+    "SELECT (SELECT max(rowid) FROM finished) - (SELECT min(rowid) FROM finished) + 1"
 )
 _NEAR: Final = "id_key = ?1 AND sent_ms > ?2 - ?3 AND sent_ms < ?2 + ?3"
 
@@ -162,11 +176,48 @@ class WaitingTable:
         with self._changing() as database:
             return database.execute(query, (before_ms, limit)).rowcount
 
+    # Finished slots.
+
+    def finished(
+        self, lane: NamespaceId, ranges: SeqRanges, limit: int
+    ) -> dict[int, list[ContentId]]:
+        """Return the contents of the lowest finished slots in some ranges."""
+        query = (
+            "SELECT slot, content_id FROM finished WHERE slot IN (SELECT DISTINCT slot"
+            " FROM finished WHERE slot BETWEEN ? AND ? ORDER BY slot LIMIT ?)"
+        )
+        found: dict[int, list[ContentId]] = {}
+        for first, last in ranges:
+            if len(found) < limit:
+                bounds = _key((lane, first)), _key((lane, last))
+                for key, content_id in self._select(query, *bounds, limit - len(found)):
+                    found.setdefault(_slot(key)[1], []).append(content_id)
+        return found
+
+    def forget_finished(self, before_ms: int, limit: int) -> int:
+        """Delete some slots that were finished before a time; return how many."""
+        oldest = self._select("SELECT rowid, at_ms FROM finished ORDER BY rowid LIMIT 1")
+        if not oldest or oldest[0][1] >= before_ms:
+            return 0
+        query = "DELETE FROM finished WHERE rowid < ? AND at_ms < ?"
+        with self._changing() as database:
+            return database.execute(query, (oldest[0][0] + limit, before_ms)).rowcount
+
     # Its file.
 
-    def sync(self, ids: Mapping[JobId, ContentId], saved: int) -> None:
-        """Add finished ids, and make all versions durable; the group's file has ``saved``."""
+    def sync(
+        self,
+        ids: Mapping[JobId, ContentId],
+        saved: int,
+        finished: Sequence[FinishedMessage] = (),
+        now_ms: int = 0,
+    ) -> None:
+        """Add finished ids and slots, and make all versions durable; the file has ``saved``."""
         with self._changing(durable=True) as database:
+            if finished:
+                room = max(0, FINISHED_MAX - (database.execute(_FINISHED).fetchone()[0] or 0))
+                slots = ((_key(x[:2]), x.content_id, now_ms) for x in finished[:room])
+                database.executemany("INSERT OR IGNORE INTO finished VALUES (?, ?, ?)", slots)
             rows = [(*job_id, content_id) for job_id, content_id in ids.items()]
             database.executemany("INSERT OR IGNORE INTO ids VALUES (?, ?, ?)", rows)
             database.executemany(_WAKE_COPIES, ((each.key,) for each in ids))
