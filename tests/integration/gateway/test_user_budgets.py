@@ -166,6 +166,13 @@ def test_what_a_lane_has_from_other_relays_counts(relay):
     assert stored(relay, signed(PART, signer=signer)) == [False]
 
 
+def test_a_lane_that_was_filled_elsewhere_is_refused_only_until_it_expires(relay):
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    relay.stand.publish(signed(PART, PART, PART, signer=signer))
+    (receipt,) = receipts(relay, signed(PART, signer=signer))
+    assert "enough of its messages expire" in receipt.reason
+
+
 def test_a_second_user_with_the_same_key_needs_room_for_the_whole_lane(relay):
     signer = LaneSigner(SigningKey.generate(), PARENT)
     assert all(stored(relay, signed(PART, PART, signer=signer)))

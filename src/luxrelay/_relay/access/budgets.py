@@ -219,7 +219,7 @@ class UserBudgets:
         if self._excess(key, name, parent, lane) is not None:
             self._count(key)
             if (excess := self._excess(key, name, parent, lane)) is not None:
-                return self._refusal(key, excess)
+                return self._refusal(key, excess, name, parent)
         self._charge(key, name, lane)
         return None
 
@@ -254,7 +254,9 @@ class UserBudgets:
             return False
         return all(each == name or each in user.lanes for each in self._store.lanes_of(account))
 
-    def _refusal(self, key: bytes, excess: _Excess) -> Verdict:
+    def _refusal(
+        self, key: bytes, excess: _Excess, name: NamespaceId, parent: NamespaceId
+    ) -> Verdict:
         unit, setting, percent = "bytes", "gateway.user_storage_percent", self._bytes_percent
         if excess.counts_lanes:
             unit, setting, percent = "lanes", "gateway.user_lanes_percent", self._lanes_percent
@@ -262,7 +264,9 @@ class UserBudgets:
             f"the user's budget of {excess.most:,} {unit} is used up, and the message needs "
             f"{excess.needed - excess.most:,} more ({setting}: {percent} % of {excess.of})"
         )
-        own = self._users[key].lanes.values() if key in self._users else ()
+        own = list(self._users[key].lanes.values()) if key in self._users else []
+        if self._user_of.get(name) != key and not excess.counts_lanes:
+            own.append(self._measured(name, parent))  # it may have been filled at another relay
         lanes = [each for each in own if excess.account in (None, each.account)]
         if (free_ms := _free_at_ms(lanes, excess)) is None:
             return ignore(Code.RATE_LIMITED, f"{words}; waiting does not help")

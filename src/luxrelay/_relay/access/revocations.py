@@ -132,7 +132,7 @@ class Revocations:
             raise GatewayError(
                 "the operator has revoked this user's tokens",
                 where=REVOKED_USER,
-                hint="get a new token; a JWT needs an iat after the revocation",
+                hint="a token that is issued later works, unless the user is banned for some days",
                 code="gateway.token",
             )
         return replace(user, is_valid=lambda: user.is_valid() and not self._ends(user))
