@@ -11,6 +11,7 @@ from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source.data_source import RelayBatchReader
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import NamespaceId
+from luxrelay.store import RelayStoreConfig
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.messages import PageFlow
 
@@ -20,8 +21,11 @@ WINNER, LOSER = rivals(LANE, 1)
 
 @pytest.fixture
 def relays(tmp_path):
+    # The messages are dated when the tests are collected, and the source waits for a relay during
+    # half of their lifetime at most.
+    config = RelayStoreConfig(cold_store_ttl_ms=86_400_000)
     with ExitStack() as stack:
-        yield [stack.enter_context(bare_relay(tmp_path / name)) for name in "ab"]
+        yield [stack.enter_context(bare_relay(tmp_path / name, config)) for name in "ab"]
 
 
 class Stream:
