@@ -56,7 +56,8 @@ def oldest_job(
     if job is None or not group.dispatcher.members:
         with suppress(StoreError):
             found += _unread(group, store, heads, now_ms)
-    return max(found, key=lambda each: each.age_ms, default=None)
+    # The messages of a batch may have one timestamp.
+    return max(found, key=lambda each: (each.age_ms, -each.header.seq), default=None)
 
 
 def _is_due(group: GroupMachine, job: GroupJob) -> bool:

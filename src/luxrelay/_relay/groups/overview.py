@@ -75,7 +75,7 @@ class GroupOverview:
             duplicates=state.jobs.ids.duplicates,
             blocked=self.blocked()[:_BLOCKED_SENT_MAX],
             oldest=oldest_job(state, self._parts.store, (), now, now_ms, table=self._waiting.table),
-            overdue=self.overdue(),
+            overdue=overdue_job(state, now, now_ms),
         )
 
     def status(self, record: GroupRecord, dead_letters_evicted: int) -> GroupStatus:
@@ -101,7 +101,8 @@ class GroupOverview:
             blocked=self.blocked(),
             oldest=(shared and shared.oldest)
             or oldest_job(state, store, heads, now, now_ms, table=self._waiting.table),
-            overdue=self.overdue(),
+            # The same reading of the clock, or the overdue job could seem older than the oldest.
+            overdue=shared.overdue if shared else overdue_job(state, now, now_ms),
             coordinator=self._role.coordinator(record.key) if self._role else "",
             at_coordinator=shared,
             **asdict(record.settings),
