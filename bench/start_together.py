@@ -1,4 +1,4 @@
-"""Three relays that start together and name each other: seconds until each takes a publish (P55).
+"""Three relays that start together and name each other: seconds until each takes a publish.
 
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim.
 """

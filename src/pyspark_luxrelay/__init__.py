@@ -3,8 +3,6 @@
 Spark imports every top-level package named ``pyspark_*`` once and registers its `DefaultSource`.
 An error there would take all such sources from the session, and every job waits for the import.
 So nothing of LuxRelay is loaded until somebody reads the format.
-
-Source: decision P88.
 """
 
 from __future__ import annotations

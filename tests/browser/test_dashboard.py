@@ -399,7 +399,7 @@ def test_a_sender_has_one_name_and_a_refusal_its_reason(node: Any, browser: Brow
 
 
 def test_event_source_resumes_by_itself(node: Any, browser: Browser) -> None:
-    """A page's plain EventSource gets each message once over a restart of the node (P78)."""
+    """A page's plain EventSource gets each message once over a restart of the node."""
     runtime = node.start()
     token = token_of(node, "publish")
     signer = LaneSigner(SigningKey.generate(), topic_namespace(TOPICS[0]))

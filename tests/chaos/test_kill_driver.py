@@ -180,7 +180,7 @@ def test_a_driver_killed_at_any_moment_loses_and_doubles_nothing(tmp_path: Path)
 def test_a_driver_killed_before_each_commit_on_an_object_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each leaves its lease behind, and the next takes it over when its term has passed (P90)."""
+    """Each leaves its lease behind, and the next takes it over when its term has passed."""
     oracle = _load_oracle()
     corpus = oracle.Corpus(150, [b"to a bucket"], namespaces=6, holes=4, contended=4)
     with ExitStack() as stack:

@@ -665,7 +665,7 @@ def test_either_opens_the_folder_of_the_other(
 def test_large_blobs_cross_between_releases(
     way: str, old_source: Path, new_node: Callable[[str], Any], eventually: Callable[..., Any]
 ) -> None:
-    """P50: above what gossip carries a blob is asked for, whole of the older one, in both ways."""
+    """Above what gossip carries a blob is asked for, whole of the older one, in both ways."""
     old, new = configured(new_node, "old", old_source), configured(new_node, "new", None)
     there = old.start()
     new.sections["gossip"] |= {"peers": [there.gossip[0]], "blob_streams": way == "gossip"}
@@ -877,7 +877,7 @@ def test_an_earlier_node_takes_what_a_quota_of_today_pays(
 def test_an_earlier_node_is_told_to_know_no_descending_order(
     old_source: Path, new_node: Callable[[str], Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Its oldest message is not taken for its latest (P64); its heads are read as today's (P65)."""
+    """Its oldest message is not taken for its latest; its heads are read as today's."""
     node = configured(new_node, "old", old_source)
     node.sections["gateway"] = {
         "listen": "127.0.0.1:0",

@@ -69,7 +69,7 @@ def read_by_http(relay: Relay, query: Query) -> Read:
 
 
 def check_read(read: Read, query: Query, served: dict[int, Row], latest: int) -> None:
-    """Exactly what is served; every hole behind the earliest message is a gap, once (P53)."""
+    """Exactly what is served; every hole behind the earliest message is a gap, once."""
     asked = range(query.after_seq + 1, min(query.to_seq or latest, latest) + 1)
     rows = [served[seq] for seq in asked if seq in served]
     assert read.messages == [(row.header.encode(), row.blob) for row in rows], f"rows of {query}"
@@ -120,7 +120,7 @@ def check_heads(relay: Relay, truth: Truth, lane: Any) -> None:
 
 
 def check_receipts(relay: Relay, truth: Truth, rng: random.Random, seen: Counter[str]) -> None:
-    """An acknowledged message is here, or its receipt says how it went (P56)."""
+    """An acknowledged message is here, or its receipt says how it went."""
     digests = rng.sample(list(truth.receipts), min(6, len(truth.receipts)))
     if not digests:
         return
@@ -136,7 +136,7 @@ def check_receipts(relay: Relay, truth: Truth, rng: random.Random, seen: Counter
 
 
 def check_cursor(relay: Relay, lane: Any, other: Any) -> bool:
-    """A lane's cursor is refused for another lane (P54); return whether there was one."""
+    """A lane's cursor is refused for another lane; return whether there was one."""
     cursor = relay.grpc.sync_page(lane, max_messages=1).status.next_cursor
     for ask in (
         lambda: relay.grpc.sync_page(other, max_messages=1, cursor=cursor),

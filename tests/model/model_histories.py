@@ -250,7 +250,7 @@ class World:
         return [each for each in self.truths if each is not relay and reaches(each.name)]
 
     def _waits(self, relay: Relay) -> bool:
-        """Return whether senders have to wait for the first catch-up (P55)."""
+        """Return whether senders have to wait for the first catch-up."""
         truth = self.truths[relay]
         return not truth.caught_up and self.network.passed_ms < truth.started_ms + START_WAIT_MS
 
@@ -495,7 +495,7 @@ class World:
         for number in numbers:
             self.take(Step("set_clock", number, 0, 0))
         self.take(Step("wait", 0, 0, 60))
-        # Heads claim expired rows until a cycle deletes them; a restart ends its pause (P43, P53).
+        # Heads claim expired rows until a cycle deletes them; a restart ends its pause (P43).
         for number, truth in enumerate(self.truths.values()):
             if truth.believed_ms is None or abs(truth.believed_ms) > TOLERANCE_MS:
                 self.take(Step("stop", number, 0, 0))

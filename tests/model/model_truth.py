@@ -82,7 +82,7 @@ class Truth:
         return {seq: found[seq] for seq in sorted(found) if found[seq].expires_at > now_ms}
 
     def floor_due(self, lane: bytes, now_ms: int) -> int:
-        """Return the floor that a deletion cycle would leave (P93)."""
+        """Return the floor that a deletion cycle would leave."""
         past = (s for (n, s), row in self.rows.items() if n == lane and row.expires_at <= now_ms)
         return max([self.floor[lane], *past])
 
@@ -153,7 +153,7 @@ class Truth:
         self.forget(slot for slot, row in self.rows.items() if row.expires_at <= now_ms)
 
     def fate(self, acknowledged: Row, now_ms: int) -> tuple[str, bytes]:
-        """Return what a receipt says now, and the winner of its slot (P56)."""
+        """Return what a receipt says now, and the winner of its slot."""
         row = self.rows.get(slot_of(acknowledged.header))
         if row is not None and row.header != acknowledged.header:
             return "superseded", row.header.content_id

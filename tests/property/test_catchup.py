@@ -34,7 +34,7 @@ SMALL = CatchUpConfig(
     call_lanes=3,
 )
 NARROW = replace(SMALL, turn_s=0.1, join_bytes=1_400, lists_ahead=True)
-"""As of a node whose own link is slow (P96)."""
+"""As of a node whose own link is slow."""
 LIES = ("none", "withhold", "forge", "boast", "early", "late", "stall", "garbage", "dead")
 STEPS_MAX = 20_000
 

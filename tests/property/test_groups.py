@@ -1,4 +1,4 @@
-"""What says yes to a group says it only where each message by itself gets a yes (P101)."""
+"""What says yes to a group says it only where each message by itself gets a yes."""
 
 from __future__ import annotations
 

@@ -219,7 +219,7 @@ class StoreAgainstOracle(RuleBasedStateMachine):
         if served and not offset and ages == (None, None):
             latest = self.fast.head(namespace).latest_seq
             asked = range(min(served), min(seqs[1] or latest, latest) + 1)
-            assert set(asked) <= served | set(told), "each sequence is served or told (P53)"
+            assert set(asked) <= served | set(told), "each sequence is served or told"
         if offset == 0 or len(self.slow.held) < CONFIG.page_rows_max:
             assert [
                 (message.header_bytes, message.blob, message.received_at, message.expires_at)

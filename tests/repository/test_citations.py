@@ -20,7 +20,7 @@ DECISIONS = DOCS / "development" / "decisions"
 FOLDERS = ("src", "tests", "docs", "bench", "examples", "tools", "changelog.d")
 SUFFIXES = {".md", ".proto", ".py", ".pyi", ".rst", ".toml"}
 DECISION = re.compile(r"(?<![\w/.#%+])(?:[HGPJSC][1-9]\d?|P1\d\d)(?!\w)")
-ROW = re.compile(r"(?<![\w-])(?:(?:11|20|21)-\d\d|user-\d\d)(?![\w-])")
+ROW = re.compile(r"(?<![\w-])(?:11|20|21)-\d\d(?![\w-])")
 ADR = re.compile(r"\bADR (\d{4})((?:,? §\d+)*)")
 NO_CITATIONS = {
     ("src/luxrelay/gossip/score", r"\bP[1-7]b?\b"): "gossipsub's names of the terms of a score",
@@ -84,9 +84,8 @@ def citing() -> dict[str, str]:
 
 PROTOCOL = (DECISIONS / "protocol.md").read_text(encoding="utf-8")
 REQUIREMENTS = (DOCS / "development" / "conformance.md").read_text(encoding="utf-8")
-NEEDS = (DECISIONS / "README.md").read_text(encoding="utf-8")
 ANCHORS = re.findall(r"^### ([HGPJSC]\d+) \S.*$", PROTOCOL, re.MULTILINE)
-ROWS = re.findall(r'^\| <a id="([\w-]+)"></a>\1 \|', REQUIREMENTS + NEEDS, re.MULTILINE)
+ROWS = re.findall(r'^\| <a id="([\w-]+)"></a>\1 \|', REQUIREMENTS, re.MULTILINE)
 
 
 def cited(pattern: re.Pattern[str]) -> dict[str, list[str]]:

@@ -1,4 +1,4 @@
-"""Two distributions share no file, and the base works without the node's (P70).
+"""Two distributions share no file, and the base works without the node's.
 
 The base is laid out here as its wheel would be, beside links to its requirements and nothing else.
 tools/first_hour.py does the same with real wheels, which needs a package index.
@@ -100,7 +100,7 @@ def test_importing_the_client_loads_only_what_single_calls_need() -> None:
 
 
 def test_what_spark_imports_at_its_start_loads_nothing_more() -> None:
-    """Every job of the environment pays for it, also one that reads no relay (P88)."""
+    """Every job of the environment pays for it, also one that reads no relay."""
     code = (
         "import sys, pyspark.sql.datasource; before = set(sys.modules);"
         "import pyspark_luxrelay; print(*set(sys.modules) - before - {'__future__'})"

@@ -1,4 +1,4 @@
-"""A table that forgets its oldest entry is an `OrderedDict` (P101).
+"""A table that forgets its oldest entry is an `OrderedDict`.
 
 A plain dict finds its first entry by walking over every place that it has deleted, so forgetting
 from the front costs the size of the table for each entry. No count of calls shows that.

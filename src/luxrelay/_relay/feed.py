@@ -5,7 +5,7 @@ delays nobody, and nothing is lost between replay and live delivery. Any thread 
 listeners are called on the loop. When more than ``pending_max`` notices wait, they are dropped and
 every listener checks all of its lanes.
 
-Source: user-01; LP-6421 §2.3; P3.
+Source: LP-6421 §2.3; P3.
 """
 
 from __future__ import annotations

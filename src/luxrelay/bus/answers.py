@@ -3,7 +3,7 @@
 A field has the same name in Python and in the `.proto` files, and that name in camel case in JSON.
 Bytes are 0x and hex digits there. What an older node does not say has the field's default.
 
-Source: LP-6421 §2.2; decisions P22, P25, P53, P65.
+Source: LP-6421 §2.2; decisions P22, P25.
 """
 
 from __future__ import annotations

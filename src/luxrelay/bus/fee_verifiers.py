@@ -7,7 +7,7 @@ tier; a kind without a verifier, and what a verifier cannot find out, is ignored
 the peer; what is invalid on every node is rejected. A quota's end and place are compared with the
 header's own fields, so every node and every later reader finds the same answer.
 
-Source: LP-6411 §2.9, LP-6422 §4; decisions S6, S7 and the verdict table; 11-33, 11-34.
+Source: LP-6411 §2.9, LP-6422 §4; decisions S6, S7; 11-33, 11-34; docs/reference/verdicts.md.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Keccak-256 comes from pycryptodome, which a node has, or else from safe-pysha3, which has a tenth of
 its size. MurmurHash3 comes from mmh3, which a node has, or else is computed here: only message ids
 of a few dozen bytes are hashed with it.
-
-Source: decision P71.
 """
 
 from __future__ import annotations

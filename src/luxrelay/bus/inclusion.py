@@ -10,8 +10,10 @@ and content id:
 The tree is that of RFC 9162 with another hash: leaves, nodes and roots cannot be taken for one
 another, no leaf is repeated, and a proof names its place. A day is its number since 1970-01-01.
 With a day's root, a client can check that a message belongs to it without trusting the archive.
+A proof has no signature of a relay: that would cost one for each message or page, and a change of
+RelaySync.
 
-Source: LP-6440's proofs of inclusion; decisions J11, P85.
+Source: LP-6440's proofs of inclusion; decision J11.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ make the same signatures (RFC 6979 with SHA-256, the low s) and accept the same 
 bytes with 1 <= r < n and 1 <= s <= n/2, over a digest of 32 bytes. A library is loaded on first
 use.
 
-Source: LP-6411 §2.7, §2.8; decisions H25, H26, P71.
+Source: LP-6411 §2.7, §2.8; decisions H25, H26.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ ignore an unknown policy and do not reject it (H19).
 *Related*: `are_plain`, which accepts the usual case without running the rows; the verdict table in
 docs/reference/verdicts.md.
 
-Source: LP-6411 §3.2; decisions H14–H29, G20, G28, J6, J11 and the verdict table.
+Source: LP-6411 §3.2; decisions H14–H29, G20, G28, J6, J11.
 """
 
 from __future__ import annotations
@@ -581,8 +581,6 @@ def are_plain(headers: Iterable[MsgHeader], context: ValidationContext, *, live:
         headers: Headers that share one context.
         context: Their context; ``over_limit`` is not called.
         live: Stands for `LIVE_RULES`, else for `SYNC_RULES`; either with `PROVEN_RULES`.
-
-    Source: P101.
 
     """
     if context.fees is not FREE_ONLY or context.duplicate or context.slot:

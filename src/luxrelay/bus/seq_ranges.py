@@ -2,7 +2,7 @@
 
 Pure functions over lists of ``(first, last)``, both inclusive, and a subscriber's record of gaps.
 
-Source: LP-6421 §2.3; decisions P25, P48.
+Source: LP-6421 §2.3; decision P25.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ def begins_too_early(
         latest_seq: Highest sequence ever stored.
         window_start_ms: Nothing with a later timestamp has expired, Unix milliseconds.
 
-    Source: P23, P53.
+    Source: P23.
 
     """
     lowest = earliest_seq or latest_seq + 1

@@ -3,7 +3,7 @@
 A verdict is a value, never an exception: an IGNORE blames no peer, and a REJECT blames the sender.
 A `Receipt` is the verdict as a publisher gets it, the same on every transport.
 
-Source: decisions G19 and the verdict table; S11, J10, P56, P65.
+Source: decisions G19, S11, J10; docs/reference/verdicts.md.
 """
 
 from collections.abc import Mapping

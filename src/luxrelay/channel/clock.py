@@ -10,7 +10,7 @@ message of ours was too old for it.
 
 *Bounds*: ``clock_witnesses_max`` participants, ``clock_behind_max_ms``.
 
-Source: SDS (Lamport clock); decisions C6, P59.
+Source: SDS (Lamport clock); decision C6.
 """
 
 from __future__ import annotations

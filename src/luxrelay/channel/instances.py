@@ -8,7 +8,7 @@ not look into the ids of sync messages.
 *Bounds*: ``recent_max`` ids; one report in ``sync_interval_max_ms``. An answer is answered only
 along with a report, so the exchange ends among any number of instances.
 
-Source: SDS (participant id); decision P61.
+Source: SDS (participant id).
 """
 
 from __future__ import annotations

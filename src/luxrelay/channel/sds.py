@@ -31,7 +31,7 @@ dependencies arrive, not at the next sweep. Other clocks advance ours only withi
 *Related*: ``session.py`` (one branch for each action), the model in
 ``tests/property/test_channel.py``, ``docs/explanation/channel.md``.
 
-Source: SDS; SDS (Lamport clock); docs/explanation/channel.md; decisions C5, C6, C7, P59, P60, P61.
+Source: SDS; SDS (Lamport clock); docs/explanation/channel.md; decisions C5, C6, C7.
 """
 
 from __future__ import annotations
@@ -587,7 +587,7 @@ class Sds:
             error += f"; the last transmission was not accepted: {refusal}"
         elif entry is None:
             error = self._stale_error()
-        elif behind_ms > waited_ms:
+        elif behind_ms > waited_ms:  # an inference: SDS has no negative acknowledgement
             self._clock.catch_up(now, now_ms)
             error += (
                 f"; probably stale: its clock is {behind_ms / 1000:,.0f} s behind the channel's; "

@@ -4,7 +4,7 @@ Each function takes answers of ``/v1/status``, ``/v1/limits`` or ``/v1/policies`
 node's own words, so that a receipt, its log, its dashboard and `luxrelay doctor` agree. A value
 that an older node does not report is noted as unknown, never assumed to be fine.
 
-Source: decisions G36, G37, P79.
+Source: decisions G36, G37.
 """
 
 from __future__ import annotations

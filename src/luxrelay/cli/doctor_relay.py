@@ -1,8 +1,6 @@
 """doctor --config and --gateway: asks a relay what `luxrelay.cli.diagnosis` judges.
 
 Nothing is published and nothing changed. Only ``--config`` needs the node's distribution.
-
-Source: decisions P62, P63, P79.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Maps a missing module to the distribution or extra that provides it.
-
-Source: decision P70.
-"""
+"""Maps a missing module to the distribution or extra that provides it."""
 
 from __future__ import annotations
 

@@ -3,9 +3,10 @@
 Nothing in the file is believed: each line proves itself by its header's signature, its blob by the
 commitment, a lane by its derivation, its writer by the signed policies that the folder has. A line
 that does not is named and left out; the others are stored. Heads and accounts of quotas have no
-signature, so they count with ``--with-state`` only.
+signature, so they count with ``--with-state`` only, and never lower what the store has. With a
+lower head senders would sign a sequence twice; with a lower account a spent quota would pay again.
 
-Source: LP-6411 §4; decisions J6, J11, P68.
+Source: LP-6411 §4; decisions J6, J11.
 """
 
 from __future__ import annotations

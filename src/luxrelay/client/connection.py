@@ -3,7 +3,7 @@
 A context's token is sent to that context's addresses only, and no other token goes there unless the
 caller names that relay.
 
-Source: docs/tutorial/get-started.md; P75.
+Source: docs/tutorial/get-started.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each is one `PublishLane` on a core of its own; `Client` is for many topics.
 
-Source: docs/reference/publishing.md; P73; user-05, user-07, user-09.
+Source: docs/reference/publishing.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The work is done by parts of the core: lanes, subscriptions, members. A subclass
 `_open` and flushes them in `_close`. Each client is written once, for anyio; its `BlockingForm`
 runs the same object on a loop in a thread, so the two cannot differ.
 
-Source: docs/reference/client.md; P73.
+Source: docs/reference/client.md.
 """
 
 from __future__ import annotations

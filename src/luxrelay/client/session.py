@@ -17,7 +17,7 @@ a repeat.
 *Bounds*: a place has the lanes that moved last, `LANES_MAX` or as many as the relay takes. A relay
 before 0.3.0 takes ``NAMED_MAX`` of a topic; what it repeats of the others is left out here.
 
-Source: docs/reference/http.md; RFC 6455; user-01.
+Source: docs/reference/http.md; RFC 6455.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ position: nothing is lost or repeated. What came into a reported gap meanwhile i
 relay's pages, and is late. They end when the caller stops iterating. A position is valid at every
 relay, so with a client of several they continue at the next when one fails or falls behind.
 
-Source: docs/reference/http.md; P48; user-01.
+Source: docs/reference/http.md.
 """
 
 from __future__ import annotations

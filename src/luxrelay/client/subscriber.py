@@ -3,7 +3,7 @@
 Each is a `ClientSubscription` or a group's `GroupMember`, on a core of its own or on that of a
 `Client`.
 
-Source: docs/reference/subscribing.md; P48, P74; user-01.
+Source: docs/reference/subscribing.md.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ Source: LP-6420 §5; decisions G16, G17, G18, G19 and the table of score default
 # Deviations from the specification: penalties are squares of what exceeds a threshold and never
 #   negative (G17); P3b exists (G18); the cap limits credit before penalties, so that nobody earns
 #   room for offences beyond the cap; frames that name no topic count as invalid messages of a
-#   topic of their own, with weight 1 (the verdict table says REJECT for malformed).
+#   topic of their own, with weight 1 (malformed input is a REJECT).
 # What else to change when you change this: docs/reference of scores; `GossipRouter.explain`.
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ look like a duplicate. It passes if it expires a minute later than the latest kn
 new provider. A slot accepts ``renewals_max`` hints until it is forgotten, ``hint_ttl_s`` after its
 first, so that hints signed by ever new identities cannot circulate without end.
 
-Source: LP-6420 §3.2, §4.1, §4.3; user-05, user-07; 20-24; decisions G1, G2, G3, G4, G20.
+Source: LP-6420 §3.2, §4.1, §4.3; 20-24; decisions G1, G2, G3, G4, G20.
 """
 
 from __future__ import annotations

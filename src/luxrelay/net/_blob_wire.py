@@ -9,7 +9,7 @@ a status byte and, after FOUND, the blob. LATER gives the milliseconds until the
 adds ARRIVING, which replaces FOUND for a blob that the sender is still receiving. A request of kind
 HERE announces a blob and has no response. The requester ends the stream.
 
-Source: LP-6420 §4.2, LP-6421 §5.2; decisions P52, P95.
+Source: LP-6420 §4.2, LP-6421 §5.2.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from luxrelay.errors import FrameError
 BLOBS: Final = "/lux/relay/blob/1.0.0"
 """The protocol of a stream with one question and its answer in one frame (G29)."""
 BLOB_RANGES: Final = "/lux/relay/blob/1.1.0"
-"""The protocol of a stream with a question for a range and its answer as it comes (P50)."""
+"""The protocol of a stream with a question for a range and its answer as it comes."""
 BLOB_CUT_THROUGH: Final = "/lux/relay/blob/1.2.0"
-"""The same, and the answer may be of a blob that is still arriving at the answerer (P95)."""
+"""The same, and the answer may be of a blob that is still arriving at the answerer."""
 VERSION: Final = 1
 """Version of the question for a whole blob."""
 VERSION_RANGES: Final = 2
@@ -47,7 +47,7 @@ class CommitmentKind(IntEnum):
     SIDECAR = 2
     """The SHA3-256 of a TFHE sidecar, whose length is not in the header (LP-6411 §2.10)."""
     HERE = 3
-    """A notification, not a request: the sender now has the blob that we asked it for (P50)."""
+    """A notification, not a request: the sender now has the blob that we asked it for."""
 
 
 class BlobStatus(IntEnum):
@@ -66,7 +66,7 @@ class BlobStatus(IntEnum):
     LATER = 5
     """The peer is sending it to another; ask again later, or ask that one."""
     ARRIVING = 6
-    """The peer is fetching it and sends it on; only a whole answer was checked there (P95)."""
+    """The peer is fetching it and sends it on; only a whole answer was checked there."""
 
     @property
     def brings(self) -> bool:

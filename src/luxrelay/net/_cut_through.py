@@ -1,9 +1,9 @@
 """Forwards a blob while it is still arriving.
 
+A commitment covers the whole blob, so without this each hop would wait for all of it.
+
 The last byte is withheld until the blob is stored and the bytes sent are known to match it. A
 complete response therefore vouches for the blob, and one that ends early does not.
-
-Source: decision P95.
 """
 
 from __future__ import annotations

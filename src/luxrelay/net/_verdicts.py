@@ -56,8 +56,7 @@ class VerdictInbox:
     async def take(self) -> list[tuple[Validate, list[VerdictKind]]]:
         """Validate the next items, and return each with its verdicts; IGNORE if `validate` fails.
 
-        Our own trouble is never a peer's fault (the verdict table), so a failure is counted and
-        not raised.
+        Our own trouble is never a peer's fault (G19), so a failure is counted and not raised.
         """
         while not self._waiting:
             self._filled = trio.Event()

@@ -15,8 +15,7 @@ A response may take as long as its link needs, but a peer that reads nothing for
 reset. When all slots are in use, a new request evicts the slowest response older than ``grace_s``;
 that requester continues with a range.
 
-Source: LP-6420 §4.2, LP-6421 §5.2; decisions G6, G11, G29, P28, P46, P50, P95;
-20-58, 21-37, 21-38.
+Source: LP-6420 §4.2, LP-6421 §5.2; decisions G6, G11, G29, P28; 20-58, 21-37, 21-38.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Recently seen clashes of identities and addresses, and their descriptions. Pure.
-
-Source: decisions P62, P63.
-"""
+"""Recently seen clashes of identities and addresses, and their descriptions. Pure."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ class GossipDriver:
         self._kept: dict[PeerId, list[str]] = {}
         for text in config.peers:
             peer = parse_peer_address(text)[1]
-            if peer != host.peer_id:
+            if peer != host.peer_id:  # so that all relays can have the same list
                 self._kept.setdefault(peer, []).append(text)
         self._log = PeerLog()
         self._greeter = Greeter(

@@ -7,7 +7,7 @@ once. The message is one frame of JSON.
 It also has the sender's time, and may be repeated to measure that again. Older peers ignore that
 key, and a peer that sends no time is not asked again.
 
-Source: LP-6420 §1.1; decisions G32, G36, G42, P62, P63; requirement 20-55.
+Source: LP-6420 §1.1; decisions G32, G36, G42; requirement 20-55.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Hello:
     names_you: bool = False
     """Whether its configuration names the receiver as a peer; earlier versions omit it."""
     clash: tuple[str, ...] = ()
-    """Up to 8 multiaddresses of other nodes that have the receiver's identity (P62)."""
+    """Up to 8 multiaddresses of other nodes that have the receiver's identity."""
 
     def encode(self) -> bytes:
         """The message without its length."""

@@ -1,6 +1,6 @@
 """Detects two nodes with one identity, and peers with our address, and notifies both sides.
 
-*Decides* what is a clash, but not which side is right: no peer is disconnected or banned.
+*Decides* what is a clash, but cannot know which side is right: no peer is disconnected or banned.
 
 An *instance* is a running node. It is identified by its static Noise key, which it generates at its
 start and signs with its identity in every handshake. So several connections or addresses of one
@@ -18,8 +18,6 @@ accounts for, addresses that others know for a connected peer, and reported ones
 *Bounds*: one round in `clash_interval_s`, with `clashes_max` probes. An address without a finding
 is not probed for `clash_hold_s`, and not at all while the instance that answered there is the only
 one.
-
-Source: decisions P62, P63.
 """
 
 from __future__ import annotations

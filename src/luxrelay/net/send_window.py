@@ -23,7 +23,7 @@ counts as at least `LATE_S`.
 
 *Bounds*: `FLOOR`, `CROWDED_FLOOR` and `CEILING`. `transport.py` samples the socket and waits.
 
-Source: LP-6421 §5.2; decision P51.
+Source: LP-6421 §5.2.
 """
 
 from __future__ import annotations

@@ -508,7 +508,7 @@ class PeerWriter:
             self._on_progress()
 
     def _at_once(self, chunk: bytes) -> bool:
-        """Whether the bytes have gone without a deadline and a turn of the loop (P102)."""
+        """Whether the bytes have gone without a deadline and a turn of the loop."""
         # How long writes to a slow peer take tells what it may be sent.
         if self.slow or not self._send_now(chunk):
             return False

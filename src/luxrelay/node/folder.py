@@ -186,6 +186,8 @@ def topic_names(data_dir: Path) -> TopicNames:
 def complete_folder(path: Path, old: Path | None = None) -> str:
     """Prepare a folder with a restored store for a node's start; describe its identity.
 
+    A relay cannot start on a bare store, so every import, repair and restore ends with this.
+
     Args:
         path: Holds the store.
         old: The data folder that it replaces: identity, tokens, bans and all else but the store
@@ -194,8 +196,6 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
     Raises:
         NodeError: the disk refuses it (``store.io``).
         KeyFileError: the identity cannot be used.
-
-    Source: P58.
 
     """
     try:

@@ -130,7 +130,7 @@ class HotCache:
         return self._batches[0]
 
     def _trim(self, rows: dict[bytes, bytes]) -> None:
-        """Drop the first of a batch until the bounds hold or it is empty, in one walk (P101)."""
+        """Drop the first of a batch until the bounds hold or it is empty, in one walk."""
         count, size = len(self._rows) - self._messages_max, self.size_bytes - self._size_max
         gone = []
         for message_id, row in rows.items():

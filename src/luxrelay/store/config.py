@@ -305,8 +305,6 @@ class RelayStoreConfig:
             held_bytes: The store's logical size after a deletion cycle; None for the limit that
                 applies at any time.
 
-        Source: P67.
-
         """
         most = self.wal_bytes_max or min(max(self.max_storage_bytes // 4, _WAL_LEAST), _WAL_MOST)
         return most if held_bytes is None else min(most, max(2 * held_bytes, _WAL_LEAST))

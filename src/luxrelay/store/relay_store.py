@@ -392,7 +392,7 @@ class RelayStore(StoreReading):
             self._writer.close_finished_holes(lane)
 
     def states(self) -> list[NamespaceState]:
-        """Return the state of every known namespace, listed or not, for a backup (P68)."""
+        """Return the state of every known namespace, listed or not, for a backup."""
         with self._gate.passage():
             return [
                 read_state(self._database, key, value)
@@ -405,8 +405,6 @@ class RelayStore(StoreReading):
 
         Raises:
             StoreError: ``store.io`` or ``store.closed``.
-
-        Source: P68.
 
         """
         self._recovery.try_again()

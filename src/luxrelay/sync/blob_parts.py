@@ -12,7 +12,7 @@ bytes. So a lying peer costs at most one more fetch.
 
 *Bounds*: the blob's length; twice that while it is doubted.
 
-Source: LP-6421 §5.2; decisions P28, P49, P95.
+Source: LP-6421 §5.2; decision P28.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ several peers take part (P26). Heads are compared, digests of ranges are not.
 *Related code*: ``rpc/catchup_driver.py`` (one branch for each action),
 ``tests/property/test_catchup.py`` (the lying peers that it must survive).
 
-Source: LP-6421 §2.3; decisions P24, P25, P26, P46, P47, J6; 21-25 to 21-28.
+Source: LP-6421 §2.3; decisions P24, P25, P26, J6; 21-25 to 21-28.
 """
 
 from __future__ import annotations

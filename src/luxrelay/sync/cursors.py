@@ -10,7 +10,7 @@ the position. The page size is not included.
 the other 24 suffice to distinguish the contents of a slot. So cursors keep the length and order
 that earlier clients check. For a head's position, which has 20 bytes, the tag is appended.
 
-Source: decisions P19, P54, P64.
+Source: decision P19.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ that peer has the blob and begins, the first answer is cancelled. A blob moves o
 
 *Related code*: ``rpc/blob_driver.py``, ``net/blobs.py``.
 
-Source: LP-6421 §5.2; decisions P28, P46, P49, P95; 21-37, 21-38.
+Source: LP-6421 §5.2; decision P28; 21-37, 21-38.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ time that the node leaves the meshes.
 
 *Related code*: ``node/_catch_up/driver.py``, ``net/own_link.py``.
 
-Source: LP-6421 §2.3; decisions G41, P96.
+Source: LP-6421 §2.3; decision G41.
 """
 
 from __future__ import annotations

@@ -396,5 +396,5 @@ class LaneRecord:
 
 
 def _unclaimed(head: PeerHead) -> int:
-    """Return up to where a contiguous head promises nothing (P53); a queue deletes in between."""
+    """Return up to where a contiguous head promises nothing; a queue deletes in between."""
     return max(head.floor_seq, head.evicted_seq)

@@ -95,7 +95,7 @@ class SyncStatus:
     next_cursor: bytes = b""
     """Opaque; empty when `has_more` is False."""
     descending: bool = False
-    """The page was served from the upper end of its range (P64)."""
+    """The page was served from the upper end of its range."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,7 +20,7 @@ heads; a wrong estimate affects only the speed.
 *Bounds*: ``pages_max`` calls, ``peer_pages_max`` of one peer, and each peer's `LinkWindow`, which a
 call may exceed by a quarter.
 
-Source: decisions P24, P46, P47, P96.
+Source: decision P24.
 """
 
 from __future__ import annotations

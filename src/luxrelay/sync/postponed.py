@@ -4,13 +4,14 @@
 so that a peer that fills a slot with tomorrow's message cannot keep today's out of it. An honest
 network whose clock is ahead of ours thus costs one fetch per peer and message.
 
-`DeclinedMessages` were not stored for lack of space, age or policy. They are requested again when
-their namespace's policies change, space becomes free or the clock is set back, and otherwise after
+`DeclinedMessages` were not stored for lack of space, age or policy. Without this record, relays
+that differ in these would fetch their difference for ever. They are requested again when their
+namespace's policies change, space becomes free or the clock is set back, and otherwise after
 ``declined_ms``, or sooner if the verdict names a time.
 
 Each table has at most ``entries_max`` entries; the oldest is forgotten and fetched once more.
 
-Source: decisions G36, H14, P25, P57.
+Source: decisions G36, H14, P25.
 """
 
 from __future__ import annotations

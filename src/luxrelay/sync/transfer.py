@@ -21,7 +21,7 @@ nothing in flight does not count towards the rate.
 
 *Related code*: ``catchup.py``, ``fetch.py``.
 
-Source: LP-6421 §2.3, §5.2; decision P46.
+Source: LP-6421 §2.3, §5.2.
 """
 
 from __future__ import annotations

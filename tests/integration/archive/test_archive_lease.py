@@ -1,4 +1,4 @@
-"""One writer at a time on a real S3 server, and what is said when the server fails (P90)."""
+"""One writer at a time on a real S3 server, and what is said when the server fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/how-to/ask-the-archive.md on an archive that Spark read from a relay (P86, P87)."""
+"""docs/how-to/ask-the-archive.md on an archive that Spark read from a relay."""
 
 from __future__ import annotations
 

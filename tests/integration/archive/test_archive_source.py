@@ -1,4 +1,4 @@
-"""The data source in a job of one's own: nothing registered, relays as processes (P88, P89)."""
+"""The data source in a job of one's own: nothing registered, relays as processes."""
 
 from __future__ import annotations
 

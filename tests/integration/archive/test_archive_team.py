@@ -93,7 +93,7 @@ def team(spark: ArchiveSession, tmp_path: Path) -> Iterator[Team]:
 
 
 def test_a_run_reads_what_is_new_and_its_changes_can_be_followed(team: Team) -> None:
-    """A follower of the change feed has the table; each commit names its run (P91, P92)."""
+    """A follower of the change feed has the table; each commit names its run."""
     out, spark, copy = Path(str(team.out)), team.session.spark, Counter[Any]()
 
     def take(changes: Any, _: int) -> None:
@@ -140,7 +140,7 @@ def test_a_run_reads_what_is_new_and_its_changes_can_be_followed(team: Team) -> 
 
 @pytest.mark.long
 def test_what_a_team_sets_on_a_table_holds(team: Team) -> None:
-    """A constraint, appendOnly, a column of its own, deletion vectors (P91)."""
+    """A constraint, appendOnly, a column of its own, deletion vectors."""
     out = Path(str(team.out))
     team.say(A, 1)
     team.say(A, 2, key=BEN)

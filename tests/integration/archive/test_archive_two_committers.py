@@ -1,4 +1,4 @@
-"""Derived rows are committed by delta-rs, or by Spark when a team has set anything (P99)."""
+"""Derived rows are committed by delta-rs, or by Spark when a team has set anything."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`archive prove`, `verify` and the independent program, on honest and changed files (P85)."""
+"""`archive prove`, `verify` and the independent program, on honest and changed files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages Get started and Limits, and the commands dev, pub, sub and context (P75)."""
+"""The pages Get started and Limits, and the commands dev, pub, sub and context."""
 
 from __future__ import annotations
 

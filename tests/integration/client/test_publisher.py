@@ -1,4 +1,4 @@
-"""A publisher against real relays, with answers lost and processes killed (P73)."""
+"""A publisher against real relays, with answers lost and processes killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Subscribers and channels against real relays (P74)."""
+"""Subscribers and channels against real relays."""
 
 from __future__ import annotations
 

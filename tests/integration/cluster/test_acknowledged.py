@@ -90,7 +90,7 @@ def token_of(node: Any) -> str:
 def test_a_relay_that_starts_behind_its_peer_names_no_old_head(
     new_node: NewNode, peers: str
 ) -> None:
-    """While the peer is slow, senders are told to wait; then they learn the true head (P55)."""
+    """While the peer is slow, senders are told to wait; then they learn the true head."""
     ahead, behind, key = new_node("ahead"), new_node("behind"), SigningKey.generate()
     signer = LaneSigner(key, PARENT)
     items, there = signed(signer, [b"first"] * 25), ahead.start()
@@ -160,7 +160,7 @@ def test_either_bound_of_holding_lets_a_caller_go(
 
 
 def test_a_receipt_says_that_its_message_was_thinned(new_node: NewNode, eventually: Any) -> None:
-    """Of exactly those that pages name as gaps, over gRPC and HTTP (P56)."""
+    """Of exactly those that pages name as gaps, over gRPC and HTTP."""
     node, signer = new_node("thin"), LaneSigner(SigningKey.generate(), PARENT)
     node.topics = []
     node.sections["[namespace]"] = {"content_topic": "/chat/1/room", "thin_ratio": 3}
@@ -181,7 +181,7 @@ def test_a_receipt_says_that_its_message_was_thinned(new_node: NewNode, eventual
 def test_beyond_its_bounds_a_relay_fetches_again_and_counts_it(
     new_node: NewNode, eventually: Any, key: str
 ) -> None:
-    """What it declined, once that is forgotten or cannot be named in a comparison (P57)."""
+    """What it declined, once that is forgotten or cannot be named in a comparison."""
     large, small = new_node("large"), new_node("small")
     large.sections["sync"]["known_hosts"] = ["127.0.0.1"]
     there, compares = large.start(), key != "declined_ms"
@@ -199,7 +199,7 @@ def test_beyond_its_bounds_a_relay_fetches_again_and_counts_it(
 
 
 def test_a_store_of_many_rounds_is_compared_to_its_end(new_node: NewNode, eventually: Any) -> None:
-    """Forks at both ends of two topics are mended, and no round takes more than its ids (P103)."""
+    """Forks at both ends of two topics are mended, and no round takes more than its ids."""
     assert SyncLimits().reconcile_ids_max == ROUND_IDS
     nodes, topics = [new_node("right"), new_node("wrong")], ["/chat/1/room", "/chat/1/hall"]
     for node in nodes:
@@ -264,7 +264,7 @@ def test_relays_that_wait_answer_each_other(new_node: NewNode) -> None:
 
 
 def test_a_receipt_follows_its_message(new_node: NewNode, eventually: Any) -> None:
-    """Stored, superseded, evicted and expired, alike over gRPC and HTTP (P56)."""
+    """Stored, superseded, evicted and expired, alike over gRPC and HTTP."""
     peer, node, key = new_node("peer"), new_node("node"), SigningKey.generate()
     there = peer.start()
     node.sections["gateway"] = GATEWAY
@@ -320,7 +320,7 @@ def brief_lane(node: Any, eventually: Any, **store: int) -> tuple[RuntimeInfo, L
 def test_an_end_that_is_past_its_time_is_told_before_it_is_deleted(
     new_node: NewNode, eventually: Any
 ) -> None:
-    """No later message shows the gap, and the next deletion cycle is minutes away (P93)."""
+    """No later message shows the gap, and the next deletion cycle is minutes away."""
     at, _ = brief_lane(node := new_node("node"), eventually)
     assert held(at) == 3
     assert told_before_live(node, at) == [("expired", 1, 3)]
@@ -367,7 +367,7 @@ def test_an_end_that_expired_at_the_peers_is_told_and_moves_no_position(
 def test_nothing_moves_between_unequal_relays_once_they_have_met(
     new_node: NewNode, eventually: Any, store: dict[str, object]
 ) -> None:
-    """What the smaller one would not keep is not fetched again and again (P57)."""
+    """What the smaller one would not keep is not fetched again and again."""
     large, small = new_node("large"), new_node("small")
     large.sections["sync"]["known_hosts"] = ["127.0.0.1"]
     there = large.start()
@@ -394,7 +394,7 @@ def test_nothing_moves_between_unequal_relays_once_they_have_met(
 def test_a_node_starts_on_what_import_and_repair_make(
     new_node: NewNode, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Each says whose identity the folder has (P58)."""
+    """Each says whose identity the folder has."""
     old, imported, repaired = new_node("old"), new_node("imported"), new_node("repaired")
     data, file, was = str(old.folder / "data"), str(tmp_path / "messages.jsonl"), old.start()
     signer, token = LaneSigner(SigningKey.generate(), PARENT), token_of(old)
@@ -429,7 +429,7 @@ def sample(at: RuntimeInfo, name: str) -> float:
 def test_the_write_ahead_log_does_not_keep_everything(
     new_node: NewNode, eventually: Callable[..., Any], keys: dict[str, int]
 ) -> None:
-    """Of 8 MiB less than 5 are left in it, although no write buffer has filled (P67)."""
+    """Of 8 MiB less than 5 are left in it, although no write buffer has filled."""
     node, signer = new_node("relay"), LaneSigner(SigningKey.generate(), PARENT)
     node.sections["store"] |= keys
     at = node.start()
@@ -495,7 +495,7 @@ def test_only_a_relay_that_allows_the_handoff_waits_for_the_archive(
 def test_a_node_starts_on_what_an_archive_restores(
     new_node: NewNode, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """With a new identity, and its sender goes on behind the archived head (P58)."""
+    """With a new identity, and its sender goes on behind the archived head."""
     node, signer = new_node("restored"), LaneSigner(SigningKey.generate(), PARENT)
     rows = [WireMessage(m.header, m.blob, now_ms(), now_ms()) for m in signed(signer, [b"a"] * 3)]
     archive = archive_of(tmp_path / "archive", rows, parents={signer.namespace_id: PARENT})

@@ -85,7 +85,7 @@ def cutting(address: str, each: int) -> Iterator[Cutter]:
 def test_a_blob_is_gone_on_with_where_a_connection_was_lost(
     new_node: Callable[[str], Any],
 ) -> None:
-    """P50: over HTTP by ranges and over RelaySync by parts, nothing is sent twice."""
+    """Over HTTP by ranges and over RelaySync by parts, nothing is sent twice."""
     node = new_node("relay")
     node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
     runtime = node.start()

@@ -453,7 +453,7 @@ def test_the_command_catches_up_with_what_was_followed_at_run_time(
 def test_large_messages_reach_each_of_four_relays_in_a_line_once(
     doors: Callable[..., Doors], eventually: Callable[..., Any]
 ) -> None:
-    """As ids and on request behind the first hop (G42); a blob by the agreed protocol (P95)."""
+    """As ids and on request behind the first hop (G42); a blob by the agreed protocol."""
     chain = [doors("entry").start()]
     for name in ("second", "third", "far"):
         relay = follower_of(chain[-1], doors, name)

@@ -1,4 +1,4 @@
-"""One large payload in several messages, from a publisher to the reader of another relay (P83)."""
+"""One large payload in several messages, from a publisher to the reader of another relay."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ PARENT = topic_namespace("/chat/1/room")
 def test_a_gap_is_not_told_as_missing_while_a_catch_up_is_due(
     new_node: Callable[[str], Any],
 ) -> None:
-    """P48: a sync peer is away, so what is missing may come still: the gap is coming, the rest new.
+    """A sync peer is away, so what is missing may come still: the gap is coming, the rest new.
 
     What comes into it afterwards is told as late, and nothing as missing.
     """

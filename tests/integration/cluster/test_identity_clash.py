@@ -1,4 +1,4 @@
-"""A copied identity among real nodes, as their operators learn of it (P62)."""
+"""A copied identity among real nodes, as their operators learn of it."""
 
 from __future__ import annotations
 

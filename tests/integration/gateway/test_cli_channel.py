@@ -324,7 +324,7 @@ def test_a_network_with_bound_signatures_is_named(
 def test_two_chats_with_one_key_are_told_and_one_that_ends_acknowledges(
     people: People, eventually: Callable[..., Any]
 ) -> None:
-    """Bob ends with the first line that he hears, and is the only one to acknowledge (P60, P61)."""
+    """Bob ends with the first line that he hears, and is the only one to acknowledge."""
     bob = people.chat("bob", "--count", "1", "--close-timeout-ms", "60000")
     alice, twin = people.chat("alice", "--json"), people.chat("alice", "--no-state")
     eventually(lambda: all(each.told("in room") for each in (bob, alice, twin)))

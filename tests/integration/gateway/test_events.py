@@ -1,4 +1,4 @@
-"""Subscriptions as Server-Sent Events and as lines of JSON, read with curl (P78)."""
+"""Subscriptions as Server-Sent Events and as lines of JSON, read with curl."""
 
 from __future__ import annotations
 

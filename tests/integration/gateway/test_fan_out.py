@@ -1,4 +1,4 @@
-"""Many subscribers of one topic share reads of the store, and each gets what it asked for (P94)."""
+"""Many subscribers of one topic share reads of the store, and each gets what it asked for."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ def test_live_is_told_behind_every_lane_of_a_replay(stand: Stand) -> None:
 
 
 def test_an_end_is_told_although_its_note_was_dropped(stand: Stand) -> None:
-    """Reading every lane again does not find it: it stands in no store (P93)."""
+    """Reading every lane again does not find it: it stands in no store."""
     lane = LaneSigner(SigningKey.generate(), PARENT).namespace_id
     with ExitStack() as stack:
         events = live(stack, stand, "held")
@@ -190,7 +190,7 @@ def test_who_has_everything_is_written_to_at_once(stand: Stand) -> None:
 def test_what_a_socket_does_not_take_at_once_follows_in_order(
     stand: Stand, monkeypatch: pytest.MonkeyPatch, taken: int
 ) -> None:
-    """The rest of a frame, and of an answer, is sent without a further message (P102)."""
+    """The rest of a frame, and of an answer, is sent without a further message."""
     send_now = PaidReads.send_now
     monkeypatch.setattr(PaidReads, "send_now", lambda self, data: send_now(self, data[:taken]))
     signer = LaneSigner(SigningKey.generate(), PARENT)

@@ -138,7 +138,7 @@ def test_a_gap_is_waited_for_then_told_and_filled_late(stand: Stand) -> None:
 
 
 def test_what_has_expired_is_told_as_a_gap(stand: Stand) -> None:
-    """A subscriber that was away for too long is told what it missed (user-06)."""
+    """A subscriber that was away for too long is told what it missed."""
     signer = stand.store_line(5)
     stand.store.skip_to(signer.namespace_id, PARENT, 9)
     signer.next_seq = 10
@@ -411,7 +411,7 @@ def holed(stand: Stand, count: int) -> list[Any]:
 
 
 def test_everything_that_comes_into_a_told_gap_is_told(stand: Stand) -> None:
-    """P48: 600 messages that come late, in one go and backwards: each is told once, marked."""
+    """600 messages that come late, in one go and backwards: each is told once, marked."""
     between = holed(stand, 602)
     with stand.client() as client:
         events = subscribe(client, Subscribe(namespaces=[PARENT], gap_wait_ms=0), retry=NO_RETRY)
@@ -426,7 +426,7 @@ def test_everything_that_comes_into_a_told_gap_is_told(stand: Stand) -> None:
 
 
 def test_a_client_that_was_away_reads_the_told_gaps_again(stand: Stand) -> None:
-    """P48: what came into a gap while nobody followed is late; a gap that stands is asked again."""
+    """What came into a gap while nobody followed is late; a gap that stands is asked again."""
     between = holed(stand, 302)
     place, wanted = Place(), Subscribe(namespaces=[PARENT], gap_wait_ms=0)
     with stand.client() as client:
@@ -446,7 +446,7 @@ def test_a_client_that_was_away_reads_the_told_gaps_again(stand: Stand) -> None:
 
 
 def test_an_asynchronous_client_reads_the_told_gaps_again(stand: Stand) -> None:
-    """P48: the same by asyncio, of the senders that are wanted only, and without payloads."""
+    """The same by asyncio, of the senders that are wanted only, and without payloads."""
     between = holed(stand, 22)
     sender = MsgHeader.decode(between[0].header).sender_address
     place = Place()

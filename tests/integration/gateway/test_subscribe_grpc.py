@@ -164,7 +164,7 @@ def holed(stand: Stand, count: int, signer: LaneSigner | None = None) -> list[An
 
 
 def test_a_client_that_was_away_reads_the_told_gaps_again(stand: Stand) -> None:
-    """P48: what came into a gap while nobody followed comes late, of the senders wanted alone."""
+    """What came into a gap while nobody followed comes late, of the senders wanted alone."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     between, other = holed(stand, 32, signer), holed(stand, 4)
     sender = MsgHeader.decode(between[0].header).sender_address
@@ -196,7 +196,7 @@ def test_a_client_that_was_away_reads_the_told_gaps_again(stand: Stand) -> None:
 def test_what_comes_into_a_gap_that_the_node_forgot_is_read_from_its_pages(
     stand: Stand, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """P48: a node with room for one told gap says how much it forgot, and the client reads it."""
+    """A node with room for one told gap says how much it forgot, and the client reads it."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     line = [signer.sign(b"x", now_ms()) for _ in range(5)]
     monkeypatch.setattr(reported_gaps, "GAPS_MAX", 1)

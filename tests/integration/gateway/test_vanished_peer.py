@@ -164,7 +164,7 @@ def test_a_page_that_keeps_coming_outlasts_the_answer_to_a_ping(
 
 
 def test_a_ping_without_an_answer_does_not_hold_back_the_next() -> None:
-    """A keepalive ping is answered with data alone, and gRPC's ping on that data goes out (P98).
+    """A keepalive ping is answered with data alone, and gRPC's ping on that data goes out.
 
     gRPC has one ping of each of these kinds under way, so two is as far as `PINGS_IN_FLIGHT` shows.
     """

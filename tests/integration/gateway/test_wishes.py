@@ -71,7 +71,7 @@ def test_a_blob_that_comes_later_is_told(stand: Stand, door: Door) -> None:
 @DOORS
 @pytest.mark.parametrize("way", ["after its twin", "off the list"])
 def test_a_blob_is_told_whichever_way_it_comes(stand: Stand, door: Door, way: str) -> None:
-    """P83: another message has the same payload, or the list of missing blobs has forgotten it."""
+    """Another message has the same payload, or the list of missing blobs has forgotten it."""
     signer = LaneSigner(SigningKey.generate(), PARENT)
     one, twin = signer.sign(b"same", now_ms()), signer.sign(b"same", now_ms())
     bring(stand, one, b"")

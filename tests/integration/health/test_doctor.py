@@ -1,4 +1,4 @@
-"""Why nothing arrives, as doctor, receipts and the log of real nodes tell it (P79)."""
+"""Why nothing arrives, as doctor, receipts and the log of real nodes tell it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Frames that have nothing to wait for are written in the call that makes them (P102)."""
+"""Frames that have nothing to wait for are written in the call that makes them."""
 
 from __future__ import annotations
 

@@ -333,7 +333,7 @@ def part(blob: bytes, offset: int, count: int = 0) -> BlobRequest:
 
 @pytest.mark.parametrize("old", [False, True])
 async def test_a_part_is_asked_for_of_new_and_old_nodes(world: Any, old: bool) -> None:
-    """P50: a node of version 1.0.0 sends the whole; only what was asked for is handed on."""
+    """A node of version 1.0.0 sends the whole; only what was asked for is handed on."""
     async with trio.open_nursery() as nursery:
         host, served = await server(nursery, world, LARGEST)
         if old:
@@ -357,7 +357,7 @@ async def test_a_part_is_asked_for_of_new_and_old_nodes(world: Any, old: bool) -
 
 
 async def test_an_answer_that_breaks_off_is_gone_on_with(world: Any) -> None:
-    """P50: the bytes that came are handed on as they come; the rest is asked for by its offset."""
+    """The bytes that came are handed on as they come; the rest is asked for by its offset."""
     cut = trio.Event()
 
     async def breaks(stream: RelayStream) -> None:
@@ -397,7 +397,7 @@ async def rest_of(answer: BlobAnswerStream) -> int:
 
 
 async def test_a_slow_reader_is_served_and_gives_its_place_when_all_are_taken(world: Any) -> None:
-    """P46: no time for the whole; who has had its time and is slowest makes room for a newcomer."""
+    """No time for the whole; who has had its time and is slowest makes room for a newcomer."""
     clock = [0.0]
     async with trio.open_nursery() as nursery:
         host = await world.host(nursery, "server")
@@ -424,7 +424,7 @@ async def test_a_slow_reader_is_served_and_gives_its_place_when_all_are_taken(wo
 
 
 async def test_who_asked_for_what_is_on_its_way_is_told_when_it_is_here(world: Any) -> None:
-    """P50: told once; told_max who asked for what is coming, and as many who asked before."""
+    """Told once; told_max who asked for what is coming, and as many who asked before."""
     heard: list[bytes] = []
     ids = [bytes([number]) * 32 for number in range(4)]
     async with trio.open_nursery() as nursery:
@@ -460,7 +460,7 @@ class Narrow(BlobUplink):
 
 
 async def test_on_a_narrow_uplink_the_second_asker_is_put_off_and_told(world: Any) -> None:
-    """P52: a blob goes to one; another is told when to ask again, and when there is room."""
+    """A blob goes to one; another is told when to ask again, and when there is room."""
     clock, heard = [100.0], []
     async with trio.open_nursery() as nursery:
         host = await world.host(nursery, "server")
@@ -492,7 +492,7 @@ async def test_on_a_narrow_uplink_the_second_asker_is_put_off_and_told(world: An
 
 
 async def test_news_of_a_blob_takes_no_place(world: Any) -> None:
-    """P50: a relay that serves a peer as much as it may still hears from it what has come."""
+    """A relay that serves a peer as much as it may still hears from it what has come."""
     heard: list[bytes] = []
     async with trio.open_nursery() as nursery:
         host = await world.host(nursery, "server")
@@ -514,7 +514,7 @@ async def test_news_of_a_blob_takes_no_place(world: Any) -> None:
 
 
 async def test_a_second_copy_gives_way_to_the_first_of_another_blob(world: Any) -> None:
-    """P52: both copies began before the uplink was known to be narrow; the one ahead goes on."""
+    """Both copies began before the uplink was known to be narrow; the one ahead goes on."""
     other = LARGEST[::-1]
     async with trio.open_nursery() as nursery:
         host = await world.host(nursery, "server")
@@ -539,7 +539,7 @@ async def test_a_second_copy_gives_way_to_the_first_of_another_blob(world: Any) 
 
 
 async def test_a_question_comes_with_its_proposal_once_the_protocol_is_known(world: Any) -> None:
-    """P84: no round trip lies between them; a peer that gave the protocol up is asked anew."""
+    """No round trip lies between them; a peer that gave the protocol up is asked anew."""
     waiting: list[bool] = []
 
     async def missing(stream: Any) -> None:

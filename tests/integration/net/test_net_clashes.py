@@ -1,4 +1,4 @@
-"""Shared identities and addresses over real connections, and what only looks so (P62, P63)."""
+"""Shared identities and addresses over real connections, and what only looks so."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A blob is sent on while it arrives, between real hosts (P95)."""
+"""A blob is sent on while it arrives, between real hosts."""
 
 from __future__ import annotations
 

@@ -337,7 +337,7 @@ async def test_a_batch_costs_one_relay_signature_from_end_to_end(
 async def test_who_asks_before_a_relay_has_it_is_told_when_it_has(
     world: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """P50: in a line of relays the last one has a blob soon after the one before it."""
+    """In a line of relays the last one has a blob soon after the one before it."""
     blob = random.Random(4).randbytes(300_000)
     signer = LaneSigner(
         SigningKey.generate(), PARENT, policy_hash=default_policy(PARENT).policy_hash

@@ -337,7 +337,7 @@ async def first_event(channel: Any, kind: type) -> Any:
 def test_a_node_and_a_client_with_one_sender_id_are_both_told(
     relay: Any, new_node: Callable[[str], NodeProcess], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """By an event, and the node in its log as well (P61)."""
+    """By an event, and the node in its log as well."""
     secret = token(relay, capsys)
 
     async def act(program: Embedded) -> None:
@@ -358,7 +358,7 @@ def test_a_node_and_a_client_with_one_sender_id_are_both_told(
 def test_a_sender_with_a_wrong_clock_is_stored_and_a_refused_one_is_told_why(
     relay: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The relay's reason reaches the event that ends the request (P59)."""
+    """The relay's reason reaches the event that ends the request."""
     secret = token(relay, capsys)
 
     def slow_ms() -> int:

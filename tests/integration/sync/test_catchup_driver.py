@@ -352,7 +352,7 @@ def test_refuse_one_address_twice(harbour: Any) -> None:
 
 
 def test_many_lanes_take_few_calls(harbour: Any) -> None:
-    """P47: 100 namespaces that lack a message each are asked for in a handful of calls."""
+    """100 namespaces that lack a message each are asked for in a handful of calls."""
     authors = [harbour.author(number) for number in range(1, 101)]
     store = harbour.store([each.message(1) for each in authors])
     client = harbour.client(harbour.serve(store))
@@ -366,7 +366,7 @@ def test_many_lanes_take_few_calls(harbour: Any) -> None:
 
 
 def test_a_relay_that_knows_no_such_call_is_asked_lane_by_lane(harbour: Any) -> None:
-    """P47: a refused call of many namespaces is no fault of the relay; both shapes of it."""
+    """A refused call of many namespaces is no fault of the relay; both shapes of it."""
     authors = [harbour.author(number) for number in range(1, 21)]
     for plain in (SyncServerConfig(lanes_max=1), None):
         store = harbour.store([each.message(1) for each in authors])
@@ -383,7 +383,7 @@ def test_a_relay_that_knows_no_such_call_is_asked_lane_by_lane(harbour: Any) -> 
 
 
 def test_what_came_before_a_relay_fell_silent_is_kept(harbour: Any) -> None:
-    """P46: a page is over by silence; the next one goes on behind what came of it."""
+    """A page is over by silence; the next one goes on behind what came of it."""
     author = harbour.author()
     store = harbour.store(author.messages(range(1, 201), blob=os.urandom(4_000)))
     came, reads = threading.Event(), [0]
@@ -418,7 +418,7 @@ def test_what_came_before_a_relay_fell_silent_is_kept(harbour: Any) -> None:
 
 
 def test_blobs_that_a_slow_link_would_not_bring_in_time_are_left_out(harbour: Any) -> None:
-    """P46: the header comes with the page, the blob by ranges; on a fast link both come."""
+    """The header comes with the page, the blob by ranges; on a fast link both come."""
     author = harbour.author()
     blobs = [os.urandom(300_000), b"small"]
     messages = [author.message(seq, blob=blob) for seq, blob in enumerate(blobs, 1)]
@@ -457,7 +457,7 @@ def test_bound_what_is_under_way(harbour: Any) -> None:
 @pytest.mark.parametrize("breaks", [False, True])
 @pytest.mark.parametrize("lanes", [1, 3])
 def test_a_slow_page_is_stored_as_it_comes(harbour: Any, lanes: int, *, breaks: bool) -> None:
-    """P46: the relay goes on once the sink has something; each message is counted once."""
+    """The relay goes on once the sink has something; each message is counted once."""
     authors = [harbour.author(number + 1) for number in range(lanes)]
     store = harbour.store([m for a in authors for m in a.messages(range(1, 17), blob=bytes(4_000))])
     came, reads = threading.Event(), count(1)
@@ -488,7 +488,7 @@ def test_a_slow_page_is_stored_as_it_comes(harbour: Any, lanes: int, *, breaks: 
 
 @pytest.mark.parametrize(("few", "whole"), [(2, False), (1, True)])
 def test_few_messages_leave_their_large_blobs_out(harbour: Any, few: int, *, whole: bool) -> None:
-    """P52: a longer absence brings them in its pages, since the list of missing ones is bounded."""
+    """A longer absence brings them in its pages, since the list of missing ones is bounded."""
     blobs = [bytes(2_000), b"small"]
     client = harbour.relay([harbour.author().message(n, blob=b) for n, b in enumerate(blobs, 1)])
     sink = harbour.sink(harbour.store())

@@ -316,7 +316,7 @@ def test_nobody_is_level_while_the_first_page_of_a_long_catch_up_is_on_its_way(
 def test_what_gossip_still_brings_over_a_slow_link_is_not_fetched_again(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
-    """P96: no page is asked for while bytes of gossip come beside the listing."""
+    """No page is asked for while bytes of gossip come beside the listing."""
     sender = Sender()
     messages = [sender.message(seq) for seq in range(1, 11)]
     node = OwnNode(tmp_path / "own", [harbour.serve(harbour.store(messages), now_ms=NOW)])
@@ -339,7 +339,7 @@ def test_what_gossip_still_brings_over_a_slow_link_is_not_fetched_again(
 def test_the_newest_large_blob_is_left_to_the_fetcher_although_that_is_idle(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
-    """P52: gossip may bring its header while the page is asked for, and it would come twice."""
+    """Gossip may bring its header while the page is asked for, and it would come twice."""
     sender, theirs = Sender(), harbour.store([])
     node = OwnNode(tmp_path / "own", [harbour.serve(theirs, now_ms=NOW)])
     nodes.append(node)
@@ -354,7 +354,7 @@ def test_the_newest_large_blob_is_left_to_the_fetcher_although_that_is_idle(
 def test_a_peer_behind_a_slow_link_is_asked_in_one_catch_up_of_six(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
-    """P96: unless nobody else is there to ask."""
+    """Unless nobody else is there to ask."""
     sender, theirs = Sender(), harbour.store([])
     slow = harbour.serve(theirs, now_ms=NOW)
     other = harbour.serve(harbour.store([]), now_ms=NOW).replace("127.0.0.1", "localhost")
@@ -378,7 +378,7 @@ def test_a_peer_behind_a_slow_link_is_asked_in_one_catch_up_of_six(
 def test_without_sync_peers_a_comparison_that_brought_messages_is_followed_soon(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
-    """P97: the pause doubles with each that brings none, and is long after a costly one."""
+    """The pause doubles with each that brings none, and is long after a costly one."""
     sender = Sender()
     theirs = harbour.store([sender.message(1)])
     node = OwnNode(tmp_path / "own", [])
@@ -500,7 +500,7 @@ def held_lanes(count: int) -> list[bytes]:
 def test_only_a_broken_protocol_is_blamed(
     nodes: list[OwnNode], tmp_path: Path, frames: list[bytes], blamed: int
 ) -> None:
-    """A refusal or an answer above our own bound costs a peer nothing (verdict table, sync)."""
+    """A refusal or an answer above our own bound costs a peer nothing (G19)."""
     node = OwnNode(tmp_path / "own", [])
     nodes.append(node)
     peer = StreamClient("p2p:peer", Answers(frames), SyncClientConfig(heads_max=8))
@@ -655,7 +655,7 @@ def test_blobs_that_made_room_do_not_come_back_with_a_restart(
 def test_nothing_is_compared_while_a_catch_up_brings_it(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
-    """P46: what is lacking comes once over a link; a catch-up that stands still is no reason."""
+    """What is lacking comes once over a link; a catch-up that stands still is no reason."""
     sender = Sender()
     store = harbour.store([sender.message(seq) for seq in range(1, 61)])
     begun, released, reads = threading.Event(), threading.Event(), itertools.count(1)
@@ -700,7 +700,7 @@ def test_nothing_is_compared_while_a_catch_up_brings_it(
 def test_a_peer_that_gave_a_gap_up_is_no_liar(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
-    """Its head claims nothing below its floor, which is no proof for us (P25, P53)."""
+    """Its head claims nothing below its floor, which is no proof for us (P25)."""
     sender = Sender()
     theirs = harbour.store([sender.message(seq) for seq in (1, 2, 3, 7, 8)])
     theirs.skip_to(sender.lane, PARENT, 6)
@@ -718,7 +718,7 @@ def test_a_peer_that_gave_a_gap_up_is_no_liar(
 def test_a_hole_is_given_up_when_a_later_message_expires(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path
 ) -> None:
-    """Not when the peer has forgotten it; but then nobody waits for it (P25, P57)."""
+    """Not when the peer has forgotten it; but then nobody waits for it (P25)."""
     sender = Sender()
     large = sender.message(1, bytes(3_000), ahead_ms=-25_000)
     theirs = harbour.store([large, sender.message(2)])
@@ -737,7 +737,7 @@ def test_a_hole_is_given_up_when_a_later_message_expires(
 def test_no_message_moves_once_unequal_relays_have_converged(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path, seed: int
 ) -> None:
-    """Whatever their room, way to be full and thinning, with deletion cycles between (P57)."""
+    """Whatever their room, way to be full and thinning, with deletion cycles between."""
     rng, senders = random.Random(seed), [Sender() for _ in range(3)]
     messages = [
         sender.message(seq, rng.randbytes(rng.choice([10, 500, 4_000])))
@@ -769,7 +769,7 @@ def test_no_message_moves_once_unequal_relays_have_converged(
 def test_new_ends_of_lanes_are_told_once_a_minute(
     harbour: Harbour, nodes: list[OwnNode], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A peer may name more and more that it does not deliver (P93)."""
+    """A peer may name more and more that it does not deliver."""
     sender = Sender()
     theirs = harbour.store([sender.message(1, ahead_ms=60_000)])
     nodes.append(node := OwnNode(tmp_path / "own", [harbour.serve(theirs, now_ms=NOW)]))

@@ -72,7 +72,7 @@ def test_intervals_settle_holes(harbour: Harbour) -> None:
 
 
 def test_many_lanes_that_lack_something_take_few_calls(harbour: Harbour) -> None:
-    """P47: a hundred lanes with two holes each are asked for in a few calls, not two hundred."""
+    """A hundred lanes with two holes each are asked for in a few calls, not two hundred."""
     authors = [harbour.author(number) for number in range(1, 101)]
     theirs = harbour.store([m for each in authors for m in each.messages(range(1, 6))])
     ours = harbour.store([m for each in authors for m in each.messages([1, 3, 5])])
@@ -85,7 +85,7 @@ def test_many_lanes_that_lack_something_take_few_calls(harbour: Harbour) -> None
 
 
 def test_contents_come_in_answers_that_a_slow_link_carries(harbour: Harbour) -> None:
-    """P46: forks of 20 KB each over a link of 20 kB a second: small answers, no large blob."""
+    """Forks of 20 KB each over a link of 20 kB a second: small answers, no large blob."""
     writer, blob = harbour.author(1), bytes(20_000)
     whole = writer.messages(range(1, 41))
     forks = [writer.message(seq, blob=blob + bytes([seq])) for seq in range(1, 41)]
@@ -217,7 +217,7 @@ def test_fetches_are_bounded_and_go_on(harbour: Harbour) -> None:
 def test_contents_are_compared_a_part_at_a_time(
     harbour: Harbour, together: int, sizes: list[int]
 ) -> None:
-    """P103: each message is in one part, on both sides, however many share a millisecond."""
+    """Each message is in one part, on both sides, however many share a millisecond."""
     writer = harbour.author(1)
     ours, theirs = (
         harbour.store(
@@ -236,7 +236,7 @@ def test_contents_are_compared_a_part_at_a_time(
 
 
 def test_a_part_is_due_again_until_it_is_done(harbour: Harbour) -> None:
-    """P103: after a relay that holds nothing, and while it has more than a round fetches."""
+    """After a relay that holds nothing, and while it has more than a round fetches."""
     writer = harbour.author(1)
     pairs = [(writer.message(seq), writer.message(seq, blob=b"fork")) for seq in range(1, 21)]
     ordered = [sorted(pair, key=lambda each: each.header.content_id) for pair in pairs]
@@ -251,7 +251,7 @@ def test_a_part_is_due_again_until_it_is_done(harbour: Harbour) -> None:
 
 
 def test_parents_take_turns() -> None:
-    """P103: one that never ends, or always fails, keeps no other waiting; each keeps its place."""
+    """One that never ends, or always fails, keeps no other waiting; each keeps its place."""
     endless, failing, small = (NamespaceId(bytes([number]) * 20) for number in range(3))
     turns = ContentTurns(10)
 

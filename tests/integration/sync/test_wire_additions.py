@@ -220,7 +220,7 @@ def test_fetch_a_blob_of_the_own_store(harbour: Harbour) -> None:
 
 @pytest.mark.parametrize("old", [False, True])
 def test_parts_of_a_blob(harbour: Harbour, monkeypatch: pytest.MonkeyPatch, old: bool) -> None:
-    """P50: frames of 32 KiB from the byte asked for; of an earlier relay the whole, cut here."""
+    """Frames of 32 KiB from the byte asked for; of an earlier relay the whole, cut here."""
     blob = bytes(range(256)) * 400
     if old:
 
@@ -257,7 +257,7 @@ def test_receipts_of_a_relay_that_takes_nothing(harbour: Harbour) -> None:
 def test_a_question_for_parts_may_be_put_off(
     harbour: Harbour, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """P52: over gRPC only who says so is put off, with the time; who does not is served."""
+    """Over gRPC only who says so is put off, with the time; who does not is served."""
     begin = BlobUplink.begin
 
     def full(

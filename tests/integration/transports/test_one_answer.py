@@ -195,7 +195,7 @@ def pages(client: RelayClient, lane: NamespaceId, limit: int, **more: Any) -> It
 def test_every_door_names_the_same_gaps(
     relay: Relay, kind: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """In one page and in pages of one message, in lists of gaps and of what is held (P53)."""
+    """In one page and in pages of one message, in lists of gaps and of what is held."""
     lane, (gaps, complete) = relay.lanes[kind], KINDS[kind]
     _, page = relay.get(f"/v1/namespaces/{lane.hex()}/messages")
     served = [each["header"]["seq"] for each in page["messages"]]
@@ -236,7 +236,7 @@ def read_all(rpc: RelaySyncClient, lane: NamespaceId, **asked: Any) -> tuple[lis
 def test_descending_pages_have_the_same_messages_and_gaps(
     relay: Relay, kind: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """At gRPC, HTTP and the command, in one page and in several (P64)."""
+    """At gRPC, HTTP and the command, in one page and in several."""
     lane, (gaps, complete) = relay.lanes[kind], KINDS[kind]
     with (
         RelayClient(relay.at.gateway, token=relay.token) as client,
@@ -383,7 +383,7 @@ def archive(relay: Relay, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 def test_an_archive_names_the_same_gaps_and_what_it_left_out(
     relay: Relay, archive: tuple[Path, str], kind: str
 ) -> None:
-    """In both orders, and in the list of what it holds (P66)."""
+    """In both orders, and in the list of what it holds."""
     lane = relay.lanes[kind]
     with RelaySyncClient(archive[1]) as rpc:
         seqs, gaps, complete = read_all(rpc, lane)
@@ -443,7 +443,7 @@ def json_names(value: Any, frame: Any, *frame_only: str) -> set[str]:
 def test_a_head_is_one_value_at_every_door(
     relay: Relay, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """In both clients, over HTTP and in both commands; only the window moves with time (P65)."""
+    """In both clients, over HTTP and in both commands; only the window moves with time."""
     lane = relay.lanes["skipped in part"]
     shown = [relay.get(f"/v1/namespaces/{lane.hex()}")[1]]
     assert main(["head", "--relay", relay.at.sync, "--namespace", PARENT.hex(), "--json"]) == 0
@@ -467,7 +467,7 @@ def test_a_head_is_one_value_at_every_door(
 def test_a_receipt_and_a_gap_are_one_value_at_every_door(
     relay: Relay, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The command adds which message a receipt is for, and what kind of line a gap is (P65)."""
+    """The command adds which message a receipt is for, and what kind of line a gap is."""
     create_key_file(key := tmp_path / "key.pem", SigningKey.generate(), None)
     words = ["publish", "--relay", relay.at.sync, "--topic", "/chat/1/room", "--key", str(key)]
     assert main([*words, "--json", "hello"]) == 0
@@ -536,7 +536,7 @@ def changed(cursor: bytes) -> list[bytes]:
 
 @pytest.mark.long
 def test_a_cursor_over_http_holds_for_its_query_alone(relay: Relay) -> None:
-    """Another lane's, other bounds', another kind's and a changed one are refused (P54)."""
+    """Another lane's, other bounds', another kind's and a changed one are refused."""
     lane, other = (f"/v1/namespaces/{relay.lanes[k].hex()}/messages?" for k in ("whole", "skipped"))
     senders = [relay.get(each)[1]["messages"][0]["sender"] for each in (lane, other)]
     queries = [

@@ -1,4 +1,4 @@
-"""A group that is judged as one gets, at a node's doors, what each of its messages would (P101)."""
+"""A group that is judged as one gets, at a node's doors, what each of its messages would."""
 
 from __future__ import annotations
 

@@ -481,7 +481,7 @@ def test_what_a_command_cannot_do_is_refused(
 def test_a_spent_quota_stays_spent_over_a_backup(
     new_node: Callable[[str], NodeProcess], said: Run, issue: Callable[..., Path], tmp_path: Path
 ) -> None:
-    """Also when an older backup is imported after the newer one (P68)."""
+    """Also when an older backup is imported after the newer one."""
     old, new = (charging(new_node(name), said, tmp_path) for name in ("old", "new"))
     (quota,), at = read_quotas(issue("quota", "--messages", 2, "--bytes", 100)), old.start()
     for name in ("older", "newer"):

@@ -1,4 +1,4 @@
-"""Hash functions give the same values whatever is installed (P71)."""
+"""Hash functions give the same values whatever is installed."""
 
 import mmh3
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""A client without coincurve and a node with it sign and judge alike (P71)."""
+"""A client without coincurve and a node with it sign and judge alike."""
 
 import hashlib
 

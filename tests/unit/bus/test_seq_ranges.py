@@ -33,7 +33,7 @@ def ranges_of(seqs: set[int]) -> list[tuple[int, int]]:
 
 @given(st.sets(st.integers(1, 40)), st.lists(st.integers(0, 41), max_size=30))
 def test_ranges_are_as_sets(seqs: set[int], taken: list[int]) -> None:
-    """P48: what is taken out is gone, everything else stays, in as few ranges as there are."""
+    """What is taken out is gone, everything else stays, in as few ranges as there are."""
     ranges = ranges_of(seqs)
     for seq in taken:
         assert inside(ranges, seq) == (seq in seqs)
@@ -53,7 +53,7 @@ def test_the_arithmetic_is_that_of_sets(ours, theirs, low, high):
 
 
 def test_told_gaps_are_bounded_and_end_with_their_last_sequence() -> None:
-    """P48: the newest gaps stay; another candidate of a slot that was just filled belongs to it."""
+    """The newest gaps stay; another candidate of a slot that was just filled belongs to it."""
     told = ToldGaps()
     for seq in range(0, 2 * GAPS_MAX + 4, 2):
         told.tell(LANE, seq, seq)

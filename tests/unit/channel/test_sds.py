@@ -807,7 +807,7 @@ def test_default_configuration_is_the_specifications() -> None:
 
 
 def test_one_fast_clock_moves_nobody_beyond_the_bound(new_net: Make) -> None:
-    """Nor do those whom it has moved move each other further (P59)."""
+    """Nor do those whom it has moved move each other further."""
     net = new_net("ab")
     for number in range(10):
         net.broadcast(crafted(net, f"m{number}", clock=net.now_ms + 86_400_000))
@@ -829,7 +829,7 @@ def test_one_fast_clock_moves_nobody_beyond_the_bound(new_net: Make) -> None:
 def test_most_of_those_heard_last_are_followed(
     new_net: Make, quick: Make, bounds: dict[str, int], followed: bool
 ) -> None:
-    """Two of four are no majority, and none counts beyond `clock_behind_max_ms` (P59)."""
+    """Two of four are no majority, and none counts beyond `clock_behind_max_ms`."""
     net = new_net("a", quick(**bounds))
     for name, days in zip("wxyz", (0, 0, 1, 1), strict=True):
         net["a"].take(crafted(net, name, clock=net.now_ms + days * 86_400_000, sender_id=name))
@@ -841,7 +841,7 @@ def test_most_of_those_heard_last_are_followed(
 def test_a_message_that_leaves_the_log_unacknowledged_is_given_up(
     new_net: Make, quick: Make, restart: bool
 ) -> None:
-    """And what has left the log is not waited for to be acknowledged by us either (P59)."""
+    """And what has left the log is not waited for to be acknowledged by us either."""
     net = new_net("a", quick(log_max=3))
     name = net["a"].say(b"overtaken")
     for number in (5, 6, 7, 4):

@@ -192,7 +192,7 @@ def test_nested_bytes_of_sql_are_hex(ask: Ask) -> None:
 def test_chat_without_names(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], older: bool
 ) -> None:
-    """P86: ids stand for names, also in an archive from before these tables."""
+    """Ids stand for names, also in an archive from before these tables."""
     out = archive_of(tmp_path, [FORGE._forge(NS, 1, blob=b"\xff"), FORGE._forge(NS, 2, blob=b"a")])
     for table in ("topics", "people", "runs", "erased_senders") if older else ():
         shutil.rmtree(out / table)

@@ -1,4 +1,4 @@
-"""Findings that a real node is hard to bring to (P79)."""
+"""Findings that a real node is hard to bring to."""
 
 import pytest
 

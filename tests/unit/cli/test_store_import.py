@@ -230,7 +230,7 @@ HEAD = {
 
 
 def test_a_head_is_believed_when_asked_and_never_lowered(tmp_path: Path, capsys: Any) -> None:
-    """Nobody has signed it (P68)."""
+    """Nobody has signed it."""
     other, export = tmp_path / "other", ["store", "export", str(tmp_path / "other"), "--with-state"]
     assert imported(other, [HEAD | {"latestSeq": 99}]) == 0
     assert "no heads or accounts restored (1 skipped)" in capsys.readouterr().err

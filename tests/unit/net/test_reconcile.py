@@ -31,11 +31,11 @@ async def came(every_s: float, silence_s: float) -> bytes | None:
 
 
 def test_a_frame_may_take_longer_than_the_longest_silence() -> None:
-    """P46: ten minutes for a frame, ten seconds for each piece of it."""
+    """Ten minutes for a frame, ten seconds for each piece of it."""
     assert trio.run(came, 9.5, 10.0, clock=MockClock(autojump_threshold=0)) == bytes(65_536)
 
 
 def test_a_frame_is_over_by_silence() -> None:
-    """P46: a peer that says nothing more is not waited for."""
+    """A peer that says nothing more is not waited for."""
     with pytest.raises(trio.TooSlowError):
         trio.run(came, 10.5, 10.0, clock=MockClock(autojump_threshold=0))

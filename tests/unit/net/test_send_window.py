@@ -72,7 +72,7 @@ class Path:
 @pytest.mark.parametrize("rtt_s", [0.02, 0.04, 0.1, 0.3])
 @pytest.mark.parametrize("mbit", [0.2, 1, 10, 100])
 def test_a_path_is_used_and_its_queue_stays_short(mbit: float, rtt_s: float) -> None:
-    """P51: 4 MB take as long as they need; twice what the path holds is on its way."""
+    """4 MB take as long as they need; twice what the path holds is on its way."""
     path = Path(mbit * 125_000, rtt_s)
     took_s = path.send(4_000_000)
 
@@ -87,7 +87,7 @@ def test_a_path_is_used_and_its_queue_stays_short(mbit: float, rtt_s: float) -> 
 def test_acknowledgements_in_bursts_and_late_looks_cost_little(
     mbit: float, rtt_s: float, lag_s: float
 ) -> None:
-    """P51: segments leave at once and are heard of together; whoever looks is late at times."""
+    """Segments leave at once and are heard of together; whoever looks is late at times."""
     path = Path(mbit * 125_000, rtt_s, burst_s=rtt_s / 2, lag_s=lag_s)
     ideal_s = 12_000_000 / path.rate
 
@@ -96,7 +96,7 @@ def test_acknowledgements_in_bursts_and_late_looks_cost_little(
 
 @pytest.mark.parametrize("burst_s", [0.0, 0.15])
 def test_a_far_path_doubles_until_something_queues(burst_s: float) -> None:
-    """P51: a blob over 300 ms takes the doublings from the floor, and half as much again."""
+    """A blob over 300 ms takes the doublings from the floor, and half as much again."""
     path = Path(125e6, 0.3, burst_s=burst_s)
 
     assert path.send(2_000_000) <= 10 * path.rtt_s
@@ -104,7 +104,7 @@ def test_a_far_path_doubles_until_something_queues(burst_s: float) -> None:
 
 @pytest.mark.parametrize("late_s", [0.012, 0.03, 0.06])
 def test_a_busy_receiver_on_a_fast_link_is_no_queue(late_s: float) -> None:
-    """P51: its system acknowledges all that has come when it reads, sooner or later."""
+    """Its system acknowledges all that has come when it reads, sooner or later."""
     rng, window = random.Random(1), TcpSendWindow()
     now, sent, usual_s, sizes = 100.0, 0, late_s / 2, []
     for _ in range(150):
@@ -117,7 +117,7 @@ def test_a_busy_receiver_on_a_fast_link_is_no_queue(late_s: float) -> None:
 
 
 def test_a_narrow_link_that_is_near_keeps_a_short_queue() -> None:
-    """P51: allowing for late acknowledgements costs it no more than a path of that length."""
+    """Allowing for late acknowledgements costs it no more than a path of that length."""
     path = Path(125_000, 0.002)
 
     assert path.send(1_000_000) <= 1.15 * 1_000_000 / path.rate
@@ -125,7 +125,7 @@ def test_a_narrow_link_that_is_near_keeps_a_short_queue() -> None:
 
 
 def test_a_link_that_became_slow_gets_no_more_than_it_carries() -> None:
-    """P51: after a pause what was measured before it counts no more."""
+    """After a pause what was measured before it counts no more."""
     path = Path(12.5e6, 0.04)
     path.send(8_000_000)
     assert path.window.size > 200_000
@@ -138,7 +138,7 @@ def test_a_link_that_became_slow_gets_no_more_than_it_carries() -> None:
 
 
 def test_a_round_trip_that_the_system_remembers_of_a_shorter_path_is_left_aside() -> None:
-    """P51: TCP remembers the shortest for minutes; a path that became longer keeps its rate."""
+    """TCP remembers the shortest for minutes; a path that became longer keeps its rate."""
     path = Path(1.25e6, 0.15, remembered_s=0.005)
     took_s = path.send(4_000_000)
 
@@ -146,7 +146,7 @@ def test_a_round_trip_that_the_system_remembers_of_a_shorter_path_is_left_aside(
 
 
 def test_a_path_that_became_longer_meanwhile_is_found_out() -> None:
-    """P51: a shortest round trip is believed for ten seconds."""
+    """A shortest round trip is believed for ten seconds."""
     path = Path(1.25e6, 0.02, remembered_s=0.001)
     path.send(2_000_000)
     path.rtt_s = 0.2
@@ -156,7 +156,7 @@ def test_a_path_that_became_longer_meanwhile_is_found_out() -> None:
 
 
 def test_near_paths_and_closed_connections_are_not_held_back() -> None:
-    """P51: looking costs more than it brings there; a write to a closed one fails by itself."""
+    """Looking costs more than it brings there; a write to a closed one fails by itself."""
     window = TcpSendWindow()
     assert window.room(10**9, SocketSample(10**8, 0.001, 0.001), 1.0) == NEAR_BYTES
     assert window.room(10**9, SocketSample(10**8, 0.1, 0.1, closed=True), 1.0) == NEAR_BYTES
@@ -164,7 +164,7 @@ def test_near_paths_and_closed_connections_are_not_held_back() -> None:
 
 
 def test_little_to_send_measures_nothing() -> None:
-    """P51: a connection that sends a message now and then keeps its window; a pause ends it."""
+    """A connection that sends a message now and then keeps its window; a pause ends it."""
     path = Path(12.5e6, 0.05)
     path.send(4_000_000)
     size = path.window.size
@@ -179,7 +179,7 @@ def test_little_to_send_measures_nothing() -> None:
 
 
 def test_looks_are_an_eighth_of_a_round_trip_apart() -> None:
-    """P51: and within bounds, so that neither a short nor a long path costs much."""
+    """And within bounds, so that neither a short nor a long path costs much."""
     pause_s = TcpSendWindow.pause_s
     assert pause_s(SocketSample(0, 0.08, 0.08)) == pytest.approx(0.01)
     assert pause_s(SocketSample(0, 0.004, 0.004)) == pytest.approx(0.002)
@@ -187,7 +187,7 @@ def test_looks_are_an_eighth_of_a_round_trip_apart() -> None:
 
 
 def test_a_queue_is_seen_before_a_round_has_filled_the_window() -> None:
-    """P95: a connection that others starve makes no such round; a few segments prove nothing."""
+    """A connection that others starve makes no such round; a few segments prove nothing."""
     window = TcpSendWindow()
     seen = []
     for in_flight, rtt_s in ((12_000, 0.04), (12_000, 0.08), (1_000, 0.08)):

@@ -197,7 +197,7 @@ async def test_a_look_during_a_write_does_not_take_a_pause_for_a_queue(
 
 
 async def test_a_write_waits_while_its_window_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    """P51: 200 KB go as they are acknowledged, never more than the window, and none is lost."""
+    """200 KB go as they are acknowledged, never more than the window, and none is lost."""
     acknowledged, most = 0, 0
     async with pair() as (stream, other, registry):
 
@@ -222,7 +222,7 @@ async def test_a_write_waits_while_its_window_is_full(monkeypatch: pytest.Monkey
 async def test_a_full_window_is_filled_up_by_whole_segments(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """P51: what is handed over while bytes are on their way, but for the end of a write."""
+    """What is handed over while bytes are on their way, but for the end of a write."""
     handed = [0]
     async with pair() as (stream, _other, registry):
 
@@ -238,7 +238,7 @@ async def test_a_full_window_is_filled_up_by_whole_segments(
 
 
 async def test_what_the_system_says_of_a_connection() -> None:
-    """P51: bytes that nobody took, a round trip; nothing of what is no TCP socket or closed."""
+    """Bytes that nobody took, a round trip; nothing of what is no TCP socket or closed."""
     listener = await trio.open_tcp_listeners(0, host="127.0.0.1")
     near = await trio.testing.open_stream_to_socket_listener(listener[0])
     far = await listener[0].accept()

@@ -707,7 +707,7 @@ async def streams_heard(found: Bench, count: int) -> list[int]:
 
 
 async def test_small_frames_go_ahead_of_pieces_that_wait_for_the_link() -> None:
-    """P96: in their order, and nobody waits for them; the reader writes such frames too."""
+    """In their order, and nobody waits for them; the reader writes such frames too."""
     async with bench(blocked=True) as found, trio.open_nursery() as nursery:
         await stalled(found, nursery)
 

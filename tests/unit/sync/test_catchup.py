@@ -614,7 +614,7 @@ def calls_of(asks: Sequence[AskPage]) -> dict[int, list[AskPage]]:
 
 
 def test_many_lanes_go_out_in_one_call() -> None:
-    """P47: lanes that lack a message each share calls, up to call_lanes in one, and two peers."""
+    """Lanes that lack a message each share calls, up to call_lanes in one, and two peers."""
     play = Play("a", "b", config=MANY)
     play.start()
     heads = [small(lane) for lane in range(60)]
@@ -632,7 +632,7 @@ def test_many_lanes_go_out_in_one_call() -> None:
 
 
 def test_a_call_has_the_bytes_and_messages_of_one_page() -> None:
-    """P46, P47: the messages of all its lanes count, and the bytes that a slow link allows."""
+    """The messages of all its lanes count, and the bytes that a slow link allows."""
     play = Play("a", config=replace(MANY, call_lanes=1_000, page_messages=20))
     play.start()
     play.list(a=[small(lane, 6) for lane in range(30)])
@@ -648,7 +648,7 @@ def test_a_call_has_the_bytes_and_messages_of_one_page() -> None:
 
 
 def test_what_a_call_did_not_come_to_is_asked_again() -> None:
-    """P47: it is no failure of the peer, and no hole counts as asked for."""
+    """It is no failure of the peer, and no hole counts as asked for."""
     play = Play("a", config=MANY)
     play.start()
     play.list(a=[small(lane) for lane in range(8)])
@@ -668,7 +668,7 @@ def test_what_a_call_did_not_come_to_is_asked_again() -> None:
 
 
 def test_what_came_of_a_page_that_was_cut_is_kept() -> None:
-    """P46: the next page begins behind the last message that came, at whoever can serve it."""
+    """The next page begins behind the last message that came, at whoever can serve it."""
     play = Play("a", config=CONFIG)
     play.start()
     play.list(a=[head(10)])
@@ -685,7 +685,7 @@ def test_what_came_of_a_page_that_was_cut_is_kept() -> None:
 
 
 def test_a_slow_link_is_asked_for_as_much_as_it_carries() -> None:
-    """P46: the window is known to the next catch-up, with smaller pages, frames and blobs."""
+    """The window is known to the next catch-up, with smaller pages, frames and blobs."""
     windows = {"a": LinkWindow()}
     config = replace(CONFIG, page_messages=1_000)
     asked: list[AskPage] = []
@@ -708,7 +708,7 @@ def test_a_slow_link_is_asked_for_as_much_as_it_carries() -> None:
 
 
 def test_a_link_that_brought_nothing_is_asked_for_no_large_blob() -> None:
-    """P46: a large blob shows no progress before its end; one that was late comes by itself."""
+    """A large blob shows no progress before its end; one that was late comes by itself."""
     play = Play("a", config=CONFIG)
     play.start()
     play.list(a=[replace(head(3), messages=3, size_bytes=6_000_000)])
@@ -721,7 +721,7 @@ def test_a_link_that_brought_nothing_is_asked_for_no_large_blob() -> None:
 
 
 def test_a_fast_link_is_asked_for_whole_pages_with_every_blob() -> None:
-    """P46: after a few pages it is asked as if there were no window."""
+    """After a few pages it is asked as if there were no window."""
     play = Play("a", config=replace(CONFIG, page_messages=1_000))
     play.start()
     play.list(a=[replace(head(10_000), messages=10_000, size_bytes=10_000 * 4_000)])
@@ -741,7 +741,7 @@ def test_a_fast_link_is_asked_for_whole_pages_with_every_blob() -> None:
 
 
 def test_nothing_is_asked_beyond_the_window_of_a_peer() -> None:
-    """P46: what is under way fills it; the first page is asked for whatever its size."""
+    """What is under way fills it; the first page is asked for whatever its size."""
     play = Play("a", config=replace(CONFIG, pages_max=8, peer_pages_max=8))
     play.start()
     play.list(a=[small(lane, 10, 300_000) for lane in range(8)])
@@ -775,7 +775,7 @@ def test_what_is_put_off_is_asked_of_others_and_nothing_is_skipped_over_it() -> 
 
 
 def test_a_peer_that_invents_lanes_hides_no_end_that_another_names() -> None:
-    """Nothing can be asked of a lane without messages, so the liar is never found out (P93)."""
+    """Nothing can be asked of a lane without messages, so the liar is never found out."""
     play = Play("liar", "honest", config=replace(CONFIG, holes_listed=4))
     play.start(head(3))
     invented = [replace(head(9, lane=n, earliest=0), latest_timestamp=2**60) for n in range(1, 9)]
@@ -798,7 +798,7 @@ def slow_link(*peers: str, config: CatchUpConfig) -> Play:
 
 
 def test_the_next_call_goes_out_before_the_last_bytes_of_this_one() -> None:
-    """P96: a slow link would idle for a round trip between two calls."""
+    """A slow link would idle for a round trip between two calls."""
     play = slow_link("a", config=CatchUpConfig())
     play.start()
     play.list(a=[heavy(50), heavy(50, lane=1)])
@@ -813,7 +813,7 @@ def test_the_next_call_goes_out_before_the_last_bytes_of_this_one() -> None:
 
 @pytest.mark.parametrize(("turn_s", "senders"), [(15.0, 1), (None, 2)])
 def test_peers_take_turns(turn_s: float | None, senders: int) -> None:
-    """P96: two senders overflow the queue of a slow link."""
+    """Two senders overflow the queue of a slow link."""
     play = slow_link("a", "b", config=CatchUpConfig(turn_s=turn_s))
     play.start()
     lanes = [heavy(50), heavy(50, lane=1)]
@@ -823,7 +823,7 @@ def test_peers_take_turns(turn_s: float | None, senders: int) -> None:
 
 
 def test_a_peer_that_trickles_loses_its_turn() -> None:
-    """P96: nothing has to come for that."""
+    """Nothing has to come for that."""
     play = slow_link("liar", "b", config=CatchUpConfig(turn_s=15.0))
     play.start()
     play.list(liar=[heavy(50)], b=[heavy(50, lane=1)])
@@ -836,7 +836,7 @@ def test_a_peer_that_trickles_loses_its_turn() -> None:
 
 
 def test_a_peer_with_endless_lanes_loses_its_turn() -> None:
-    """P96: it fills the link and always has a call under way."""
+    """It fills the link and always has a call under way."""
     play = slow_link("liar", "b", config=CatchUpConfig(turn_s=15.0))
     play.start()
     play.list(liar=[heavy(10**6), heavy(10**6, lane=1)], b=[heavy(50, lane=2)])
@@ -857,7 +857,7 @@ def test_a_peer_with_endless_lanes_loses_its_turn() -> None:
 def test_held_messages_between_holes_come_again_only_when_they_are_small(
     join_bytes: int, to_seq: int
 ) -> None:
-    """P96: two messages of 12 KB cost a slow link a second, where another call costs a tenth."""
+    """Two messages of 12 KB cost a slow link a second, where another call costs a tenth."""
     play = slow_link("a", config=CatchUpConfig(join_bytes=join_bytes))
     play.start(heavy(6, contiguous=1), gaps={ns(): [SeqRange(2, 2), SeqRange(5, 5)]})
     play.list(a=[heavy(6)])
@@ -878,7 +878,7 @@ def at_the_last_page(*, lists_ahead: bool) -> tuple[Play, AskPage]:
 
 @pytest.mark.parametrize("lists_ahead", [False, True])
 def test_heads_are_listed_beside_the_last_page(*, lists_ahead: bool) -> None:
-    """P96: what was published meanwhile is known when that page ends."""
+    """What was published meanwhile is known when that page ends."""
     play, _ = at_the_last_page(lists_ahead=lists_ahead)
 
     assert len(play.take(AskHeads)) == lists_ahead
@@ -896,7 +896,7 @@ def test_a_page_is_held_against_the_listing_that_it_was_asked_by() -> None:
 
 
 def test_heads_are_listed_once_beside_a_first_page_that_runs_low() -> None:
-    """P96: what that listing names is still to be asked for, so no further one is due."""
+    """What that listing names is still to be asked for, so no further one is due."""
     play = slow_link("a", config=CatchUpConfig(lists_ahead=True))
     play.start()
     play.list(a=[heavy(8)])

@@ -90,7 +90,7 @@ def test_blame_who_sends_something_else(sent: bytes, why: str) -> None:
 
 
 def test_silence_ends_a_request_and_the_next_peer_goes_on() -> None:
-    """21-38, P46: over silence_s after the last byte; the next is asked from the byte reached."""
+    """21-38: over silence_s after the last byte; the next is asked from the byte reached."""
     machine = fetcher(silence_s=2.0, parallel_max=1, crawl_bytes_per_s=1)
     machine.want(ID, 7, ["a", "b"], 0.0)
     machine.drain()
@@ -210,7 +210,7 @@ def test_refuse_bounds_that_do_not_fit_together(values: dict[str, float]) -> Non
 
 
 def test_who_puts_off_is_asked_again_when_its_time_has_come() -> None:
-    """P52: others are asked meanwhile, the blob is not given up, and news brings the time on."""
+    """Others are asked meanwhile, the blob is not given up, and news brings the time on."""
     machine = fetcher(hedge_s=5.0)
     machine.want(ID, 7, ["a", "b"], 0.0)
     assert asked(machine) == [(1, "a")]
@@ -230,7 +230,7 @@ def test_who_puts_off_is_asked_again_when_its_time_has_come() -> None:
 
 
 def test_what_was_put_off_keeps_nothing_else_waiting() -> None:
-    """P52: a younger blob is asked for at the peer that put the older one off, and before it."""
+    """A younger blob is asked for at the peer that put the older one off, and before it."""
     other = b"another"
     machine = fetcher(link_requests_max=1)
     machine.want(ID, 7, ["a"], 0.0)
@@ -248,7 +248,7 @@ def test_what_was_put_off_keeps_nothing_else_waiting() -> None:
 
 
 def test_two_names_of_a_machine_are_one_link() -> None:
-    """P52: it is not asked by the other name beside the first, nor before it wants to be."""
+    """It is not asked by the other name beside the first, nor before it wants to be."""
     machine = fetcher(hedge_s=0.25)
     same = {"10.0.0.1:9641": "p2p:one"}
     machine.want(ID, 7, ["p2p:one", "10.0.0.1:9641"], 0.0, same=same)
@@ -263,7 +263,7 @@ def test_two_names_of_a_machine_are_one_link() -> None:
 
 
 def test_a_second_name_is_asked_last_but_not_never() -> None:
-    """P52: a peer that puts us off for ever hides no relay behind another peer's address."""
+    """A peer that puts us off for ever hides no relay behind another peer's address."""
     machine = fetcher(silence_s=5)
     machine.want(ID, 7, ["a", "b", "b:1"], 0.0, same={"b:1": "b"})
     machine.later(1, 10.0, 0.0)

@@ -1,4 +1,4 @@
-"""Blobs that are still arriving at their sender, and requests that move, in virtual time (P95)."""
+"""Blobs that are still arriving at their sender, and requests that move, in virtual time."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_who_sent_on_a_liars_bytes_is_not_blamed(peers: tuple[str, ...]) -> None
 
 
 def test_an_answer_without_bytes_between_two_of_one_peer_leaves_no_mark() -> None:
-    """P49: it looked like the end of what had come, and the honest peer was blamed."""
+    """It looked like the end of what had come, and the honest peer was blamed."""
     machine = wanting("a", "b")
     send(machine, 1, BLOB[:400], 0.1, arriving=False)
     machine.failed(1, 0.2)
@@ -136,7 +136,7 @@ def test_what_moves(arriving: bool, brought: int, beside: bool, moves: bool) -> 
 
 
 def test_bytes_that_are_passed_over_keep_a_request_alive() -> None:
-    """P46: the peer that a blob moved to may need longer than the silence to come level."""
+    """The peer that a blob moved to may need longer than the silence to come level."""
     machine = wanting("a", "b", crawl_bytes_per_s=10)
     send(machine, 1, BLOB[:10], 0.0, arriving=True)
     machine.wake(HEDGE_S)
@@ -158,7 +158,7 @@ def test_who_had_nothing_to_send_on_yet_is_asked_again() -> None:
 
 
 def test_news_that_overtakes_an_answer_is_not_lost() -> None:
-    """P50: that a peer has it not, and that it has it now, come by two streams."""
+    """That a peer has it not, and that it has it now, come by two streams."""
     machine = wanting("a")
     machine.heard(ID, ["a"], 0.1)
     machine.missing(1, 0.1)
@@ -222,7 +222,7 @@ def answer_to(ask: AskBlob, rng: random.Random) -> tuple[bytes, bool, bool]:
 def test_who_put_off_briefly_is_asked_again_before_those_who_may_not_have_it(
     wait_s: float, next_asked: str
 ) -> None:
-    """P96: a head start costs a round trip or two, and not one for each peer."""
+    """A head start costs a round trip or two, and not one for each peer."""
     machine = wanting("a", "b", "c")
     machine.later(1, wait_s, 0.1)
     assert asks(machine.drain())[0][0] == "b"
@@ -233,7 +233,7 @@ def test_who_put_off_briefly_is_asked_again_before_those_who_may_not_have_it(
 
 
 def test_a_peer_that_is_busy_sending_to_us_is_asked_again_soon() -> None:
-    """P96: pauses that doubled left its link idle for seconds after its last answer."""
+    """Pauses that doubled left its link idle for seconds after its last answer."""
     machine = wanting("a")
     send(machine, 1, BLOB[:100], 0.1, arriving=False)
     machine.want(sha3_commitment(OTHER), len(OTHER), ["a"], 0.1)
@@ -247,7 +247,7 @@ def test_a_peer_that_is_busy_sending_to_us_is_asked_again_soon() -> None:
 
 
 def test_two_peers_that_always_put_off_briefly_do_not_keep_a_third_from_being_asked() -> None:
-    """P96: one head start is believed of a blob."""
+    """One head start is believed of a blob."""
     machine = wanting("liar", "other liar", "honest")
     asked = []
 

@@ -182,7 +182,7 @@ def blob_of(size: int, seed: int = 1) -> bytes:
 def test_one_holder_delivers_at_any_rate(
     rate: float, latency_s: float, size: int, cut: int | None
 ) -> None:
-    """P46: from 8 kbit/s on a blob comes, its bytes once, however often the link is cut."""
+    """From 8 kbit/s on a blob comes, its bytes once, however often the link is cut."""
     world = World({"a": Peer(rate, latency_s, cuts_after=cut), "b": Peer(rate, holds=False)})
     world.want(blob_of(size))
     world.run()
@@ -202,7 +202,7 @@ def test_one_holder_delivers_at_any_rate(
 def test_many_holders_send_it_once_and_a_half_at_most(
     rates: list[float], latencies: list[float], size: int
 ) -> None:
-    """P46: another is asked before the first byte only, and left when it is not the first."""
+    """Another is asked before the first byte only, and left when it is not the first."""
     peers = {f"p{i}": Peer(rate, latencies[i]) for i, rate in enumerate(rates)}
     world = World(peers)
     world.want(blob_of(size))
@@ -226,7 +226,7 @@ def test_many_holders_send_it_once_and_a_half_at_most(
 def test_a_liar_costs_one_more_fetch_and_nobody_honest_is_blamed(
     honest: int, liars: list[tuple[int, int | None]], cut: int | None, seed: int
 ) -> None:
-    """P49: whoever sends other bytes is blamed, alone; one more fetch each, and one to be sure."""
+    """Whoever sends other bytes is blamed, alone; one more fetch each, and one to be sure."""
     size = 100_000
     peers = {f"h{i}": Peer(50_000, cuts_after=cut) for i in range(honest)}
     for i, (lies_from, ends) in enumerate(liars):
@@ -243,7 +243,7 @@ def test_a_liar_costs_one_more_fetch_and_nobody_honest_is_blamed(
 
 
 def test_many_blobs_on_a_narrow_link_come_in_order_and_once() -> None:
-    """P46: thirty blobs at one megabit a second: the oldest first, each once, line full."""
+    """Thirty blobs at one megabit a second: the oldest first, each once, line full."""
     world = World({"a": Peer(125_000, 0.02), "b": Peer(125_000, 0.02)})
     blobs = [blob_of(100_000, seed) for seed in range(30)]
     for blob in blobs:
@@ -257,7 +257,7 @@ def test_many_blobs_on_a_narrow_link_come_in_order_and_once() -> None:
 
 
 def test_a_busy_peer_is_asked_again_and_a_silent_one_left() -> None:
-    """P46: busy is no answer about the blob; silence ends a request, not the search."""
+    """Busy is no answer about the blob; silence ends a request, not the search."""
     world = World({"silent": Peer(1e5, silent=True), "busy": Peer(1e5, busy_for=3)})
     world.want(blob_of(50_000))
     world.run()
@@ -267,7 +267,7 @@ def test_a_busy_peer_is_asked_again_and_a_silent_one_left() -> None:
 
 
 def test_a_crawling_peer_is_left_when_there_is_another() -> None:
-    """P46: a byte now and then holds a blob up no longer than `silence_s`; alone it may crawl."""
+    """A byte now and then holds a blob up no longer than `silence_s`; alone it may crawl."""
     world = World({"slow": Peer(300), "good": Peer(1e5)}, crawl_bytes_per_s=400)
     world.want(blob_of(50_000))
     world.run()
@@ -281,7 +281,7 @@ def test_a_crawling_peer_is_left_when_there_is_another() -> None:
 
 
 def test_what_came_is_kept_for_the_next_time() -> None:
-    """P46: a search that ends in the middle is gone on with; the budget bounds what is kept."""
+    """A search that ends in the middle is gone on with; the budget bounds what is kept."""
     world = World({"a": Peer(1e5, cuts_after=30_000)}, tries_max=1, absent_s=1.0)
     blob = blob_of(50_000)
     world.want(blob)
@@ -310,7 +310,7 @@ def test_partial_bytes_and_links_are_bounded() -> None:
 
 
 def test_a_hedge_waits_while_the_peer_brings_another_blob() -> None:
-    """P46: a narrow link answers late; nobody else is asked while bytes come from it."""
+    """A narrow link answers late; nobody else is asked while bytes come from it."""
     world = World({"a": Peer(20_000), "b": Peer(1e6)}, hedge_s=0.5)
     for seed in range(3):
         world.want(blob_of(60_000, seed), ["a"] if seed < 2 else ["a", "b"])
@@ -335,7 +335,7 @@ def test_whoever_says_to_have_it_now_is_asked(told: bool) -> None:
 
 
 def test_what_came_another_way_ends_the_fetch() -> None:
-    """P46: a blob that gossip brought is asked for no longer; everybody waiting is told."""
+    """A blob that gossip brought is asked for no longer; everybody waiting is told."""
     world = World({"a": Peer(1_000)})
     blob = blob_of(60_000)
     world.want(blob)

@@ -1,4 +1,4 @@
-"""Catching up beside gossip on a slow link, in virtual time (P96)."""
+"""Catching up beside gossip on a slow link, in virtual time."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ FULL = Terms(frozenset({b"policy"}), roomy=False)
 def test_what_was_declined_is_asked_for_when_terms_change(
     terms: Terms, later_ms: int, kept: bool
 ) -> None:
-    """Room, policies, a clock that is set back, or an hour (P57)."""
+    """Room, policies, a clock that is set back, or an hour."""
     present = [FULL]
     declined = DeclinedMessages(10, lambda *_: present[0])
     declined.spans(100_000)

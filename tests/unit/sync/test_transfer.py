@@ -46,7 +46,7 @@ def carried(
 
 
 def test_a_transfer_is_over_by_silence_never_by_length() -> None:
-    """P46: each byte gives it the whole time anew; none gives it nothing."""
+    """Each byte gives it the whole time anew; none gives it nothing."""
     transfer = Transfer(10.0, 100.0, position=7)
     assert not transfer.begun
     for step in range(1, 1_000):  # 9,000 seconds
@@ -59,7 +59,7 @@ def test_a_transfer_is_over_by_silence_never_by_length() -> None:
 
 
 def test_the_window_follows_the_link() -> None:
-    """P46: no more is under way than the link carries in `ahead_s`, within both bounds."""
+    """No more is under way than the link carries in `ahead_s`, within both bounds."""
     slow, fast, never = LinkWindow(CONFIG), LinkWindow(CONFIG), LinkWindow(CONFIG)
     carried(slow, 10_000, 0.05, 60)
     carried(fast, 10_000_000, 0.0005, 5)
@@ -70,7 +70,7 @@ def test_the_window_follows_the_link() -> None:
 
 
 def test_a_link_that_becomes_slower_is_noticed() -> None:
-    """P46: what was measured long ago counts no more after a few samples."""
+    """What was measured long ago counts no more after a few samples."""
     window = LinkWindow(CONFIG)
     carried(window, 200_000, 0.01, 20)
     assert window.size > 600_000
@@ -81,7 +81,7 @@ def test_a_link_that_becomes_slower_is_noticed() -> None:
 
 
 def test_pauses_of_ours_make_no_link_slow() -> None:
-    """P46: the clock of a measurement stands still while nothing is under way."""
+    """The clock of a measurement stands still while nothing is under way."""
     window = LinkWindow(CONFIG)
     for minute in range(1, 20):
         window.asked(8_192, 60.0 * minute)
@@ -91,7 +91,7 @@ def test_pauses_of_ours_make_no_link_slow() -> None:
 
 
 def test_what_is_late_halves_the_window_and_what_ends_leaves_room() -> None:
-    """P46: nothing came in time, so less is asked for; a shorter answer is no fault."""
+    """Nothing came in time, so less is asked for; a shorter answer is no fault."""
     window = LinkWindow(CONFIG)
     window.asked(60_000, 1.0)
     assert window.room == CONFIG.window_first - 60_000
@@ -112,7 +112,7 @@ def test_what_is_late_halves_the_window_and_what_ends_leaves_room() -> None:
     first=st.sampled_from([4_096, 65_536, 1_048_576]),
 )
 def test_a_link_is_used_and_not_flooded(rate: float, latency_s: float, first: int) -> None:
-    """P46: nine tenths of what it carries once the window is open; never more than its share."""
+    """Nine tenths of what it carries once the window is open; never more than its share."""
     config = TransferConfig(window_first=first, window_min=4_096, window_max=1_048_576)
     window = LinkWindow(config)
     carried(window, rate, latency_s, 12)
@@ -130,6 +130,6 @@ def test_a_link_is_used_and_not_flooded(rate: float, latency_s: float, first: in
     ids=str,
 )
 def test_values_that_cannot_work_are_refused(values: dict[str, float]) -> None:
-    """P46: a bound of zero, or bounds that cross."""
+    """A bound of zero, or bounds that cross."""
     with pytest.raises(SyncArgumentError):
         TransferConfig(**values)  # type: ignore[arg-type]

@@ -9,7 +9,7 @@ gets an ``inexact`` event. The id of a stream that began with ``last`` or ``sinc
 time from which those others are read. That of a stream by pattern may end with a `JournalMark`, by
 which the same relay knows their positions.
 
-Source: WHATWG HTML §9.2; decision P78.
+Source: WHATWG HTML §9.2.
 """
 
 from __future__ import annotations

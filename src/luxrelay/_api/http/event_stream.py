@@ -1,9 +1,11 @@
 """An HTTP response that carries events: Server-Sent Events, or one JSON object a line.
 
+Both are the WebSocket's session in another framing, so all three make the same promises.
+
 Only a complete subscription ends its body. Any other is cut off after an ``end`` event, so that
 curl exits with an error.
 
-Source: WHATWG HTML §9.2; decision P78.
+Source: WHATWG HTML §9.2.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A peer's rate limit is applied before anything is parsed. Decoding looks only at
 signatures and clocks are the validator's. The exception is an envelope that holds many messages:
 its one signature and its time are checked here, and its rows have no announcement of their own.
 
-Source: LP-6420 §3.1, §4.2, §7.1; G6, G8, G20, G31, G43, J6, J7 and the verdict table.
+Source: LP-6420 §3.1, §4.2, §7.1; G6, G8, G20, G31, G43, J6, J7; docs/reference/verdicts.md.
 """
 
 from __future__ import annotations

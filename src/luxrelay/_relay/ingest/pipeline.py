@@ -4,7 +4,7 @@ Client publishes (`clients.py`), gossip (`envelopes.py`) and catch-up all build 
 `Ingest.check` validates it, and `Ingest.commit` stores the accepted rows of one or more batches in
 one write and notifies the observers of `Ingest.commits`. The calls are synchronous and thread-safe.
 
-Source: LP-6420 §4.2; LP-6421 §2.1, §2.3; H17, J6, J7, J11, P2 and the verdict table.
+Source: LP-6420 §4.2; LP-6421 §2.1, §2.3; H17, J6, J7, J11, P2; docs/reference/verdicts.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Builds the receipts of published messages, at the commit and whenever a client asks again.
 
-Source: user-05, user-07; H3, H17, P56.
+A message may go after its receipt, so a later request reads its fate from the store.
+
+Source: H3, H17.
 """
 
 from __future__ import annotations

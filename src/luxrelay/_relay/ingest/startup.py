@@ -13,7 +13,7 @@ again by themselves: while a request is held, they can neither withdraw it nor t
 not wait for each other.
 *Bounds*: ``sync.start_held_max`` callers, each for ``sync.start_hold_ms``.
 
-Source: decisions P55, J11.
+Source: decision J11.
 """
 
 from __future__ import annotations

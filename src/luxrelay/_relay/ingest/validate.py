@@ -11,7 +11,7 @@ fees, writers and settings, and by the provider. A configured peer has done that
 The usual batch is checked as a whole: rules by `are_plain`, rates by their sums. If that does not
 accept it, each message is checked by itself, and only that check refuses anything.
 
-Source: LP-6411 §3.2; G8, G9, G20, H29, P101 and the verdict table.
+Source: LP-6411 §3.2; G8, G9, G20, H29; docs/reference/verdicts.md.
 """
 
 from __future__ import annotations
@@ -364,7 +364,7 @@ class Validator:
         """Apply the rules on verified senders, and charge rates and fees, row by row.
 
         When a client's message has to wait for a rate, the later ones of its lane wait too, so that
-        the lane gets no gap.
+        the lane gets no gap when the bucket refills during the batch.
         """
         rates = None if origin is Origin.SYNC else self._rates
         confirm = self._provider.for_batch(origin, self._clock_ms()) if self._provider else None

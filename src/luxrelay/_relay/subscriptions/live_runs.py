@@ -9,8 +9,6 @@ quiet for ``hot_ttl_ms``, because the time of its predecessor is no longer in me
 *Sharing*: subscribers at one position get the same `LiveRun` within one turn of the feed and for
 ``SHARED_MS`` at most. Whoever learns of a later change does so in a later turn.
 *Bounds*: runs that are kept hold ``SHARED_BYTES_MAX`` of messages, beside their encodings.
-
-Source: decisions P94, P100.
 """
 
 from __future__ import annotations

@@ -15,8 +15,8 @@ that waits leaves the merge. `ordered_view` has the stricter rules for validator
 gap is reported and the lane continues, because a slow link must not stop new messages. While a
 catch-up may fill the gap it is reported as coming; what remains is reported as missing when the
 catch-up ends, or after ``CATCH_UP_WAIT_S``. A gap below the namespace's floor, or one that a queue
-has released, is reported at once. If peers have messages beyond the end of a lane, that is reported
-once the lane is read; their claim moves no position.
+has released, is reported at once. No later message reveals a gap at the end of a lane, so what
+peers have beyond it is reported once the lane is read; their claim moves no position.
 
 *Late messages.* A message that arrives in a reported gap (`gaps`) is sent out of order, marked as
 late. So is another candidate for one of the last ``RECENT_MAX`` slots (`late`). Positions do not go
@@ -39,8 +39,8 @@ sent again when the blob arrives.
 ``GAPS_MAX`` reported gaps a lane, ``RECENT_MAX`` slots, ``LATE_MAX`` late messages and
 ``AWAITED_MAX`` blobs. What exceeds them is counted and reported (`losses`).
 
-Source: user-01, user-02; LP-6411 §2.2, §2.3, §3.2; LP-6420 §8.1; LP-6421 §2.3; 20-38 to 20-40; G27,
-H16, H18, P23, P24, P25, P93, J6, J11.
+Source: LP-6411 §2.2, §2.3, §3.2; LP-6420 §8.1; LP-6421 §2.3; 20-38 to 20-40; G27, H16, H18, P23,
+P24, P25, J6, J11.
 """
 
 from __future__ import annotations

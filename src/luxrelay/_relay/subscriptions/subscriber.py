@@ -5,7 +5,7 @@ before was sent, so a slow subscriber costs no memory beyond its positions.
 
 `topic` and `patterns/subscriber` find the lanes and their first positions, and get the notices.
 
-Source: LP-6421 §2.3; decisions P23, P94, P100, P102.
+Source: LP-6421 §2.3; decision P23.
 """
 
 from __future__ import annotations

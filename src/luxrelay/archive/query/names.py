@@ -1,9 +1,10 @@
 """Names of topics and people, and the view ``chat`` that shows messages by them.
 
 A header carries only hashes, so the archive's operator supplies the names. A topic's name can be
-verified, because the namespace derives from it; a person's name cannot.
+verified, because the namespace derives from it; a person's name cannot. Names are tables beside the
+messages, so that one can be added, changed or erased without rewriting a message's row.
 
-Source: decisions J6, H27, P86.
+Source: decisions J6, H27.
 """
 
 from __future__ import annotations

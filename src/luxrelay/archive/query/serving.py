@@ -5,6 +5,9 @@ tables, without a JVM. A node that names it among its ``sync.peers`` catches up 
 relays have no more, and an empty relay restores itself that way; `luxrelay query` reads it too. Set
 reconciliation is for relays among themselves and is refused.
 
+Ephemeral and erased messages are gaps for a reader. A namespace with no message left is in no list
+of heads, so that no relay gives up sequences because of it.
+
 Source: LP-6440; decisions P22, P37, J6; architecture, rule 10.
 """
 

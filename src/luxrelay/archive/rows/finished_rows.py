@@ -3,7 +3,7 @@
 These functions are the one definition of a row. They run on executors, in the pass that checks the
 rows, so that Spark is handed nothing but messages (`_staging`).
 
-Source: 21-52; decisions J8, J11, P42, P91.
+Source: 21-52; decisions J8, J11, P42.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A row of ``namespaces`` holds all that the next messages need: sums, the sequenc
 sender, and the peaks of the day's Merkle tree. So a run reads the new messages only, however many
 the day has. ``senders`` and ``roots`` are functions of these rows.
 
-Source: LP-6440; decisions J11, P92.
+Source: LP-6440; decision J11.
 """
 
 from __future__ import annotations

@@ -3,7 +3,9 @@
 A relay that fails is left alone for the rest of the task, which goes on with the others; it appears
 as an unread row when the option ``faultRows`` asks for it. When the others leave a hole, the task
 decides as a new plan without that relay would: a hole that was waited for is passed. For anything
-else the absent relays are asked again, once or for ``outageTimeoutMs``, and then the task fails.
+else the absent relays are asked again, once or for ``outageTimeoutMs``, and then the task fails:
+the batch's end is in the checkpoint already, so going on would skip the message.
+
 Short ranges of many namespaces are asked for together, up to ``LANES_MAX`` in one call. What is
 past its time at a relay and waits for the archive is asked for as well.
 

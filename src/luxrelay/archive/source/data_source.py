@@ -14,7 +14,7 @@ A lane of a stream waits at a missing message or payload, for ``holePatienceMs``
 go on (`_batch_end`). A batch read waits as long for payloads that are on their way, reads all that
 the relays have then, and warns of the rest.
 
-Source: LP-6421 §2.2; decisions P23, P25, P26, P42, P88, P89, H16, H18, J8.
+Source: LP-6421 §2.2; decisions P23, P25, P26, P42, H16, H18, J8.
 """
 
 from __future__ import annotations
@@ -544,6 +544,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _watch(self, survey: Survey, start: Position) -> None:
         """Warn of relays that are behind the offsets; again only when the numbers change."""
+        # Only a warning: heads do not tell a lost store from one that is catching up.
         if time.monotonic() < self._watch_at:
             return
         self._watch_at = time.monotonic() + (float("inf") if self._end else WATCH_S)

@@ -18,7 +18,7 @@ of its limit, and at least one.
 *What else to change when you change this*: the checkpoint of a running archive holds these
 offsets as JSON; older ones must stay readable.
 
-Source: decisions P25, P42, P89, J8.
+Source: decisions P25, P42, J8.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ gap or a lane again, or has also read segment files, the same rows are merged by
 *Bounds*: none of its own; a batch is as large as the source's limit.
 *What else to change when you change this*: `finished_rows`, `_copies`, `_account`.
 
-Source: 21-52; decisions J8, J11, P42, P91.
+Source: 21-52; decisions J8, J11, P42.
 """
 
 from __future__ import annotations

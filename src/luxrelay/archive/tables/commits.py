@@ -2,10 +2,11 @@
 
 Because Spark's Delta writes, what a team sets on a table holds: constraints, ``appendOnly``,
 deletion vectors, the change feed. The exceptions are ``runs``, ``account`` and the derived tables
-while nothing is set on them (`change_rows`). Each commit first asks whether the lease is still
-ours, and carries the id of its run, which has a row in ``runs``.
+while nothing is set on them (`change_rows`, ADR 0010). delta-rs also reads, creates the empty
+tables and writes names, so that these need no Java. Each commit first asks whether the lease is
+still ours, and carries the id of its run, which has a row in ``runs``.
 
-Source: Delta transaction protocol, "Transaction Identifiers"; decisions P90, P91, P99.
+Source: Delta transaction protocol, "Transaction Identifiers".
 """
 
 from __future__ import annotations

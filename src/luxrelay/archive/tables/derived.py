@@ -14,7 +14,7 @@ derived rows with those before, and commits the difference (`commits.change_rows
 ``SUMMARIES_MAX`` summaries at a time, and the changed minutes.
 *What else to change when you change this*: `schema`, `summaries`.
 
-Source: LP-6440; decisions H17, J11, P25, P92.
+Source: LP-6440; decisions H17, J11, P25.
 """
 
 from __future__ import annotations

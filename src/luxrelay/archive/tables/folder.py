@@ -8,8 +8,6 @@
 A folder that holds anything else is refused before anything is changed. One process writes at a
 time: on a path by a lock that goes with the process, on an object store by a lease (`lease`).
 Beside a standing ingest, writers take turns (`_turns`).
-
-Source: decision P90.
 """
 
 from __future__ import annotations

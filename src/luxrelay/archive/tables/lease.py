@@ -9,8 +9,6 @@ on the watcher's own steady clock, that it does not. Each new holder raises the 
 compares the epoch before each statement (`require_epoch`), so one that was paused begins no other.
 The one that it has under way is not stopped: Delta's commit on S3 takes no condition of ours.
 *Bounds*: a term is ``LUXRELAY_LEASE_S`` seconds, ``TERM_S`` when not given.
-
-Source: decision P90.
 """
 
 from __future__ import annotations

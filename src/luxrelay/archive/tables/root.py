@@ -4,8 +4,6 @@ Three programs reach a bucket: Spark writes the tables, delta-rs reads them, and
 marker and lease. Each takes endpoint and credentials from the environment of its own process
 (`_aws`), so an `S3Path` holds no secret and may be pickled. Failures of the object store are raised
 as `OSError`, like those of a disk.
-
-Source: decision P90.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ A message that comes later gets its state with the run that brings it.
 
 A statement that does not check is counted and changes nothing; the others hold.
 
-Source: LP-6413; decisions J9, P40, P92.
+Source: LP-6413; decisions J9, P40.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Segments leave through an `AsyncPublisher`, so they are paced, carry the policy 
 out an outage. The application gets only the messages; `create_reliable_channel` has all events
 and options.
 
-Source: docs/how-to/use-a-channel.md; P60, P73.
+Source: docs/how-to/use-a-channel.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ One task owns the session. It takes all inputs that wait, up to a batch, feeds t
 changes durable in one commit, and only then lets the actions take effect: payloads to the task that
 dispatches them in order, fetches to tasks of their own, events to the application.
 
-Source: reliable-channel-api; decisions C1 to C9, P60.
+Source: reliable-channel-api; decisions C1 to C9.
 """
 
 from __future__ import annotations
@@ -156,6 +156,8 @@ class ReliableChannel:
         """
         if not self.closed:
             self._closing = True
+            # Acknowledgements wait for a message to travel with. If they were dropped here, a
+            # program that receives and closes would leave the sender with an error.
             timeout_s = self._session.sds.config.close_timeout_ms / 1000
             if self._working and timeout_s and self.acknowledgements_unsent:
                 self._scope.deadline = anyio.current_time() + timeout_s

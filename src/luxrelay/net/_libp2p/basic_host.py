@@ -71,7 +71,8 @@ class BoundedHost(BasicHost):
         stream = await live[-1].new_stream()  # the newest: an older one may be dead unnoticed
         mux = stream.muxed_conn
         known = mux.agreed_to if isinstance(mux, GuardedYamux) else set()
-        # A peer that declines would read early bytes as the next proposal.
+        # Early bytes save the round trips of negotiation. They go only with a protocol that the
+        # peer has accepted before: one that declines would read them as the next proposal.
         early = first if protocol_ids[0] in known else b""
         try:
             config = network.config

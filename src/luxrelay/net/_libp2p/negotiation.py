@@ -179,7 +179,7 @@ class MuxerFactory(Protocol):
 
 
 class Instance(NamedTuple):
-    """The other end of a Noise session: one running node (P62)."""
+    """The other end of a Noise session: one running node."""
 
     peer: PeerId
     """The identity that it has proven."""

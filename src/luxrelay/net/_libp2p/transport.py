@@ -66,7 +66,7 @@ class TrafficCounters:
     bytes_out: int = 0
     """Bytes sent on all connections."""
     held_back: int = 0
-    """Looks at connections whose window was full: what was to be sent waited (P51)."""
+    """Looks at connections whose window was full: what was to be sent waited."""
     handler_errors: int = 0
     """Connections that ended in an unexpected exception."""
     accept_errors: int = 0

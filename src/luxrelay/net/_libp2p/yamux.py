@@ -16,7 +16,7 @@ what is unread, plus what was read and not yet credited. Credit is granted in pi
 `CREDIT_BYTES`; only then does the window grow, up to ``receive_window_max``, and only while
 connection and node use less than half of their budgets. Up to `_AHEAD_BYTES` of small frames
 overtake those that wait for a slow link. `write_now` encrypts and writes in one call when nothing
-has to wait.
+has to wait, because the lock, the deadline and the task switch cost more than the write.
 
 Limits on unread bytes: ``negotiation_unread_max`` per stream before its protocol is known,
 ``connection_unread_max``, and the host's `UnreadBudget`. On streams: ``connection_streams_max`` and
@@ -28,8 +28,6 @@ credit for it.
 This relies on the library's `streams`, `stream_buffers`, `stream_events`, `_cleanup_on_error` and
 `_finalize_stream_locked`, and on how a Noise session holds its socket (`_below`), so the library's
 version is pinned.
-
-Source: decisions P96, P102.
 """
 
 from __future__ import annotations
@@ -595,7 +593,7 @@ class GuardedYamux(Yamux):
         """Write a frame, or queue it for the next write; a failure ends the connection.
 
         Behind a narrow link each turn waits for a piece of every other stream, and a question with
-        its answer takes six frames; so small ones do not wait for their turn there (P96).
+        its answer takes six frames; so small ones do not wait for their turn there.
 
         Raises:
             ConnectionClosedError: It was gone, or took longer than `write_timeout_s`; a frame that

@@ -7,7 +7,7 @@ A blob is checked against its header, then validated and stored by `Ingest.histo
 stored headers are requested, so a client cannot make this node search for one that does not exist.
 A reader's request fetches a blob as long as its header lives, also one that the store has deleted.
 
-Source: LP-6421 §5.2; 21-37, 21-38; decisions J7, P28, P46.
+Source: LP-6421 §5.2; 21-37, 21-38; decisions J7, P28.
 """
 
 from __future__ import annotations

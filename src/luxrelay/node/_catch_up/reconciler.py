@@ -1,6 +1,6 @@
 """`Reconciler`: compares contents with other relays, and fetches what their heads do not show.
 
-Source: LP-6421 §2.2, §2.3; decisions J7, P25, P97.
+Source: LP-6421 §2.2, §2.3; decisions J7, P25.
 """
 
 from __future__ import annotations
@@ -103,8 +103,6 @@ class Reconciler:
         Without sync peers nothing else repairs what gossip left out, and one peer may have had only
         a part; so the pause is short after one that brought messages, and doubles with each that
         did not.
-
-        Source: decision P97.
         """
         return min(usual_s, max(usual_s / self._sooner, RECONCILE_RESTS * self._compared_ms / 1000))
 

@@ -16,7 +16,7 @@ the reason of the last verdict.
 
 It keeps `WINDOW_S` / `LOOK_S` samples, and repeats a log line of one kind every `LOG_REPEAT_S`.
 
-Source: LP-6411 §2.3, LP-6490; decisions G36, G37, H14, P79.
+Source: LP-6411 §2.3, LP-6490; decisions G36, G37, H14.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ the gaps above its rows, and the last page also those below. Rows that have expi
 deleted yet are skipped. A page that uses up its row limit on those reports them as a gap, because
 it cannot know whether any live message lies below.
 
-Source: LP-6421 §4.1; decisions P14, P53, P64.
+Source: LP-6421 §4.1; decision P14.
 """
 
 from __future__ import annotations

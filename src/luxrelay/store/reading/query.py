@@ -4,7 +4,7 @@ A page is bounded in messages, bytes and rows looked at, and says whether more i
 is a position in the key order, so it stays right when messages before or after it come and go.
 Expired messages are passed over whether or not the deletion cycle has been there (P14).
 
-Source: LP-6421 §4.1; decisions P7, P8, P14, P18, P19, P20, P21, P22, P23, P53, J8.
+Source: LP-6421 §4.1; decisions P7, P8, P14, P18, P19, P20, P21, P22, P23, J8.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class NamespaceQuery:
     gaps_max: int = 0
     """Gaps after which the page ends; 0 or more than the cap means the cap."""
     descending: bool = False
-    """True for the same messages in the opposite order (P64)."""
+    """True for the same messages in the opposite order."""
 
     def __post_init__(self) -> None:
         """Refuse what no query can mean."""
@@ -109,12 +109,12 @@ class QueryPage:
     """Sequence of the last message of the page; 0 for an empty page."""
     gaps: list[tuple[int, int]]
     """Missing ``[first, last]`` between where the page began and where it ended (P23), whatever the
-    cause; of a span of time, those that may lie in it (P53)."""
+    cause; of a span of time, those that may lie in it."""
     unanswered: bool = False
     """An archive may hold more of the range, and did not answer."""
     expired_seq: int = 0
     """Highest sequence that an ascending page passed over because its row is past its time and not
-    yet deleted; 0 without one. The next deletion cycle raises the floor to it (P93)."""
+    yet deleted; 0 without one. The next deletion cycle raises the floor to it."""
 
 
 @dataclass(slots=True)
@@ -342,10 +342,7 @@ def read_gaps(
     config: RelayStoreConfig,
     limit: int,
 ) -> list[tuple[int, int]]:
-    """Return the lowest ``limit`` gaps of a namespace, expected or not.
-
-    Source: P53.
-    """
+    """Return the lowest ``limit`` gaps of a namespace, expected or not."""
     most, gone = state.gone or (0, [])
     if most < limit:
         gone = _gone(slices, state, config, limit + 1)

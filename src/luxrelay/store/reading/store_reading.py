@@ -140,7 +140,7 @@ class StoreReading:
         Returns:
             None if the cache does not have the next message; use `query` then.
 
-        Source: LP-6421 §1.1; P45, P100.
+        Source: LP-6421 §1.1; P45.
 
         """
         ledger = self._ledger
@@ -371,8 +371,6 @@ class StoreReading:
 
         The result is derived from the rows, so it needs no extra writes. A message whose slot is
         empty and whose expiry has passed counts as expired, however it was deleted.
-
-        Source: P56.
         """
         with self._gate.passage():
             slices = self._ledger.slices
@@ -397,8 +395,6 @@ class StoreReading:
 
         False if the namespace is thinned or a queue, or its quota or the store is above
         `ROOMY_PERCENT`.
-
-        Source: P57.
         """
         config, ledger, quotas = self.config, self._ledger, self._ledger.quotas
         thinned = config.thin_ratios.get(namespace_id) or config.thin_ratios.get(parent)
@@ -471,7 +467,7 @@ class StoreReading:
             from_ms: Lowest timestamp, Unix milliseconds; 0 for no bound.
             to_ms: Highest timestamp, inclusive; 0 for no bound.
             limit: Ids at most, the oldest first; 40 bytes of memory each.
-            without: Sequences that are left out, by namespace (P57).
+            without: Sequences that are left out, by namespace.
 
         Source: J5, J11.
 
@@ -669,8 +665,6 @@ class StoreReading:
             namespace_id: The namespace; an unknown one has no gaps.
             limit: 1 to gaps_max; 0 and more than that mean gaps_max.
 
-        Source: P53.
-
         """
         bound = self._gaps_bound(limit)
         with self._gate.passage():
@@ -700,7 +694,7 @@ class StoreReading:
     def expected(self, namespace_id: NamespaceId, limit: int = 0) -> list[tuple[int, int]]:
         """Return the lowest gaps above the contiguous head; arguments as in `gaps`.
 
-        Source: P25, P53.
+        Source: P25.
         """
         bound = self._gaps_bound(limit)
         with self._gate.passage():

@@ -189,7 +189,7 @@ class SyncStore(Protocol):
         ...
 
     def gaps(self, namespace_id: NamespaceId, limit: int) -> Sequence[tuple[int, int]]:
-        """Return the lowest missing ``(first, last)`` below the latest sequence (P53)."""
+        """Return the lowest missing ``(first, last)`` below the latest sequence."""
         ...
 
     def watermark(self, namespace_id: NamespaceId) -> int | None:
@@ -243,7 +243,7 @@ class ComparedStore(SyncStore, Protocol):
     """Our own store in a comparison with a relay."""
 
     def expected(self, namespace_id: NamespaceId, limit: int) -> Sequence[tuple[int, int]]:
-        """Return the lowest gaps that peers are still asked for (P53)."""
+        """Return the lowest gaps that peers are still asked for."""
         ...
 
     def keeps_older(self, namespace_id: NamespaceId, parent: NamespaceId) -> bool:

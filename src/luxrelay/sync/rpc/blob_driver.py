@@ -4,7 +4,7 @@ It drives `luxrelay.sync.fetch.BlobFetch` with threads: one for each request in 
 the timers. Bytes are passed to the state machine as they arrive, and a request that it drops is
 cancelled at once. A caller either blocks until the fetch ends or gets a callback.
 
-Source: LP-6421 §5.2; P28, P46, P49; 21-37, 21-38.
+Source: LP-6421 §5.2; P28; 21-37, 21-38.
 """
 
 from __future__ import annotations

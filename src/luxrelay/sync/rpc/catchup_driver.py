@@ -63,7 +63,7 @@ class CatchUpSink(Protocol):
         Returns when they are durable; never called without a message. The namespace is ``parent``
         or claims to be a lane of it.
 
-        Source: verdict table, column sync (P39); H14; 21-27.
+        Source: docs/reference/verdicts.md, "History"; P39, H14; 21-27.
         """
         ...
 
@@ -156,7 +156,7 @@ def run_catchup(
         postponed: What each relay is not asked for, by address (G36).
         clock: Monotonic seconds.
         cancelled: Set to end early, within a moment.
-        gives_way: Asked once, before the first page; True cancels the catch-up (P96).
+        gives_way: Asked once, before the first page; True cancels the catch-up.
         on_progress: Called in this thread now and then, and at the end.
         own_head: Given a relay's head of a lane in which the sink has listed no messages, returns
             the head to compare it with; None keeps the listed one, if any.
@@ -301,7 +301,7 @@ class _CatchUpRun:
         return finished
 
     def _lightened(self, asks: list[AskPage]) -> list[AskPage]:
-        """Return the pages of a call, without large blobs if they are among the few (P52)."""
+        """Return the pages of a call, without large blobs if they are among the few."""
         rows = sum(ask.to_seq - ask.from_seq for ask in asks)
         if rows > self._few_left:
             return asks

@@ -218,7 +218,7 @@ class RelaySyncClient(
 
     def _descended(self, page: SyncPage) -> SyncPage:
         """Check that a page is descending, as requested, and return it."""
-        if not page.status.descending:
+        if not page.status.descending:  # an older relay ignores the request's unknown field
             raise _ascends_only(self.address)
         for one, other in pairwise(page.messages):
             if other.seq > one.seq:
@@ -438,7 +438,7 @@ class RelaySyncClient(
             SyncUnreachableError: the node is unreachable, or evicted the stream for another.
             SyncRemoteError: the node serves no subscriptions, or its answer is invalid.
 
-        Source: user-01; P23, P48.
+        Source: P23.
 
         """
         reported = ToldGaps() if gaps is None else gaps

@@ -27,7 +27,7 @@ PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 IDS_MAX: Final = 1_000
 """Message ids of one GetMessages call at most (P22)."""
 WITHOUT_MAX: Final = 16_384
-"""Ranges of sequences that one reconciliation leaves out, some 30 bytes each (P57)."""
+"""Ranges of sequences that one reconciliation leaves out, some 30 bytes each."""
 HEADS_MAX: Final = 25_000_000
 """The most heads that a store can be set to list."""
 LANES_MAX: Final = 256

@@ -275,8 +275,10 @@ class RelayConnection:
             ("grpc.use_local_subchannel_pool", 1),  # two clients never share a connection's fate
             ("grpc.keepalive_time_ms", self.config.keepalive_ms),
             ("grpc.keepalive_timeout_ms", self.config.keepalive_timeout_ms),
-            # grpcio uses the timeout above only as TCP_USER_TIMEOUT. The answer to a ping queues
-            # behind the page under way, and must not keep the next ping from being sent (P98).
+            # grpcio 1.85 uses the timeout above only as TCP_USER_TIMEOUT, and so misses a frozen
+            # relay (https://github.com/grpc/grpc/pull/39239); every call therefore has a deadline
+            # or a limit on silence. The answer to a ping queues behind the page under way, and
+            # must not keep the next ping from being sent.
             ("grpc.http2.ping_timeout_ms", PING_TIMEOUTS * self.config.keepalive_timeout_ms),
             ("grpc.http2.max_inflight_pings", PINGS_IN_FLIGHT),
             ("grpc.http2.max_pings_without_data", 0),  # a subscriber sends none for hours

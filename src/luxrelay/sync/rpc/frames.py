@@ -102,7 +102,7 @@ class PageCheck:
         self._waiting = [_IncomingLane(lane) for lane in reversed(lanes)]
         self._several = several
         self.ascending = True
-        """False leaves the order of the messages to the caller (P64)."""
+        """False leaves the order of the messages to the caller."""
         self._rows_left = rows_max
         self._bytes_left = self._bytes_max = bytes_max
         self._rows_max = rows_max

@@ -1,6 +1,6 @@
 """`NodeCalls`: the client's side of RelayNode: publishing, subscriptions and archive hand-off.
 
-Source: user-05, user-07; decisions P37, J8, H17.
+Source: decisions P37, J8, H17.
 """
 
 from __future__ import annotations
@@ -168,8 +168,6 @@ class NodeCalls(RelayConnection):
             SyncArgumentError: too many, or one that has not 32 bytes.
             SyncUnreachableError: no answer in time.
             SyncRemoteError: the node keeps no receipts, or an answer that cannot be used.
-
-        Source: user-05.
 
         """
         require("len(digests)", len(digests), 0, RECEIPTS_MAX)

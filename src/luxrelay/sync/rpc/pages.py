@@ -175,9 +175,9 @@ class ServedPageRequest:
     held: bool
     """Also return expired messages that are held for the archive (J8)."""
     descending: bool
-    """Read each range from its upper end (P64)."""
+    """Read each range from its upper end."""
     cursor_key: bytes = field(repr=False)
-    """The store's (P54)."""
+    """The store's."""
     blob_marks: bool = False
     """Of each blob only the first byte is sent."""
 

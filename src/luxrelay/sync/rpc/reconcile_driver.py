@@ -7,9 +7,10 @@ equal. Missing messages are fetched and passed to the sink, which verifies them 
 
 Only what both sides should have is compared: neither what may have expired on one side nor what may
 still be in transit, with a margin for clock skew. Comparing contents costs both sides a read of
-every id, so periodic comparisons take them a part at a time (`ContentTurns`).
+every id, and a million exceed a peer's CPU budget, so periodic comparisons take them a part at a
+time (`ContentTurns`). Interval lists still cover the whole window in every round.
 
-Source: decisions J4, J5, J11, P26, P57, P103; ADR 0006 §8.
+Source: decisions J4, J5, J11, P26; ADR 0006 §8.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class ReconcilePlan:
     intervals_max: int = 1_000
     """Intervals of one namespace that are looked at."""
     without_max: int = WITHOUT_MAX
-    """Ranges that the relay is asked to leave out of its set (P57)."""
+    """Ranges that the relay is asked to leave out of its set."""
     ranges: ReconcileConfig = field(default_factory=ReconcileConfig)
     """Bounds of the range method."""
     tree: TreeConfig = field(default_factory=TreeConfig)
@@ -143,8 +144,6 @@ class ContentTurns:
     Args:
         ids_max: Ids of one round, of all parents together.
 
-    Source: decision P103.
-
     """
 
     def __init__(self, ids_max: int = ROUND_IDS) -> None:
@@ -209,7 +208,7 @@ def reconcile_with(
         window: What is known of the link to the relay; it is kept up to date.
         clock: Monotonic seconds.
         postponed: Sequences that the relay is not asked for (G36).
-        losers: Content ids that have lost their slots here; they are not fetched (P57).
+        losers: Content ids that have lost their slots here; they are not fetched.
         part: Which contents are compared; None for as many as a set may hold.
         scope: Lets another thread cancel the calls.
 
@@ -403,7 +402,7 @@ class _ReconcileRun:
             report.next_ms = max(1, from_ms)
 
     def _unwanted(self, name: NamespaceId, from_ms: int) -> list[LaneRange]:
-        """Return what the relay holds of a lane and our store would not keep (P57).
+        """Return what the relay holds of a lane and our store would not keep.
 
         A content id says nothing of its slot, so the relay has to leave these out.
         """

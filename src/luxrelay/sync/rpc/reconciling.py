@@ -73,7 +73,7 @@ def ids_of(
 ) -> SortedIds:
     """Return what a store holds of a parent and its lanes, or of everything, in a span of time.
 
-    The sequences of ``without`` are left out: one of the two sides would not keep them (P57).
+    The sequences of ``without`` are left out: one of the two sides would not keep them.
     """
     names = namespaces_of(store, parent)
     return SortedIds(*store.stamps(names, from_ms, to_ms, limit, _by_namespace(without)))
@@ -92,8 +92,6 @@ def first_ids_of(
 
     Sets are named to a peer by time, so the last millisecond is whole, as far as ``limit`` allows.
     Where the span has fewer, its end is returned.
-
-    Source: decision P103.
     """
     names, left_out = namespaces_of(store, parent), _by_namespace(without)
     stamps, ids = store.stamps(names, *span_ms, enough, left_out)

@@ -191,7 +191,7 @@ class SetCalls(RelayConnection):
             SyncUnreachableError: no answer in time.
             SyncRemoteError: an answer that cannot be used.
 
-        Source: J11, P46.
+        Source: J11.
 
         """
         require("len(content_ids)", len(content_ids), 0, IDS_MAX)
@@ -238,7 +238,7 @@ class SetCalls(RelayConnection):
                 compares.
             from_ms: Lowest timestamp compared, Unix milliseconds; 0 for no bound.
             to_ms: Highest timestamp compared; 0 for no bound.
-            without: Sequences that the relay leaves out of its set; an older one does not (P57).
+            without: Sequences that the relay leaves out of its set; an older one does not.
             scope: Lets another thread cancel the call.
 
         Returns:
@@ -369,14 +369,14 @@ class SetCalls(RelayConnection):
             count: Bytes wanted; 0 for all from ``offset`` on.
             silence_s: The call is over when nothing came for so many seconds.
             scope: Lets another thread cancel the call.
-            may_wait: The relay may put the question off (`BlobAnswer.later_s`, P52).
+            may_wait: The relay may put the question off (`BlobAnswer.later_s`).
 
         Raises (also while iterating):
             SyncArgumentError: the commitment has not 32 bytes, or a number is out of range.
             SyncUnreachableError: no answer, or none any more.
             SyncRemoteError: an answer that cannot be used.
 
-        Source: LP-6421 §5.2, P28, P50.
+        Source: LP-6421 §5.2, P28.
 
         """
         require_id("commitment", commitment, c.HASH_BYTES)

@@ -53,7 +53,7 @@ class Carrier(Protocol):
     def ask(self, question: bytes, timeout_s: float) -> Iterator[bytes]:
         """Yield the frames of the answer; the caller stops at its end.
 
-        The time is that of the longest silence, not of the whole (P46).
+        The time is that of the longest silence, not of the whole.
 
         Raises:
             CarrierError: there is no whole answer.

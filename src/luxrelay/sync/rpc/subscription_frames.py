@@ -1,6 +1,6 @@
 """Subscription events to protobuf frames and back.
 
-Source: user-01; decision P23.
+Source: decision P23.
 """
 
 from __future__ import annotations

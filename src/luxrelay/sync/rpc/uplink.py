@@ -30,7 +30,7 @@ remembered, and `GIVEN_MAX` each of given and of fetched blobs.
 
 *Related code*: ``net/blobs.py``, ``reading.py``, ``sync/fetch.py``.
 
-Source: LP-6421 §5.2; decisions P46, P52, P96.
+Source: LP-6421 §5.2.
 """
 
 from __future__ import annotations

@@ -170,7 +170,7 @@ def test_initial_offset_is_what_relays_still_hold(filled: Any) -> None:
 
 
 def test_latest_does_not_move_between_plannings(filled: Any, forge: Forge) -> None:
-    """The first batch is empty whenever it is planned, and ends at the newest messages (P88)."""
+    """The first batch is empty whenever it is planned, and ends at the newest messages."""
     stream = _stream(startingOffsets="latest", maxRowsPerTrigger="1")
     start = stream.initialOffset()
     end = stream.latestOffset(start, stream.getDefaultReadLimit())

@@ -179,7 +179,7 @@ def test_no_relay_left_is_an_error(memory_relays: Any) -> None:
 def test_a_relay_that_the_plan_found_down_is_the_last_resort(
     memory_relays: Any, forge: Forge
 ) -> None:
-    """It is back and the other is gone: the same task succeeds (P89)."""
+    """It is back and the other is gone: the same task succeeds."""
     memory_relays.put("b:1", forge(seq=1))
     memory_relays.down.add("a:1")
 
@@ -190,7 +190,7 @@ def test_a_relay_that_the_plan_found_down_is_the_last_resort(
 def test_a_young_hole_is_not_passed_while_a_relay_is_absent(
     memory_relays: Any, forge: Forge, down: tuple[str, ...]
 ) -> None:
-    """One that was waited for is, whether the relay went before the plan or after it (P89)."""
+    """One that was waited for is, whether the relay went before the plan or after it."""
     young = replace(forge(OTHER, 3), received_at=2**62)
     memory_relays.put("a:1", forge(seq=1), forge(seq=3), forge(OTHER, 1), young)
     memory_relays.down.add("b:1")

@@ -932,7 +932,7 @@ async def ending(channel: Any) -> Any:
 @pytest.mark.parametrize("others", ["a", "ac"])
 @pytest.mark.parametrize("slow_ms", [300_000, 900_000, 86_400_000, EPOCH_MS])
 def test_a_participant_with_a_slow_clock_is_heard(slow_ms: int, others: str) -> None:
-    """Also when its clock says 1970, and logs reach back only seconds (P59)."""
+    """Also when its clock says 1970, and logs reach back only seconds."""
 
     async def main() -> None:
         async with Wire() as wire, AsyncExitStack() as stack:
@@ -948,7 +948,7 @@ def test_a_participant_with_a_slow_clock_is_heard(slow_ms: int, others: str) -> 
 
 @pytest.mark.trial
 def test_a_stale_sender_is_told_and_heard_the_next_time() -> None:
-    """It has heard nobody before it writes, and the channel is quiet (P59)."""
+    """It has heard nobody before it writes, and the channel is quiet."""
     quiet = replace(SHORT_LOG, sync_interval_ms=300_000)
 
     async def main() -> None:
@@ -964,7 +964,7 @@ def test_a_stale_sender_is_told_and_heard_the_next_time() -> None:
 
 @both
 def test_close_sends_the_acknowledgements_that_are_due(backend: str) -> None:
-    """More of them than one sync message holds, long before their timer (P60)."""
+    """More of them than one sync message holds, long before their timer."""
     late = replace(
         QUICK, acknowledge_after_ms=600_000, causal_history_max=6, close_timeout_ms=60_000
     )
@@ -987,7 +987,7 @@ def test_close_sends_the_acknowledgements_that_are_due(backend: str) -> None:
 def test_close_is_bounded_and_counts_what_did_not_leave(
     below: str, timeout_ms: int, took_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It waits `close_timeout_ms` at most (P60)."""
+    """It waits `close_timeout_ms` at most."""
 
     async def main() -> None:
         async with Wire() as wire, opened(wire, "a") as a:
@@ -1007,7 +1007,7 @@ def test_close_is_bounded_and_counts_what_did_not_leave(
 
 @pytest.mark.parametrize("count", [2, 3])
 def test_instances_with_one_sender_id_are_all_told(count: int) -> None:
-    """Whatever their clocks say; each once, and then they fall silent (P61)."""
+    """Whatever their clocks say; each once, and then they fall silent."""
 
     async def main() -> None:
         async with Wire(delay_s=(0.01, 0.1)) as wire, AsyncExitStack() as stack:
@@ -1025,7 +1025,7 @@ def test_instances_with_one_sender_id_are_all_told(count: int) -> None:
 
 
 def test_earlier_runs_are_no_other_instance() -> None:
-    """With and without state, a clock that goes back, and a store that replays all (P61)."""
+    """With and without state, a clock that goes back, and a store that replays all."""
     kept = replace(QUICK, persistence=MemoryPersistence())
 
     async def main() -> None:

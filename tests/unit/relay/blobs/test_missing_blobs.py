@@ -61,7 +61,7 @@ def test_what_arrived_or_expired_is_not_asked_for() -> None:
 
 
 def test_other_headers_of_a_blob_are_due_when_it_arrives() -> None:
-    """P83: two headers may name one blob, and each needs it in its own row."""
+    """Two headers may name one blob, and each needs it in its own row."""
     wanted = WantedBlobs(ttl_ms=1000)
     one = header(1)
     twin = replace(header(2), blob_commitment=one.blob_commitment)
@@ -360,7 +360,7 @@ def test_sidecars_count_in_the_senders_share() -> None:
 
 
 def test_what_is_on_its_way_is_asked_for_when_something_is_heard_only() -> None:
-    """21-38, P46: a fetch that is under way is not begun again; its end begins the pause."""
+    """21-38: a fetch that is under way is not begun again; its end begins the pause."""
     told: list[bytes] = []
     wanted = WantedBlobs(ttl_ms=3_600_000)
     wanted.arrivals.subscribe(told.append)

@@ -102,7 +102,7 @@ def test_a_failed_first_copy_costs_the_good_one_nothing(bench: Any) -> None:
 
 
 def test_another_namespace_is_not_stored(bench: Any) -> None:
-    """A header of a namespace that the node does not carry is ignored (verdict table; 20-57)."""
+    """A header of a namespace that the node does not carry is ignored (G19; 20-57)."""
     stranger = bench.header(1, namespace_id=b"\x44" * 20)
 
     assert bench.gossip_ingest.read([everywhere(bench, stranger)]) == [IGNORE]

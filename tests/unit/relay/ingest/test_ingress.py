@@ -346,7 +346,7 @@ def test_header_without_blob_is_asked_for_until_the_blob_is_there(bench: Any) ->
 
 
 def test_a_blob_that_comes_with_another_header_is_due_at_once(bench: Any) -> None:
-    """P83: the bytes are here, and the next round gives them to the message that lacks them."""
+    """The bytes are here, and the next round gives them to the message that lacks them."""
     alone, whole = bench.header(1, b"shared"), bench.header(2, b"shared")
     bench.gossip_ingest.read([bench.validate(bench.envelope(alone.encode(), None))])
     assert bench.wanted.take(1, alone.timestamp)

@@ -155,7 +155,7 @@ def test_across_a_hole_the_nearest_one_counts(relay: Relay) -> None:
 
 
 def test_behind_a_finalized_one_it_is_rejected(tmp_path: Path) -> None:
-    """No honest relay has it either (verdict table)."""
+    """No honest relay has it either (G19)."""
     relay = Relay(tmp_path / "store", final=1)
     try:
         relay.history(_as_stored(header(1, NOW)))

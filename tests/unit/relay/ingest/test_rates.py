@@ -110,7 +110,7 @@ def test_a_sender_has_its_burst_and_then_its_rate(store: RelayStore, clock: Cloc
 
 
 def test_a_rate_makes_no_hole_in_a_published_lane(store: RelayStore, clock: Clock) -> None:
-    """A token that comes while a batch is judged does not go to a later sequence (P77)."""
+    """A token that comes while a batch is judged does not go to a later sequence."""
 
     def running() -> float:
         clock.now += 0.1
@@ -139,7 +139,7 @@ def test_nobody_spends_tokens_by_claiming_a_key(store: RelayStore, clock: Clock)
 def test_a_group_that_fits_is_charged_for_its_proven_messages(
     store: RelayStore, clock: Clock
 ) -> None:
-    """Forged ones in it cost nothing, and the others their tokens (G20, P101)."""
+    """Forged ones in it cost nothing, and the others their tokens (G20)."""
     rates = NodeRates(limited(sender=Rate(1, burst_messages=5)), clock)
     validator, key = judge_with(store, rates), SigningKey.generate()
     mixed = check(validator, [message(key, seq, broken=seq > 2) for seq in range(1, 6)])

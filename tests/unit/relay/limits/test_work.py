@@ -59,7 +59,7 @@ def test_what_fails_is_charged_as_well() -> None:
 
 @pytest.mark.parametrize("end", ["returns", "fails", "is cancelled"])
 def test_a_shared_read_ends_its_own_caller_alone(end: str) -> None:
-    """Who waited for it reads by itself then; an answer is not kept beyond its read (P94)."""
+    """Who waited for it reads by itself then; an answer is not kept beyond its read."""
     reads, made, got = SharedReads[int](), list[int](), list[int]()
 
     async def read() -> int:

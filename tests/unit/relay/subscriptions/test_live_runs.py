@@ -1,4 +1,4 @@
-"""A run is shared for one turn and a moment, and an answer is no larger than a page (P100)."""
+"""A run is shared for one turn and a moment, and an answer is no larger than a page."""
 
 from collections.abc import Iterator
 from pathlib import Path

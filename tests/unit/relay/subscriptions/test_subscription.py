@@ -334,7 +334,7 @@ def test_gaps_that_are_forgotten_are_told() -> None:
 
 
 def test_a_gap_is_coming_while_a_catch_up_may_fill_it() -> None:
-    """P48: what is new goes on, what comes is late, what is left when it ends is missing."""
+    """What is new goes on, what comes is late, what is left when it ends is missing."""
     due = [True]
     shelf = Shelf()
     place = SubscriptionMachine(gap_wait_ms=WAIT_MS, expects=lambda _: due[0])
@@ -358,7 +358,7 @@ def test_a_gap_is_coming_while_a_catch_up_may_fill_it() -> None:
 
 
 def test_what_comes_while_a_gap_is_told_is_told() -> None:
-    """P48: the page that shows the gap was read before it came."""
+    """The page that shows the gap was read before it came."""
     shelf = Shelf()
     place = subscription(LANE)
     shelf.put(LINE[4])
@@ -373,7 +373,7 @@ def test_what_comes_while_a_gap_is_told_is_told() -> None:
 
 
 def test_what_comes_into_a_gap_while_it_is_read_is_told() -> None:
-    """P48: a page that was read before lacks it, wherever in the range it is."""
+    """A page that was read before lacks it, wherever in the range it is."""
     shelf = Shelf()
     place = subscription(LANE)
     shelf.put(LINE[4])
@@ -390,7 +390,7 @@ def test_what_comes_into_a_gap_while_it_is_read_is_told() -> None:
 
 
 def test_a_gap_that_a_catch_up_fills_is_never_missing() -> None:
-    """P48: when all of it came nothing is left to tell, and nothing to wake for."""
+    """When all of it came nothing is left to tell, and nothing to wake for."""
     shelf = Shelf()
     place = SubscriptionMachine(gap_wait_ms=0, expects=lambda _: True)
     follow(place, LANE, 0)
@@ -407,7 +407,7 @@ def test_a_gap_that_a_catch_up_fills_is_never_missing() -> None:
 
 @given(st.sets(st.integers(1, 40), min_size=1), st.sets(st.integers(1, 40)))
 def test_what_is_missing_in_the_end_is_what_did_not_come(here: set[int], brought: set[int]) -> None:
-    """P48: of all gaps that were coming, each sequence that is not here is told, once."""
+    """Of all gaps that were coming, each sequence that is not here is told, once."""
     due, shelf, line = [True], Shelf(page=100), headers(LANE, 40)
     place = SubscriptionMachine(gap_wait_ms=0, expects=lambda _: due[0])
     follow(place, LANE, 0)
@@ -426,7 +426,7 @@ def test_what_is_missing_in_the_end_is_what_did_not_come(here: set[int], brought
 
 
 def test_a_gap_is_not_coming_for_ever() -> None:
-    """P48: after CATCH_UP_WAIT_S it is told as missing although the catch-up is due still."""
+    """After CATCH_UP_WAIT_S it is told as missing although the catch-up is due still."""
     shelf = Shelf()
     place = SubscriptionMachine(gap_wait_ms=WAIT_MS, expects=lambda _: True)
     follow(place, LANE, 0)
@@ -804,7 +804,7 @@ def test_a_late_message_that_is_gone_is_read_once() -> None:
 
 
 def test_an_end_that_only_peers_name_is_told_behind_what_is_held() -> None:
-    """Once, and as far as it is lacking by then; the position stays (P93)."""
+    """Once, and as far as it is lacking by then; the position stays."""
     shelf, place = Shelf(), subscription(LANE)
     for header in LINE[:3]:
         shelf.put(header)

@@ -29,7 +29,7 @@ def read_all(store: RelayStore, query: NamespaceQuery, now: int) -> tuple[list[b
 def test_both_orders_have_the_same_messages_and_gaps(
     forge: Any, open_store: Callable[..., RelayStore], parent: Any, now: int, seed: int
 ) -> None:
-    """With holes, contested slots, expired rows and several slices, at every bound (P64)."""
+    """With holes, contested slots, expired rows and several slices, at every bound."""
     rng, few_rows = random.Random(seed), seed % 2
     bounds = {
         "page_rows_max": 2,

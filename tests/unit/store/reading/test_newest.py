@@ -1,4 +1,4 @@
-"""What memory says of a namespace's next messages is what the database says (P100)."""
+"""What memory says of a namespace's next messages is what the database says."""
 
 from collections.abc import Callable
 from dataclasses import astuple, replace

@@ -53,7 +53,7 @@ def test_a_few_among_many_are_read_from_their_own_rows(
     last: int,
     limit: int,
 ) -> None:
-    """They are the ids that the time index has of them, and the index is not read (P103)."""
+    """They are the ids that the time index has of them, and the index is not read."""
     store, step = open_store(cold_store_ttl_ms=600_000), 40_000
     began, counts = now - 11 * step, {1: 10, 2: 10, 3: 1_500}
     made = [

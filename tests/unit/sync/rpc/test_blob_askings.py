@@ -34,7 +34,7 @@ def read(monkeypatch: pytest.MonkeyPatch, *bring: int) -> bytes | None:
 
 
 def test_some_askings_in_a_row_may_bring_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """P50: those that began on a connection before it was known as lost go with it."""
+    """Those that began on a connection before it was known as lost go with it."""
     assert read(monkeypatch, 40, *[0] * BARREN_MAX, 60) == BLOB
     assert read(monkeypatch, 40, 0, 0, 0, 30, 0, 0, 30) == BLOB
     with pytest.raises(SyncUnreachableError, match="lost"):

@@ -183,7 +183,7 @@ def test_stop_between_slices() -> None:
 def test_name_gaps_in_the_covered_range(
     seqs: list[int], fields: dict[str, int], gaps: list[tuple[int, int]]
 ) -> None:
-    """P23, P53: gaps begin above the relay's floor and end with range or latest."""
+    """P23: gaps begin above the relay's floor and end with range or latest."""
     _, status = read(ListStore([row(seq, 0) for seq in seqs]), **fields)
     assert status.gaps == tuple(gaps)
 

@@ -47,7 +47,7 @@ def narrow(clock: Clock, rate: int = 50_000) -> BlobUplink:
 
 
 def test_a_blob_goes_to_one_while_the_uplink_is_full() -> None:
-    """P52: another blob is given at once, the same one only when what is under way has gone."""
+    """Another blob is given at once, the same one only when what is under way has gone."""
     clock = Clock()
     uplink = narrow(clock)
     assert uplink.begin(BLOB, "a", SIZE) == 0
@@ -65,7 +65,7 @@ def test_a_blob_goes_to_one_while_the_uplink_is_full() -> None:
 
 
 def test_nobody_is_put_off_on_a_wide_uplink() -> None:
-    """P52: what never stood in a queue, or not of late, goes to whoever asks; so does what must."""
+    """What never stood in a queue, or not of late, goes to whoever asks; so does what must."""
     clock = Clock()
     wide = BlobUplink(clock)
     assert [wide.begin(BLOB, name, SIZE) for name in "abcd"] == [0] * 4
@@ -77,7 +77,7 @@ def test_nobody_is_put_off_on_a_wide_uplink() -> None:
 
 
 def test_one_who_takes_little_holds_nobody_up_for_ever() -> None:
-    """P52: somebody takes a blob and reads nothing; others wait `PUT_OFF_S` and no longer."""
+    """Somebody takes a blob and reads nothing; others wait `PUT_OFF_S` and no longer."""
     clock = Clock()
     uplink = narrow(clock)
     uplink.begin(BLOB, "slow", 40 * SIZE)
@@ -92,7 +92,7 @@ def test_one_who_takes_little_holds_nobody_up_for_ever() -> None:
 
 
 def test_who_waits_is_told_that_there_is_room_each_in_turn() -> None:
-    """P52: a few at once, of each one blob, the longest waiting first; not while it is full."""
+    """A few at once, of each one blob, the longest waiting first; not while it is full."""
     clock = Clock()
     uplink = narrow(clock)
     uplink.begin(BLOB, "a", SIZE)
@@ -113,7 +113,7 @@ def test_who_waits_is_told_that_there_is_room_each_in_turn() -> None:
 
 
 def test_what_the_system_took_at_once_counts_as_long_as_it_needs() -> None:
-    """P52: gRPC says nothing of when bytes left; they are counted by the rate of the others."""
+    """gRPC says nothing of when bytes left; they are counted by the rate of the others."""
     clock = Clock()
     uplink = narrow(clock)
     uplink.begin(BLOB, "10.0.0.1", SIZE, measured=False)
@@ -136,7 +136,7 @@ def test_what_the_system_took_at_once_counts_as_long_as_it_needs() -> None:
 
 
 def test_who_asks_for_a_byte_has_not_the_blob() -> None:
-    """P52: what nobody was given whole goes to the next one that asks."""
+    """What nobody was given whole goes to the next one that asks."""
     clock = Clock()
     uplink = narrow(clock)
     uplink.begin(OTHER, "a", SIZE)
@@ -149,7 +149,7 @@ def test_who_asks_for_a_byte_has_not_the_blob() -> None:
 
 
 def test_who_waited_his_time_is_served_though_the_uplink_is_full() -> None:
-    """P52: also when there was room in between and he was only told."""
+    """Also when there was room in between and he was only told."""
     clock = Clock()
     uplink = narrow(clock)
     uplink.begin(BLOB, "a", 100 * SIZE)
@@ -165,7 +165,7 @@ def test_who_waited_his_time_is_served_though_the_uplink_is_full() -> None:
 
 
 def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """P52: the oldest that was given, and the oldest that was put off, is forgotten."""
+    """The oldest that was given, and the oldest that was put off, is forgotten."""
     assert (GIVEN_MAX, PUT_OFF_MAX) == (1_024, 4_096)
     monkeypatch.setattr(bounds, "GIVEN_MAX", 2)
     monkeypatch.setattr(bounds, "PUT_OFF_MAX", 2)
@@ -185,7 +185,7 @@ def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_fetched_blob_goes_to_several_at_once() -> None:
-    """P52: to as many as 3.5 s carry, and none of these copies gives way."""
+    """To as many as 3.5 s carry, and none of these copies gives way."""
     uplink = narrow(Clock(), rate=200_000)
     uplink.fetched(BLOB)
 
@@ -197,7 +197,7 @@ def test_a_fetched_blob_goes_to_several_at_once() -> None:
 
 
 def test_only_what_began_on_an_unknown_uplink_may_end_early() -> None:
-    """P52: who was let in on a narrow one, maybe after his time of waiting, gets all of it."""
+    """Who was let in on a narrow one, maybe after his time of waiting, gets all of it."""
     clock = Clock()
     assert BlobUplink(clock).may_end_early(BLOB)
     assert not narrow(clock).may_end_early(BLOB)
@@ -207,7 +207,7 @@ def test_only_what_began_on_an_unknown_uplink_may_end_early() -> None:
 
 
 def test_once_every_first_copy_is_out_an_own_blob_goes_to_several() -> None:
-    """P52: one copy at a time leaves the uplink half idle while the last blobs go round."""
+    """One copy at a time leaves the uplink half idle while the last blobs go round."""
     uplink = narrow(Clock(), rate=200_000)
     uplink.begin(BLOB, "a", SIZE)
     uplink.ended(BLOB, 0, most=True)
@@ -222,7 +222,7 @@ def test_once_every_first_copy_is_out_an_own_blob_goes_to_several() -> None:
 
 
 def test_the_first_copy_of_a_large_blob_has_a_head_start() -> None:
-    """P96: who is far is put off once, before anything is known of the uplink."""
+    """Who is far is put off once, before anything is known of the uplink."""
     uplink = BlobUplink(Clock())
     assert uplink.begin(BLOB, "a", LARGE_BYTES, far=True) == 0
 
@@ -234,7 +234,7 @@ def test_the_first_copy_of_a_large_blob_has_a_head_start() -> None:
 
 
 def test_a_first_copy_to_one_slow_peer_does_not_hold_up_further_copies_of_other_blobs() -> None:
-    """P96: the queue may be that peer's own. A blob that nobody has yet still goes to one."""
+    """The queue may be that peer's own. A blob that nobody has yet still goes to one."""
     uplink = narrow(Clock())
     assert uplink.begin(BLOB, "a", SIZE) == 0
     uplink.sent(SIZE, narrow=True)

@@ -7,7 +7,7 @@ Theory of operation
 differences. *State*: read in a worker thread, once a sample, however many watch.
 *Bounds*: ``SAMPLES_MAX``, ``GROUPS_MAX``, ``TOPICS_MAX`` and ``PEERS_MAX``.
 
-Source: docs/how-to/monitor.md; LP-6491; user-10.
+Source: docs/how-to/monitor.md; LP-6491.
 """
 
 from __future__ import annotations

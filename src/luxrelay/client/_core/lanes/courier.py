@@ -20,7 +20,7 @@ Unless its key is new too, its first batch is stored only on the condition that 
 *An overloaded relay* is kept, unless it stores nothing for `_OVERLOAD_FAILOVERS` times
 ``failover_s``.
 
-Source: docs/reference/publishing.md; P73; user-05, user-07, user-09.
+Source: docs/reference/publishing.md.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ impaired.
 Every subscription runs this one loop: a `Client`'s, `subscribe_async`, and `subscribe`, whose
 relays block instead of suspending (`client/_io/no_loop.py`).
 
-Source: docs/reference/http.md; P48; user-01.
+Source: docs/reference/http.md.
 """
 
 from __future__ import annotations

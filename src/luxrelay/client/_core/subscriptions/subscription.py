@@ -20,7 +20,7 @@ the one that was handled.
 *Several topics* share a stream, as many as a relay takes in one, and all share the file, since
 positions are by lane. The file keeps those of a topic that a run leaves out.
 
-Source: docs/reference/subscribing.md; P48, P74; user-01.
+Source: docs/reference/subscribing.md.
 """
 
 from __future__ import annotations
