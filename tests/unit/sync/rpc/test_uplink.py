@@ -113,7 +113,7 @@ def test_who_waits_is_told_that_there_is_room_each_in_turn() -> None:
 
 
 def test_what_the_system_took_at_once_counts_as_long_as_it_needs() -> None:
-    """gRPC says nothing of when bytes left; they are counted by the rate of the others."""
+    """As gRPC does not say when bytes left, they are counted by the rate of the others."""
     clock = Clock()
     uplink = narrow(clock)
     uplink.begin(BLOB, "10.0.0.1", SIZE, measured=False)
