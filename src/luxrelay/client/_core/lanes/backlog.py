@@ -27,7 +27,7 @@ stored above it.
 *A message that cannot be signed*, because no quota covers it, is refused here and uses no sequence.
 *Bounds*: the caller bounds `PublishBacklog.add` by ``len`` and ``size_bytes``.
 
-Source: LP-6411 §2.2, §2.3; H17, J1, J6, P73.
+Source: LP-6411 §2.2, §2.3; H17, J1, J6.
 """
 
 from __future__ import annotations
