@@ -1,5 +1,6 @@
 """One end user takes no more than a share of a quota, of the store, and of its lanes."""
 
+import threading
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -114,6 +115,30 @@ def test_a_client_goes_on_in_its_other_topics_and_with_smaller_messages(relay, i
         assert list(refusal.value.payloads) == [PART] * 2
         assert len(client.history(PRIVATE)) == 5
         assert max(each.header.seq for each in client.history(TOPIC)) == 4
+
+
+def test_a_queue_above_the_budget_costs_few_requests_and_loses_nothing_that_fits(
+    relay, issuer, monkeypatch
+):
+    refusals, refusal = [], UserBudgets._refusal
+    monkeypatch.setattr(UserBudgets, "_refusal", lambda *x: refusals.append(x) or refusal(*x))
+    client = Client(relay.stand.address, issuer.token(topics=ALL))
+    client.publish(TOPIC, PART)
+    proceed = threading.Event()
+    reserve = UserBudgets.reserve
+    monkeypatch.setattr(UserBudgets, "reserve", lambda *x: proceed.wait(WAIT_S) and reserve(*x))
+
+    with client:
+        for payload in (*[PART] * 20, b"short", *[PART] * 300, b"last"):
+            client.send(TOPIC, payload)
+        proceed.set()
+        with pytest.raises(PublishError, match="budget") as error:
+            client.flush()
+        own = [(x.header.seq, x.payload) for x in client.history(TOPIC) if x.payload != b"a line"]
+
+    assert own == list(enumerate([PART, PART, PART, b"short", b"last"], 1))
+    assert (error.value.verdict_code, error.value.payloads) == (Code.RATE_LIMITED, (PART,) * 318)
+    assert len(refusals) == 1
 
 
 def test_what_follows_a_refusal_in_its_lane_is_refused_too(relay):

@@ -366,6 +366,8 @@ class PublishBacklog:
                 self._awaits_holder(message, relay, now_ms)
             elif taken:
                 again.append(message)
+            elif code == Code.RATE_LIMITED and message.seq > free:
+                continue  # a budget refuses all that follows in a request, also what would fit
             elif not self._outdated(message, now_ms, moved=moved):
                 if self._give_up(message, relay, now_ms, below=below) and not below:
                     free = min(free, message.seq)
@@ -374,6 +376,28 @@ class PublishBacklog:
             else:
                 free = min(free, message.seq)
         self._sign_again(again + [each for each in self.signed if each.seq >= free], free)
+        for message in refused:
+            self._refuse_over_budget(message)
+
+    def _refuse_over_budget(self, failed: QueuedMessage) -> None:
+        """If a budget has ended a message, end the waiting ones that are no smaller, unsent."""
+        receipt = failed.receipt
+        if failed.outcome and receipt is not None and receipt.code == Code.RATE_LIMITED:
+            self._refuse_unsigned(
+                Receipt(verdict=receipt.verdict, code=receipt.code, reason=receipt.reason),
+                failed.size_bytes,
+            )
+
+    def _refuse_unsigned(self, receipt: Receipt, size_min: int = 0) -> None:
+        waiting, self._unsigned = self._unsigned, deque()
+        self._drafts.clear()
+        for message in waiting:
+            if message.size_bytes < size_min:
+                self._unsigned.append(message)
+            else:
+                self.signed.append(message)
+                message.receipt = receipt
+                self._end(message, "refused")
 
     def _sign_again(self, messages: Sequence[QueuedMessage], next_seq: int) -> None:
         self.signed = [each for each in self.signed if each not in messages]
@@ -438,7 +462,6 @@ class PublishBacklog:
 
     def give_up_all(self, reason: str) -> None:
         """End every message, after a refusal of the sender itself that no retry would change."""
-        self._drafts.clear()
         signed = list(self.signed)
         for message in signed:
             digest = MsgHeader.decode(message.header).digest
@@ -448,10 +471,7 @@ class PublishBacklog:
             self._end(message, "unknown" if message.in_doubt else "refused")
         freed = (each.seq for each in signed if each.seq > self.spent)
         self.signer.next_seq = min(freed, default=self.signer.next_seq)
-        while self._unsigned:
-            self.signed.append(message := self._unsigned.popleft())
-            message.receipt = Receipt(verdict=VerdictKind.IGNORE, reason=reason)
-            self._end(message, "refused")
+        self._refuse_unsigned(Receipt(verdict=VerdictKind.IGNORE, reason=reason))
 
     def drain(self) -> list[QueuedMessage]:
         """Return the messages that have come to an outcome, once."""
