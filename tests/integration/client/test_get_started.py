@@ -8,7 +8,6 @@ import re
 import shlex
 import signal
 from collections.abc import Callable, Iterator
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
@@ -23,7 +22,7 @@ from luxrelay._relay.limits.capacity import Capacity
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.cli.main import main
-from luxrelay.client import Connection, PublisherConfig, SubscriberConfig
+from luxrelay.client import Connection
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import ClientArgumentError, ClientRefusedError
 from luxrelay.node.settings import KEYS
@@ -214,23 +213,15 @@ def test_a_stranger_has_a_rate_of_its_own(node: Any, eventually: Any) -> None:
 
 
 def test_the_page_of_limits_has_the_defaults() -> None:
-    """Of relay and client."""
     defaults = {f"{key.section}.{key.name}": key.default for key in KEYS}
-    for config in (PublisherConfig(), SubscriberConfig()):
-        defaults |= {
-            f"{type(config).__name__}.{name}": value for name, value in asdict(config).items()
-        }
     capacity = Capacity.of(GatewayConfig(), descriptors=65_536)  # what their default of 0 selects
     defaults |= {
         "gateway.connections_max": capacity.connections,
         "gateway.subscribers_max": capacity.subscribers,
         "gateway.anonymous_subscribers_max": capacity.anonymous_subscribers,
     }
-    rows = re.findall(
-        r"^\| `(\w+\.\w+)` \| (.+?) \|",
-        (ROOT / "docs/reference/limits.md").read_text(),
-        re.MULTILINE,
-    )
+    pages = "".join((ROOT / f"docs/reference/{x}.md").read_text() for x in ("limits", "groups"))
+    rows = re.findall(r"^\| `(\w+\.\w+)` \| (.+?) \|", pages, re.MULTILINE)
     assert len(rows) > 20
-    shown = {x: "none" if defaults[x] is None else f"{defaults[x]:,.0f}" for x, _ in rows}
+    shown = {x: f"{defaults[x]:,.0f}" for x, _ in rows}
     assert dict(rows) == shown
