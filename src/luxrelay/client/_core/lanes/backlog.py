@@ -362,13 +362,13 @@ class PublishBacklog:
                 self._end(message, "unknown")
                 continue
             message.holders.discard(relay)
+            # A budget refuses all that follows in a request, also what would fit.
+            follows = code == Code.RATE_LIMITED and message.seq > free
             if message.holders:
                 self._awaits_holder(message, relay, now_ms)
             elif taken:
                 again.append(message)
-            elif code == Code.RATE_LIMITED and message.seq > free:
-                continue  # a budget refuses all that follows in a request, also what would fit
-            elif not self._outdated(message, now_ms, moved=moved):
+            elif not (follows or self._outdated(message, now_ms, moved=moved)):
                 if self._give_up(message, relay, now_ms, below=below) and not below:
                     free = min(free, message.seq)
             elif below:
