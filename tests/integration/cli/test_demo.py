@@ -164,6 +164,8 @@ def test_demo_on_a_disk_that_takes_no_more_says_so(
         text=True,
         timeout=850,
         check=False,
+        # Python keeps bytecode that the limit has cut short, and later imports of it fail.
+        env={**os.environ, "PYTHONDONTWRITEBYTECODE": "1"},
     )
 
     assert done.returncode == 1
