@@ -130,6 +130,10 @@ class Known:
     """Latest sequence, its headerHash and timestamp."""
     watermark: int | None = None
     """How far an archive has read."""
+    newest_ms: int = 0
+    deleted_ms: int = 0
+    """The date of what was deleted. The test gives it: where timestamps go back within a lane, it
+    depends on whether rows or slices were deleted."""
 
 
 class SlowStore:
@@ -138,6 +142,7 @@ class SlowStore:
     def __init__(self, ttl_ms: int) -> None:
         self.ttl_ms = ttl_ms
         self.held: list[Held] = []
+        self.displaced: dict[bytes, Held] = {}
         self.known: dict[NamespaceId, Known] = {}
 
     def put(self, message: IncomingMessage, now_ms: int) -> PutOutcome:
@@ -156,14 +161,42 @@ class SlowStore:
         if new not in kept:
             self._adopt(message)
             return PutOutcome.LOST_SLOT
-        self.held = [held for held in self.held if held.slot != new.slot] + kept
         known = self.known.setdefault(header.namespace_id, Known(message.parent))
         self._adopt(message)
+        for held in slot:
+            if held not in kept and (held.expires_at > now_ms or self.waits(held)):
+                self._displace(held)
+        self.held = [held for held in self.held if held.slot != new.slot]
+        is_lane = known.parent != header.namespace_id
+        reuses = header.seq <= known.floor and 0 < known.deleted_ms < header.timestamp
+        if is_lane and reuses and kept == [new]:
+            self._begin_again(*new.slot)
+        self.held += kept
+        known.newest_ms = max(known.newest_ms, header.timestamp)
         known.ever.add(header.seq)
         if header.seq >= known.crown[0]:
             first = kept[0].message.header
             known.crown = (header.seq, first.header_hash, first.timestamp)
         return PutOutcome.STORED
+
+    def _begin_again(self, lane: NamespaceId, seq: int) -> None:
+        """Expect the deleted sequences from ``seq`` on again; in an empty lane, all of them."""
+        known = self.known[lane]
+        stored = {held.slot[1] for held in self.held if held.slot[0] == lane}
+        known.ever = stored | {each for each in known.ever if stored and each > known.floor}
+        known.floor = seq - 1 if stored else 0
+        if known.watermark is not None:
+            known.watermark = min(known.watermark, known.floor)
+        if not stored:
+            known.crown, known.deleted_ms = (0, bytes(32), 0), 0
+
+    def _displace(self, held: Held) -> None:
+        """Have an archive read the slot again, if the loser or its payload is new."""
+        before = self.displaced.setdefault(held.content, held)
+        if before is held or (before.blob is None and held.blob is not None):
+            before.blob, known = held.blob, self.known[held.slot[0]]
+            if known.watermark is not None:
+                known.watermark = min(known.watermark, held.slot[1] - 1)
 
     def _again(self, held: Held, new: Held, now_ms: int) -> PutOutcome:
         if held.expires_at <= now_ms:
@@ -193,7 +226,8 @@ class SlowStore:
         known = self.known.setdefault(namespace, Known(parent))
         if known.parent == namespace:
             known.parent = parent
-        known.floor = max(known.floor, seq)
+        if seq > known.floor:
+            known.floor, known.deleted_ms = seq, 0
 
     def watermark(self, namespace: NamespaceId) -> int | None:
         """Return how far an archive has read; a lane follows its parent from 0 on (J8)."""
@@ -220,10 +254,15 @@ class SlowStore:
     def expire(self, now_ms: int) -> int:
         """Forget what is past its time and awaited by no archive; return how many."""
         gone = [held for held in self.held if held.expires_at <= now_ms and not self.waits(held)]
+        self.held = [held for held in self.held if held not in gone]
         for held in gone:
             known = self.known[held.slot[0]]
             known.floor = max(known.floor, held.slot[1])
-        self.held = [held for held in self.held if held not in gone]
+        self.displaced = {
+            content: held
+            for content, held in self.displaced.items()
+            if held.expires_at > now_ms or self.waits(held)
+        }
         return len(gone)
 
     def matches(self, query: NamespaceQuery, now_ms: int) -> list[Held]:

@@ -144,6 +144,9 @@ class StoreAgainstOracle(RuleBasedStateMachine):
         stats = self.fast.expire(self.now)
 
         assert (stats.removed_count, stats.hit_limit) == (expected, False)
+        for namespace, known in self.slow.known.items():
+            known.deleted_ms = self.fast.head(namespace).floor_ms
+            assert known.deleted_ms <= known.newest_ms
 
     @rule(namespace=st.sampled_from(NAMESPACES), seq=SEQUENCES)
     def skip(self, namespace: NamespaceId, seq: int) -> None:
@@ -329,6 +332,21 @@ TestStoreAgainstOracle = pytest.mark.slow(StoreAgainstOracle.TestCase)
 TestStoreAgainstOracle.settings = settings(
     settings(), max_examples=max(10, settings().max_examples // 3), stateful_step_count=30
 )
+
+
+def test_both_lower_the_watermark_below_a_displaced_message():
+    machine = StoreAgainstOracle()
+    machine.open()
+    try:
+        rivals = [FORGE.message(5, namespace=SHARED, nonce=each) for each in range(2)]
+        machine.hand_off(SHARED, 9)
+        for message in sorted(rivals, key=lambda each: each.header.content_id, reverse=True):
+            machine.slow.put(message, machine.now)
+            machine.fast.put_many([message], machine.now)
+            machine.agree()
+        assert machine.fast.watermark(SHARED) == 4
+    finally:
+        machine.teardown()
 
 
 class SlicedStoreAgainstOracle(StoreAgainstOracle):
