@@ -133,9 +133,11 @@ def test_a_failed_sync_ends_writing_and_every_receipt(
 
 @pytest.mark.parametrize("durability", [Durability.FSYNC, Durability.OS])
 def test_receipts_of_the_other_choices(
-    forge: Any, open_store: Opener, now: int, durability: Durability
+    forge: Any, open_store: Opener, now: int, durability: Durability, monkeypatch
 ) -> None:
     """With fsync waiting syncs; with os there is nothing to wait for."""
+    # With os, the thread that writes the mark would sync at a moment of its own.
+    monkeypatch.setattr(RelayStore, "_sync_marked", lambda _: None)
     store = open_store(durability=durability)
     receipt = store.put([forge.message(1)], now)
 
