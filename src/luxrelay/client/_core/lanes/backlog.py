@@ -376,17 +376,16 @@ class PublishBacklog:
             else:
                 free = min(free, message.seq)
         self._sign_again(again + [each for each in self.signed if each.seq >= free], free)
-        for message in refused:
-            self._refuse_over_budget(message)
+        self._refuse_over_budget(refused)
 
-    def _refuse_over_budget(self, failed: QueuedMessage) -> None:
+    def _refuse_over_budget(self, refused: Sequence[QueuedMessage]) -> None:
         """If a budget has ended a message, end the waiting ones that are no smaller, unsent."""
-        receipt = failed.receipt
-        if failed.outcome and receipt is not None and receipt.code == Code.RATE_LIMITED:
-            self._refuse_unsigned(
-                Receipt(verdict=receipt.verdict, code=receipt.code, reason=receipt.reason),
-                failed.size_bytes,
-            )
+        for message in refused:
+            if (got := message.receipt) is not None and got.code == Code.RATE_LIMITED:
+                if message.outcome:
+                    receipt = Receipt(verdict=got.verdict, code=got.code, reason=got.reason)
+                    self._refuse_unsigned(receipt, message.size_bytes)
+                return  # the later ones were refused for this one, and not for their own size
 
     def _refuse_unsigned(self, receipt: Receipt, size_min: int = 0) -> None:
         waiting, self._unsigned = self._unsigned, deque()
