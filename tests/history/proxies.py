@@ -50,9 +50,6 @@ class BehindProxy(Applications):
         self.process: subprocess.Popen | None = None
         keys = tomllib.loads(documented("toml", {}))["gateway"]
         self.relay.set("gateway", **{k: v for k, v in keys.items() if "listen" not in k})
-        # Both workers are one end user, whose default budget a slow machine does not fit their
-        # jobs and reconnections into. The workload `flood` tests the budgets.
-        self.relay.set("sync", stranger_ms_per_s=200)
         authority = TestAuthority("history", at_ms=time.time_ns() // 1_000_000)
         signed = authority.sign("relay.example.org")
         self.folder.mkdir()

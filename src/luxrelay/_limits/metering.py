@@ -172,7 +172,7 @@ class SharedMeter:
         self._refused = self._waited = 0
         self._waiting: Counter[str] = Counter()
         """The number of threads in `wait_turn`, by payer."""
-        self._say_at = float("-inf")
+        self._say_at: dict[str, float] = {}
         self._subscriptions = count()
 
     def take(self, payer: Payer, cost_us: float) -> float:
@@ -258,18 +258,25 @@ class SharedMeter:
         setting = "sync.known_ms_per_s" if payer.known else self._setting
         with self._lock:
             self._refused += 1
-            now = self._clock()
-            say = now >= self._say_at
-            if say:
-                self._say_at = now + _SAID_EVERY_S
-        if say:
-            _LOG.warning(
-                "refused: %s has cost more than %g ms a second (%s)", who, rate / 1000, setting
-            )
+        self._warn("refused", who, rate, setting)
         return (
             f"{who} costs more than {rate / 1000:g} ms of CPU time a second ({setting}); "
             f"ask again in {max(0.1, wait_s):.1f} s{'' if has_token else ', or with a token'}"
         )
+
+    def note_delayed(self) -> None:
+        """Count and log that an end user's work waits for the budget; waiting costs it nothing."""
+        with self._lock:
+            self._waited += 1
+        self._warn("delayed", "an end user", self.config.stranger_us_per_s, self._setting)
+
+    def _warn(self, outcome: str, who: str, rate: float, setting: str) -> None:
+        with self._lock:
+            if (now := self._clock()) < self._say_at.get(outcome, now):
+                return
+            self._say_at[outcome] = now + _SAID_EVERY_S
+        words = "%s: %s has cost more than %g ms a second (%s)"
+        _LOG.warning(words, outcome, who, rate / 1000, setting)
 
     def _describe(self, payer: Payer) -> str:
         named = payer.user or (payer.known and payer.name not in self._known)

@@ -212,6 +212,7 @@ class Relay:
         hold: bool = True,
     ) -> Sequence[PublishReceipt]:
         """Return the receipts of `submit`, or raise its error; see `await_receipts`."""
+        await self.rates.account(caller).pay_off()
         return await await_receipts(
             lambda done: self.submit(caller, decode, size_bytes, done, prepaid=prepaid, hold=hold)
         )
@@ -303,6 +304,7 @@ class Relay:
         hold: bool = True,
     ) -> ReplicatedAnswer:
         """Return the answer of `submit_replicated`, or raise its error; see `await_receipts`."""
+        await self.rates.account(caller).pay_off()
         submit = partial(self.submit_replicated, caller, decode, size_bytes, request)
         return await await_receipts(lambda done: submit(done, prepaid=prepaid, hold=hold))
 

@@ -131,12 +131,15 @@ def refused(answer: GatewayResponse) -> ClientRefusedError:
             "status 413: the request is too large for a proxy in front of the relay",
             hint="raise the proxy's limit to gateway.body_bytes_max (nginx: client_max_body_size)",
         )
+    elif answer.status in {502, 503, 504}:
+        error = ClientRefusedError(
+            f"status {answer.status}: a proxy in front cannot reach the relay",
+            hint="is the relay running?",
+        )
     else:
         error = ClientRefusedError(
             f"status {answer.status} without the error details that a gateway sends",
-            hint="a proxy in front cannot reach the relay: is the relay running?"
-            if answer.status in {502, 503, 504}
-            else "Check the address and the port: this is another service, or a proxy in front; "
+            hint="Check the address and the port: this is another service, or a proxy in front; "
             "a relay's gateway is on gateway.listen",
         )
     error.status, error.problem = answer.status, problem

@@ -92,8 +92,8 @@ def test_each_user_has_the_request_rate_of_an_address(stand_with: Maker, issuer:
 
 
 @pytest.mark.slow
-def test_a_user_in_debt_waits_to_connect(stand_with, issuer, monkeypatch):
-    """The meter's clock moves only while somebody waits for it."""
+def test_the_calls_of_a_user_in_debt_wait(stand_with, issuer, monkeypatch):
+    """Each step overdraws the budget, and the meter's clock moves only while somebody waits."""
     now, charge = [0.0], CpuAccount.charge
 
     async def waiting(account, cost_us):
@@ -101,10 +101,13 @@ def test_a_user_in_debt_waits_to_connect(stand_with, issuer, monkeypatch):
         await charge(account, cost_us)
 
     monkeypatch.setattr(CpuAccount, "charge", waiting)
-    meter = SharedMeter(CostConfig(stranger_burst_us=20_000), clock=lambda: now[0])
+    meter = SharedMeter(CostConfig(stranger_burst_us=1_000), clock=lambda: now[0])
     stand, alice = stand_with(meter, **issuer.settings), issuer.token()
-    assert any(status(stand, alice) == 429 for _ in range(20))
-    assert stand.fetch("/v1/limits", Authorization=f"Bearer {alice}").status == 200
+    assert {status(stand, alice) for _ in range(5)} == {200}
+    assert now[0]
+    message = LaneSigner(SigningKey.generate(), PARENT).sign(b"x", conftest.now_ms())
+    with RelayClient(stand.address, token=alice) as client:
+        assert client.publish([message])[0].stored
 
 
 @pytest.mark.slow

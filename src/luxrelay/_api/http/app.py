@@ -47,8 +47,6 @@ _REQUEST_HEADERS: Final = (
     "Luxrelay-Topic, Luxrelay-Publisher"
 )
 """The request headers that CORS permits to an allowed origin."""
-_CONNECTING: Final = frozenset({"/v1/limits", "/v1/stream"})
-"""The paths that a client requests in order to connect."""
 _TOKEN_TEXT: Final = re.compile(
     rb"lrt_[A-Za-z0-9_-]+|(?:(?<=earer )|(?<=\.token\.))[A-Za-z0-9_.-]+"
 )
@@ -124,10 +122,6 @@ class RoutedApp:
             try:
                 return self._admit(head)
             except UserInDebtError as debt:
-                # Frames of the user's open sockets wait for the budget, and would take all of it
-                # from a socket that is reconnecting.
-                if head.path not in _CONNECTING:
-                    raise
                 await debt.account.pay_off()
             except RevocationsPendingError:
                 await self._relay.parts.revocations.hold()

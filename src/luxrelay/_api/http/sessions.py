@@ -65,8 +65,13 @@ async def parse_message(relay: Relay, caller: Caller, data: bytes, *, wait: bool
 async def count_request(
     relay: Relay, caller: Caller, *, wait: bool, cost_us: float = Price.CALL
 ) -> None:
-    """Count a message against its caller's rate; above it, ``wait`` or raise `GatewayError`."""
+    """Count a message against its caller's rate; above it, ``wait`` or raise `GatewayError`.
+
+    An end user always waits for the CPU budget.
+    """
     while True:
+        if caller.user:  # a refusal is charged, so trying until one passes would use up the budget
+            await relay.rates.account(caller).charge(0)
         try:
             return relay.rates.request(caller, trio.current_time(), cost_us)
         except GatewayError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -17,6 +18,8 @@ _RETRY_S: Final = 1.0
 _PAY_OFF_S: Final = 2.0
 _UNSETTLED_S: Final = 0.01
 """An operator's charges reach the meter when they amount to its budget for this time."""
+_QUEUES: Final = WeakValueDictionary[tuple[SharedMeter, str], trio.StrictFIFOLock]()
+"""Orders the tasks that wait for one end user's budget; an entry ends with its last task."""
 
 
 class CpuAccount:
@@ -42,12 +45,28 @@ class CpuAccount:
 
     async def charge(self, cost_us: float) -> None:
         """Wait until the payer is out of debt, then charge work in advance."""
+        if self._meter is None or not self.try_charge(cost_us):
+            return
+        if not self._payer.user:
+            # An address has many clients, and one whose share refills must not wait for the rest.
+            await self._charge_when_paid(cost_us)
+            return
+        self._meter.note_delayed()
+        # If all raced for the end of the debt, one connection could lose for many seconds.
+        async with _QUEUES.setdefault((self._meter, self._payer.name), trio.StrictFIFOLock()):
+            await self._charge_when_paid(cost_us)
+
+    async def _charge_when_paid(self, cost_us: float) -> None:
         while wait_s := self.try_charge(cost_us):  # noqa: ASYNC110 - time alone pays a debt
             await trio.sleep(min(wait_s, _RETRY_S))
 
     async def pay_off(self) -> None:
-        """Wait briefly until the budget is out of debt; does not yield if there is no debt."""
-        if self.try_charge(0):
+        """Let an end user wait briefly for its budget; does not yield if there is no debt.
+
+        A step that refuses a caller in debt would otherwise always fail while the user's sockets
+        wait for the budget, or for the debt of the same request's previous step.
+        """
+        if self._payer.user and self.try_charge(0):
             with trio.move_on_after(_PAY_OFF_S):
                 await self.charge(0)
 

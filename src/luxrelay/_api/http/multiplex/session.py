@@ -48,6 +48,8 @@ _DELAYED: Final = frozenset(
     }
 )
 """A client would not repeat these, so above its rate they wait instead of being refused."""
+_SAVED: Final = ("ack", "nak", "release", "reject", "id", "sync")
+"""A report with one of these may cause a save, which is not metered; an end user pays a call."""
 
 
 def _price(
@@ -58,7 +60,7 @@ def _price(
     if (
         kind is frames.Credit
         or kind is frames.Publish
-        or (kind is frames.Report and caller.trusted)  # nobody pays for the save that it causes
+        or (kind is frames.Report and (caller.trusted or not any(map(value.get, _SAVED))))
     ):
         # These start no task. The price of a call includes the JSON that the loop parses.
         return Price.MESSAGE + min(json_bytes, SHORT_BYTES) / 1024 * Price.JSON + names_us
@@ -166,27 +168,17 @@ class MultiplexSession:
                 kind = frames.type_of(value)
                 cost_us = _price(kind, value, len(text), caller)
                 if not (prepaid := relay.rates.prepaid_request(caller, cost_us)):
-                    if kind in {frames.Publish, frames.Open}:
-                        await self._await_budget()
                     await count_request(relay, caller, wait=kind in _DELAYED, cost_us=cost_us)
             frame = frames.decode(value, binary=body is not None)
             if not isinstance(frame, frames.Publish):
                 await self._handle(frame, len(message))
                 return
             if not prepaid:
-                await self._await_budget()
+                await self._account.pay_off()
             reply = self._admit(frame.id, len(message))
             self._requests.publish(caller, frame, body, len(message), reply)
         except LuxRelayError as error:
             self._refuse(value, error)
-
-    async def _await_budget(self) -> None:
-        """Let an end user pay off one step of a publish or a reconnect before the next is charged.
-
-        Otherwise a frame that costs more than is left would be refused for its own debt, each time.
-        """
-        if self._caller.user:
-            await self._account.pay_off()
 
     async def _handle(self, frame: frames.ClientFrame, size_bytes: int) -> None:
         caller, streams = self._caller, self._streams
