@@ -12,7 +12,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from luxrelay import Channel, Publisher, Subscriber, connect
+from luxrelay import Channel, Client, Publisher, Subscriber, connect
 from luxrelay.client import NO_RETRY, Subscribe, subscribe
 from luxrelay.errors import ClientRefusedError
 from luxrelay.testing.certificates import TestAuthority
@@ -178,11 +178,30 @@ def test_error_pages_are_waited_out(relay, proxy, topic, eventually, answer):
         proxy.page, seen = answer, len(proxy.heads)
         proxy.cut()
         publisher.send("during")
-        for target in (b"/v1/stream", b"/v1/messages"):
-            eventually(lambda t=target: sum(t in head for head in proxy.heads[seen:]) >= 2)
+        for stream in (True, False):
+            eventually(
+                lambda s=stream: sum((b"/v1/stream" in x) == s for x in proxy.heads[seen:]) >= 2
+            )
         proxy.page = b""
         assert subscriber.receive(PATIENCE_S).text == "during"
     assert publisher.stats.last_seq == 2
+
+
+@pytest.mark.parametrize("status", [502, 503, 504])
+def test_a_relay_that_is_down_behind_a_proxy_leaves_no_message_in_doubt(
+    relay, proxy, topic, eventually, status
+):
+    with Client(proxy.url, relay.token) as client:
+        client.publish(topic, "before")
+        subscriber = client.subscribe(topic)
+        proxy.page, seen = page(status), len(proxy.heads)
+        proxy.cut()
+        eventually(lambda: proxy.heads[seen:])  # the client knows that its socket has ended
+        client.send(topic, "during")
+        eventually(lambda: len(proxy.heads) >= seen + 8)
+        assert not [head for head in proxy.heads if head.startswith(b"POST")]
+        proxy.page = b""
+        assert [subscriber.receive(PATIENCE_S).text for _ in range(2)] == ["before", "during"]
 
 
 def test_a_redirect_is_reported_and_not_followed(relay, proxy):
@@ -192,7 +211,7 @@ def test_a_redirect_is_reported_and_not_followed(relay, proxy):
     assert [head.split()[1] for head in proxy.heads] == [b"/v1/stream", b"/v1/limits"]
 
 
-@pytest.mark.parametrize("answer", [page(400), b""], ids=["refused", "dropped"])
+@pytest.mark.parametrize("answer", [page(400), page(502), b""], ids=["refused", "502", "dropped"])
 def test_a_publisher_posts_where_no_websocket_passes(relay, proxy, topic, answer):
     proxy.for_upgrades = answer
     with Publisher(topic, relay=replace(relay, url=proxy.url)) as publisher:

@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.verdict import Receipt
@@ -163,7 +163,18 @@ class _Dialler:
         except (ClientRefusedError, ClientRemoteError) as error:
             if isinstance(error, ClientRefusedError) and error.status == 401:
                 raise
+            if _is_proxy_outage(error):
+                await self._require_relay()
             self._by_http_until = self._runtime.now() + _REFUSED_S  # a call says what is wrong
+
+    async def _require_relay(self) -> None:
+        """Raise if a proxy passes on no call either; a POST would leave its messages in doubt."""
+        try:
+            await self._client.call(lanes.limits())
+        except (ClientRefusedError, ClientRemoteError) as error:
+            if _is_proxy_outage(error):
+                self._failure, error.unsent = error.what, True
+                raise
 
     async def aclose(self) -> None:
         socket, self._socket, self._frames = self._socket, None, None
@@ -172,6 +183,14 @@ class _Dialler:
             await token.aclose()
         if socket is not None:
             await socket.aclose()
+
+
+def _is_proxy_outage(error: Exception) -> TypeGuard[ClientRefusedError]:
+    return (
+        isinstance(error, ClientRefusedError)
+        and error.status in {502, 503, 504}
+        and not isinstance(error.problem.get("code"), str)
+    )
 
 
 def _sockets_are_scarce(limits: Mapping[str, Any]) -> bool:
