@@ -28,7 +28,8 @@ const REFRESH = 0;
 const FAILED_UPGRADES_TO_WARN = 3;
 const NO_UPGRADE =
   "the relay answers requests, but no WebSocket opens; " +
-  "a proxy in front of it must use HTTP/1.1 and forward the Upgrade and Connection headers";
+  "a proxy in front of it must use HTTP/1.1 and forward the Upgrade and Connection headers, " +
+  "and allow the size of the token and the cookies";
 
 /** A message that comes in parts. */
 interface Parts {

@@ -173,7 +173,7 @@ class MessageProof:
         return self.header.namespace_id in {parent, lane(parent, self.header.sender_pub_key)}
 
     def encode(self) -> bytes:
-        """Return the file: JSON in UTF-8, as docs/how-to/prove-a-message.md describes it."""
+        """Return the file: JSON in UTF-8, as docs/reference/archive.md describes it."""
         place = self.inclusion
         value = {
             "format": FORMAT,

@@ -11,7 +11,7 @@ The quota ledger for threads: one lock around the pure state machine.
 Messages are ingested by several threads. Each step of the ledger is short, so one lock is
 enough, and no two charges can take the same last unit.
 
-Source: LP-6411 §2.9, LP-6422 §4; LP-6422 §4; decisions S6, S7.
+Source: LP-6411 §2.9, LP-6422 §4; decisions S6, S7.
 """
 
 from __future__ import annotations
