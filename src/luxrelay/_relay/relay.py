@@ -114,6 +114,7 @@ class Relay:
         anonymous: frozenset[Scope],
         where: str = "",
         by_topic: bool = False,
+        user_waits: bool = False,
     ) -> Caller:
         """Authenticate a request, count it against its caller's rate, and authorize it.
 
@@ -127,6 +128,7 @@ class Relay:
             where: Names the call in the error for a missing token.
             by_topic: The call goes on to `publish`, `subscribe` or `queries`, which check its
                 topics. Any other call is refused to a token that is limited to topics.
+            user_waits: See `Rates.request`.
 
         Raises:
             GatewayError: the token is invalid or lacks the scope, the caller is too fast, or it is
@@ -141,7 +143,7 @@ class Relay:
             except GatewayError:
                 self.rates.request_of(address)  # or guessing tokens would be free
                 raise
-        self.rates.request(caller, trio.current_time())
+        self.rates.request(caller, trio.current_time(), user_waits=user_waits)
         if caller.user:
             self.parts.revocations.require_fetched()
         authorize(caller, scope, where, topics=() if by_topic else None)
@@ -212,7 +214,8 @@ class Relay:
         hold: bool = True,
     ) -> Sequence[PublishReceipt]:
         """Return the receipts of `submit`, or raise its error; see `await_receipts`."""
-        await self.rates.account(caller).pay_off()
+        if not prepaid:
+            await self.rates.account(caller).pay_off()
         return await await_receipts(
             lambda done: self.submit(caller, decode, size_bytes, done, prepaid=prepaid, hold=hold)
         )
@@ -304,7 +307,8 @@ class Relay:
         hold: bool = True,
     ) -> ReplicatedAnswer:
         """Return the answer of `submit_replicated`, or raise its error; see `await_receipts`."""
-        await self.rates.account(caller).pay_off()
+        if not prepaid:
+            await self.rates.account(caller).pay_off()
         submit = partial(self.submit_replicated, caller, decode, size_bytes, request)
         return await await_receipts(lambda done: submit(done, prepaid=prepaid, hold=hold))
 

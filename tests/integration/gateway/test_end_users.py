@@ -108,6 +108,7 @@ def test_the_calls_of_a_user_in_debt_wait(stand_with, issuer, monkeypatch):
     message = LaneSigner(SigningKey.generate(), PARENT).sign(b"x", conftest.now_ms())
     with RelayClient(stand.address, token=alice) as client:
         assert client.publish([message])[0].stored
+    assert not meter.stats().refused
 
 
 @pytest.mark.slow

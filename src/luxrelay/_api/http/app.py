@@ -120,7 +120,7 @@ class RoutedApp:
         """
         try:
             try:
-                return self._admit(head)
+                return self._admit(head, user_waits=True)
             except UserInDebtError as debt:
                 await debt.account.pay_off()
             except RevocationsPendingError:
@@ -156,7 +156,7 @@ class RoutedApp:
         """Charge reads of an address; return the seconds until it is within budget."""
         return self._rates.read(Payer.at(host), count)
 
-    def _admit(self, head: RequestHead) -> Admission:
+    def _admit(self, head: RequestHead, *, user_waits: bool = False) -> Admission:
         try:
             self._check_gate(head)
             if head.method == "OPTIONS":
@@ -175,6 +175,7 @@ class RoutedApp:
             route.scope,
             anonymous=self._anonymous,
             where=head.path[:80],
+            user_waits=user_waits,
             by_topic=route.by_topic,
         )
         caller = self._relay.with_topics(caller, _topics(head))

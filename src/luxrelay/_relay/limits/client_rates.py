@@ -50,11 +50,14 @@ class Rates:
         self.refusals = RefusalLog()
         """Logs why callers were refused, over HTTP and gRPC."""
 
-    def request(self, caller: Caller, now: float, cost_us: float = Price.CALL) -> None:
+    def request(
+        self, caller: Caller, now: float, cost_us: float = Price.CALL, *, user_waits: bool = False
+    ) -> None:
         """Charge one request to the caller's rate.
 
         Raises:
             GatewayError: there is none left (``gateway.rate``).
+            UserInDebtError: with ``user_waits``, an end user is over the CPU budget.
 
         """
         per_s = caller.requests_per_s or self._config.requests_per_s
@@ -63,6 +66,8 @@ class Rates:
         if untrusted and self._config.anonymous_requests_per_s < per_s:
             per_s, limit = self._config.anonymous_requests_per_s, "gateway.anonymous_requests_per_s"
         limiter = self._take((per_s, math.inf), caller, 0, now, limit)
+        if user_waits and caller.user and (account := self.account(caller)).try_charge(0):
+            raise UserInDebtError(account)
         self._charge(caller, cost_us)
         own, advance = self._operator(caller), int(per_s * _ADVANCE_S)
         if own and advance > 1 > own.requests and limiter.admit_all(caller.key, advance, 0, now):
@@ -97,13 +102,7 @@ class Rates:
     def _charge(self, caller: Caller, cost_us: float) -> None:
         wait_s = self.account(caller).try_charge(cost_us)
         if wait_s and self._meter is not None:
-            error = _too_fast(self._meter.refuse(payer_of(caller), wait_s), wait_s, Exceeded.CPU)
-            if caller.user:
-                debt = UserInDebtError(error.what, code=error.code)
-                debt.retry_after_ms, debt.account = error.retry_after_ms, self.account(caller)
-                debt.exceeded = error.exceeded
-                raise debt
-            raise error
+            raise _too_fast(self._meter.refuse(payer_of(caller), wait_s), wait_s, Exceeded.CPU)
 
     def connected(self, host: str) -> float:
         """Charge a connection; return the seconds until its address is within budget, or 0."""

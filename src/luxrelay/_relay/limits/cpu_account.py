@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 from weakref import WeakValueDictionary
@@ -11,14 +12,13 @@ import trio
 
 from luxrelay._limits.cost import Payer
 from luxrelay._limits.metering import SharedMeter
-from luxrelay.errors import GatewayError
 
 _RETRY_S: Final = 1.0
 """Longest sleep in debt: new messages may pay the debt sooner than time does."""
 _PAY_OFF_S: Final = 2.0
 _UNSETTLED_S: Final = 0.01
 """An operator's charges reach the meter when they amount to its budget for this time."""
-_QUEUES: Final = WeakValueDictionary[tuple[SharedMeter, str], trio.StrictFIFOLock]()
+_QUEUES: Final = WeakValueDictionary[tuple[SharedMeter, str], deque[trio.Event]]()
 """Orders the tasks that wait for one end user's budget; an entry ends with its last task."""
 
 
@@ -45,20 +45,29 @@ class CpuAccount:
 
     async def charge(self, cost_us: float) -> None:
         """Wait until the payer is out of debt, then charge work in advance."""
-        if self._meter is None or not self.try_charge(cost_us):
-            return
-        if not self._payer.user:
-            # An address has many clients, and one whose share refills must not wait for the rest.
-            await self._charge_when_paid(cost_us)
-            return
-        self._meter.note_delayed()
-        # If all raced for the end of the debt, one connection could lose for many seconds.
-        async with _QUEUES.setdefault((self._meter, self._payer.name), trio.StrictFIFOLock()):
-            await self._charge_when_paid(cost_us)
-
-    async def _charge_when_paid(self, cost_us: float) -> None:
-        while wait_s := self.try_charge(cost_us):  # noqa: ASYNC110 - time alone pays a debt
+        while wait_s := self.try_charge(cost_us):
+            if self._meter is not None and self._payer.user:
+                await self._charge_in_turn(self._meter, cost_us)
+                return
             await trio.sleep(min(wait_s, _RETRY_S))
+
+    async def _charge_in_turn(self, meter: SharedMeter, cost_us: float) -> None:
+        """If all raced for the end of the debt, one of a user's connections could always lose."""
+        meter.note_delayed()
+        queue, turn = _QUEUES.setdefault((meter, self._payer.name), deque()), trio.Event()
+        queue.append(turn)
+        try:
+            while wait_s := self.try_charge(cost_us):
+                # The later ones try now and then too, since new messages refill their own shares.
+                with trio.move_on_after(_RETRY_S):
+                    if queue[0] is turn:
+                        await trio.sleep(wait_s)
+                    else:
+                        await turn.wait()
+        finally:
+            queue.remove(turn)
+            if queue:
+                queue[0].set()
 
     async def pay_off(self) -> None:
         """Let an end user wait briefly for its budget; does not yield if there is no debt.
@@ -124,7 +133,9 @@ class OperatorAccount(CpuAccount):
             super().settle(unsettled_us)
 
 
-class UserInDebtError(GatewayError):
-    """An end user is refused for CPU time, and the transport may wait for ``account`` instead."""
+class UserInDebtError(Exception):
+    """Not a refusal: the transport waits for an end user's ``account``, and asks again."""
 
-    account: CpuAccount
+    def __init__(self, account: CpuAccount) -> None:
+        super().__init__()
+        self.account = account

@@ -73,3 +73,19 @@ def test_requests_get_their_turn_beside_busy_sockets():
 
     stats, _ = saturate(8, call)
     assert not stats.refused
+
+
+def test_a_subscription_that_new_messages_pay_for_does_not_wait_for_the_others():
+    async def read(rates):
+        rates.account(USER).settle(1_000 * FRAME_US)
+        await trio.sleep(1)
+        with rates.subscription(USER) as caller, trio.fail_after(2):
+            account = rates.account(caller)
+            account.settle(FRAME_US)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(account.charge, 0)
+                await trio.sleep(0.1)
+                account.earn(1_000, 0, 1)
+
+    stats, _ = saturate(1, read)
+    assert stats.waited == 2

@@ -48,8 +48,12 @@ _DELAYED: Final = frozenset(
     }
 )
 """A client would not repeat these, so above its rate they wait instead of being refused."""
-_SAVED: Final = ("ack", "nak", "release", "reject", "id", "sync")
-"""A report with one of these may cause a save, which is not metered; an end user pays a call."""
+
+
+def _may_save(report: dict[str, Any]) -> bool:
+    """Return whether a report may cause a save, which is not metered and so is in its price."""
+    changes = map(report.get, ("ack", "nak", "release", "reject", "sync"))
+    return report.get("id") is not None or any(changes)
 
 
 def _price(
@@ -60,7 +64,7 @@ def _price(
     if (
         kind is frames.Credit
         or kind is frames.Publish
-        or (kind is frames.Report and (caller.trusted or not any(map(value.get, _SAVED))))
+        or (kind is frames.Report and (caller.trusted or not _may_save(value)))
     ):
         # These start no task. The price of a call includes the JSON that the loop parses.
         return Price.MESSAGE + min(json_bytes, SHORT_BYTES) / 1024 * Price.JSON + names_us
