@@ -148,6 +148,10 @@ def test_the_account_is_made_and_a_null_payload_fetched(spark, folder, relay, pl
     bare = next(row for row in rows.to_pylist() if row["seq"] == 2 and row["blob"])
     changed = [row | {"blob": None} if row == bare else row for row in rows.to_pylist()]
     write_deltalake(disk / "messages", pa.Table.from_pylist(changed, rows.schema), mode="overwrite")
+    if (disk / "account").exists():  # a release that keeps the account has entered the gap too
+        gaps = DeltaTable(disk / "gaps").to_pyarrow_table()
+        gap = gaps.to_pylist()[0] | {"namespace_id": bare["namespace_id"], "first": 2, "last": 2}
+        write_deltalake(disk / "gaps", pa.Table.from_pylist([gap], gaps.schema), mode="append")
     out = disk
     if place == "s3":
         s3 = request.getfixturevalue("s3")
