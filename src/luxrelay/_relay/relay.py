@@ -18,7 +18,7 @@ from luxrelay._limits.cost import price_of_refused
 from luxrelay._limits.metering import PAYER
 from luxrelay._model.fitness import Service
 from luxrelay._model.requests import SubscribeRequest
-from luxrelay._relay.access.auth import Caller, Scope, authorize, authorize_senders
+from luxrelay._relay.access.auth import Caller, Scope, authorize, authorize_senders, revoked
 from luxrelay._relay.admin import Admin
 from luxrelay._relay.batch import Batch
 from luxrelay._relay.groups.recent import RecentStatuses
@@ -34,7 +34,6 @@ from luxrelay._relay.ingest.commit_queue import (
 from luxrelay._relay.ingest.commit_scheduler import QueueLimits
 from luxrelay._relay.ingest.repeats import RepeatedRequests
 from luxrelay._relay.limits.client_rates import Rates, payer_of
-from luxrelay._relay.limits.refusals import revoked
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.queries import Policies, Queries
@@ -216,6 +215,7 @@ class Relay:
         """Return the receipts of `submit`, or raise its error; see `await_receipts`."""
         if not prepaid:
             await self.rates.account(caller).pay_off()
+            caller.require_valid()
         return await await_receipts(
             lambda done: self.submit(caller, decode, size_bytes, done, prepaid=prepaid, hold=hold)
         )
@@ -309,6 +309,7 @@ class Relay:
         """Return the answer of `submit_replicated`, or raise its error; see `await_receipts`."""
         if not prepaid:
             await self.rates.account(caller).pay_off()
+            caller.require_valid()
         submit = partial(self.submit_replicated, caller, decode, size_bytes, request)
         return await await_receipts(lambda done: submit(done, prepaid=prepaid, hold=hold))
 

@@ -15,7 +15,6 @@ from luxrelay._relay.access.auth import Caller, Scope, authorize, client_key
 from luxrelay._relay.access.tokens import RELOAD_S
 from luxrelay._relay.history.store_and_archive import StoreAndArchive
 from luxrelay._relay.limits.client_rates import payer_of
-from luxrelay._relay.limits.refusals import revoked
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.subscriptions.sink import Sink
 from luxrelay.bus import MessageId
@@ -102,8 +101,7 @@ class TokenCredentials:
         """Charge a request of a publish stream to the caller's request rate."""
 
         def count() -> None:
-            if not self.caller.is_valid():
-                raise revoked(self.caller.key)
+            self.caller.require_valid()
             self._relay.rates.request(self.caller, trio.current_time())
 
         self.request_bytes = size_bytes

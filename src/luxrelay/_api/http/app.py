@@ -70,6 +70,8 @@ class _Admitted(Admission):
     async def answer(self, body: bytes) -> Response:
         request = self.request
         assert self.route.handler is not None, "a WebSocket is taken over"
+        if body:  # its sender decides how long after the admission it arrives
+            request.caller.require_valid()
         PAYER.set(payer_of(request.caller))
         response = await self.route.handler(replace(request, body=body))
         self.rates.account(request.caller).settle(price_of_bytes(len(body) + len(response.body)))

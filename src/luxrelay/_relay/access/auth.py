@@ -71,6 +71,17 @@ class Caller:
             return f"user:{self.key.decode().removeprefix('jwt-')}"
         return f"token:{self.name}"
 
+    def require_valid(self) -> None:
+        """Raise `GatewayError` if its token has ended since its admission; call it on the loop."""
+        if not self.is_valid():
+            raise revoked(self.key)
+
+
+def revoked(token_id: bytes) -> GatewayError:
+    """Return the refusal of a token that is no longer valid."""
+    where = f"token {token_id.decode()}"
+    return GatewayError("the token was revoked or has expired", where=where, code="gateway.token")
+
 
 def authorize(
     caller: Caller, scope: Scope, where: str = "", *, topics: Iterable[NamespaceId] | None = None

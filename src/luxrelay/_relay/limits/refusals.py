@@ -30,12 +30,6 @@ def busy_refusal(key: str, what: str, hint: str = "") -> GatewayError:
     )
 
 
-def revoked(token_id: bytes) -> GatewayError:
-    """Return why a stream ends whose token is no longer valid."""
-    where = f"token {token_id.decode()}"
-    return GatewayError("the token was revoked or has expired", where=where, code="gateway.token")
-
-
 class RefusalLog:
     """Logs each limit, each bad token and each refused origin once a minute."""
 
