@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import resource
 import selectors
 import socket
@@ -44,6 +45,8 @@ TOPIC = "/bench/1/crowd"
 ONE_ADDRESS = "gateway.accepts_per_s = 10000\nsync.stranger_ms_per_s = 0"
 NATS_PAYLOAD = bytes(700)
 """About the size of our JSON event for a short line."""
+WEBSOCKET_PING = re.compile(rb"\x89[\x00-\x7a]")
+"""A ping's opcode and length. The length of an event may end in 0x89 too, but "{" follows it."""
 
 
 @dataclass(frozen=True)
@@ -58,8 +61,8 @@ class Server:
     message: bytes
     """What it receives once in each message."""
     publish: Callable[[], object]
-    ping: bytes = b""
-    pong: bytes = b""
+    pong: Callable[[bytes], bytes]
+    """Returns the answer to a ping among the bytes that a listener has received, if any."""
 
     def cpu_s(self) -> float:
         """Return the CPU time that it has used."""
@@ -102,12 +105,25 @@ class Listeners(ExitStack):
             data = key.data.recv(1 << 16)
             if not data:
                 raise ConnectionError(f"{self._server.process.name()} has dropped a listener")
-            if self._server.ping and self._server.ping in data:
-                key.data.sendall(self._server.pong)
+            if pong := self._server.pong(data):
+                key.data.sendall(pong)
             data = self._tails.get(key.data, b"") + data
             found += data.count(marker)
             self._tails[key.data] = data[1 - len(marker) :]
         return found
+
+
+def websocket_pong(data: bytes) -> bytes:
+    """Return a pong that repeats the payload of the ping, masked with zeros (RFC 6455 §5.5.3)."""
+    if (ping := WEBSOCKET_PING.search(data)) is None:
+        return b""
+    payload = data[ping.end() :][: ping[0][1]]
+    return bytes([0x8A, 0x80 | len(payload), 0, 0, 0, 0]) + payload
+
+
+def nats_pong(data: bytes) -> bytes:
+    """Return the answer to a ping of NATS."""
+    return b"PONG\r\n" if b"PING" in data else b""
 
 
 def first_message() -> object:
@@ -137,8 +153,7 @@ def relay(folder: Path, *, websocket: bool) -> Iterator[Server]:
             subscribed=b'"type":"live"',
             message=b'"type":"message"',
             publish=lambda: client.publish([first_message()]),
-            ping=b"\x89\x00" if websocket else b"",
-            pong=b"\x8a\x80\0\0\0\0",
+            pong=websocket_pong if websocket else lambda _: b"",
         )
 
 
@@ -156,7 +171,7 @@ def core_nats(folder: Path) -> Iterator[Server]:
                 writer.sendall(hello + b"PUB t %d\r\n%b\r\n" % (len(NATS_PAYLOAD), NATS_PAYLOAD))
 
         request = hello + b"SUB t 1\r\nPING\r\n"
-        yield Server(process, address, request, b"PONG", b"MSG t", publish, b"PING", b"PONG\r\n")
+        yield Server(process, address, request, b"PONG", b"MSG t", publish, nats_pong)
 
 
 def crowd(server: Server, *, idle: bool) -> dict[str, float]:
