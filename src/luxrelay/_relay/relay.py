@@ -193,12 +193,18 @@ class Relay:
     def _authenticate(self, token: str) -> Caller:
         if self.jwts is not None and "." in token:
             return self.parts.revocations.applied_to(self.jwts.caller(token))
-        caller = self.parts.tokens.caller(token, self.parts.clock_ms(), trio.current_time())
-        caller = replace(caller, is_valid=partial(self._is_valid, caller.key))
+        admitted_ms = self.parts.clock_ms()
+        caller = self.parts.tokens.caller(token, admitted_ms, trio.current_time())
+        valid_at = partial(self._is_valid, caller.key)
+        caller = replace(
+            caller,
+            is_valid=lambda: valid_at(self.parts.clock_ms()),
+            is_revoked=lambda: not valid_at(admitted_ms),
+        )
         return self.parts.revocations.applied_to(caller) if caller.user else caller
 
-    def _is_valid(self, token_id: bytes) -> bool:
-        valid = self.parts.tokens.holds(token_id, self.parts.clock_ms(), trio.current_time())
+    def _is_valid(self, token_id: bytes, at_ms: int) -> bool:
+        valid = self.parts.tokens.holds(token_id, at_ms, trio.current_time())
         if not valid:
             self.rates.refusals.note(revoked(token_id), "")
         return valid
@@ -215,7 +221,7 @@ class Relay:
         """Return the receipts of `submit`, or raise its error; see `await_receipts`."""
         if not prepaid:
             await self.rates.account(caller).pay_off()
-            caller.require_valid()
+            caller.require_unrevoked()
         return await await_receipts(
             lambda done: self.submit(caller, decode, size_bytes, done, prepaid=prepaid, hold=hold)
         )
@@ -309,7 +315,7 @@ class Relay:
         """Return the answer of `submit_replicated`, or raise its error; see `await_receipts`."""
         if not prepaid:
             await self.rates.account(caller).pay_off()
-            caller.require_valid()
+            caller.require_unrevoked()
         submit = partial(self.submit_replicated, caller, decode, size_bytes, request)
         return await await_receipts(lambda done: submit(done, prepaid=prepaid, hold=hold))
 

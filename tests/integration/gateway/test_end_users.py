@@ -21,7 +21,7 @@ from luxrelay._proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay._relay.limits.cpu_account import CpuAccount
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
-from luxrelay.errors import ClientRefusedError, GatewayError
+from luxrelay.errors import GatewayError
 
 from . import conftest
 from .conftest import PARENT, TOPIC, Stand
@@ -109,47 +109,6 @@ def test_the_calls_of_a_user_in_debt_wait(stand_with, issuer, monkeypatch):
     with RelayClient(stand.address, token=alice) as client:
         assert client.publish([message])[0].stored
     assert not meter.stats().refused
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"replicas": 1}])
-def test_a_token_that_ends_while_a_publish_waits_stores_nothing(
-    stand_with, issuer, monkeypatch, options
-):
-    clock, ahead_ms = conftest.now_ms, [0]
-    monkeypatch.setattr(conftest, "now_ms", lambda: clock() + ahead_ms[0])
-
-    async def pay_off(_account):
-        ahead_ms[0] = 601_000
-
-    monkeypatch.setattr(CpuAccount, "pay_off", pay_off)
-    stand = stand_with(**issuer.settings)
-    message = LaneSigner(SigningKey.generate(), PARENT).sign(b"x", clock() + 601_000)
-    with (
-        RelayClient(stand.address, token=issuer.token(seconds=600)) as client,
-        pytest.raises(ClientRefusedError, match="expired"),
-    ):
-        client.publish([message], **options)
-    stored = stand.fetch(f"/v1/messages?from_ms={clock()}")
-    assert stored.json["messages"] == []
-
-
-@pytest.mark.slow
-def test_a_body_that_arrives_after_its_token_has_ended_is_refused(stand_with, issuer, monkeypatch):
-    clock, ahead_ms = conftest.now_ms, [0]
-    monkeypatch.setattr(conftest, "now_ms", lambda: clock() + ahead_ms[0])
-    stand, token = stand_with(**issuer.settings), issuer.token(seconds=600)
-    host, _, port = stand.address.rpartition(":")
-    head = (
-        f"POST /v1/messages HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n"
-        "Content-Type: application/json\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\n"
-    )
-    with socket.create_connection((host, int(port)), 60) as held:
-        held.sendall(head.encode())
-        assert held.recv(4096).startswith(b"HTTP/1.1 100")
-        ahead_ms[0] = 601_000
-        held.sendall(b"{}")
-        assert held.recv(4096).startswith(b"HTTP/1.1 401")
 
 
 @pytest.mark.slow

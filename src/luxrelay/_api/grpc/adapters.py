@@ -11,7 +11,7 @@ import trio
 from luxrelay._api.grpc.loop_bridge import LoopBridge
 from luxrelay._limits.metering import PAYER
 from luxrelay._model.requests import SubscribeRequest
-from luxrelay._relay.access.auth import Caller, Scope, authorize, client_key
+from luxrelay._relay.access.auth import Caller, Scope, authorize, client_key, revoked
 from luxrelay._relay.access.tokens import RELOAD_S
 from luxrelay._relay.history.store_and_archive import StoreAndArchive
 from luxrelay._relay.limits.client_rates import payer_of
@@ -101,7 +101,8 @@ class TokenCredentials:
         """Charge a request of a publish stream to the caller's request rate."""
 
         def count() -> None:
-            self.caller.require_valid()
+            if not self.caller.is_valid():
+                raise revoked(self.caller.key)
             self._relay.rates.request(self.caller, trio.current_time())
 
         self.request_bytes = size_bytes

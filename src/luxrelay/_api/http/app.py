@@ -71,7 +71,7 @@ class _Admitted(Admission):
         request = self.request
         assert self.route.handler is not None, "a WebSocket is taken over"
         if body:  # its sender decides how long after the admission it arrives
-            request.caller.require_valid()
+            request.caller.require_unrevoked()
         PAYER.set(payer_of(request.caller))
         response = await self.route.handler(replace(request, body=body))
         self.rates.account(request.caller).settle(price_of_bytes(len(body) + len(response.body)))

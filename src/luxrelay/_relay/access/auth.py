@@ -53,6 +53,8 @@ class Caller:
     """The topics that its request names."""
     issued_ms: int = 0
     """When its token was made, or else the earliest time that is possible; Unix milliseconds."""
+    is_revoked: Callable[[], bool] = field(default=lambda: False, compare=False)
+    """Returns True once its token, user or issuer's key is withdrawn; call it on the loop."""
 
     @property
     def trusted(self) -> bool:
@@ -71,9 +73,12 @@ class Caller:
             return f"user:{self.key.decode().removeprefix('jwt-')}"
         return f"token:{self.name}"
 
-    def require_valid(self) -> None:
-        """Raise `GatewayError` if its token has ended since its admission; call it on the loop."""
-        if not self.is_valid():
+    def require_unrevoked(self) -> None:
+        """Raise `GatewayError` if its token was revoked after its request was admitted.
+
+        Expiry does not count: an upload that takes longer than a token lasts could never succeed.
+        """
+        if self.is_revoked():
             raise revoked(self.key)
 
 

@@ -108,6 +108,7 @@ class JwtVerifier:
             expires_ms=int(expires_ms),
             issued_ms=self._issue_ms(claims, expires_ms),
             is_valid=partial(self._is_valid, expires_ms, key),
+            is_revoked=partial(self._is_removed, key),
         )
 
     def _claims(self, text: str) -> tuple[dict[str, Any], Key]:
@@ -164,7 +165,10 @@ class JwtVerifier:
         return max(0, expires_ms - SKEW_MS - self._config.jwt_lifetime_max_ms)
 
     def _is_valid(self, expires_ms: int, key: Key) -> bool:
-        return self._clock_ms() < expires_ms and key.digest in self.key_file.current().digests
+        return self._clock_ms() < expires_ms and not self._is_removed(key)
+
+    def _is_removed(self, key: Key) -> bool:
+        return key.digest not in self.key_file.current().digests
 
 
 def _claim(claims: dict[str, Any], name: str, default: object = None) -> Any:

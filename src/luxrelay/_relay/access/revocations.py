@@ -135,7 +135,11 @@ class Revocations:
                 hint="a token that is issued later works, unless the user is banned for some days",
                 code="gateway.token",
             )
-        return replace(user, is_valid=lambda: user.is_valid() and not self._ends(user))
+        return replace(
+            user,
+            is_valid=lambda: user.is_valid() and not self._ends(user),
+            is_revoked=lambda: user.is_revoked() or self._ends(user),
+        )
 
     def require_fetched(self) -> None:
         """Raise `RevocationsPendingError` while a peer may know of further revocations."""
