@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { logEvent } from "../dist/events.js";
 import { Client } from "../dist/node.js";
-import { a, direct, eventually, Network, numbered, topicOf } from "./support.js";
+import { a, b, direct, eventually, frameOf, keyNumber, Network, numbered, put, signed, topicOf } from "./support.js";
 
 /** Publishes jobs, and joins their group through a network that the test controls. */
 async function joined(t, count, options = {}, network = new Network()) {
@@ -80,6 +80,42 @@ test("a member outlasts a forged delivery from its only relay", async (t) => {
     events.map(({ type }) => type),
     ["rejected", "reconnected"],
   );
+});
+
+for (const [lie, answer] of [
+  ["withholds", () => Response.json({ code: "gateway.absent" }, { status: 404 })],
+  ["alters", () => new Response("another")],
+]) {
+  test(`a member leaves a relay that ${lie} a payload which has to be fetched`, async (t) => {
+    const [network, events, job] = [new Network(), [], signed(t, keyNumber(1), 1, "genuine")];
+    await Promise.all([put(a, job), put(b, job)]);
+    const bare = frameOf({ ...job, payload: Buffer.alloc(0) }, 0);
+    network.onFrame = (frame, relay) => [typeof frame === "string" || relay === b ? frame : bare];
+    network.onRequest = (url, relay) => (relay === a && url.includes("/blobs/") ? answer() : undefined);
+    const client = new Client(network.connect([a, b]));
+    t.after(() => client.close({ flush: false }));
+    const member = await client.join(topicOf(t), "g", { onEvent: (event) => events.push(event) });
+
+    assert.equal((await member.receive(60_000)).text, "genuine");
+    assert.deepEqual(
+      events.map(({ type, relay }) => `${type} ${relay}`),
+      [`rejected ${a.url}`, `reconnected ${b.url}`],
+    );
+  });
+}
+
+test("a member is not drawn to a relay whose heads have no message behind them", async (t) => {
+  const network = new Network();
+  await put(b, signed(t, keyNumber(1), 1, "claimed"));
+  let proofs = 0;
+  const refusal = () => (proofs++, Response.json({ code: "gateway.absent" }, { status: 404 }));
+  network.onRequest = (url) => (url.includes("/messages?") ? refusal() : undefined);
+  const client = new Client(network.connect([a, b], { timeoutMs: 1500 }));
+  t.after(() => client.close({ flush: false }));
+  const member = await client.join(topicOf(t), "g");
+
+  await eventually(() => proofs);
+  assert.equal(await member.receive(1000), undefined);
 });
 
 test("a member that polls slowly gets its job", async (t) => {

@@ -237,8 +237,7 @@ export class Member implements AsyncIterable<Job> {
         stayUntil = Math.min(stayUntil, performance.now() + relays.failoverMs);
         const away = error instanceof UnreachableError || (error instanceof RefusedError && error.status >= 500);
         const impaired = error instanceof RefusedError && error.problem["code"] === "gateway.impaired";
-        if (away) placement.refusing.delete(gateway);
-        else placement.refusing.add(gateway);
+        placement.failed(gateway, !away);
         const stays = away && !impaired && gateway === own && relays.all.length > 1 && performance.now() < stayUntil;
         await (stays && !gateway.http.state.silent ? relays.pause(0) : relays.failed(error));
       } finally {
@@ -341,7 +340,7 @@ export class Member implements AsyncIterable<Job> {
       this.#send({ nak: { [header.contentId]: PAYLOAD_PAUSE_MS } });
       return;
     }
-    payload ??= await orNothing(gateway.payload(header));
+    payload ??= await this.#payload(header, gateway);
     if (!payload || this.#closed) {
       this.#release([{ header }], payload ? 0 : PAYLOAD_PAUSE_MS);
       return;
@@ -353,6 +352,22 @@ export class Member implements AsyncIterable<Job> {
     });
     this.#queue.set(new Job(header, payload, late, this.topic, attempt, this.#holder), stopTimer);
     this.#changed.notify();
+  }
+
+  /** Returns undefined if no relay gives it now; throws if this one has altered it, or withholds what another has. */
+  async #payload(header: Header, gateway: Gateway): Promise<Uint8Array | undefined> {
+    try {
+      return await gateway.payload(header);
+    } catch (error) {
+      if (error instanceof RemoteError || !isRelayError(error)) throw error;
+    }
+    for (const other of this.#relays.others(gateway)) {
+      if (!(await orNothing(other.payload(header)))) continue;
+      throw new RemoteError(
+        `${gateway.http.url} does not give the payload of message ${header.seq}, which another has`,
+      );
+    }
+    return undefined;
   }
 
   #dequeue(jobs = [...this.#queue.keys()]): Job[] {

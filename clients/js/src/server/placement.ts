@@ -1,6 +1,9 @@
 /**
  * Where a member of a group belongs. All members follow one rule, whatever each has met before, so that they meet: the
  * first relay of the list that is neither impaired nor behind. Of two that each lack messages of the other, neither is.
+ *
+ * Heads are only claims: a relay is behind if another shows a verified message that it lacks, and has caught up when it
+ * shows that message itself.
  */
 
 import { Comparison } from "../comparison.js";
@@ -13,10 +16,14 @@ import { sleep } from "../wait.js";
  * would never get its members back.
  */
 const RECENT_PERIODS = 12;
+/** How long a relay that has refused the member or forged a job is avoided; the cause may have been a proxy's fault. */
+const AVOID_MS = 300_000;
+/** Messages that one comparison asks a relay to show, however many its heads claim. */
+const PROOFS_MAX = 4;
 
 export class Placement {
-  /** The relays that answer but do not let the member join. */
-  readonly refusing = new Set<Gateway>();
+  /** Until when each relay is no destination. */
+  readonly #avoided = new Map<Gateway, number>();
   /** What each was last found to lack. */
   readonly #lags = new Map<Gateway, LaneEnd>();
   #movedAt = -Infinity;
@@ -25,6 +32,12 @@ export class Placement {
     private readonly relays: Failover,
     private readonly hasJobs: () => boolean,
   ) {}
+
+  /** Notes how a relay has failed the member: one that answers and does not serve it is avoided. */
+  failed(gateway: Gateway, answers: boolean): void {
+    if (answers) this.#avoided.set(gateway, performance.now() + AVOID_MS);
+    else this.#avoided.delete(gateway);
+  }
 
   /** Resolves once there is a better relay than the member's; a return to an earlier one has no reason. */
   async better(from: Gateway, signal: AbortSignal): Promise<Move> {
@@ -44,7 +57,7 @@ export class Placement {
         reason: string,
         suits: (to: Gateway, theirs: string) => Promise<boolean>,
       ): Promise<Move | undefined> => {
-        for (const to of among.filter((each) => !this.refusing.has(each))) {
+        for (const to of among.filter((each) => (this.#avoided.get(each) ?? 0) <= performance.now())) {
           const theirs = await relays.impairment(to);
           // The same trouble counts too, so that members meet also when all relays have it.
           if ((theirs !== "" && theirs !== trouble) || !(await orNothing(suits(to, theirs)))) continue;
@@ -58,17 +71,18 @@ export class Placement {
 
       // Whether an earlier relay is ahead does not matter: the member goes there if it can.
       const witness = later[round % later.length];
-      const sample = witness ? await comparison.sample(witness, recentMs()) : [];
+      const sampledMs = recentMs();
+      const sample = witness ? await comparison.sample(witness, sampledMs) : [];
       await sleep(relays.failoverMs, signal);
       const sinceMs = this.hasJobs() ? 0 : recentMs(); // older jobs may wait behind those
       move = await first(earlier, "", async (to) => !(await lacks(to, from, sinceMs)) || lacks(from, to));
-      const lag = move ? undefined : await orNothing(comparison.lag(from, sample));
+      const lag = !move && witness && (await orNothing(this.#provenLag(comparison, from, witness, sample, sampledMs)));
       if (lag) {
         this.#lags.set(from, lag);
         move = await first(
           later,
           "it is behind",
-          async (to) => !(await comparison.lag(to, [lag])) && !(await lacks(to, from)),
+          async (to) => (await this.#shows(to, lag)) && !(await lacks(to, from)),
         );
       }
       if (move) return move;
@@ -81,15 +95,35 @@ export class Placement {
     const comparison = new Comparison(this.relays);
     await this.relays.limits(gateway);
     const known = this.#lags.get(gateway);
-    if (known && (await comparison.lag(gateway, [known]))) {
-      const { latestSeq, floorSeq, latestTimestamp } = await of.head(known.lane);
-      if (latestSeq >= known.latestSeq && latestSeq > floorSeq && latestTimestamp >= sinceMs) return true;
-    }
+    if (known && (await this.#shows(of, known, sinceMs)) && !(await this.#shows(gateway, known))) return true;
     const sample = await comparison.sample(of, sinceMs);
     if (!(await comparison.lag(gateway, sample))) return false;
     await sleep(this.relays.failoverMs, signal); // they may be on their way
-    const lag = await comparison.lag(gateway, sample);
+    const lag = await this.#provenLag(comparison, gateway, of, sample, sinceMs);
     if (lag) this.#lags.set(gateway, lag);
     return !!lag;
+  }
+
+  /** Returns what a relay lacks of another's sample, if the other shows that message. */
+  async #provenLag(
+    comparison: Comparison,
+    gateway: Gateway,
+    of: Gateway,
+    sample: readonly LaneEnd[],
+    sinceMs: number,
+  ): Promise<LaneEnd | undefined> {
+    for (let proofs = 0; proofs < PROOFS_MAX; proofs++) {
+      const lag = await comparison.lag(gateway, sample);
+      if (!lag || (await this.#shows(of, lag, sinceMs))) return lag;
+      sample = sample.filter((each) => each !== lag);
+    }
+    return undefined;
+  }
+
+  /** Returns whether a relay gives the verified message at the end of a lane. */
+  async #shows(gateway: Gateway, { lane, latestSeq }: LaneEnd, sinceMs = 0): Promise<boolean> {
+    const { boundNetwork } = await this.relays.knownLimits(gateway);
+    const header = await orNothing(gateway.header(lane, latestSeq, boundNetwork));
+    return !!header && header.timestamp >= sinceMs;
   }
 }

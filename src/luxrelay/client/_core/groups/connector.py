@@ -8,6 +8,9 @@ other, neither is behind.
 Unlike other clients, a member therefore returns to an earlier relay, and waits ``failover_s`` for
 its own before it tries a later one. It leaves a relay that answers only once it has joined another,
 and one that is silent only after a new connection has failed too.
+
+Heads are only claims: a relay is behind if another shows a verified message that it lacks, and has
+caught up when it shows that message itself. One that has forged a job is tried last for a while.
 """
 
 from __future__ import annotations
@@ -21,17 +24,19 @@ from typing import Final
 
 from luxrelay._model.fitness import Service
 from luxrelay._model.groups import JoinRequest
-from luxrelay.bus import ContentId, topic_namespace
+from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.backoff import opening_s
+from luxrelay.client._core.backoff import opening_s, patiently
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.comparison import Lag, LagComparison
+from luxrelay.client._core.comparison import Lag, LagComparison, Lanes
 from luxrelay.client._core.moving import impairment
 from luxrelay.client._core.ports import ReadRelay, Stream
 from luxrelay.client._core.relay_choice import FAULTS, Fault, may_retry
+from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import StreamEvent
 from luxrelay.client._wire.groups import Joined, NoGroupsError, join_frame
-from luxrelay.errors import ClientRefusedError
+from luxrelay.client.calls import Query
+from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 
 _LIMITS: Final = {"gateway.groups_max", "gateway.user_groups_max", "gateway.group_members_max"}
 _RECENT_PERIODS: Final = 12
@@ -39,6 +44,10 @@ _RECENT_PERIODS: Final = 12
 finished, or the relay would never get its members back."""
 _REJOIN_PERIODS: Final = 0.2
 """A fraction of ``failover_s``: enough to reconnect, and little delay if the relay is frozen."""
+_DISTRUST_S: Final = 300.0
+"""How long a relay that has forged a job is avoided; the cause may have been a proxy's fault."""
+_PROOFS_MAX: Final = 4
+"""Messages that one comparison asks a relay to show, however many its heads claim."""
 _NEWER_FIELDS: Final = {"join.member", "join.holding", "join.timers"}
 
 
@@ -66,7 +75,10 @@ class GroupConnector:
     ) -> None:
         self._core, self._runtime = core, core.runtime
         self._relays = core.relays_for([request.topic], Service.GROUPS)
-        self._scopes = [topic_namespace(request.topic)]
+        self._topics = Topics(request.topic)
+        self._scopes = self._topics.scopes
+        self._forged: dict[int, tuple[float, str]] = {}
+        """By a relay's index, until when it is avoided, and why."""
         self._lags: dict[ReadRelay, Lag] = {}
         """What each probe was last found to lack."""
         self._request, self._holding = request, holding
@@ -80,12 +92,12 @@ class GroupConnector:
         while True:
             faults: list[Fault] = []
             await self._update_ranks()
-            why = self._relays.impairment(self._last)
+            why = self._distrust(self._last) or self._relays.impairment(self._last)
             if self._relays.is_silent(self._last) and (link := await self._rejoin()):
                 return self._use(link, "")
             # A relay that has just timed out has had its ``failover_s``.
             rank = partial(self._relays.rank, silent_within_s=self._relays.failover_s)
-            for relay in sorted(self._relays.clients, key=rank):
+            for relay in sorted(self._relays.clients, key=lambda x: (self._avoided_s(x), rank(x))):
                 try:
                     return self._use(await self._own_instead_of(await self._join(relay)), why)
                 except FAULTS as fault:
@@ -107,14 +119,53 @@ class GroupConnector:
             failures += 1
             await self._runtime.sleep(self._core.pause_s(failures))
 
+    async def forged(self, link: JoinedStream, error: ClientRemoteError) -> None:
+        """Avoid a relay that has forged a job, or raise the error if no other is listed."""
+        relays = self._relays
+        if not relays.several:
+            raise error
+        again = self._avoided_s(link.relay)  # so no other relay serves the member now
+        self._forged[relays.index(link.relay)] = self._runtime.now() + _DISTRUST_S, error.what
+        if again:
+            self._core.report_outage(error)
+            await self._runtime.sleep(relays.failover_s)
+
+    def _avoided_s(self, relay: ReadRelay) -> float:
+        until, _ = self._forged.get(self._relays.index(relay), (0.0, ""))
+        return max(0.0, until - self._runtime.now())
+
+    def _distrust(self, relay: ReadRelay) -> str:
+        """Return why a relay is avoided; empty if it is not."""
+        return self._forged[self._relays.index(relay)][1] if self._avoided_s(relay) else ""
+
+    async def payload(self, link: JoinedStream, header: MsgHeader) -> bytes | None:
+        """Return the verified payload of a job; None if no relay gives it now.
+
+        Raises:
+            ClientRemoteError: the link's relay has altered it, or withholds what another has.
+        """
+        fetch = partial(link.relay.blob, header.blob_commitment)
+        with suppress(ClientUnreachableError, ClientRefusedError):
+            link.relay.checks.check(header, blob := await patiently(self._runtime, fetch))
+            return blob
+        for other in self._relays.responsive_others(link.relay):
+            try:
+                other.checks.check(header, await other.blob(header.blob_commitment))
+            except FAULTS:
+                continue
+            what = "it does not give a payload that another relay has"
+            raise ClientRemoteError(what, where=f"sequence {header.seq}")
+        return None
+
     async def _rejoin(self) -> JoinedStream | None:
         """Retry the last relay briefly: the member's own connection may have been at fault."""
-        if self._opened and not self._relays.impairment(self._last):
+        last = self._last
+        if self._opened and not self._relays.impairment(last) and not self._avoided_s(last):
             with (
                 suppress(*FAULTS),
                 self._runtime.timeout(_REJOIN_PERIODS * self._relays.failover_s),
             ):
-                return await self._join(self._last)
+                return await self._join(last)
         return None
 
     async def _own_instead_of(self, link: JoinedStream) -> JoinedStream:
@@ -156,12 +207,13 @@ class GroupConnector:
                 if found := await self._join_first(others, self._is_healthy, why):
                     return found
             witness = next(witnesses, None)
-            sample = await comparison.sample(witness, self._recent_ms()) if witness else {}
+            since_ms = self._recent_ms()
+            sample = await comparison.sample(witness, since_ms) if witness else {}
             await self._runtime.sleep(relays.failover_s)
             if found := await self._join_first(earlier, partial(self._is_as_good, own), ""):
                 return found
             with suppress(*FAULTS):
-                if lag := await comparison.lag(own, sample):
+                if lag := await self._proven_lag(comparison, own, witness or own, sample, since_ms):
                     self._lags[own], later = lag, relays.probes[index + 1 :]
                     if found := await self._join_first(
                         later, partial(self._is_ahead, own), str(lag)
@@ -174,7 +226,7 @@ class GroupConnector:
         relays = self._relays
         for probe in probes:
             with suppress(*FAULTS):
-                if await suits(probe):
+                if not self._avoided_s(probe) and await suits(probe):
                     return self._use(await self._join(relays.clients[relays.index(probe)]), why)
         return None
 
@@ -190,7 +242,7 @@ class GroupConnector:
         lag = self._lags[own]
         return (
             await self._is_no_worse(own, probe)
-            and not await LagComparison(self._scopes).lag(probe, {lag.lane: lag.latest})
+            and await self._shows(probe, lag)
             and not await self._lacks(probe, own, self._recent_ms())
         )
 
@@ -210,19 +262,45 @@ class GroupConnector:
         if known := self._lags.get(probe):
             head = await of.head(known.lane)
             has_it = head.messages and head.latest_seq >= known.latest
-            if (
-                has_it
-                and head.latest_timestamp >= since_ms
-                and await comparison.lag(probe, {known.lane: known.latest})
-            ):
+            is_recent = has_it and head.latest_timestamp >= since_ms
+            if is_recent and not await self._shows(probe, known) and await self._shows(of, known):
                 return True
         sample = await comparison.sample(of, since_ms)
         if not await comparison.lag(probe, sample):
             return False
         await self._runtime.sleep(self._relays.failover_s)  # they may be on their way
-        if lag := await comparison.lag(probe, sample):
+        if lag := await self._proven_lag(comparison, probe, of, sample, since_ms):
             self._lags[probe] = lag
         return lag is not None
+
+    async def _proven_lag(
+        self,
+        comparison: LagComparison,
+        probe: ReadRelay,
+        of: ReadRelay,
+        sample: Lanes,
+        since_ms: int,
+    ) -> Lag | None:
+        """Return what a relay lacks of another's sample, if the other shows that message."""
+        for _ in range(_PROOFS_MAX):
+            lag = await comparison.lag(probe, sample)
+            if lag is None or await self._shows(of, lag, since_ms):
+                return lag
+            del sample[lag.lane]
+        return None
+
+    async def _shows(self, probe: ReadRelay, lag: Lag, since_ms: int = 0) -> bool:
+        """Return whether a relay gives a verified message that reaches the end of a lag."""
+        with suppress(*FAULTS):
+            page = await probe.page(Query(namespace_id=lag.lane, after_seq=lag.latest - 1, limit=1))
+            return any(
+                each.header.namespace_id == lag.lane
+                and each.header.seq >= lag.latest
+                and each.header.timestamp >= since_ms
+                and self._topics.find(each)
+                for each in page.messages
+            )
+        return False
 
     def _use(self, link: JoinedStream, why: str) -> JoinedStream:
         request, joined = self._request, link.joined

@@ -36,7 +36,7 @@ from luxrelay.bus import ContentId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.activity import LOG, Activity, Receiving, Signal, interrupted
-from luxrelay.client._core.backoff import WAIT_S, patiently
+from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize
 from luxrelay.client._core.groups.connector import GroupConnector, JoinedStream
@@ -345,8 +345,12 @@ class GroupMember(Activity):
     async def _run(self) -> None:
         link = await self._connector.connect()
         while True:
-            async with aclosing(link.stream):
-                better = await self._serve(link)
+            better = None
+            try:
+                async with aclosing(link.stream):
+                    better = await self._serve(link)
+            except ClientRemoteError as error:
+                await self._connector.forged(link, error)
             if better is None:
                 await self._runtime.sleep(self._core.pause_s(1))
             link = better or await self._connector.connect()
@@ -379,6 +383,7 @@ class GroupMember(Activity):
         if isinstance(event, JobDelivered):
             if len(self._queue) > 2 * WINDOW_MAX:
                 raise ClientRemoteError("more messages than were asked for", where=self._name)
+            self._topics.of(event.message)  # raises here, where the relay can still be left
             # The application may still have it from an earlier delivery, and settles both.
             if event.message.header.content_id not in self._held:
                 self._queue.append(event)
@@ -449,16 +454,11 @@ class GroupMember(Activity):
                 self._due.notify()
                 self._changes.notify()
                 continue
-            try:
-                blob = await patiently(
-                    self._runtime, partial(link.relay.blob, header.blob_commitment)
-                )
-            except (ClientUnreachableError, ClientRefusedError):
+            if (blob := await self._connector.payload(link, header)) is None:
                 with suppress(ValueError):  # it was revoked or released meanwhile
                     self._queue.remove(first)
                     self._reports.releases[header.content_id] = _FETCH_RETRY_MS
                 self._due.notify()
             else:
-                link.relay.checks.check(header, blob)
                 first.message = replace(first.message, blob=blob)
             self._changes.notify()
