@@ -49,7 +49,7 @@ CLUSTER_TESTS := tests/integration/archive/test_archive_cluster.py tests/integra
 UPKEEP_TESTS := $(addprefix tests/integration/archive/test_archive_,upkeep.py finality.py team.py two_committers.py)
 FAULT_TESTS := tests/chaos $(addprefix tests/integration/archive/test_archive_,faults.py restart.py mixed.py checkpoint.py)
 SIGNATURE_TESTS := tests/unit/bus/test_verify_headers.py tests/property/test_ed25519_backends.py tests/property/test_signatures.py \
-  tests/unit/bus/test_wycheproof.py tests/unit/relay/ingest/test_ingress.py tests/unit/relay/history/test_archive_fallback.py \
+  tests/unit/bus/test_wycheproof.py tests/unit/relay/commit/test_ingress.py tests/unit/relay/history/test_archive_fallback.py \
   tests/unit/archive/rows/test_decode.py tests/unit/client/test_batch_checks.py
 # Bytecode goes under build: the checkout stays clean, and the relays of tests do not compile again.
 export PYTHONPYCACHEPREFIX = $(CURDIR)/build/pycache

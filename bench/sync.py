@@ -30,9 +30,9 @@ from typing import Any
 from rounds import median_round
 
 from luxrelay._relay.blobs.missing import WantedBlobs
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.commit.validate import StoreKnowledge, Validator, ValidatorConfig
 from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.ingest.pipeline import Ingest
-from luxrelay._relay.ingest.validate import StoreKnowledge, Validator, ValidatorConfig
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,

@@ -13,9 +13,9 @@ import python_reference
 from prometheus_client import Metric
 
 from luxrelay._api.service import GatewayStats
-from luxrelay._relay.ingest.latency import LatencyHistogram
-from luxrelay._relay.ingest.rates import LAYERS
-from luxrelay._relay.ingest.verdict_counts import VerdictCounts
+from luxrelay._relay.commit.rates import LAYERS
+from luxrelay._relay.commit.verdict_counts import VerdictCounts
+from luxrelay._relay.mesh.latency import LatencyHistogram
 from luxrelay._settings.field import settings_of
 from luxrelay._settings.load import REPEATED
 from luxrelay._settings.template import describe, toml_value

@@ -81,7 +81,7 @@ def _history(stores: str, text: str) -> History:
 def _seen(seed: int) -> Counter[str]:
     """Run a history in which relays postpone messages from the future, as for unlisted peers."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("luxrelay._relay.ingest.validate.PEER_SYNC_RULES", SYNC_RULES)
+        patch.setattr("luxrelay._relay.commit.validate.PEER_SYNC_RULES", SYNC_RULES)
         return run(history_of(seed, 100))
 
 

@@ -53,7 +53,7 @@ REASONS = {
     "net/raw_peer.py:RawPubsubPeer.send_raw": "of the peer that lies, for tests and simulator",
     "net/raw_peer.py:RawPubsubPeer.wait_ended": "of the peer that lies, for tests",
     "net/raw_peer.py:RawPubsubPeer.wait_received": "of the peer that lies, for tests",
-    "_relay/ingest/rates.py:LAYERS": "docs/reference/tables.md is made from it",
+    "_relay/commit/rates.py:LAYERS": "docs/reference/tables.md is made from it",
     "sim/measures.py:MEANINGS": "docs/reference/scenario.md is made from it",
     "store/merkle.py:differing_buckets": "the walk down a tree, for who asks a relay's (J5)",
     "store/merkle.py:differing_nodes": "the walk down a tree, for who asks a relay's (J5)",

@@ -32,7 +32,7 @@ EXCUSED = {
     "gossip/peers.py: departed": "small: peers_max",
     "gossip/_pending.py: pending.senders": "nothing is deleted from it",
     "_relay/groups/access.py: self._callers": "small: _TOKENS_MAX",
-    "_relay/limits/waiting_line.py: connections": "nothing is deleted from it",
+    "_relay/commit/waiting_line.py: connections": "nothing is deleted from it",
     "store/_released.py: self._within(lane, seq, seq)": "no dict",
     "_relay/topics/hosted.py: kept": "a fresh copy",
     "node/_catch_up/sink.py: reached": "nothing is deleted from it",

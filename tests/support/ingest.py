@@ -2,16 +2,17 @@
 
 from luxrelay._relay.access.budgets import UserBudgets
 from luxrelay._relay.blobs.missing import WantedBlobs
+from luxrelay._relay.commit.audience import Audience
+from luxrelay._relay.commit.clients import ClientIngest
+from luxrelay._relay.commit.payload_limit import PayloadLimit
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.commit.receipts import ReceiptIssuer
+from luxrelay._relay.commit.startup import StartupBarrier
+from luxrelay._relay.commit.validate import Validator
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.ingest.announce import Audience, MeshAnnouncer
-from luxrelay._relay.ingest.clients import ClientIngest
-from luxrelay._relay.ingest.envelopes import GossipIngest
-from luxrelay._relay.ingest.payload_limit import PayloadLimit
-from luxrelay._relay.ingest.pipeline import Ingest
-from luxrelay._relay.ingest.receipts import ReceiptIssuer
-from luxrelay._relay.ingest.startup import StartupBarrier
-from luxrelay._relay.ingest.validate import Validator
+from luxrelay._relay.mesh.announce import MeshAnnouncer
+from luxrelay._relay.mesh.envelopes import GossipIngest
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.global_topics import GlobalTopics
 from luxrelay._relay.topics.hosted import HostedNamespaces

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Protocol
 
-from luxrelay._relay.batch import Batch, Commit
+from luxrelay._relay.commit.batch import Batch, Commit
 from luxrelay.bus import ContentId, NamespaceId, sender_address
 from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, MARKER
 from luxrelay.bus.answers import DisplacedLoss

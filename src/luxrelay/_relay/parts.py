@@ -11,11 +11,11 @@ from luxrelay._limits.metering import SharedMeter
 from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.blocks.calls import BlockCalls
+from luxrelay._relay.commit.clients import ClientIngest
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.history.archive_fallback import OlderMessages
-from luxrelay._relay.ingest.clients import ClientIngest
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.subscriptions.values import InOrder

@@ -19,9 +19,9 @@ from luxrelay._model.topics import ChangedLanes
 from luxrelay._parsing.wire import to_hex
 from luxrelay._relay.access.auth import Caller, Scope, authorize
 from luxrelay._relay.access.visibility import EncryptedCursors, Visibility
+from luxrelay._relay.commit.receipt_cache import unknown_receipt
 from luxrelay._relay.fitness.assessment import Fitness
 from luxrelay._relay.history.store_and_archive import Found, StoreAndArchive
-from luxrelay._relay.ingest.receipt_cache import unknown_receipt
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.reports import limits_report, peers_report, user_limits

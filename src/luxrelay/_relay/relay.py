@@ -20,24 +20,24 @@ from luxrelay._model.fitness import Service
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.access.auth import Caller, Scope, authorize, authorize_senders, revoked
 from luxrelay._relay.admin import Admin
-from luxrelay._relay.batch import Batch
-from luxrelay._relay.groups.recent import RecentStatuses
-from luxrelay._relay.groups.registry import Groups
-from luxrelay._relay.groups.values import GroupStatus
-from luxrelay._relay.history.store_and_archive import StoreAndArchive
-from luxrelay._relay.ingest.commit_queue import (
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.queue import (
     CommitQueue,
     PublishOutcome,
     PublishRequest,
     await_receipts,
 )
-from luxrelay._relay.ingest.commit_scheduler import QueueLimits
-from luxrelay._relay.ingest.repeats import RepeatedRequests
+from luxrelay._relay.commit.repeats import RepeatedRequests
+from luxrelay._relay.commit.scheduler import QueueLimits
+from luxrelay._relay.groups.recent import RecentStatuses
+from luxrelay._relay.groups.registry import Groups
+from luxrelay._relay.groups.values import GroupStatus
+from luxrelay._relay.history.store_and_archive import StoreAndArchive
 from luxrelay._relay.limits.client_rates import Rates, payer_of
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.queries import Policies, Queries
-from luxrelay._relay.replication.replicas import Claiming, Decode, ReplicaOutcome
+from luxrelay._relay.replication.replicas import FAULTS, Claiming, Decode, ReplicaOutcome
 from luxrelay._relay.subscriptions.budget import Owner
 from luxrelay._relay.subscriptions.patterns.subscriber import PatternSubscriptions
 from luxrelay._relay.subscriptions.sink import Sink
@@ -75,7 +75,9 @@ class Relay:
         )
         # Waiting requests count among the bodies, and WebSockets are closed when those are full.
         limits = QueueLimits(config.publish_wait_ms / 1000, config.bodies_bytes_max / 4)
-        self._commits = CommitQueue(parts.ingest, parts.names, self.work, limits, parts.load)
+        self._commits = CommitQueue(
+            parts.ingest, parts.names, self.work, limits, parts.load, on_fault=FAULTS.note
+        )
         self.repeats = RepeatedRequests()
         self.jwts = _jwt_verifier(parts)
         self.groups = Groups(parts, self.work, self.with_topics)

@@ -7,8 +7,8 @@ from dataclasses import asdict, fields
 from typing import Any
 
 from luxrelay._relay.access.auth import Caller
+from luxrelay._relay.commit import repeats
 from luxrelay._relay.config import GatewayConfig
-from luxrelay._relay.ingest import repeats
 from luxrelay._relay.limits.capacity import Capacity
 from luxrelay.bus import constants as c
 from luxrelay.bus._patterns import PATTERNS_MAX

@@ -200,7 +200,7 @@ def _of_folder(
     arguments: argparse.Namespace, config: NodeConfig, listed: _Topics
 ) -> Iterator[Finding]:
     """Ask the node that runs on the data folder; its status needs neither gateway nor token."""
-    from luxrelay._relay.ingest.rates import message_rates  # noqa: PLC0415
+    from luxrelay._relay.commit.rates import message_rates  # noqa: PLC0415
     from luxrelay.node._certificates.in_use import Certificates  # noqa: PLC0415
     from luxrelay.node.folder import read_runtime  # noqa: PLC0415  not in a client
 

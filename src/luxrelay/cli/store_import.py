@@ -286,7 +286,7 @@ class ImportedState:
                 self._names.append(line.get("topic"))
                 self._add(head)
         elif line["state"] == "document":
-            from luxrelay._relay.ingest.fees import is_fee_document  # noqa: PLC0415  it loads gRPC
+            from luxrelay._relay.commit.fees import is_fee_document  # noqa: PLC0415  it loads gRPC
 
             key, value = _bytes(line, "key"), _bytes(line, "value")
             if not is_fee_document(key, value):

@@ -18,16 +18,16 @@ import trio
 from luxrelay._api.grpc.server import RelaySyncServer
 from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.clock import RelayClock, wall_ms
+from luxrelay._relay.commit.clients import ClientIngest
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.commit.receipts import ReceiptIssuer
+from luxrelay._relay.commit.startup import StartupBarrier
+from luxrelay._relay.commit.tracing import Traces
 from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.ingest.announce import LoopSpread, Spread
-from luxrelay._relay.ingest.clients import ClientIngest
-from luxrelay._relay.ingest.envelopes import GossipIngest
-from luxrelay._relay.ingest.pipeline import Ingest
-from luxrelay._relay.ingest.receipts import ReceiptIssuer
-from luxrelay._relay.ingest.startup import StartupBarrier
-from luxrelay._relay.ingest.tracing import Traces
 from luxrelay._relay.limits.load import PublishLoad
+from luxrelay._relay.mesh.announce import LoopSpread, Spread
+from luxrelay._relay.mesh.envelopes import GossipIngest
 from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.topics.directory import TopicDirectory

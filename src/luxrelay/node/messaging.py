@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final, Self
 
 import trio
 
+from luxrelay._relay.commit.startup import StartupBarrier
 from luxrelay._relay.feed import CommitFeed, CommitNotice
-from luxrelay._relay.ingest.startup import StartupBarrier
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus import (
     ContentId,

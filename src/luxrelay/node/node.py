@@ -39,8 +39,8 @@ from luxrelay._os.files import PRIVATE_UMASK
 from luxrelay._os.signals import HEARD, EarlySignals
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.clock import wall_ms
+from luxrelay._relay.commit.tracing import open_traces
 from luxrelay._relay.groups.registry import Groups
-from luxrelay._relay.ingest.tracing import open_traces
 from luxrelay._relay.limits.capacity import Capacity
 from luxrelay.bus import FeePayer, SigningKey, secp256k1
 from luxrelay.bus.hashes import keccak256

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.clock import wall_ms
+from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.ingest.pipeline import Ingest
 from luxrelay.bus import NamespaceId
 from luxrelay.node._blobs.fetching import MissingBlobs
 from luxrelay.node._catch_up.policies import exchange_over_grpc

@@ -15,9 +15,9 @@ from luxrelay import __version__
 from luxrelay._api.service import GatewayStats
 from luxrelay._deprecated import behaves_as
 from luxrelay._model.fitness import Service
+from luxrelay._relay.commit.verdict_counts import PeerVerdicts
 from luxrelay._relay.fitness.assessment import Fitness, Problem
 from luxrelay._relay.fitness.rules import NOT_SERVING, RULES
-from luxrelay._relay.ingest.verdict_counts import PeerVerdicts
 from luxrelay.bus import Code
 from luxrelay.gossip import PeerId, PeerStats
 from luxrelay.net import NetStats

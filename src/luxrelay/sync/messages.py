@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from struct import Struct
 from typing import Final
 
+from luxrelay._model.publishing import PublishItem as PublishItem  # noqa: PLC0414  public here
+from luxrelay._model.publishing import QuotaUse as QuotaUse  # noqa: PLC0414  public here
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
 from luxrelay.bus.verdict import Receipt
@@ -167,47 +169,8 @@ class Watermark:
     """The highest sequence read; None if no archive reads the namespace, or none will any more."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublishItem:
-    """A signed message handed to a node."""
-
-    header: bytes
-    """LP-6411 header with its signature."""
-    blob: bytes = b""
-    """Payload the header commits to."""
-    parent_id: bytes = b""
-    """Parent namespace of a lane, 20 bytes; empty when the header's namespace is no lane (J6)."""
-    sidecar: bytes = b""
-    """The TFHE sidecar that the header refers to; empty when it refers to none."""
-    topic: str = ""
-    """The name of its topic, which the node learns; empty withholds it."""
-
-
 PublishReceipt = Receipt
 """`Receipt`, under the name of its protobuf frame."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QuotaUse:
-    """A node's count of a prepaid quota's use; all zeros if it never charged that quota."""
-
-    account: bytes
-    """The quota's hash, 32 bytes."""
-    messages_limit: int = 0
-    """The number of messages that it covers."""
-    bytes_limit: int = 0
-    """The number of blob bytes that it covers."""
-    messages_used: int = 0
-    """Messages charged to it at this node."""
-    bytes_used: int = 0
-    """Blob bytes charged to it at this node."""
-    expires_ms: int = 0
-    """When it ends, Unix milliseconds."""
-
-    @property
-    def charged(self) -> bool:
-        """Whether this node has ever charged it."""
-        return self.messages_limit > 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

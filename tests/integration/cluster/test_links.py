@@ -13,7 +13,7 @@ import trio
 from clusters import Cluster  # in tests/support
 
 from luxrelay import AsyncClient, Client, connect
-from luxrelay._relay.ingest import commit_queue
+from luxrelay._relay.commit import queue as commit_queue
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig

@@ -35,12 +35,12 @@ from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.blocks.calls import BlockCalls
 from luxrelay._relay.blocks.recent import RecentBlocks
+from luxrelay._relay.commit.validate import StoreKnowledge, ValidatorConfig
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.assessment import Offers
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.history.archive_fallback import OlderMessages
-from luxrelay._relay.ingest.validate import StoreKnowledge, ValidatorConfig
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import BannedPeer, PeerControl, RelayParts

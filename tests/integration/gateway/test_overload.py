@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from luxrelay._relay.ingest.commit_scheduler import LARGE_AT_ONCE, LARGE_BYTES
+from luxrelay._relay.commit.scheduler import LARGE_AT_ONCE, LARGE_BYTES
 from luxrelay.bus import SigningKey
 from luxrelay.bus._storage_receipt import TIMEOUT_MAX_MS
 from luxrelay.errors import ClientRefusedError, GatewayError

@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from luxrelay._proto.rpc_pb2 import RPC, Message
 from luxrelay._relay.clock import wall_ms
-from luxrelay._relay.ingest.tracing import Traces
+from luxrelay._relay.commit.tracing import Traces
 from luxrelay.bus import SignatureScheme, SigningKey, _ed25519, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner

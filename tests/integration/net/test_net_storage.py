@@ -15,9 +15,9 @@ import trio.testing
 
 from luxrelay._limits.cost import UNKNOWN, CostConfig, Payer
 from luxrelay._limits.peer_meter import PeerMeter, peer_payer
-from luxrelay._relay.batch import Batch, Commit, Origin
+from luxrelay._relay.commit.batch import Batch, Commit, Origin
+from luxrelay._relay.commit.queue import PublishRequest, await_receipts
 from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.ingest.commit_queue import PublishRequest, await_receipts
 from luxrelay._relay.replication import replicas as collecting
 from luxrelay._relay.replication import storage_signer as signing
 from luxrelay._relay.replication.replicas import ReplicaCollector

@@ -17,8 +17,8 @@ import pytest
 from tests.support.ingest import IngestPaths, plain_validator
 
 from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay._relay.ingest.startup import StartupBarrier
-from luxrelay._relay.ingest.validate import StoreKnowledge, ValidatorConfig
+from luxrelay._relay.commit.startup import StartupBarrier
+from luxrelay._relay.commit.validate import StoreKnowledge, ValidatorConfig
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.node._blobs.fetching import FETCHING

@@ -5,7 +5,7 @@ from hashlib import sha3_256
 
 import pytest
 
-from luxrelay._relay.replication.claims import Claim, CommitClaims, Signed
+from luxrelay._relay.commit.claims import Claim, CommitClaims, Signed
 from luxrelay.bus import SigningKey
 from luxrelay.bus._storage_proof import LEAVES_MAX, PATH_BYTES
 from luxrelay.bus._storage_receipt import StorageReceipt, peer_text, statement

@@ -9,18 +9,18 @@ from typing import Final
 from luxrelay._api.grpc.loop_bridge import LoopBridge
 from luxrelay._limits.cost import UNKNOWN, Payer
 from luxrelay._limits.metering import PAYER
-from luxrelay._relay.batch import Batch
-from luxrelay._relay.ingest.clients import ClientIngest
-from luxrelay._relay.ingest.commit_queue import (
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.clients import ClientIngest
+from luxrelay._relay.commit.queue import (
     CommitQueue,
     PublishOutcome,
     PublishRequest,
     await_receipts,
 )
-from luxrelay._relay.ingest.commit_scheduler import QueueLimits
+from luxrelay._relay.commit.scheduler import QueueLimits
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.replication.replicas import Claiming, ReplicaCollector
+from luxrelay._relay.replication.replicas import FAULTS, Claiming, ReplicaCollector
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.sync import PublishItem, PublishReceipt
@@ -47,7 +47,9 @@ class SyncPortPublisher:
         places = _PLACES_PER_STREAM * max(1, streams_max)
         # Without a meter, because `NodeServicer` has charged each request.
         work = WorkerPool(places, places)
-        self._commits = CommitQueue(ingest, names, work, QueueLimits(), PublishLoad())
+        self._commits = CommitQueue(
+            ingest, names, work, QueueLimits(), PublishLoad(), on_fault=FAULTS.note
+        )
         self._replicas = replicas
         self._loop = LoopBridge()
 

@@ -22,7 +22,7 @@ from hashlib import sha3_256
 from typing import Final, NamedTuple
 
 from luxrelay._relay.access.lane_file import KEY_BYTES, UserLaneFile
-from luxrelay._relay.batch import Batch, Checked
+from luxrelay._relay.commit.batch import Batch, Checked
 from luxrelay._relay.config import GatewayConfig
 from luxrelay.bus import Code, NamespaceId, Verdict
 from luxrelay.bus.seq_ranges import minus

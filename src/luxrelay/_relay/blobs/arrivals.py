@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from luxrelay._relay.batch import Batch
 from luxrelay._relay.blobs.missing import WantedBlobs
+from luxrelay._relay.commit.batch import Batch
 from luxrelay.bus import Code, MsgHeader, Verdict
 from luxrelay.errors import StoreError
 

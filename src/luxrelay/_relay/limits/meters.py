@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from luxrelay._limits.cost import Payer
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._limits.peer_meter import PeerMeter
 
@@ -14,6 +15,14 @@ class Meters:
 
     clients: SharedMeter
     peers: PeerMeter
+
+    def take_from_client(self, payer: Payer, cost_us: float) -> float:
+        """Charge a client and return 0, or return the seconds until it is out of debt."""
+        return self.clients.take(payer, cost_us)
+
+    def take_from_peer(self, peer: bytes, cost_us: float) -> float:
+        """Do the same for a connected peer."""
+        return self.peers.take(self.peers.payer_of(peer), cost_us)
 
     def stored(self, messages: int, size_bytes: int) -> None:
         """Credit every address with one delivery of messages that the node has stored."""

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from luxrelay._observers import Observers
-from luxrelay._relay.batch import Origin
+from luxrelay._relay.commit.batch import Origin
 from luxrelay._relay.provider.config import ProviderConfig
 from luxrelay._relay.provider.dated import Dated
 from luxrelay._relay.provider.lookups import NEGATIVE_S, RETRY_S, Lookups, ProviderAnswer, Question

@@ -25,9 +25,9 @@ import trio
 
 from luxrelay._metrics import counter
 from luxrelay._observers import Observers
-from luxrelay._relay.batch import Batch, Commit
-from luxrelay._relay.ingest.commit_queue import PublishOutcome, PublishRequest
-from luxrelay._relay.replication.claims import SEED_BYTES, Claim, CommitClaims
+from luxrelay._relay.commit.batch import Batch, Commit
+from luxrelay._relay.commit.claims import SEED_BYTES, Claim, CommitClaims
+from luxrelay._relay.commit.queue import PublishOutcome, PublishRequest
 from luxrelay._relay.replication.storage_signer import StorageSigner
 from luxrelay.bus._storage_receipt import (
     MESSAGES_MAX,
@@ -62,7 +62,7 @@ _COPIES_MAX: Final = 8
 
 The pauses between them outlast a provider's default timeout.
 """
-_FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
+FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 
 Decode = Callable[[], Sequence[PublishItem]]
 Claiming = Callable[[Batch], Batch]
@@ -312,7 +312,7 @@ class ReplicaCollector:
         try:
             collection.done(outcome)
         except Exception as fault:  # noqa: BLE001  the others must still be answered
-            _FAULTS.note("publish", fault)
+            FAULTS.note("publish", fault)
 
     async def _sweep(self) -> None:
         """End the waits that are over; it outlasts a short lull, to spare the next request."""
@@ -338,7 +338,7 @@ class ReplicaCollector:
         collection: _Collection,
         relay: str,
     ) -> None:
-        with collection.asking[relay], _FAULTS.contained("replicas"):
+        with collection.asking[relay], FAULTS.contained("replicas"):
             await work(collection, relay)
             collection.exhausted.add(relay)
             if collection.exhausted.union(collection.whole()).issuperset(collection.claim.counted):

@@ -24,11 +24,11 @@ from luxrelay._limits.metering import PAYER
 from luxrelay._limits.peer_meter import PeerMeter, peer_payer
 from luxrelay._metrics import counter
 from luxrelay._model.fitness import Service
-from luxrelay._relay.batch import Batch, Commit
+from luxrelay._relay.commit.batch import Batch, Commit
+from luxrelay._relay.commit.claims import ClaimDigests, Signed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.limits.threads import SharedThread
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.replication.claims import ClaimDigests, Signed
 from luxrelay.bus import ContentId, NamespaceId, SigningKey, Verdict
 from luxrelay.bus._storage_receipt import StorageReceipt
 from luxrelay.errors import StoreError

@@ -23,8 +23,8 @@ from functools import partial
 from typing import Final
 
 from luxrelay._relay.blobs.missing import PAUSE_MIN_MS, WantedBlob, WantedBlobs
-from luxrelay._relay.ingest.latency import LatencyHistogram
 from luxrelay._relay.log import field_log
+from luxrelay._relay.mesh.latency import LatencyHistogram
 from luxrelay.bus import Code, NamespaceId, Verdict
 from luxrelay.bus._kzg_blob import claims, has_proofs, proves, unverifiable, wire_len
 from luxrelay.bus.header import check_wire_blob

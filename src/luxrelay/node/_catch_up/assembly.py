@@ -6,10 +6,10 @@ import threading
 from functools import partial
 from typing import Final
 
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.commit.startup import StartupBarrier
 from luxrelay._relay.feed import CommitFeed
-from luxrelay._relay.ingest.announce import Spread
-from luxrelay._relay.ingest.pipeline import Ingest
-from luxrelay._relay.ingest.startup import StartupBarrier
+from luxrelay._relay.mesh.announce import Spread
 from luxrelay.net.bans import steady_ms
 from luxrelay.node._blobs.assembly import BlobSide
 from luxrelay.node._catch_up.blobs import BlobCatchUp

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, Final
 
-from luxrelay._relay.ingest.latency import LatencyHistogram
-from luxrelay._relay.ingest.pipeline import Ingest
+from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.log import field_log
+from luxrelay._relay.mesh.latency import LatencyHistogram
 from luxrelay.errors import LuxRelayError
 from luxrelay.node._blobs.fetching import MissingBlobs
 from luxrelay.node._catch_up.context import CatchUpContext

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from luxrelay._observers import Observers
-from luxrelay._relay.ingest.startup import StartupBarrier
+from luxrelay._relay.commit.startup import StartupBarrier
 from luxrelay._relay.log import field_log
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import LuxRelayError

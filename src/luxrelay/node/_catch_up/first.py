@@ -15,7 +15,7 @@ from typing import Final
 
 import trio
 
-from luxrelay._relay.ingest.startup import StartupBarrier
+from luxrelay._relay.commit.startup import StartupBarrier
 from luxrelay._relay.log import field_log
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import LuxRelayError

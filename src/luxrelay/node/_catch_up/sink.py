@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from luxrelay._relay.ingest.pipeline import Ingest
+from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay.bus import ACCEPTED, Code, MsgHeader, NamespaceId, Verdict, VerdictKind
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.store import RelayStore

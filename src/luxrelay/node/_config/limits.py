@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._relay.ingest.rates import rate_of
+from luxrelay._relay.commit.rates import rate_of
 from luxrelay._settings.field import setting
 from luxrelay.bus.limits import Layer, LimitConfig
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
+from luxrelay._relay.commit.startup import StartupBarrier
+from luxrelay._relay.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.fitness.assessment import Problem
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.groups.file import GROUPS_FOLDER
-from luxrelay._relay.ingest.startup import StartupBarrier
-from luxrelay._relay.ingest.verdict_counts import VerdictCounts
 from luxrelay.net import GossipDriver
 from luxrelay.node._catch_up.listed_peers import listed_peers
 from luxrelay.node._catch_up.refill import StartupRefill

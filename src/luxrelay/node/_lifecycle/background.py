@@ -14,8 +14,8 @@ from typing import Final
 import trio
 
 from luxrelay._relay.access.tokens import RELOAD_S, TokenFile
+from luxrelay._relay.commit.startup import StartupBarrier
 from luxrelay._relay.groups.registry import Groups
-from luxrelay._relay.ingest.startup import StartupBarrier
 from luxrelay._relay.log import field_log
 from luxrelay._relay.provider.lookups import RETRY_S
 from luxrelay._relay.wakeup import LoopWakeup

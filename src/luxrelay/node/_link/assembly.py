@@ -5,11 +5,11 @@ from __future__ import annotations
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 
-from luxrelay._relay.batch import Batch
-from luxrelay._relay.ingest.envelopes import GossipIngest
-from luxrelay._relay.ingest.pipeline import Ingest
-from luxrelay._relay.ingest.receipts import ReceiptIssuer
-from luxrelay._relay.ingest.startup import StartupBarrier
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.commit.receipts import ReceiptIssuer
+from luxrelay._relay.commit.startup import StartupBarrier
+from luxrelay._relay.mesh.envelopes import GossipIngest
 from luxrelay._relay.replication.storage_signer import StorageSigner
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.gossip import NodeRole, PeerId

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from typing import Final
 
-from luxrelay._relay.batch import Batch
-from luxrelay._relay.replication.claims import CommitClaims
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.claims import CommitClaims
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.node._link import wire
 from luxrelay.node._link.pushes import Push, TopicFraming, pushes_of, with_claims

@@ -19,7 +19,7 @@ from typing import Any, Final
 import trio
 
 from luxrelay._observers import Observers
-from luxrelay._relay.ingest.startup import StartupBarrier
+from luxrelay._relay.commit.startup import StartupBarrier
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost

@@ -8,8 +8,8 @@ from typing import Final
 
 import trio
 
-from luxrelay._relay.batch import Batch
-from luxrelay._relay.ingest.announce import MeshAnnouncer
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.mesh.announce import MeshAnnouncer
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 

@@ -8,8 +8,8 @@ from typing import Final
 
 import trio
 
-from luxrelay._relay.batch import Commit, Origin
-from luxrelay._relay.replication.claims import CommitClaims
+from luxrelay._relay.commit.batch import Commit, Origin
+from luxrelay._relay.commit.claims import CommitClaims
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.gossip import PeerId
 from luxrelay.net.addresses import peer_text

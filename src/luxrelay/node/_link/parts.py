@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from luxrelay._metrics import counter, gauge
-from luxrelay._relay.batch import Batch
-from luxrelay._relay.ingest.pipeline import Ingest
-from luxrelay._relay.replication.claims import ClaimDigests, Signed
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.claims import ClaimDigests, Signed
+from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.policy_store import PolicyStore

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from luxrelay._relay.batch import Batch
-from luxrelay._relay.replication.claims import CommitClaims
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.claims import CommitClaims
 from luxrelay.bus import MessageId, NamespaceId
 from luxrelay.node._link import wire
 from luxrelay.node._link.wire import Entry

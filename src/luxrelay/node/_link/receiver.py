@@ -10,10 +10,10 @@ import logging
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from luxrelay._relay.batch import Batch, Commit
 from luxrelay._relay.blobs.missing import SENDER_MAX
+from luxrelay._relay.commit.batch import Batch, Commit
+from luxrelay._relay.commit.claims import ClaimDigests, Signed
 from luxrelay._relay.log import field_log
-from luxrelay._relay.replication.claims import ClaimDigests, Signed
 from luxrelay.bus import (
     Code,
     ContentId,

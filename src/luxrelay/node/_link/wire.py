@@ -17,7 +17,7 @@ from hashlib import sha256
 from struct import Struct, error
 from typing import Final, NamedTuple
 
-from luxrelay._relay.replication.claims import SEED_BYTES, Claimed, Signed
+from luxrelay._relay.commit.claims import SEED_BYTES, Claimed, Signed
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus._patterns import NAME_BYTES_MAX

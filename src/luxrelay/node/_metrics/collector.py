@@ -18,8 +18,8 @@ from prometheus_client.registry import Collector
 
 from luxrelay._api.service import GatewayStats
 from luxrelay._metrics import counter, gauge
-from luxrelay._relay.ingest.latency import LatencyHistogram
-from luxrelay._relay.ingest.verdict_counts import VerdictCounts
+from luxrelay._relay.commit.verdict_counts import VerdictCounts
+from luxrelay._relay.mesh.latency import LatencyHistogram
 from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.replication.replicas import ReplicaCounters
 from luxrelay._relay.replication.storage_signer import SignerCounters

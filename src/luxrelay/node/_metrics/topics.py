@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from luxrelay._relay.ingest.latency import LatencyHistogram
+from luxrelay._relay.mesh.latency import LatencyHistogram
 from luxrelay._relay.topics.policy_store import PolicyMetrics
 from luxrelay.net._stats import BlobCounters
 from luxrelay.node._link.parts import StreamMetrics

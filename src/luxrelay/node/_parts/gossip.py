@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from luxrelay._relay.ingest.envelopes import GossipIngest
-from luxrelay._relay.ingest.pipeline import Ingest
-from luxrelay._relay.ingest.receipts import ReceiptIssuer
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.commit.receipts import ReceiptIssuer
 from luxrelay._relay.limits.threads import in_thread
+from luxrelay._relay.mesh.envelopes import GossipIngest
 from luxrelay._relay.topics.global_topics import GlobalTopics
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.net import GossipDriver

@@ -7,19 +7,20 @@ from functools import partial
 
 from luxrelay._relay.access.budgets import UserBudgets
 from luxrelay._relay.access.lane_file import LANES_FILE, UserLaneFile
-from luxrelay._relay.batch import Batch
 from luxrelay._relay.blobs.missing import WantedBlobs
+from luxrelay._relay.commit.audience import Audience
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.clients import AdmissionRule, ClientIngest
+from luxrelay._relay.commit.delay_limit import within_half_the_ttl
+from luxrelay._relay.commit.lane_reserve import within_reserve
+from luxrelay._relay.commit.payload_limit import PayloadLimit
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.commit.receipts import ReceiptIssuer
+from luxrelay._relay.commit.startup import POLICIES_UNKNOWN, StartupBarrier
+from luxrelay._relay.commit.tracing import Traces
+from luxrelay._relay.commit.validate import StoreKnowledge, Validator, ValidatorConfig
 from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.ingest.announce import Audience, MeshAnnouncer, Spread
-from luxrelay._relay.ingest.clients import AdmissionRule, ClientIngest
-from luxrelay._relay.ingest.delay_limit import within_half_the_ttl
-from luxrelay._relay.ingest.lane_reserve import within_reserve
-from luxrelay._relay.ingest.payload_limit import PayloadLimit
-from luxrelay._relay.ingest.pipeline import Ingest
-from luxrelay._relay.ingest.receipts import ReceiptIssuer
-from luxrelay._relay.ingest.startup import POLICIES_UNKNOWN, StartupBarrier
-from luxrelay._relay.ingest.tracing import Traces
-from luxrelay._relay.ingest.validate import StoreKnowledge, Validator, ValidatorConfig
+from luxrelay._relay.mesh.announce import MeshAnnouncer, Spread
 from luxrelay._relay.topics.global_topics import GlobalTopics
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_BLOB_BYTES

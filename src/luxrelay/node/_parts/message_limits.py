@@ -6,8 +6,8 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from luxrelay._relay.ingest.fees import FeeCollector
-from luxrelay._relay.ingest.rates import NodeRates
+from luxrelay._relay.commit.fees import FeeCollector
+from luxrelay._relay.commit.rates import NodeRates
 from luxrelay._relay.limits.meters import Meters
 from luxrelay._relay.provider.checks import ProviderChecks
 from luxrelay._relay.provider.verifiers import verifiers_of

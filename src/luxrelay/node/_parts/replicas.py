@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from contextlib import suppress
 
-from luxrelay._relay.ingest.pipeline import Ingest
+from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.replication.storage_signer import CopyIntake, StorageSigner
 from luxrelay.bus import ContentId, NamespaceId

@@ -6,7 +6,7 @@ import pytest
 
 from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.peer_meter import PeerMeter, peer_payer
-from luxrelay._relay.ingest.rates import NodeRates
+from luxrelay._relay.commit.rates import NodeRates
 from luxrelay.bus.limits import LimitConfig, Rate
 from luxrelay.net.addresses import peer_text
 from luxrelay.node._health.behind import ReplicationLag

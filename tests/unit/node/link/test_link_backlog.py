@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._relay.batch import Batch
+from luxrelay._relay.commit.batch import Batch
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus import constants as c
 from luxrelay.client import LaneSigner

@@ -7,7 +7,7 @@ from itertools import compress
 import pytest
 from tests.support.ingest import IngestPaths, plain_validator
 
-from luxrelay._relay.ingest.validate import StoreKnowledge, ValidatorConfig
+from luxrelay._relay.commit.validate import StoreKnowledge, ValidatorConfig
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.name_table import NameTable

@@ -22,10 +22,10 @@ from typing import Any, Final
 from luxrelay._api.http.dashboard.troubles import troubles
 from luxrelay._api.http.group_routes import group_json
 from luxrelay._parsing.wire import to_hex
+from luxrelay._relay.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.feed import PREVIEW_BYTES, Preview
 from luxrelay._relay.groups.values import GroupStatus
-from luxrelay._relay.ingest.latency import LatencyHistogram
-from luxrelay._relay.ingest.verdict_counts import VerdictCounts
+from luxrelay._relay.mesh.latency import LatencyHistogram
 from luxrelay._relay.reports import peer_rows
 from luxrelay._relay.topics.hosted import HostedNamespace
 from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace

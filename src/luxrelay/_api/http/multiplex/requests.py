@@ -25,8 +25,8 @@ from luxrelay._api.http.request_bodies import items_of_json
 from luxrelay._api.http.stream_counters import StreamCounters
 from luxrelay._limits.cost import Price
 from luxrelay._relay.access.auth import Caller
-from luxrelay._relay.ingest.commit_queue import PublishOutcome, PublishRequest
-from luxrelay._relay.ingest.repeats import Receipts
+from luxrelay._relay.commit.queue import PublishOutcome, PublishRequest
+from luxrelay._relay.commit.repeats import Receipts
 from luxrelay._relay.queries import LaneState
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.replication.replicas import Decode, shortfall_error

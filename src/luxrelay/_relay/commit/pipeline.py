@@ -1,0 +1,259 @@
+"""The one path by which messages enter a relay.
+
+Client publishes (`clients.py`), gossip (`envelopes.py`) and catch-up all build a `Batch`.
+`Ingest.check` validates it, and `Ingest.commit` stores the accepted rows of one or more batches in
+one write and notifies the observers of `Ingest.commits`. The calls are synchronous and thread-safe.
+
+Source: LP-6420 §4.2; LP-6421 §2.1, §2.3; H17, J6, J7, J11, P2; docs/reference/verdicts.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from itertools import compress
+from typing import Final, Protocol
+
+from luxrelay._model.publishing import QuotaUse
+from luxrelay._observers import Observers
+from luxrelay._relay.blobs.arrivals import BlobArrivals
+from luxrelay._relay.blobs.missing import WantedBlobs
+from luxrelay._relay.commit.batch import Batch, Checked, Commit, Origin, Served
+from luxrelay._relay.commit.fees import FeeCollector
+from luxrelay._relay.commit.slot_guard import SlotGuard, SlotStore
+from luxrelay._relay.commit.tracing import Traces
+from luxrelay._relay.commit.validate import DUPLICATE, Validator
+from luxrelay._relay.commit.verdict_counts import VerdictCounts
+from luxrelay._relay.fitness.monitor import FitnessMonitor
+from luxrelay._relay.fitness.rules import DISK_FULL
+from luxrelay._relay.log import field_log
+from luxrelay.bus import (
+    ACCEPTED,
+    Code,
+    ContentId,
+    MsgHeader,
+    NamespaceId,
+    Verdict,
+)
+from luxrelay.bus.verdict import ignore
+from luxrelay.errors import StoreError
+from luxrelay.store import IncomingMessage, PutOutcome
+
+log = field_log(logging.getLogger("luxrelay.node.ingress"))
+
+_OUTCOMES: Final = {
+    PutOutcome.STORED: ACCEPTED,
+    PutOutcome.DUPLICATE: DUPLICATE,
+    PutOutcome.LOST_SLOT: ignore(Code.CONTENTION, "another message has won the slot"),
+    PutOutcome.EXPIRED: ignore(Code.EXPIRED, "the message is past its time to live"),
+}
+_DISK_FULL: Final = ignore(Code.LOCAL_FAULT, "the disk is full")
+_FAULT_LOG_INTERVAL_MS: Final = 60_000
+
+
+class IngestStore(SlotStore, Protocol):
+    """What ingest needs of a store."""
+
+    def put_many(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
+        """Store a group; durable when it returns."""
+
+    def keep_losers(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[bool]:
+        """Keep messages that have lost their slot; return of which anything was new."""
+
+    def why_full(self, message: IncomingMessage) -> str:
+        """Return which limit a message with the outcome FULL has met."""
+
+    def never_fits(self, message: IncomingMessage) -> bool:
+        """Return True when a message would be FULL in an empty store too."""
+
+    def has_payload(self, content_id: ContentId, *, sidecar: bool = False) -> bool:
+        """Return True when the message is stored with its blob, or with its sidecar."""
+
+    def has_sidecar(self, commitment: bytes, now_ms: int) -> bool:
+        """Return True when the sidecar of a commitment is stored."""
+
+
+class Ingest:
+    """Validates and stores batches of messages; any thread may call it.
+
+    Args:
+        store: Where messages go.
+        validator: Decides which do.
+        wanted: The list of blobs that stored headers lack.
+        fees: Settles what the validator has reserved; None if nothing costs a fee.
+        fitness: Says when nothing may be stored.
+        is_unlisted: Whether the relay at an address is in neither list of configured peers.
+        traces: Records a span for each batch, if there is one and it is on.
+        clock_ms: The wall clock, Unix milliseconds.
+
+    """
+
+    def __init__(
+        self,
+        store: IngestStore,
+        validator: Validator,
+        *,
+        wanted: WantedBlobs,
+        fees: FeeCollector | None,
+        fitness: FitnessMonitor,
+        is_unlisted: Callable[[str], bool],
+        traces: Traces | None,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._store = store
+        self.validator = validator
+        self.wanted = wanted
+        self._fees = fees
+        self.fitness = fitness
+        self._is_unlisted = is_unlisted
+        self._traces = traces if traces is not None and traces.on else None
+        self._clock_ms = clock_ms
+        self._slots = SlotGuard(store)
+        self._blobs = BlobArrivals(wanted, store.has_payload)
+        self._fault_logged_ms = 0
+        self.counts = VerdictCounts()
+        """Verdicts by origin, kind and code."""
+        self.commits: Observers[Commit] = Observers()
+        """Notified of each commit once it is durable, in the thread that wrote it."""
+
+    def ingest(self, batch: Batch, origin: Origin) -> Commit:
+        """Validate and commit one batch."""
+        return self.commit([self.check(batch, origin)])
+
+    def check(self, batch: Batch, origin: Origin) -> Checked:
+        """Validate a batch."""
+        reserved: list[int] = []
+        began_ns = None if self._traces is None else time.time_ns()
+        verdicts = self.validator.check(batch, origin, reserved=reserved)
+        return Checked(batch, origin, verdicts, reserved, began_ns)
+
+    def commit(self, parts: Sequence[Checked]) -> Commit:
+        """Store what is accepted of batches of one origin; durable when it returns.
+
+        The commit has their inputs in order.
+        """
+        batch, origin = Batch.joined([each.batch for each in parts]), parts[0].origin
+        checked, reserved = list[Verdict](), list[int]()
+        for each in parts:
+            reserved += [len(checked) + row for row in each.reserved]
+            checked += each.verdicts
+        with self._traced(batch, parts[0]) as span:
+            if origin is Origin.CLIENT:
+                with self._slots.guarded(batch.headers, checked) as allowed:
+                    verdicts, displaced = self._write(batch, allowed, origin)
+            else:
+                verdicts, displaced = self._write(batch, checked, origin)
+            span["accepted"] = verdicts.count(ACCEPTED)
+        self._settle([(batch.headers[row], verdicts[row].accepted) for row in reserved])
+        self._log_fault(verdicts)
+        completed = self._blobs.record(batch, checked, verdicts)
+        commit = Commit(batch, origin, verdicts, completed, displaced)
+        self.commits.notify(commit)
+        return commit
+
+    def history(
+        self, parent: NamespaceId, messages: Sequence[Served], peer: str = ""
+    ) -> list[Verdict]:
+        """Ingest what another relay has served; return the verdict on each message.
+
+        ``peer`` is that relay's address. Leave it out only if the relay is a configured one, or for
+        the blobs of stored headers: validity alone then decides.
+        """
+        return self.history_batch(Batch.from_history(parent, messages), peer)
+
+    def history_batch(self, batch: Batch, peer: str = "") -> list[Verdict]:
+        """Do as `history` does, for messages of any namespaces."""
+        batch.unlisted = bool(peer) and self._is_unlisted(peer)
+        commit = self.served(batch)
+        return commit.batch.in_input_order(commit.verdicts)
+
+    def served(self, batch: Batch) -> Commit:
+        """Ingest history of any namespaces, and count the verdicts."""
+        commit = self.ingest(batch, Origin.SYNC)
+        self.counts.add_all(Origin.SYNC.value, commit.batch.in_input_order(commit.verdicts))
+        return commit
+
+    def has_sidecar(self, commitment: bytes) -> bool:
+        """Return whether the sidecar of a commitment is stored."""
+        return self._store.has_sidecar(commitment, self._clock_ms())
+
+    def quotas(self, accounts: Sequence[bytes]) -> list[QuotaUse]:
+        """Return how much of its prepaid quota each account has used."""
+        if self._fees is None:
+            return [QuotaUse(account=each) for each in accounts]
+        return self._fees.quotas(accounts)
+
+    def policy_terms(self, parent: NamespaceId) -> frozenset[object]:
+        """Return a value that changes whenever a namespace's policies may admit more."""
+        history = self.validator.history(parent)
+        sizes = len(history.records), len(history.rivals), len(history.closures)
+        return frozenset({sizes, *self.validator.policies(parent), *history.known})
+
+    def _traced(self, batch: Batch, first: Checked) -> AbstractContextManager[dict[str, int]]:
+        if self._traces is None:
+            return nullcontext({})
+        return self._traces.batch(first.origin.value, batch.headers, first.began_ns)
+
+    def _write(
+        self, batch: Batch, verdicts: Sequence[Verdict], origin: Origin
+    ) -> tuple[list[Verdict], Batch]:
+        """Store the accepted rows in one write; return the final verdicts and the displaced."""
+        rows = [row for row, verdict in enumerate(verdicts) if verdict.accepted]
+        final, displaced, now_ms = list(verdicts), Batch(), self._clock_ms()
+        if not rows:
+            return final, displaced
+        # What is left of a full disk is for deleting, and for saving the progress of groups.
+        if origin is not Origin.CLIENT and self.fitness.current.troubles.get(DISK_FULL):
+            return [_DISK_FULL if verdict.accepted else verdict for verdict in verdicts], displaced
+        incoming = [
+            IncomingMessage(
+                header=batch.headers[row],
+                blob=batch.blobs[row],
+                parent=batch.parents[row],
+                received_at=now_ms,
+                source=batch.sources[row],
+                sidecar=batch.sidecars[row],
+                replicated=origin is not Origin.CLIENT,
+            )
+            for row in rows
+        ]
+        try:
+            outcomes = self._store.put_many(incoming, now_ms)
+            # Another relay may have acknowledged a loser. A refused client signs it again.
+            if origin is not Origin.CLIENT and PutOutcome.LOST_SLOT in outcomes:
+                lost = [at for at, each in enumerate(outcomes) if each is PutOutcome.LOST_SLOT]
+                kept = self._store.keep_losers([incoming[at] for at in lost], now_ms)
+                displaced = batch.select([rows[at] for at in compress(lost, kept)])
+        except StoreError as error:
+            fault = ignore(Code.LOCAL_FAULT, str(error))  # not rejected: the fault is ours
+            return [fault if verdict.accepted else verdict for verdict in verdicts], displaced
+        for row, message, outcome in zip(rows, incoming, outcomes, strict=True):
+            if outcome is PutOutcome.FULL:
+                # A client waits out a full store, and its later messages wait behind this one.
+                hopeless = origin is Origin.CLIENT and self._store.never_fits(message)
+                code = Code.BLOB_TOO_LARGE if hopeless else Code.STORE_FULL
+                final[row] = ignore(code, self._store.why_full(message))
+            else:
+                final[row] = _OUTCOMES[outcome]
+        return final, displaced
+
+    def _settle(self, reserved: Sequence[tuple[MsgHeader, bool]]) -> None:
+        """Charge the fees of what was stored, and release the other reservations."""
+        if self._fees is None or not reserved:
+            return
+        try:
+            self._fees.settle(reserved)
+        except StoreError as error:
+            log(logging.ERROR, "a quota account could not be saved", error=str(error))
+
+    def _log_fault(self, verdicts: Sequence[Verdict]) -> None:
+        """Log that writes fail, at most once a minute."""
+        faults = [verdict.reason for verdict in verdicts if verdict.code is Code.LOCAL_FAULT]
+        if (
+            faults
+            and (now_ms := self._clock_ms()) - self._fault_logged_ms >= _FAULT_LOG_INTERVAL_MS
+        ):
+            self._fault_logged_ms = now_ms
+            log(logging.ERROR, "the store refuses writes", error=faults[0], lost=len(faults))

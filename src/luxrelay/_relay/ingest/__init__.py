@@ -1,1 +1,0 @@
-"""The way of a message into a relay: validation, fees, the commit, receipts, announcing."""

@@ -1,0 +1,1 @@
+"""Between gossip and the commit path: envelopes come in, announcements go out."""
