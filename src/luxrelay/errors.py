@@ -436,7 +436,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "archive.data_loss",
         "A relay deleted messages before the archive read them.",
-        "Read another relay, or set failOnDataLoss=false to record the gap and continue.",
+        "Read another relay. To accept it, run once with failOnDataLoss=false or --allow-loss.",
     ),
     ErrorEntry(
         "archive.segment",

@@ -661,6 +661,7 @@ class Horizon(_message.Message):
     HORIZON_MS_FIELD_NUMBER: _builtins.int
     FORGOTTEN_MS_FIELD_NUMBER: _builtins.int
     UNREAD_MS_FIELD_NUMBER: _builtins.int
+    LAST_FORGOTTEN_FIELD_NUMBER: _builtins.int
     now_ms: _builtins.int
     """what had arrived by then is in the heads of this and earlier pages"""
     horizon_ms: _builtins.int
@@ -669,6 +670,12 @@ class Horizon(_message.Message):
     """the latest arrival in a lane that is no longer listed"""
     unread_ms: _builtins.int
     """the same for an archive whose holds cover the topics"""
+    @_builtins.property
+    def last_forgotten(self) -> _containers.RepeatedCompositeFieldContainer[Global___ForgottenLane]:
+        """Since 0.4.0. For each of parent_ids, as far as the relay can tell: of the lanes that are no
+        longer listed, the one with the latest arrival.
+        """
+
     def __init__(
         self,
         *,
@@ -676,14 +683,47 @@ class Horizon(_message.Message):
         horizon_ms: _builtins.int = ...,
         forgotten_ms: _builtins.int = ...,
         unread_ms: _builtins.int = ...,
+        last_forgotten: _abc.Iterable[Global___ForgottenLane] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgotten_ms", b"forgotten_ms", "horizon_ms", b"horizon_ms", "now_ms", b"now_ms", "unread_ms", b"unread_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgotten_ms", b"forgotten_ms", "horizon_ms", b"horizon_ms", "last_forgotten", b"last_forgotten", "now_ms", b"now_ms", "unread_ms", b"unread_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Horizon: _TypeAlias = Horizon  # noqa: Y015
+
+@_typing.final
+class ForgottenLane(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARENT_ID_FIELD_NUMBER: _builtins.int
+    NAMESPACE_ID_FIELD_NUMBER: _builtins.int
+    LAST_SEQ_FIELD_NUMBER: _builtins.int
+    NEWEST_TIMESTAMP_FIELD_NUMBER: _builtins.int
+    ARRIVED_MS_FIELD_NUMBER: _builtins.int
+    parent_id: _builtins.bytes
+    namespace_id: _builtins.bytes
+    last_seq: _builtins.int
+    newest_timestamp: _builtins.int
+    """by the sender's clock"""
+    arrived_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        parent_id: _builtins.bytes = ...,
+        namespace_id: _builtins.bytes = ...,
+        last_seq: _builtins.int = ...,
+        newest_timestamp: _builtins.int = ...,
+        arrived_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrived_ms", b"arrived_ms", "last_seq", b"last_seq", "namespace_id", b"namespace_id", "newest_timestamp", b"newest_timestamp", "parent_id", b"parent_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ForgottenLane: _TypeAlias = ForgottenLane  # noqa: Y015
 
 @_typing.final
 class ListChangedHeadsResponse(_message.Message):

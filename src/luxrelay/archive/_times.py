@@ -10,8 +10,9 @@ _LAST_S: Final = 253_402_300_799
 
 
 def period_text(since_ms: int, until_ms: int) -> str:
-    """Return a period in ISO 8601, to the second."""
-    ends = (
-        datetime.fromtimestamp(min(each // 1000, _LAST_S), UTC) for each in (since_ms, until_ms)
+    """Return a period in ISO 8601, to the second; one whose beginning is unknown has 0 there."""
+    since, until = (
+        datetime.fromtimestamp(min(each // 1000, _LAST_S), UTC).isoformat()
+        for each in (since_ms, until_ms)
     )
-    return " to ".join(each.isoformat() for each in ends)
+    return f"from {since} to {until}" if since_ms else f"before {until}"

@@ -58,7 +58,7 @@ def spark_lines(options: dict[str, str]) -> list[str]:
     return [
         "For the archive, or your own Spark job:",
         f"  luxrelay archive ingest --out archive {shlex.join(words)}",
-        f'  spark.read.format("luxrelay").options({given})',
+        f'  spark.read.format("luxrelay").options({given}, rows="messages")',
     ]
 
 

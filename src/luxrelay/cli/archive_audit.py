@@ -21,7 +21,7 @@ from luxrelay.cli.output import print_json, printable, table
 
 if TYPE_CHECKING:
     from luxrelay.archive.rows.rules import ArchiveRules
-    from luxrelay.archive.upkeep.completeness import AuditReport
+    from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport
     from luxrelay.archive.upkeep.verification import VerifyReport
 
 _GAPS_SHOWN: Final = 20
@@ -40,6 +40,11 @@ def register_audit(actions: SubParsers) -> None:
     add_rules(audit)
     add_tls(audit)
     audit.add_argument("--refetch", action="store_true", help="fetch missing messages again")
+    audit.add_argument(
+        "--accept-loss",
+        action="store_true",
+        help="accept what no relay has any more, so that later audits fail only for new losses",
+    )
     audit.add_argument(
         "--verify",
         type=whole_number(1, 100_000),
@@ -67,7 +72,14 @@ def _audit(arguments: argparse.Namespace) -> int:
                 also=before.missing_here() if before else (),
             )
             print(f"{again.messages:,} messages were read again", file=sys.stderr)
-        found = audit(session, out=arguments.out, relays=arguments.relay, tls=tls, rules=rules)
+        found = audit(
+            session,
+            out=arguments.out,
+            relays=arguments.relay,
+            tls=tls,
+            rules=rules,
+            accept_loss=arguments.accept_loss,
+        )
     done = _verified(arguments, rules, tls) if arguments.verify else None
     if done is not None:
         _show_verified(done)
@@ -160,18 +172,7 @@ def _audit_json(found: AuditReport) -> dict[str, Any]:
         "contested": found.contested,
         "missing": found.missing,
         "rejectedByCode": found.rejected_by_code,
-        "gaps": [
-            {
-                "namespaceId": "0x" + gap.namespace.hex(),
-                "first": gap.first,
-                "last": gap.last,
-                "heldBy": list(gap.held_by),
-                "rejected": list(gap.rejected),
-                "topic": gap.topic,
-                "evicted": gap.evicted,
-            }
-            for gap in found.gaps
-        ],
+        "gaps": [*map(_gap_json, found.gaps)],
         "behind": [
             {
                 "namespaceId": "0x" + each.namespace.hex(),
@@ -188,4 +189,18 @@ def _audit_json(found: AuditReport) -> dict[str, Any]:
         ],
         "unnamedTopics": found.unnamed,
         "missed": [{"fromMs": since, "toMs": until} for since, until in found.missed],
+        "acceptedGaps": [*map(_gap_json, found.accepted_gaps)],
+        "acceptedMissed": [{"fromMs": x, "toMs": y} for x, y in found.accepted_missed],
+    }
+
+
+def _gap_json(gap: ArchiveGap) -> dict[str, Any]:
+    return {
+        "namespaceId": "0x" + gap.namespace.hex(),
+        "first": gap.first,
+        "last": gap.last,
+        "heldBy": list(gap.held_by),
+        "rejected": list(gap.rejected),
+        "topic": gap.topic,
+        "evicted": gap.evicted,
     }

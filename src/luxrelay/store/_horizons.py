@@ -9,6 +9,10 @@ that was last up to date before it may have missed messages for which the store 
 A topic that is configured one by one has its own mark. The others, and the beginnings of their
 names, share 65,536 marks each, so that the table needs no rule for when a row goes. Sharing a mark
 can cause a needless warning, and never hides one.
+
+So a mark proves no loss. The store therefore also records the lane that last raised a topic's mark
+(`ForgottenLane`), under ``marked/`` and the mark's key. A reader that has not read that lane has
+certainly lost messages.
 """
 
 from __future__ import annotations
@@ -16,7 +20,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha3_256
 from itertools import accumulate
-from typing import Final
+from struct import Struct
+from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
 from luxrelay.store import layout
@@ -38,6 +43,17 @@ _UNREAD: Final = b"unread"
 """The key of the mark of the lanes that went before their archive had read them."""
 _SHARED_BYTES: Final = 2
 """Topics whose ids have this many leading bytes in common share a mark."""
+_LANE: Final = Struct(">20s20sQQQ")
+
+
+class ForgottenLane(NamedTuple):
+    """A lane that is no longer listed; the fields are in the order of its row."""
+
+    parent_id: bytes
+    namespace_id: bytes
+    last_seq: int
+    newest_timestamp: int
+    arrived_ms: int
 
 
 class Horizons:
@@ -90,6 +106,14 @@ class Horizons:
         # What had expired at the start may have come and gone at the peers, or on a lost disk.
         return max(mark, self.opened_ms - self._ttl_ms(topic))
 
+    def last_forgotten(self, database: Database, topic: NamespaceId) -> ForgottenLane | None:
+        """Return the topic's lane that last raised its mark, unless another topic has since."""
+        keys = (key for key in (topic, topic[:_SHARED_BYTES]) if key in self._marks)
+        rows = (database.get(layout.META, layout.MARKED_PREFIX + key) for key in keys)
+        lanes = (ForgottenLane(*_LANE.unpack(x)) for x in rows if x and len(x) == _LANE.size)
+        own = (lane for lane in lanes if lane.parent_id == topic)
+        return max(own, key=lambda lane: lane.arrived_ms, default=None)
+
     @property
     def unread_ms(self) -> int:
         """The mark of the lanes that went before their archive had read them."""
@@ -118,6 +142,8 @@ class Horizons:
             for key in keys:
                 if state.arrived_ms > raised.get(key, self._marks.get(key, 0)):
                     raised[key] = state.arrived_ms
+                    if key == keys[0]:
+                        batch.put(layout.META, layout.MARKED_PREFIX + key, _row_of(state))
         for key, time_ms in raised.items():
             batch.put(layout.META, layout.MARK_PREFIX + key, layout.u64(time_ms))
         return raised
@@ -127,6 +153,7 @@ class Horizons:
         self._marks.update(raised)
 
     def _keys_of(self, database: Database, topic: NamespaceId) -> list[bytes]:
+        """Return the keys of the marks that cover a topic, the one by its id first."""
         if topic in self._config.topic_rules.exempt:
             return [topic]
         name = database.get(layout.META, layout.TOPIC_PREFIX + topic)
@@ -135,6 +162,11 @@ class Horizons:
 
     def _ttl_ms(self, topic: NamespaceId | None) -> int:
         return self._config.unnamed_ttl_ms() if topic is None else self._config.ttl_ms_of(topic)
+
+
+def _row_of(state: NamespaceState) -> bytes:
+    last_seq = max(state.contiguous, state.latest)
+    return _LANE.pack(state.parent, state.namespace_id, last_seq, state.newest_ms, state.arrived_ms)
 
 
 def _keys_of_name(name: str) -> list[bytes]:

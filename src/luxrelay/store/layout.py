@@ -49,7 +49,7 @@ default               ``layout``                             version, u32
                       ``topic/`` ‖ topic id (20)             its name, UTF-8
                       ``lane/`` ‖ namespace (20)             `encode_past`, if it has a floor or
                                                              its latest message is not the newest
-                      ``mark/``…                             see `luxrelay.store._horizons`
+                      ``mark/``…, ``marked/``…               see `luxrelay.store._horizons`
                       ``hold/``…                             see `luxrelay.store._handoff`
                       ``released/``…                         see `luxrelay.store._released`
                       ``displaced``…                         see `luxrelay.store.displaced.rows`
@@ -118,6 +118,7 @@ SLICE_PREFIX: Final = b"slice/"
 TOPIC_PREFIX: Final = b"topic/"
 PAST_PREFIX: Final = b"lane/"
 MARK_PREFIX: Final = b"mark/"
+MARKED_PREFIX: Final = b"marked/"
 HOLD_PREFIX: Final = b"hold/"
 RELEASED_PREFIX: Final = b"released/"
 

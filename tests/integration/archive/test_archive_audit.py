@@ -6,6 +6,7 @@ Spark's time; the tests look at what was noted after each step.
 
 from __future__ import annotations
 
+import shutil
 import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
+from bare_relay import bare_relay
 from deltalake import DeltaTable
 
 from luxrelay.archive import ArchiveSession, audit
@@ -137,6 +139,12 @@ def seen(spark: ArchiveSession, tmp_path_factory: pytest.TempPathFactory) -> See
         )
         seen.note("ingest", out, done)
         seen.said["audit"] = audit(attached, out=out, relays=[seen.relay], rules=rules)
+        of_relay = {"out": out, "relays": [seen.relay], "rules": rules}
+        seen.said["held"] = audit(attached, **of_relay, accept_loss=True)
+        with bare_relay(path / "empty") as empty:
+            copy = {"out": shutil.copytree(out, path / "copy"), "rules": rules}
+            audit(attached, **copy, relays=[empty.address], accept_loss=True)
+            seen.said["accepted"] = audit(attached, **copy)
         seen.said["before"] = before = compared()
         again = refetch(
             attached, out=out, relays=[seen.relay], rules=rules, also=before.missing_here()
@@ -198,3 +206,10 @@ def test_a_gap_that_was_filled_says_when(seen: Seen) -> None:
     filled = [(first, last, is_open) for _, first, last, is_open in seen.gaps["refetch"]]
 
     assert filled == [(3, 3, False), (5, 5, False), (7, 8, False)]
+
+
+def test_only_what_no_relay_has_can_be_accepted_as_lost(seen: Seen) -> None:
+    held, accepted = seen.said["held"], seen.said["accepted"]
+
+    assert (len(held.gaps), held.accepted_gaps, held.complete) == (3, (), False)
+    assert (accepted.gaps, len(accepted.accepted_gaps), accepted.complete) == ((), 3, True)

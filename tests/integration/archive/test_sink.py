@@ -425,3 +425,15 @@ def test_a_fee_or_sidecar_that_cannot_be_used_is_named(relay, topic, options, wo
     with pytest.raises(LuxRelayError, match=words) as raised:
         Task().run(batch(relay, topic=topic, **options), rows(b"row", 1))
     assert "0xcontent" not in str(raised.value)
+
+
+def test_the_sources_envelope_columns_are_not_dropped_in_silence(relay, topic, caplog):
+    text_map = partial(MapType, StringType(), StringType())
+    copied = schema(payload=BinaryType, attributes=text_map, id=StringType, delay_s=LongType)
+
+    with pytest.raises(ArchiveArgumentError, match="attributesColumn=attributes, idColumn=id"):
+        batch(relay, copied, topic=topic)
+    batch(relay, copied, topic=topic, attributesColumn="attributes", delayColumn="delay_s")
+    assert not caplog.text
+    batch(relay, schema(payload=BinaryType, attributes=text_map), topic=topic)
+    assert "attributes, so they would not be sent" in caplog.text

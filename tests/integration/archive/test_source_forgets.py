@@ -448,3 +448,99 @@ def test_the_watermark_of_earlier_messages_does_not_release_those_after_a_restar
     stream.run()
     hand_off(surveyor, stream.position.lasts, [], {}, stream.position)
     assert relay.store.watermark(lane_of(A)) == 4
+
+
+NAMED = {"topicPattern": None, "topics": A}
+
+
+def lose(relay, *seqs):
+    """Let messages of topic A expire, and so many other lanes that theirs is no longer listed."""
+    relay.wait(10)
+    relay.publish([A], *seqs)
+    unseen(relay, "/other")
+    assert lane_of(A) not in {head.namespace_id for head in relay.store.heads(None, b"", 0)[0]}
+
+
+def as_of_0_2_0(stream):
+    stream.offset = {x: y for x, y in stream.offset.items() if len(x) == 40 or "scope:" in x}
+
+
+@pytest.mark.parametrize("shape", ["known lane", "dropped lane", "checkpoint of 0.2.0"])
+def test_a_loss_in_a_named_topic_fails_every_start_until_it_is_accepted(relay, shape):
+    stream = begun(relay, **NAMED)
+    if shape == "dropped lane":
+        relay.wait(OVER)
+        assert (stream.run(), stream.position.lasts) == ([], {})
+    if shape == "checkpoint of 0.2.0":
+        as_of_0_2_0(stream)
+    lose(relay, 4, 5)
+
+    for _ in range(2):
+        with pytest.raises(ArchiveError, match=r"at least .* to 5") as caught:
+            stream.run()
+        assert (caught.value.code, A in caught.value.where) == ("archive.data_loss", True)
+        relay.reopen()
+
+    stream.options["failOnDataLoss"] = "false"
+    assert (stream.run(), bool(stream.position.missed)) == ([], True)
+    del stream.options["failOnDataLoss"]
+    relay.publish([A], 6)
+    assert stream.run() == said("hello", 6)
+
+
+def test_pyspark_4_0_fails_the_first_batch_after_such_a_loss(relay, monkeypatch):
+    stream = begun(relay, **NAMED)
+    lose(relay, 4, 5)
+    monkeypatch.setattr(pyspark, "__version__", "4.0.1")
+    reader = stream.reader()
+
+    with pytest.raises(ArchiveError, match="4 to 5"):
+        reader.partitions(stream.offset, reader.latestOffset())
+
+
+@pytest.mark.parametrize("late_copy", [False, True])
+def test_a_quiet_topic_beside_busy_ones_never_fails(relays, late_copy):
+    a, b = relays
+    a.publish([A], 1)
+    stream = Stream(a, b, **NAMED)
+    assert stream.run() == said("hello", 1)
+    if late_copy:  # it arrives after the checkpoint, and was read all the same
+        b.now_ms += 5_000
+        b.publish([A], 1)
+    for relay in relays:
+        unseen(relay, "/other")
+
+    assert (stream.run(), stream.position.lost) == ([], 0)
+
+
+def test_what_a_topic_lost_before_it_was_added_fails_no_stream(relay):
+    relay.publish([B], 1)
+    stream = Stream(relay, topicPattern=None, topics=B)
+    stream.run()
+    lose(relay, 1)
+    stream.options["topics"] = f"{A},{B}"
+
+    assert stream.run() == []
+
+
+@pytest.mark.parametrize("time_ms", [0, EXPIRED, None], ids=["stored", "listed", "forgotten"])
+def test_a_checkpoint_of_0_2_0_warns_only_when_its_lanes_are_forgotten(relay, time_ms, caplog):
+    unseen(relay)
+    stream = begun(relay, failOnDataLoss="false")
+    as_of_0_2_0(stream)
+    stream.offset["pattern:/fleet/*"] = 0
+    relay.wait(EXPIRED if time_ms is None else time_ms)
+    if time_ms is None:
+        unseen(relay, "/other")
+        relay.reopen()  # its log of changed heads outlasts the listing
+
+    stream.run()
+
+    assert bool(stream.position.missed) == (time_ms is None)
+    assert ("arrived before 20" in caplog.text) == (time_ms is None)
+
+
+@pytest.mark.parametrize("given", [None, "raw", "messages"])
+def test_a_read_without_the_option_rows_warns(relay, given, caplog):
+    Stream(relay, rows=given).reader()
+    assert ("Give rows=messages" in caplog.text) == (given is None)

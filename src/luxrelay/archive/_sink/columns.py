@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, repeat
@@ -25,6 +26,12 @@ _OF_KAFKA: Final = {
     "headers": "make it a MAP<STRING, STRING> and name it in attributesColumn, or drop it",
 }
 """Columns that Kafka's sink writes; ignoring them would lose data without a word."""
+_OF_SOURCE: Final = {
+    "attributes": ("attributesColumn", MapType),
+    "id": ("idColumn", StringType),
+    "delay_s": ("delayColumn", NumericType),
+}
+"""Columns that the source adds with ``includeAttributes``, and the options that send them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +57,7 @@ class Columns:
         for place, field in enumerate(schema):
             if place not in envelope and (hint := _OF_KAFKA.get(field.name.lower())):
                 raise refusal(f"a message has no place for the column {field.name!r}", hint)
+        _check_unsent(schema, [*envelope])
         payload = _place(schema, ("payload", "value"), (StringType, BinaryType))
         if payload is None:
             hint = "select one, for example to_json(struct(*)) AS payload"
@@ -129,6 +137,26 @@ def _envelope_columns(schema: StructType, options: SinkOptions) -> EnvelopeColum
     job_id = _named(schema, "idColumn", options.id_column, StringType)
     delay = _named(schema, "delayColumn", options.delay_column, NumericType)
     return EnvelopeColumns(attributes, job_id, delay)
+
+
+def _check_unsent(schema: StructType, sent: Sequence[int | None]) -> None:
+    """Refuse a copy of the source's rows that would lose its envelopes, or warn of a part.
+
+    The columns are not sent unasked: rows that a job derives from one message share its id, so
+    groups would skip all but one of them.
+    """
+    unsent = {
+        name: _OF_SOURCE[name][0]
+        for place, field in enumerate(schema)
+        if (name := field.name.lower()) in _OF_SOURCE
+        if place not in sent and isinstance(field.dataType, _OF_SOURCE[name][1])
+    }
+    what = f"no option names the columns {', '.join(unsent)}, so they would not be sent"
+    hint = f"give {', '.join(f'{y}={x}' for x, y in unsent.items())}, or drop them"
+    if len(unsent) == len(_OF_SOURCE):
+        raise refusal(what, hint)
+    if unsent.keys() - {"id"}:  # many tables have a column id of their own
+        logging.getLogger("luxrelay.archive").warning("sink luxrelay: %s; %s", what, hint)
 
 
 def _named(schema: StructType, option: str, name: str | None, kind: type[DataType]) -> int | None:

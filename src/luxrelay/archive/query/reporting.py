@@ -199,9 +199,11 @@ def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
     ):
         partial = audit.cut and not count
         yield check, _count(count), "not fully checked" if partial else _verdict(good=not count)
-    for since_ms, until_ms in audit.missed:
-        times = period_text(since_ms, until_ms)
-        yield "Away for so long that messages may have been missed", times, _verdict(good=False)
+    away = "Away for so long that messages may have been missed"
+    yield from ((away, period_text(*each), _verdict(good=False)) for each in audit.missed)
+    yield from ((away, period_text(*each), "accepted") for each in audit.accepted_missed)
+    if lost := sum(gap.last - gap.first + 1 for gap in audit.accepted_gaps):
+        yield "Lost sequences", _count(lost), "accepted"
     if audit.unnamed is not None:
         yield "Topics without a name, which no pattern matches", _count(audit.unnamed), ""
     behind = "Namespaces behind the relays"

@@ -4,7 +4,8 @@ A lane goes when every relay answers, none has a message of it, nothing is owed,
 or before all their horizons. Should it come back, it is read from its oldest stored message.
 
 Relays stop listing such lanes too. They say when the last message of any of them had arrived, and
-a position that was complete only before that time may have missed some.
+a position that was complete only before that time may have missed some. For a named topic they also
+say which lane that was, and a position that has not read this lane has certainly lost messages.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from typing import Final
 
 from luxrelay.archive._times import period_text
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._losses import data_loss, held_back
 from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._survey import Survey
-from luxrelay.archive.source.offsets import NAMESPACES_MAX, end_offsets
+from luxrelay.archive.source.offsets import NAMESPACES_MAX, Span, end_offsets
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
 
@@ -58,6 +60,76 @@ def is_stale(position: Position, now_ms: int, horizon: HorizonFields) -> bool:
     return now_ms - position.complete_ms >= min(max(idle_ms, IDLE_MIN_MS), IDLE_MAX_MS)
 
 
+def missed_since(
+    options: SourceOptions, start: Position, known_ms: int, survey: Survey, horizon: HorizonFields
+) -> tuple[int, int] | None:
+    """Return the time in which relays have had lanes that a position may not have seen.
+
+    Args:
+        options: Whether a loss is allowed.
+        start: A position that was saved, not the first of a query.
+        known_ms: Up to when it is complete; 0 for a checkpoint of 0.2.0, which does not say.
+        survey: The heads that count.
+        horizon: What the relays that answer agree on.
+
+    Raises:
+        ArchiveError: ``archive.data_loss``: the position has certainly missed messages.
+        SyncUnreachableError: it has, unless a relay that does not answer still has them.
+
+    """
+    forgotten_ms = horizon.unread_ms if options.handoff else horizon.forgotten_ms
+    if forgotten_ms <= known_ms:
+        return None
+    lost = _lost(start, known_ms, survey, horizon)
+    if lost and options.fail_on_data_loss:
+        if survey.down and options.outage_ms:
+            raise held_back([*lost], survey.down)
+        names = {x.namespace: survey.topics[y] for x, y in lost.items() if y in survey.topics}
+        raise data_loss([*lost], survey.down, names, at_least=True)
+    if lost or known_ms or not _is_recent(start, survey, horizon):
+        return known_ms, forgotten_ms
+    return None
+
+
+def _lost(
+    position: Position, known_ms: int, survey: Survey, horizon: HorizonFields
+) -> dict[Span, bytes]:
+    """Return what the position has not read of the last forgotten lanes, each with its topic."""
+    found = {}
+    for lane in horizon.last_forgotten:
+        name = lane.namespace_id.hex()
+        if lane.arrived_ms <= known_ms or (
+            name in survey.reach and survey.reach[name].last >= lane.last_seq
+        ):
+            continue  # a lane that some relay lists is judged by its heads
+        last = position.lasts.get(name)
+        if last is None:  # never seen, or read and dropped
+            owed = known_ms and lane.parent_id.hex() in position.scope
+            last = 0 if owed and lane.newest_timestamp > position.horizon_ms else lane.last_seq
+        elif last >= lane.last_seq and lane.newest_timestamp > position.dates.get(name, MAX_I64):
+            last = 0  # it began again
+        if last < lane.last_seq:
+            found[lane.namespace_id] = Span(lane.namespace_id, last + 1, lane.last_seq), lane
+    return {span: lane.parent_id for span, lane in found.values()}
+
+
+def _is_recent(position: Position, survey: Survey, horizon: HorizonFields) -> bool:
+    """Return whether a checkpoint that has no time is newer than all forgotten lanes.
+
+    Relays forget the oldest lanes first. So it is, if they still list the end of one that it read.
+    """
+    read = [(x, last) for x, last in position.lasts.items() if last]
+    named_ms = max((lane.newest_timestamp for lane in horizon.last_forgotten), default=0)
+    for name, last in read:
+        if (reach := survey.reach.get(name)) is None:
+            continue
+        date = survey.dates.get(name, 0)
+        stored = reach.earliest <= last and date > horizon.forgotten_ms
+        if stored if reach.held else last == reach.last and date >= named_ms:
+            return True
+    return not read
+
+
 def with_missed(position: Position, since_ms: int, until_ms: int) -> Position:
     """Return it with a time in which relays have had lanes that it may not have seen; warns."""
     logging.getLogger("luxrelay.archive").warning(
@@ -70,7 +142,7 @@ def with_missed(position: Position, since_ms: int, until_ms: int) -> Position:
 def missed_text(missed: tuple[int, int]) -> str:
     """Return the warning for an operator about such a time."""
     return (
-        f"messages that arrived from {period_text(*missed)} may have been missed:"
+        f"messages that arrived {period_text(*missed)} may have been missed:"
         " the relays have deleted them and no longer list their lanes"
     )
 

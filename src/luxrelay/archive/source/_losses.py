@@ -12,11 +12,16 @@ from luxrelay.errors import (
 
 
 def data_loss(
-    lost: Sequence[Span], down: Sequence[str], topics: Mapping[bytes, str], evicted: int = 0
+    lost: Sequence[Span],
+    down: Sequence[str],
+    topics: Mapping[bytes, str],
+    evicted: int = 0,
+    *,
+    at_least: bool = False,
 ) -> ArchiveError:
     """Return the error for ranges that no relay still has; ``topics`` has names by lane."""
     first = lost[0]
-    messages = sum(span.size for span in lost)
+    messages = "at least " * at_least + str(sum(span.size for span in lost))
     namespaces = len({span.namespace for span in lost})
     silent = f"; {', '.join(down)} did not answer and may still have them" if down else ""
     early = f"; {evicted} were evicted because a quota or a store was full" if evicted else ""

@@ -74,8 +74,6 @@ class OlderStreamReader(DataSourceStreamReader):
         self._reached = _union(self._reached, end)
         if first:
             self._reached = _union(self._reached, start)
-            if "complete" in start:  # so that the next planning finds what was missed
-                self._reached["complete"] = start["complete"]
         return self._reader.partitions(self._planned, end)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:

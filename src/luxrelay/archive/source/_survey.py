@@ -202,9 +202,10 @@ class Surveyor:
 def _agreed(reported: Sequence[HorizonFields]) -> HorizonFields | None:
     if not reported:
         return None
-    nows, horizons, forgotten, unread = zip(*reported, strict=True)
+    nows, horizons, forgotten, unread, lanes = zip(*reported, strict=True)
     times = min(nows), min(horizons), max(forgotten), max(unread)
-    return HorizonFields(*(min(each, MAX_I64) for each in times))
+    agreed = HorizonFields(*(min(each, MAX_I64) for each in times))
+    return agreed._replace(last_forgotten=[*chain.from_iterable(lanes)])
 
 
 def survey_of(options: SourceOptions) -> Survey:

@@ -53,6 +53,7 @@ from luxrelay.archive.source._forgetting import (
     dated,
     expected,
     is_stale,
+    missed_since,
     pruned,
     with_missed,
 )
@@ -188,7 +189,15 @@ class LuxRelaySource(DataSource):
             return RelayStreamWriter(self._given, schema)
 
     def _options_for(self, schema: StructType | None) -> SourceOptions:
-        return SourceOptions.parse(self._given_for(schema))
+        given = self._given_for(schema)
+        options = SourceOptions.parse(given)
+        if "rows" not in given and options.deliver == "rows":
+            _LOG.warning(
+                "source luxrelay: without the option rows, each relay's copy of a message is a row,"
+                " unverified and with its envelope. Give rows=messages for each message once, or"
+                " rows=raw to keep this"
+            )
+        return options
 
     def _given_for(self, schema: StructType | None) -> dict[str, str]:
         """Return the options of a read: those of its table, unless it names relays itself."""
@@ -405,15 +414,21 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         known_ms = max(start.complete_ms, self._complete_ms)
         idle = self._idle is not None and self._idle.start is start
         now_ms = max(known_ms, horizon.now_ms if idle else complete_ms(end, survey, horizon))
-        forgotten_ms = horizon.unread_ms if options.handoff else horizon.forgotten_ms
-        if start.complete_ms and forgotten_ms > known_ms:
-            end, now_ms = with_missed(end, known_ms, forgotten_ms), max(now_ms, forgotten_ms)
+        if missed := self._missed(start, known_ms, survey):
+            end, now_ms = with_missed(end, *missed), max(now_ms, missed[1])
         elif start.complete_ms:
             self._complete_ms = now_ms
         # A run that is to end makes no second empty batch, however slow the first one was.
         if end == start and ((self._end and self._planned) or not is_stale(start, now_ms, horizon)):
             return start
         return pruned(options, start, replace(end, complete_ms=now_ms), survey, horizon)
+
+    def _missed(self, start: Position, known_ms: int, survey: Survey) -> tuple[int, int] | None:
+        horizon = self._surveyor.horizon
+        if horizon is None or (self._first is not None and not known_ms):  # it begins now
+            return None
+        with carried():
+            return missed_since(self._options, start, known_ms, survey, horizon)
 
     def _with_contests(self, start: Position, end: Position, survey: Survey) -> Position:
         if self._options.deliver == "tasks":  # `ingest` knows which contents it has
@@ -460,9 +475,18 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return self._outlast(lambda: self._tasks(before, after))
 
     def with_restarts(self, start: dict[str, int], end: dict[str, int]) -> dict[str, int]:
-        """Return an end that was planned without its start, with the restarts between them."""
+        """Return an end that was planned without its start, with the restarts between them.
+
+        It also looks for losses, as the planning would have: the next one begins at this end.
+        """
         before, after = Position.parse(start), Position.parse(end)
-        begin, survey = self._outlast(lambda: view_of(self._options, before, self._take_survey()))
+
+        def looked() -> tuple[Position, Survey, tuple[int, int] | None]:
+            begin, survey = view_of(self._options, before, self._take_survey())
+            return begin, survey, self._missed(before, before.complete_ms, survey)
+
+        begin, survey, missed = self._outlast(looked)
+        after = with_missed(after, *missed) if missed else after
         found = {x: y for x, y in begin.restarts.items() if after.dates.get(x, 0) > y.since_ms}
         for name in after.lasts.keys() - before.lasts.keys() - survey.reach.keys():
             if after.dates.get(name, MAX_I64) <= before.horizon_ms:  # read and dropped

@@ -53,9 +53,10 @@ from luxrelay.archive.tables.delta import all_rows, retired
 from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position, open_folder
 from luxrelay.archive.tables.missing_reasons import rejected_codes
 from luxrelay.archive.tables.root import Root
+from luxrelay.archive.upkeep._accepted import KIND, Accepted, record
 from luxrelay.archive.upkeep._contested import unarchived
 from luxrelay.bus._patterns import TopicPattern
-from luxrelay.errors import ArchiveError
+from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.sync.heads import PeerHead
 
 if TYPE_CHECKING:
@@ -153,6 +154,10 @@ class AuditReport:
     missed: tuple[tuple[int, int], ...] = ()
     """From when to when, in Unix milliseconds, the archive was away for so long that relays no
     longer list all lanes of that time. It may lack messages for which no gap is known."""
+    accepted_gaps: tuple[ArchiveGap, ...] = ()
+    """Gaps that the operator has accepted as lost; they are not among `gaps`."""
+    accepted_missed: tuple[tuple[int, int], ...] = ()
+    """The same for `missed`."""
 
     @property
     def rows(self) -> int:
@@ -186,7 +191,7 @@ class AuditReport:
 
     @property
     def complete(self) -> bool:
-        """True when nothing is missing, doubled or still to be read."""
+        """True when nothing is missing, doubled or still to be read, apart from accepted losses."""
         unknown = self.cut or self.unreachable or self.missed
         return not (self.gaps or self.behind or self.duplicates or unknown)
 
@@ -198,10 +203,11 @@ def audit(
     relays: Sequence[str] = (),
     tls: Mapping[str, str] | None = None,
     rules: ArchiveRules | None = None,
+    accept_loss: bool = False,
 ) -> AuditReport:
     """Return what the archive at ``out`` contains and lacks.
 
-    It changes nothing, except that it first commits the rows that batches have staged.
+    Without ``accept_loss`` it changes nothing, but first commits the rows that batches have staged.
 
     Args:
         session: A running Spark.
@@ -209,8 +215,11 @@ def audit(
         relays: Addresses of relays to compare heads with; none to look at the tables alone.
         tls: As in `ingest`.
         rules: As in `ingest`; namespaces of the class Ephemeral are not waited for.
+        accept_loss: Record as accepted the missed times, and the gaps of which no relay has
+            anything. All ``relays`` must answer.
 
     Raises:
+        ArchiveArgumentError: ``accept_loss`` is given, and not every relay could be asked.
         ArchiveError: ``archive.foreign`` when there is no archive; ``archive.failed`` when Spark
             ends with an error.
         SyncUnreachableError: relays were given and none of them answers.
@@ -222,6 +231,9 @@ def audit(
         position, _ = _committed_position(folder.checkpoint)
     survey = _surveyed(position, options) if options else Survey({}, (), {}, {})
     heads, unreachable = survey.heads, survey.down
+    if accept_loss and (unreachable or not relays):
+        what = "a loss can be accepted only when every relay has said that it lacks the messages"
+        raise ArchiveArgumentError(what, where=", ".join(unreachable), hint="name the live relays")
     _drain_if_staged(session, folder)
     with spark_errors("audit"):
         found = counted(session.spark, folder)
@@ -259,7 +271,7 @@ def audit(
         by_copies[len(names)] = by_copies.get(len(names), 0) + count
         for name in names:
             by_relay[name] = by_relay.get(name, 0) + count
-    return AuditReport(
+    report = AuditReport(
         namespaces=tuple(namespaces[:NAMESPACES_MAX]),
         gaps=tuple(gaps),
         behind=tuple(_explained(folder, behind)),
@@ -274,6 +286,32 @@ def audit(
         unnamed=survey.unnamed if options and position.patterns else None,
         missed=_missed(folder, position),
     )
+    open_losses = _apart_from(Accepted(folder), report)
+    lost = [_span(gap) for gap in open_losses.gaps if not gap.held_by]
+    if not accept_loss or not (lost or open_losses.missed):
+        return open_losses
+    with running(session.spark, folder.path, KIND) as run:
+        record(run, lost, max((until for _, until in report.missed), default=0))
+    return _apart_from(Accepted(folder), report)
+
+
+def _apart_from(accepted: Accepted, report: AuditReport) -> AuditReport:
+    """Return a report with the accepted losses listed apart."""
+    gaps: dict[bool, list[ArchiveGap]] = {True: [], False: []}
+    for gap in report.gaps:
+        gaps[accepted.take(_span(gap))].append(gap)
+    until_ms = accepted.until_ms
+    return replace(
+        report,
+        gaps=tuple(gaps[False]),
+        accepted_gaps=tuple(gaps[True]),
+        missed=tuple((max(x, until_ms), y) for x, y in report.missed if y > until_ms),
+        accepted_missed=tuple((x, min(y, until_ms)) for x, y in report.missed if x < until_ms),
+    )
+
+
+def _span(gap: ArchiveGap) -> Span:
+    return Span(gap.namespace, gap.first, gap.last)
 
 
 def _surveyed(position: Position, options: SourceOptions) -> Survey:
@@ -313,7 +351,7 @@ def _named(
     gaps: Iterable[ArchiveGap], recorded: Sequence[GapRow], survey: Survey
 ) -> Iterable[ArchiveGap]:
     """Add to each gap its topic and whether it was evicted, by the table or by the relays."""
-    spans = {gap: Span(gap.namespace, gap.first, gap.last) for gap in gaps}
+    spans = {gap: _span(gap) for gap in gaps}
     topics = {row.namespace_id: row.topic for row in recorded if row.topic}
     topics |= survey.names_of(spans.values())
     early = [row.span for row in recorded if row.evicted and not row.superseded]

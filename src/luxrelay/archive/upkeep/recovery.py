@@ -2,7 +2,7 @@
 
 Nothing in the archive is trusted: each message goes through `decode` again, with its signature,
 before the store is handed it. A relay keeps only some candidates of a contested slot, so the
-expected root covers only those.
+expected root covers only those. When a lane has begun again, its newer message has the slot.
 
 Source: decisions J4, J11; LP-6440.
 """
@@ -22,6 +22,7 @@ from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import RAW
+from luxrelay.archive.tables._account import restarts_of
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.store.merkle import MerkleTree
 from luxrelay.store.messages import IncomingMessage, PutOutcome
@@ -50,7 +51,8 @@ class RestoreReport:
     stored: int
     """Messages that the store took, or had."""
     surplus: int
-    """Contents of contested slots that a relay does not keep."""
+    """Contents of contested slots that a relay does not keep, and messages whose sequence was used
+    again after their lane had begun again."""
     refused: int
     """Rows that are not valid messages, which means that the archive was altered."""
     expired: int
@@ -97,19 +99,25 @@ def restore(
     counts = dict.fromkeys(PutOutcome, 0)
     tree = MerkleTree()
     rules = current_rules(rules, reader._folder)  # noqa: SLF001
+    restarted = restarts_of(reader._folder)  # noqa: SLF001
     read = refused = 0
     for name in reader.namespaces() if namespaces is None else namespaces:
+        losers = reader.contended_losers(name)
         for page in _pages(reader, name):
             read += len(page)
             good = checked_messages(page, rules)
             refused += len(page) - len(good)
+            if name in restarted:  # the store would choose by content id, also an earlier message
+                kept = [x for x in good if x.header.content_id not in losers]
+                counts[PutOutcome.LOST_SLOT] += len(good) - len(kept)
+                good = kept
             if stay_ms:
                 good = _lasting(good, page, stay_ms)
             for outcome in target.put_many(good, now_ms):
                 counts[outcome] += 1
             if progress is not None:
                 progress(read)
-        tree.xor_batch(list(_kept(reader, name)))
+        tree.xor_batch([x for x in reader.content_ids(name) if x not in losers])
     return RestoreReport(
         read=read,
         stored=counts[PutOutcome.STORED] + counts[PutOutcome.DUPLICATE],
@@ -174,11 +182,3 @@ def checked_messages(page: Sequence[ArchivedMessage], rules: ArchiveRules) -> li
         for message, code, parent in zip(page, codes, parents, strict=True)
         if code == 0
     ]
-
-
-def _kept(reader: ArchiveReader, namespace: bytes) -> Iterator[bytes]:
-    """Yield the content ids of a namespace that a relay keeps."""
-    dropped = reader.contended_losers(namespace)
-    for content in reader.content_ids(namespace):
-        if content not in dropped:
-            yield content

@@ -18,6 +18,7 @@ from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import layout
 from luxrelay.store._head_log import Changed
+from luxrelay.store._horizons import ForgottenLane
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT
@@ -717,6 +718,11 @@ class StoreReading:
     def holds(self) -> list[str]:
         """Return the holds, which name the topics whose lanes wait for an archive, in order."""
         return sorted(self._ledger.holds.since_ms)
+
+    def _last_forgotten(self, topic: NamespaceId) -> ForgottenLane | None:
+        """Return the lane that `forgotten_ms` of a topic stands for, if the store can tell."""
+        with self._gate.passage():
+            return self._ledger.horizons.last_forgotten(self._database, topic)
 
     def _unread_ms(self, parents: Sequence[bytes], patterns: Sequence[str]) -> int:
         """Return a bound of `forgotten_ms` for an archive that has holds on these topics."""

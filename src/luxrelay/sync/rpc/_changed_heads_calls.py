@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc.connection import RelayConnection
 from luxrelay.sync.rpc.frames import to_head
@@ -24,12 +25,13 @@ class ChangedHeadsQuery(NamedTuple):
 
 
 class HorizonFields(NamedTuple):
-    """The fields of the message ``HorizonFields``."""
+    """The fields of the message ``Horizon``."""
 
     now_ms: int
     horizon_ms: int
     forgotten_ms: int
     unread_ms: int
+    last_forgotten: Sequence[pb.ForgottenLane] = ()
 
 
 class ChangedHeads(NamedTuple):
@@ -85,5 +87,6 @@ class ChangedHeadsCalls(RelayConnection):
             raise self._bad(str(error)) from None
         fields = answer.horizon
         times = fields.now_ms, fields.horizon_ms, fields.forgotten_ms, fields.unread_ms
-        horizon = HorizonFields(*times) if answer.HasField("horizon") else None
+        lanes = [x for x in fields.last_forgotten if len(x.namespace_id) == NAMESPACE_BYTES]
+        horizon = HorizonFields(*times, lanes) if answer.HasField("horizon") else None
         return ChangedHeads(heads, answer.next_cursor, answer.has_more, answer.restarted, horizon)

@@ -45,9 +45,11 @@ def horizon_of(
     unread_ms = store._unread_ms(parents, request.patterns)  # noqa: SLF001
     # Not held below stored lanes: one that waits for a retired archive would stop all forgetting.
     horizon_ms = min(store._empty_horizon_ms(topic, now_ms) for topic in topics)  # noqa: SLF001
+    lanes = filter(None, map(store._last_forgotten, parents))  # noqa: SLF001
     return pb.Horizon(
         now_ms=now_ms,
         horizon_ms=horizon_ms,
         forgotten_ms=max(0, forgotten_ms),
         unread_ms=max(0, min(forgotten_ms, unread_ms)),
+        last_forgotten=[pb.ForgottenLane(**each._asdict()) for each in lanes],
     )

@@ -8,12 +8,16 @@ from dataclasses import replace
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.archive.tables.commits import Run
+from luxrelay.archive.tables.delta import prepare_tables
+from luxrelay.archive.tables.folder import ArchiveFolder, writing
+from luxrelay.archive.upkeep._accepted import KIND, Accepted, record
 from luxrelay.archive.upkeep.completeness import (
     ArchiveGap,
     AuditReport,
     Behind,
     NamespaceAudit,
+    _apart_from,
     _behind,
     _explained,
     _listed,
@@ -146,3 +150,21 @@ def test_a_namespace_of_rejects_alone_is_behind_and_says_why(
         Behind(namespace=B, archived=0, head=2, rejected=(1005,)),
         behind[1],
     ]
+
+
+def test_an_accepted_loss_covers_no_later_one(tmp_path):
+    gap = ArchiveGap(namespace=A, first=3, last=5)
+    known = replace(WHOLE, gaps=(gap,), missed=((100, 200),))
+    with writing(tmp_path / "archive") as folder:
+        prepare_tables(folder)
+        assert not _apart_from(Accepted(folder), known).complete
+        record(Run(None, folder, KIND, 7), [Span(A, 3, 5)], 200)
+
+    found = _apart_from(Accepted(folder), known)
+    assert (found.complete, found.accepted_gaps) == (True, (gap,))
+    wider, other = replace(gap, last=6), replace(gap, namespace=B)
+    # The second of two equal gaps is of a lane that began again.
+    later = replace(WHOLE, gaps=(wider, other, gap, gap), missed=((100, 300),))
+    found = _apart_from(Accepted(folder), later)
+    assert found.gaps == (wider, other, gap)
+    assert (found.missed, found.accepted_missed) == (((200, 300),), ((100, 200),))

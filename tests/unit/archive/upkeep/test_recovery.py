@@ -13,6 +13,9 @@ from deltalake import DeltaTable, write_deltalake
 
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.tables._account import note_restarts
+from luxrelay.archive.tables.commits import Run
+from luxrelay.archive.tables.folder import writing
 from luxrelay.archive.upkeep.recovery import PAGE, restore
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, lane, sha3_commitment
 from luxrelay.bus.bound import sign_header_bound
@@ -182,3 +185,18 @@ def test_the_command_knows_a_network_with_bound_signatures(
     options = ["--store", str(tmp_path / "new"), "--network", "closed", "--bound"]
     assert main([*command, *options]) == 0
     assert json.loads(capsys.readouterr().out)["stored"] == 1
+
+
+@pytest.mark.parametrize("count", [6, 8, 10])
+def test_a_lane_that_began_again_has_its_newer_messages(archive_of, forge, store, tmp_path, count):
+    old = [forge(A, seq, b"old", timestamp=NOW - 9_000 + seq) for seq in range(1, 9)]
+    new = [forge(A, seq, b"new", timestamp=NOW - 1_000 + seq) for seq in range(1, count + 1)]
+    path = archive_of(tmp_path / "archive", old + new)
+    with writing(path) as folder:
+        note_restarts(Run(None, folder, "ingest", NOW), {A: (NOW - 5_000, 1)})
+
+    done = restore(ArchiveReader(path), store, now_ms=NOW)
+
+    assert (done.whole, done.stored, done.surplus) == (True, max(count, 8), min(count, 8))
+    assert store.head(A).contiguous_seq == max(count, 8)
+    assert store.verify() == []

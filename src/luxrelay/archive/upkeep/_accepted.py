@@ -1,0 +1,56 @@
+"""Losses that the operator has accepted: the audit still lists them, but does not fail for them.
+
+An acceptance is a receipt in the table ``runs``. It names ranges of sequences and the end of the
+time that was missed, so it covers no later loss.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final
+
+import pyarrow.compute as pc
+
+from luxrelay.archive.rows.schema import RUNS
+from luxrelay.archive.source.offsets import Span, beside
+from luxrelay.archive.tables.commits import Run
+from luxrelay.archive.tables.delta import all_rows
+from luxrelay.archive.tables.folder import ArchiveFolder
+
+KIND: Final = "accept-loss"
+
+
+def record(run: Run, gaps: Iterable[Span], missed_until_ms: int) -> None:
+    """Write the receipt of an acceptance."""
+    ranges = [(name.hex(), first, last) for name, first, last in gaps]
+    run.details |= {"gaps": ranges, "until_ms": missed_until_ms}
+    run.end(0)
+
+
+class Accepted:
+    """All acceptances of an archive, for one audit."""
+
+    def __init__(self, folder: ArchiveFolder) -> None:
+        self.until_ms = 0
+        """What was missed up to this time is accepted."""
+        self._spans: defaultdict[bytes, list[Span]] = defaultdict(list)
+        for row in all_rows(folder, RUNS, pc.field("kind") == KIND):
+            details = json.loads(row["details"])
+            self.until_ms = max(self.until_ms, details["until_ms"])
+            for name, first, last in details["gaps"]:
+                self._spans[lane := bytes.fromhex(name)].append(Span(lane, first, last))
+
+    def take(self, gap: Span) -> bool:
+        """Return whether a gap is accepted, and use that acceptance up.
+
+        A lane that begins again can lose the same sequences a second time.
+        """
+        spans = self._spans[gap.namespace]
+        for span in spans:
+            if span.first <= gap.first and gap.last <= span.last:
+                spans.remove(span)
+                spans += beside([span], [gap])
+                return True
+        return False
