@@ -12,6 +12,8 @@ from luxrelay.bus.constants import NAMESPACE_BYTES
 
 CHANGED_TOPICS_MAX: Final = 64
 """Topics in one question for `ChangedLanes`."""
+WATCHED_TOPICS_MAX: Final = 256
+"""Topics of one stream of heads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +63,31 @@ class TopicPage(NamedTuple):
     has_more: bool
     unnamed: int = 0
     """Topics that have messages and no known name; 0 unless counts were asked for."""
+
+
+class LaneEnd(NamedTuple):
+    """The latest message that a relay says it has of a lane."""
+
+    lane: NamespaceId
+    parent: NamespaceId
+    seq: int
+    timestamp: int
+
+    def to_json(self) -> dict[str, Any]:
+        """Return it with the names of a head's members."""
+        return {
+            "namespaceId": to_hex(self.lane),
+            "parentId": to_hex(self.parent),
+            "latestSeq": self.seq,
+            "latestTimestamp": self.timestamp,
+        }
+
+    @classmethod
+    def of(cls, said: Mapping[str, Any]) -> LaneEnd:
+        """Read what `to_json` returns; raises what a wrong form raises."""
+        lane, parent = (from_hex(said[x], NAMESPACE_BYTES) for x in ("namespaceId", "parentId"))
+        seq, time_ms = int(said["latestSeq"]), int(said["latestTimestamp"])
+        return cls(NamespaceId(lane), NamespaceId(parent), seq, time_ms)
 
 
 class ChangedLanes(NamedTuple):

@@ -44,6 +44,7 @@ from luxrelay._relay.subscriptions.sink import Sink
 from luxrelay._relay.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
 from luxrelay._relay.subscriptions.topic import TopicSubscriptions
 from luxrelay._relay.topics.carried_patterns import require_carried
+from luxrelay._relay.topics.head_watch import HeadWatches
 from luxrelay._relay.topics.hosted import DOCUMENTS_MAX, HostedNamespace
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus import NamespaceId, lane
@@ -100,6 +101,7 @@ class Relay:
         )
         self._topics = TopicSubscriptions(self.subscriptions)
         self._patterns = PatternSubscriptions(self.subscriptions, parts.names)
+        self.heads = HeadWatches(parts, self.work)
 
     @property
     def positions(self) -> int:

@@ -99,5 +99,10 @@ class HeadLog:
             complete = known and first + limit >= len(self._changes)
             return names, _CURSOR.pack(self._id, self._count), complete
 
+    def has_changed(self, name: NamespaceId, cursor: bytes) -> bool:
+        """Return whether a namespace has changed after a cursor; True for one of another log."""
+        log_id, seen = _parsed(cursor)
+        return log_id != self._id or seen > self._count or self._last.get(name, 0) > seen
+
     def _compact(self) -> None:
         self._changes = [(at, name) for at, name in self._changes if self._last.get(name) == at]

@@ -36,8 +36,8 @@ class Client(BrowserSocket):
 
     answers_pings = True
 
-    def __init__(self, address, token):
-        super().__init__(address, token, protocols=("luxrelay.v2", "luxrelay.v1"))
+    def __init__(self, address, token, *offers):
+        super().__init__(address, token, protocols=("luxrelay.v2", "luxrelay.v1", *offers))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket.settimeout(30)
         self.events, self.owed = defaultdict(list), defaultdict(int)

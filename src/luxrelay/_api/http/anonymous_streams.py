@@ -7,6 +7,9 @@ use evicts an anonymous stream, preferably the oldest without a subscription.
 One end user has at most ``user_max`` streams. The operator's tokens evict those of end users when
 no anonymous one is left.
 
+A witness's socket only borrows a free slot. It counts against no limit of the others, and is
+evicted before any of them.
+
 Source: docs/development/attacks.md.
 """
 
@@ -36,6 +39,7 @@ class StreamSlot:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     """The stream runs inside; an eviction cancels it."""
     subscribed: bool = False
+    is_witness: bool = False
     evicted: bool = False
 
 
@@ -55,6 +59,9 @@ class StreamSlots:
         self._user_max = user_max
         self._of_users: OrderedDict[StreamSlot, None] = OrderedDict()
         self._per_user: Counter[bytes] = Counter()
+        self._witnesses: dict[StreamSlot, None] = {}
+        self._witnesses_of: Counter[bytes | None] = Counter()
+        """By end user, and under None without a token."""
         self.on_evicted: Callable[[], None] = lambda: None
         """Called when a stream loses its slot to a new one."""
 
@@ -89,6 +96,8 @@ class StreamSlots:
     def take(self, caller: Caller) -> StreamSlot:
         """Occupy a slot in the step that checks for it; raises as `make_room` does."""
         self.make_room(caller)
+        if self._witnesses and len(self._slots) + len(self._witnesses) >= self._max:
+            self._evict(next(iter(self._witnesses)))
         slot = StreamSlot(_group(caller), caller.user)
         self._slots.add(slot)
         if slot.user:
@@ -98,8 +107,27 @@ class StreamSlots:
             self._anonymous[slot] = None
         return slot
 
+    def borrow(self, caller: Caller) -> StreamSlot:
+        """Occupy a free slot for a witness; raises `GatewayError` without one."""
+        slot = StreamSlot(_group(caller), caller.user, is_witness=True)
+        count = self._witnesses_of[_owner(slot)]
+        if slot.user and count >= self._user_max:
+            raise busy_refusal("user_subscribers_max", f"this user has {count} witness sockets")
+        if slot.group is not None and count >= self._anonymous_max:
+            raise busy_refusal("anonymous_subscribers_max", f"{count} witness sockets are open")
+        if len(self._slots) + len(self._witnesses) >= self._max:
+            raise busy_refusal("subscribers_max", "no slot is free for a witness", self._hint)
+        self._witnesses[slot] = None
+        self._witnesses_of[_owner(slot)] += 1
+        return slot
+
     def leave(self, slot: StreamSlot) -> None:
         """Free a slot, unless it was evicted."""
+        if slot in self._witnesses:
+            del self._witnesses[slot]
+            self._witnesses_of[owner := _owner(slot)] -= 1
+            if not self._witnesses_of[owner]:
+                del self._witnesses_of[owner]
         self._slots.discard(slot)
         self._anonymous.pop(slot, None)
         if slot in self._of_users:
@@ -113,6 +141,10 @@ class StreamSlots:
         self.on_evicted()
         slot.evicted = True
         slot.scope.cancel()
+
+
+def _owner(slot: StreamSlot) -> bytes | None:
+    return slot.user if slot.group is None else None
 
 
 def _group(caller: Caller) -> bytes | None:

@@ -18,9 +18,10 @@ from functools import partial
 from hashlib import sha1
 from typing import Final
 
-from luxrelay._api.http.anonymous_streams import StreamSlot
+from luxrelay._api.http.anonymous_streams import StreamSlot, StreamSlots
 from luxrelay._api.http.connection import Admission
 from luxrelay._api.http.exchange import HttpRequest, MethodError, Response, Route, Stream
+from luxrelay._api.http.multiplex.frames import WITNESS_OFFER
 from luxrelay._api.http.parameters import parsed
 from luxrelay._api.http.request_head import RequestHead
 from luxrelay._limits.cost import Payer, price_of_bytes
@@ -204,7 +205,7 @@ class RoutedApp:
             known=bool(caller.name),
             user=caller.user,
             # Last, so that a request which is refused neither takes a slot nor evicts anybody.
-            slot=route.takeover.slots.take(caller) if route.takeover else None,
+            slot=_slot(route.takeover.slots, caller, head) if route.takeover else None,
         )
 
     def _body_bytes_max(self, route: Route) -> int:
@@ -368,6 +369,10 @@ def _topics(head: RequestHead) -> Iterator[str]:
 
 def _protocols(head: RequestHead) -> list[str]:
     return [p.strip() for p in head.headers.get("sec-websocket-protocol", "").split(",")]
+
+
+def _slot(slots: StreamSlots, caller: Caller, head: RequestHead) -> StreamSlot:
+    return slots.borrow(caller) if WITNESS_OFFER in _protocols(head) else slots.take(caller)
 
 
 def _handshake(head: RequestHead, subprotocol: str) -> Response:

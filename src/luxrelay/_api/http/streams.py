@@ -67,7 +67,7 @@ class Streams:
             hint="" if relay.config.subscribers_max else capacity.warning,
         )
         self.subprotocols: Sequence[str] = (frames.SUBPROTOCOL, SUBPROTOCOL)
-        self._quota = StreamQuota(relay.config)
+        self._quota, self._witness_quota = StreamQuota(relay.config), StreamQuota(relay.config)
         self._heartbeat = Heartbeat(relay.config.ping_ms)
         self._event_ids = SharedIds()
         self._journals = Journals()
@@ -88,7 +88,8 @@ class Streams:
         )
         session: MultiplexSession | WebSocketSession
         if request.subprotocol == frames.SUBPROTOCOL:
-            shared = self.counters, self._quota, self._faults
+            quota = self._witness_quota if slot.is_witness else self._quota
+            shared = self.counters, quota, self._faults
             offered = request.headers.get("sec-websocket-protocol", "").split(",")
             parts = frames.PARTS_OFFER in map(str.strip, offered)
             session = MultiplexSession(relay, *shared, caller=caller, socket=socket, parts=parts)

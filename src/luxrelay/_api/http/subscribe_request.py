@@ -91,6 +91,7 @@ def _prefix(value: Any, where: str) -> Any:
     return found
 
 
+PATTERNS: Final = JsonType(_patterns)
 _GAP_WAIT: Final = integer(0, GAP_WAIT_MS_MAX, f"milliseconds up to {GAP_WAIT_MS_MAX}")
 _RATE: Final = integer(0, RATE_MAX, f"messages a second up to {RATE_MAX}")
 _LAST: Final = integer(1, LAST_MAX, f"a number from 1 to {LAST_MAX}")
@@ -102,7 +103,7 @@ class SubscribeMessage(SocketMessage, SubscribeRequest):
     """``subscribe``; `decode_subscribe` also checks that its members fit together."""
 
     namespaces: Sequence[NamespaceId] = json_field(_namespaces, ())
-    patterns: Sequence[TopicPattern] = json_field(JsonType(_patterns).or_null(()), ())
+    patterns: Sequence[TopicPattern] = json_field(PATTERNS.or_null(()), ())
     after: int | None = json_field(JsonType(_after), 0)
     last: int = json_field(_LAST.or_null(0), 0)
     since_ms: int = json_field(_SINCE.or_null(0), 0, name="since")

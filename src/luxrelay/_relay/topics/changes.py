@@ -7,7 +7,6 @@ from its end, in memory, so idle lanes cost nothing and a backlog does not hide 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from functools import cache
 from typing import Final
 
@@ -19,12 +18,33 @@ from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.errors import SyncArgumentError
+from luxrelay.store import RelayStore
 from luxrelay.sync.cursors import CursorSeal
 
 SCANNED_MAX: Final = 4096
 """Most changes, of any topic, that one request scans."""
 
 Wanted = TopicPattern | Collection[NamespaceId]
+
+
+class ChangeCursors:
+    """Encrypts positions in the log, which would count the changes of other users' topics."""
+
+    def __init__(self, store: RelayStore) -> None:
+        # The log counts from 0 at each start, so an earlier cursor would hide changes.
+        purpose = b"changes%d" % store.losers.opened_ms
+        self._seal = EncryptedCursors(CursorSeal(store.cursor_key, purpose))
+
+    def open(self, cursor: bytes) -> bytes:
+        """Return the position; empty for a cursor of another relay, which is as good as none."""
+        try:
+            return self._seal.open(cursor)
+        except SyncArgumentError:
+            return b""
+
+    def seal(self, position: bytes) -> str:
+        """Return the cursor that a client gets."""
+        return self._seal.seal(position).hex()
 
 
 def changed_lanes(
@@ -37,14 +57,12 @@ def changed_lanes(
 
     """
     selects = _selector(parts, caller, wanted)
-    # In clear, the cursor would count the changes of other users' topics.
-    seal, position = EncryptedCursors(CursorSeal(parts.store.cursor_key, b"changes")), b""
-    with suppress(SyncArgumentError):  # it is of another relay, which is as good as none
-        position = seal.open(cursor)
+    cursors = ChangeCursors(parts.store)
+    position = cursors.open(cursor)
     lanes, following, complete = parts.store._newest_changes(position, SCANNED_MAX)  # noqa: SLF001
     found = [(lane, (seq, time_ms)) for lane, topic, seq, time_ms in lanes if selects(lane, topic)]
     complete &= len(found) <= limit
-    return ChangedLanes(dict(found[:limit]), seal.seal(following).hex(), complete)
+    return ChangedLanes(dict(found[:limit]), cursors.seal(following), complete)
 
 
 def _selector(

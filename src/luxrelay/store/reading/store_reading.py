@@ -638,6 +638,10 @@ class StoreReading:
             ]
         return lanes, cursor, complete
 
+    def _has_changed(self, lane: NamespaceId, cursor: bytes) -> bool:
+        """Return whether a lane may have changed after a cursor of `_newest_changes`."""
+        return self._ledger.changes.has_changed(lane, cursor)
+
     def topics_with_messages(self) -> set[NamespaceId]:
         """Return the parents of all lanes that have messages; reads no disk."""
         return {state.parent for state in [*self._ledger.states.values()] if state.messages}

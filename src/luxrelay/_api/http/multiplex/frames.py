@@ -30,6 +30,8 @@ from luxrelay.errors import GatewayError
 SUBPROTOCOL: Final = "luxrelay.v2"
 PARTS_OFFER: Final = "luxrelay.parts"
 """Among the offered subprotocols, it asks for long messages in parts."""
+WITNESS_OFFER: Final = "luxrelay.witness"
+"""Among them, it marks a socket that only watches heads, and must not displace a subscriber."""
 CREDIT_BYTES: Final = 1024 * 1024
 """What a subscription starts with, unless its ``open`` says otherwise."""
 LANES_MAX: Final = 256
@@ -107,16 +109,17 @@ class Refresh(ClientFrame):
 
 
 class Open(ClientFrame):
-    """Start a subscription, or join a group."""
+    """Start a subscription, join a group, or watch heads."""
 
     stream: int = json_field(_NUMBER)
     credit: int = json_field(_NUMBER, CREDIT_BYTES)
     subscribe: dict[str, Any] | None = json_field(_OBJECT, None)
     join: dict[str, Any] | None = json_field(_OBJECT, None)
+    heads: dict[str, Any] | None = json_field(_OBJECT, None)
 
     def __post_init__(self) -> None:
-        if (self.subscribe is None) == (self.join is None):
-            raise GatewayError("expected either subscribe or join", where="open")
+        if (self.subscribe, self.join, self.heads).count(None) != 2:
+            raise GatewayError("expected either subscribe, join or heads", where="open")
 
 
 class Positions(ClientFrame):

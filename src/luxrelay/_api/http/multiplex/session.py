@@ -139,7 +139,7 @@ class MultiplexSession:
             "hello",
             **self._relay.parts.fitness.current.to_json(),
             requestsMax=self._relay.config.socket_requests_max,
-            features=["progress", "fitness", "pacing", "proof"],
+            features=["progress", "fitness", "pacing", "proof", "heads"],
             **self._terms(),
         )
         try:

@@ -1,16 +1,18 @@
-"""`StreamTable`: the subscriptions and group members of one multiplexed WebSocket."""
+"""`StreamTable`: the streams of one multiplexed WebSocket."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import trio
 
 from luxrelay._api.http.group_frames import JoinMessage, WebSocketMemberSink, apply_report
 from luxrelay._api.http.multiplex.frames import Open, without_names
+from luxrelay._api.http.multiplex.heads import HeadsRequest, send_heads
 from luxrelay._api.http.multiplex.quota import StreamQuota
 from luxrelay._api.http.multiplex.scheduler import Scheduler
 from luxrelay._api.http.multiplex.stream_socket import StreamSocket
@@ -27,12 +29,13 @@ from luxrelay.errors import GatewayError, LuxRelayError
 
 STARTING_MAX: Final = 4
 """Streams of one connection that start at once; a thousand would fill the relay's work queue."""
+_Request = SubscribeMessage | JoinMessage | HeadsRequest
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class _StreamEntry:
     number: int
-    request: SubscribeMessage | JoinMessage
+    request: _Request
     topics: Sequence[str]
     """The names in a subscription."""
     socket: StreamSocket
@@ -50,6 +53,10 @@ class _StreamEntry:
         if self.is_starting:
             self.is_starting = False
             self.starting.release_on_behalf_of(self)
+
+
+def _rights(caller: Caller) -> tuple[object, object]:
+    return caller.scopes, caller.topics
 
 
 class StreamTable:
@@ -99,10 +106,12 @@ class StreamTable:
         """
         if frame.stream in self._streams:
             raise GatewayError("the stream was open already", where="open.stream")
-        request: SubscribeMessage | JoinMessage
+        request: _Request
         topics: Sequence[str] = ()
         if frame.join is not None:
             request, credit = JoinMessage.decode(frame.join, "join"), None
+        elif frame.heads is not None:
+            request, credit = HeadsRequest.decode(frame.heads, "heads"), frame.credit
         else:
             (value, topics), credit = without_names(frame.subscribe or {}), frame.credit
             request = decode_subscribe(value, self._relay.config)
@@ -161,7 +170,10 @@ class StreamTable:
         for stream in list(self._streams.values()):
             request = stream.request
             try:
-                if isinstance(request, SubscribeMessage) and request.patterns:
+                if isinstance(request, HeadsRequest):
+                    if _rights(caller) != _rights(before):
+                        self._fail(stream, None)
+                elif isinstance(request, SubscribeMessage) and request.patterns:
                     allowed = TopicSelection.of(caller, request.patterns)
                     if allowed != TopicSelection.of(before, request.patterns):
                         self._fail(stream, None)  # the client opens it again, at its positions
@@ -205,9 +217,15 @@ class StreamTable:
             sink.turn, sink.page_bytes = stream.socket.turn, lambda: self._scheduler.page_bytes
             naming = relay.with_topics(caller, stream.topics)
             await relay.subscribe(naming, request, sink, task_status=stream)
+        elif isinstance(request, HeadsRequest):
+            await send_heads(relay, caller, request, stream.socket, partial(self._watch, stream))
         else:
             member = WebSocketMemberSink(*parts, binary=request.format == "binary")
             await relay.groups.serve(caller, request, member, task_status=stream)
+
+    def _watch(self, stream: _StreamEntry) -> None:
+        stream.started()
+        self._on_subscribed()
 
     def _fail(self, stream: _StreamEntry, error: Exception | None) -> None:
         if not stream.socket.closed:
