@@ -250,6 +250,31 @@ test("a handler that hangs fails at its time limit, and the worker goes on", asy
   await assert.rejects(client.work(topicOf(t), handler, { group: "g", timeoutMs: 0 }), /timeoutMs/);
 });
 
+test("a slip in a handler finishes no job: a generator, or blocking past the time limit", async (t) => {
+  const [client, attempts] = [new Client(direct(a), { onWarning: () => {} }), []];
+  t.after(() => client.close({ flush: false }));
+  await client.publish(topicOf(t), "job");
+  const generator = async function* () {};
+  await assert.rejects(client.work(topicOf(t), generator, { group: "g" }), /generator/);
+  const handler = ({ attempt }) => {
+    attempts.push(attempt);
+    if (attempt === 1) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 250);
+    return attempt === 2 ? generator() : undefined;
+  };
+  await client.work(topicOf(t), handler, { group: "g", timeoutMs: 200, retryDelaysMs: [0] });
+
+  await eventually(() => attempts.includes(3));
+});
+
+test("a member that changes a setting of its group says so", async (t) => {
+  const { client } = await joined(t, 0, { ackWaitMs: 5000 });
+  const warn = t.mock.method(console, "warn", () => {});
+  await client.join(topicOf(t), "g", { ackWaitMs: 5000, maxAttempts: 2 });
+
+  assert.equal(warn.mock.callCount(), 1);
+  assert.match(warn.mock.calls[0].arguments[0], /maxAttempts of the group g from 5 to 2/);
+});
+
 test("a worker keeps a job for longer than the group's timeout, under the name of its process", async (t) => {
   const [network, attempts] = [new Network(), []];
   const client = new Client(network.connect([a]));

@@ -25,6 +25,7 @@ import anyio.lowlevel
 from luxrelay._foreign import describe_at
 from luxrelay._model.groups import WINDOW_MAX
 from luxrelay.client._core.activity import LOG
+from luxrelay.client._core.groups.job import DONE
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.requests.envelopes import Request
 from luxrelay.client.group import Group, milliseconds
@@ -61,6 +62,8 @@ class WorkerRun:
             raise ClientArgumentError("a function is expected", where="handler")
         if blocking and inspect.iscoroutinefunction(handler):
             raise _needs_a_loop()
+        if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+            raise _yields()
         if type(concurrency) is not int or not 1 <= concurrency <= WINDOW_MAX:
             what = f"a whole number from 1 to {WINDOW_MAX} is expected"
             raise ClientArgumentError(what, where="concurrency")
@@ -197,17 +200,21 @@ class _Running:
 
         At that limit the supervisor calls ``abandon``.
         """
-        self._attempts[id(job)] = _Attempt(job, time.monotonic(), abandon)
+        began = time.monotonic()
+        self._attempts[id(job)] = _Attempt(job, began, abandon)
         try:
             yield
-        except _UnawaitedError:
+        except _NotRunError:
             raise
         except Exception as raised:  # noqa: BLE001 - the application's, and only this job's
             error = _original(raised)
             LOG.error(_FAILED, job.attempt, job.header.seq, job.topic, exc_info=error)
             self._rules.fail(job, describe_at(error))  # its text may hold secrets, and is stored
         else:
-            job.ack()
+            if time.monotonic() - began < self._rules.timeout_s:
+                job.ack()
+            elif id(job) in self._attempts:  # a blocked event loop has kept the supervisor out
+                self._rules.time_out(job)
         finally:
             with self._ending:
                 self._attempts.pop(id(job), None)
@@ -243,8 +250,8 @@ class _Running:
             )  # fmt: skip
 
 
-class _UnawaitedError(ClientArgumentError):
-    """A blocking client was given a handler that has to be awaited."""
+class _NotRunError(ClientArgumentError):
+    """A handler has returned its work undone, as an awaitable or a generator."""
 
 
 class _EscapedError(Exception):
@@ -272,7 +279,28 @@ def _original(error: Exception) -> BaseException:
 
 def _needs_a_loop() -> ClientArgumentError:
     hint = "use AsyncClient for an async function"
-    return _UnawaitedError("the handler returns an awaitable", where="handler", hint=hint)
+    return _NotRunError("the handler returns an awaitable", where="handler", hint=hint)
+
+
+def _yields() -> ClientArgumentError:
+    hint = "calling it runs none of its code; use return instead of yield"
+    return _NotRunError("the handler is a generator", where="handler", hint=hint)
+
+
+def _outcome(result: Any) -> Any:
+    """Return a handler's result, or raise if that is work which nobody would do."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise _yields()
+    return None if result is DONE else result
+
+
+def _never_awaits(handler: Any) -> bool:
+    """Return whether a handler is a plain ``def``; a lambda may return an awaitable."""
+    while isinstance(handler, partial):
+        handler = handler.func
+    forms = handler, inspect.unwrap(handler), type(handler).__call__
+    is_lambda = getattr(handler, "__name__", "") == "<lambda>"
+    return not (is_lambda or any(map(inspect.iscoroutinefunction, forms)))
 
 
 def checked_group(group: Group | str) -> Group:
@@ -306,7 +334,7 @@ def _called(handler: Callable[[_Item], Any], item: _Item, run: WorkerRun) -> Any
         raise
     except BaseException as error:  # the handler's own: no signal is raised in this thread
         raise _escaped(error, run) from error
-    if inspect.isawaitable(result):  # its work is not done, and never would be
+    if inspect.isawaitable(result := _outcome(result)):  # its work would never be done
         getattr(result, "close", lambda: None)()
         raise _needs_a_loop()
     return result
@@ -337,7 +365,7 @@ def serve(
                 answer = _called(handler, request, run)
                 with _reply_may_fail(topic):
                     service.reply(request, b"" if answer is None else answer)
-            except _UnawaitedError:
+            except _NotRunError:
                 raise
             except Exception as error:  # noqa: BLE001 - the application's, and only this request's
                 service.fail(request, _reason(_original(error), topic))
@@ -419,7 +447,10 @@ class _Threads:
 async def _awaited(handler: Callable[[_Item], Any], item: _Item, run: WorkerRun) -> Any:
     try:
         result = handler(item)
-        return await result if inspect.isawaitable(result) else result
+        result = await result if inspect.isawaitable(result) else result
+        while inspect.iscoroutine(result):  # ``return work(job)`` without its ``await``
+            result = await result
+        return _outcome(result)
     except Exception:
         raise
     except BaseException as error:
@@ -439,6 +470,10 @@ async def work_async(
     rules: JobRules,
 ) -> None:
     """Do as `work` does; the subscriber is not open yet."""
+    if rules.timeout_s < math.inf and _never_awaits(handler):
+        what = "a handler that is not async blocks the event loop, and cannot be cancelled"
+        hint = "define it with async def, or use Client.work, which runs it in a thread"
+        raise ClientArgumentError(what, where="timeout_s", hint=hint)
     running = _Running(lambda: jobs.ack_wait_s, rules, run)
 
     async def handle(job: TopicMessage) -> None:
@@ -461,6 +496,8 @@ async def serve_async(
                 answer = await _awaited(handler, request, run)
                 with _reply_may_fail(service.topic):
                     await service.reply(request, b"" if answer is None else answer)
+            except _NotRunError:
+                raise
             except Exception as error:  # noqa: BLE001 - the application's, and only this request's
                 await service.fail(request, _reason(_original(error), service.topic))
 

@@ -21,7 +21,7 @@ import {
   type RequestOptions,
   RequestTimeoutError,
 } from "./requests.js";
-import { handleAll, type JobHandler, startWorker, type Worker, type WorkOptions } from "./worker.js";
+import { handleAll, type JobHandler, refuseGenerator, startWorker, type Worker, type WorkOptions } from "./worker.js";
 
 /** Beyond so many, the idle stream that was used longest ago is closed. An end user may have 256 streams. */
 const REPLY_TOPICS_MAX = 128;
@@ -140,6 +140,7 @@ export class Client extends PageClient {
 
     return this.adopt(async (signal) => {
       requirePositive({ maxInFlight });
+      refuseGenerator(handler);
       await this.withPublisher(replyTopic, () => Promise.resolve());
       const { relay } = this;
       const source = await (group

@@ -303,6 +303,12 @@ export class Member implements AsyncIterable<Job> {
 
   #joined(stream: SocketStream, joined: JsonObject): void {
     this.#ackWaitMs = integer(joined["ackWaitMs"]);
+    for (const [name, value] of Object.entries(object(joined["previous"] ?? {}))) {
+      const change = `from ${JSON.stringify(value)} to ${JSON.stringify(this.#request[name])}`;
+      if (GROUP_OPTIONS.some((each) => each === name)) {
+        console.warn(`luxrelay: this member has changed ${name} of the group ${this.group} ${change}, for all members`);
+      }
+    }
     this.#stream = stream;
     this.#request = { memberSince: integer(joined["createdAt"]), ...this.#request, start: undefined };
     this.#relays.opened = this.#relays.patient = true;

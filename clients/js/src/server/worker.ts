@@ -34,6 +34,12 @@ interface Source<Item> {
   close(): Promise<void>;
 }
 
+/** Throws for a generator function or its result: calling one runs none of its code, so its work would be lost. */
+export function refuseGenerator<T>(value: T): T {
+  if (!Object.prototype.toString.call(value).includes("Generator")) return value;
+  throw new ArgumentError("the handler is a generator; use return instead of yield");
+}
+
 /** Passes what a source delivers to `handle`, which must not reject; closes the source at the end. */
 export function handleAll<Item>(
   source: Source<Item>,
@@ -72,6 +78,7 @@ export async function startWorker(
   warn: (error: Error) => void,
 ): Promise<Worker> {
   requirePositive({ timeoutMs });
+  refuseGenerator(handler);
   if (!retryDelaysMs.length || !retryDelaysMs.every((each) => each >= 0 && each <= DELAY_MS_MAX)) {
     throw new ArgumentError(`retryDelaysMs must list delays from 0 to ${DELAY_MS_MAX} milliseconds`);
   }
@@ -81,14 +88,17 @@ export async function startWorker(
   const attempt = async (job: Job): Promise<void> => {
     const limit = new AbortController();
     const late = `the handler ran longer than ${timeoutMs / 1000} s`;
-    const stopTimer = after(timeoutMs, () => {
+    const timeOut = (): void => {
       limit.abort(new DOMException(late, "TimeoutError"));
-    });
+    };
+    const [endsAt, stopTimer] = [performance.now() + timeoutMs, after(timeoutMs, timeOut)];
     const progress = setInterval(() => {
       job.inProgress();
     }, member.ackWaitMs / 4);
     try {
-      await abortable(Promise.resolve(handler(job, limit.signal)), limit.signal);
+      refuseGenerator(await abortable(Promise.resolve(handler(job, limit.signal)), limit.signal));
+      if (performance.now() >= endsAt) timeOut(); // a handler that never waits has kept the timer out
+      limit.signal.throwIfAborted();
     } catch (error) {
       warn(error as Error);
       // An error's text may hold secrets, and a dead letter is stored.

@@ -53,6 +53,13 @@ _DELAY: Final = integer(0, WAIT_MS_MAX, f"delays of 0 to {WAIT_MS_MAX} milliseco
 _DELAYS: Final = mapping(_CONTENT_ID, _DELAY, REPORTED_MAX, "content ids")
 _ERROR: Final = string(ERROR_CHARS_MAX, f"texts of {ERROR_CHARS_MAX} characters at most")
 _ERRORS: Final = mapping(_CONTENT_ID, _ERROR, REPORTED_MAX, "content ids")
+_SETTINGS: Final = {
+    "ordered": "ordered",
+    "ack_wait_ms": "ackWaitMs",
+    "max_attempts": "maxAttempts",
+    "dead_letters": "deadLetters",
+    "ids_per_sender": "idsPerSender",
+}
 
 
 class JoinMessage(SocketMessage, JoinRequest):
@@ -134,12 +141,13 @@ class WebSocketMemberSink:
         self._on_joined = on_joined
         self._binary = binary
         self._parent = NamespaceId(b"")
+        self.previous: Mapping[str, object] = {}
 
     async def joined(self, group: GroupRecord) -> None:
         """Send ``joined``."""
         self._on_joined()
         self._parent, settings = topic_namespace(group.topic), group.settings
-        value = {
+        value: dict[str, Any] = {
             "type": "joined",
             "createdAt": group.created_ms,
             "ordered": settings.ordered,
@@ -147,6 +155,9 @@ class WebSocketMemberSink:
             "maxAttempts": settings.max_attempts,
             "deadLetters": settings.dead_letters or None,
         }
+        changed = ((name, x) for name, x in self.previous.items() if x != getattr(settings, name))
+        if previous := {_SETTINGS[name]: each for name, each in changed}:
+            value["previous"] = previous
         await self._socket.send([json_text(value)])
 
     async def send(self, output: Output, saved_id: int | None) -> None:

@@ -8,8 +8,8 @@ the relay signs one only while the group has a valid token that could publish th
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
-from typing import Final
+from dataclasses import fields, replace
+from typing import Any, Final
 
 from luxrelay._model.groups import DEAD_LETTERS, JoinRequest
 from luxrelay._relay.access.auth import Caller, Scope, authorize
@@ -97,6 +97,12 @@ def _taken(record: GroupRecord) -> GatewayError:
     )
 
 
+def settings_given(request: JoinRequest) -> dict[str, Any]:
+    """Return the settings that a join names."""
+    names = (each.name for each in fields(GroupSettings))
+    return {name: value for name in names if (value := getattr(request, name)) is not None}
+
+
 def settings_for(
     caller: Caller, request: JoinRequest, before: GroupSettings, hosts: Hosts
 ) -> GroupSettings:
@@ -107,9 +113,7 @@ def settings_for(
 
     """
     _require_hosted(request.topic, hosts, "join.topic")
-    names = "ordered", "ack_wait_ms", "max_attempts", "dead_letters", "ids_per_sender"
-    given = {name: value for name in names if (value := getattr(request, name)) is not None}
-    settings = replace(before, **given)
+    settings = replace(before, **settings_given(request))
     if not settings.max_attempts:
         return replace(settings, dead_letters="")
     if caller.senders is not None and request.dead_letters is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from typing import Final, Protocol
 
 import trio
@@ -46,6 +47,9 @@ class Member(Protocol):
 
 class MemberSink(Protocol):
     """A transport's end of a membership."""
+
+    previous: Mapping[str, object]
+    """Of each setting that the join names, the value before it; empty for a new group."""
 
     async def joined(self, group: GroupRecord) -> None:
         """Confirm the join."""

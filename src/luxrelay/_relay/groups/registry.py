@@ -166,6 +166,9 @@ class Groups:
         key, coordination = (request.topic, request.group), self._coordination
         if not hops:
             await self._wait_for_refill()
+            if (runner := self.runners.get(key)) is not None and runner.record.created_ms:
+                named = access.settings_given(request)
+                sink.previous = {name: getattr(runner.record.settings, name) for name in named}
         # An unfit relay gives up its groups, but may be the only way between two others.
         with nullcontext() if hops else self._parts.fitness.serving(Service.GROUPS):
             if coordination is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -57,11 +57,11 @@ class TopicMessage:
         """Its place in the topic's history: the ``before`` of a page of older messages."""
         return cursor_of(self.header)
 
-    def ack(self, *, wait: bool = False) -> None:
+    def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """Finish a job of a group; nothing else does.
 
         Any thread or task may call this, `nak`, `in_progress` and `reject`, and none of them waits.
-        Only the first that settles a job counts.
+        Only the first that settles a job counts. The result need not be awaited, but may be.
 
         Args:
             wait: Block the thread until the relay has saved it. A task awaits the subscriber's
@@ -75,7 +75,7 @@ class TopicMessage:
         del wait
         raise _no_job("ack")
 
-    def nak(self, delay_s: float = 0.0, error: str = "") -> None:
+    def nak(self, delay_s: float = 0.0, error: str = "") -> Awaitable[None]:
         """Have the job delivered again after ``delay_s`` seconds; it counts as a failed attempt.
 
         If it was the last attempt, its dead letter has the first 200 characters of ``error``.
@@ -83,11 +83,11 @@ class TopicMessage:
         del delay_s, error
         raise _no_job("nak")
 
-    def in_progress(self) -> None:
+    def in_progress(self) -> Awaitable[None]:
         """Start the job's ``ack_wait_s`` again."""
         raise _no_job("in_progress")
 
-    def reject(self, error: str = "") -> None:
+    def reject(self, error: str = "") -> Awaitable[None]:
         """Make the job a dead letter at once."""
         del error
         raise _no_job("reject")

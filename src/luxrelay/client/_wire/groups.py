@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from luxrelay._model.groups import Blocked, JoinRequest, MemberReport
@@ -26,6 +26,8 @@ class Joined(GroupEvent):
     ack_wait_s: float
     max_attempts: int
     dead_letters: str
+    previous: Mapping[str, object] = field(default_factory=dict)
+    """The settings that this join has changed, by their names in the frame, as they were."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +119,8 @@ class GroupDecoder(EventDecoder):
             case "joined":
                 self.unanswered = 0
                 numbers = int(value["createdAt"]), int(value["ackWaitMs"]) / 1000
-                return Joined(*numbers, int(value["maxAttempts"]), str(value["deadLetters"] or ""))
+                letters, previous = str(value["deadLetters"] or ""), dict(value.get("previous", {}))
+                return Joined(*numbers, int(value["maxAttempts"]), letters, previous)
             case "saved":
                 return Saved(int(value["id"]))
             case "revoked":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final, Protocol
@@ -68,6 +68,7 @@ class _RemoteMember:
         self._pipe, self._number = pipe, join.number
         self.request, self.caller = join.request, caller
         self.member: Member | None = None
+        self.previous: Mapping[str, object] = {}
         self.scope = trio.CancelScope()
         self._credit = trio.Semaphore(OUTPUTS_MAX)
 

@@ -308,6 +308,12 @@ class GroupConnector:
             words = "%sthe group %s continues at %s, which may repeat what was handled elsewhere"
             left = f"relay {self._relays.place(self._last)}: {why}; " if why else ""
             LOG.warning(words, left, request.group, self._relays.place(link.relay))
+        for name, value in join_frame(request).items():
+            if name in joined.previous:
+                words = (
+                    "this member has changed %s of the group %s from %.80r to %r, for all members"
+                )
+                LOG.warning(words, name, request.group, joined.previous[name], value)
         endless = joined.max_attempts and not joined.dead_letters
         if endless and self.needs_dead_letters and not self._opened:
             LOG.warning(

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from luxrelay._model.groups import ERROR_CHARS_MAX
 from luxrelay._parsing.text import clean
@@ -23,6 +23,18 @@ class Held:
     content_id: ContentId
     receiving: Receiving
     settled: bool = False
+
+
+class _Done:
+    """What a job's calls return. Other clients' calls are awaited, and an error for that habit
+    would skip the rest of a handler whose job is already acknowledged.
+    """
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from ()
+
+
+DONE: Final = _Done()
 
 
 class _Settler(Protocol):
@@ -55,23 +67,32 @@ class Job(TopicMessage):
         values = self.payload, self.header, self.late, self.attempt
         return TopicMessage, values, [*values, self.topic, self.attributes, self.id]
 
-    def ack(self, *, wait: bool = False) -> None:
+    def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """See `TopicMessage.ack`."""
-        self._member.finish(self._held)
         if wait:
-            self._member.block_on(self._member.ack)
+            self._member.block_on(self._ack_durably)
+        else:
+            self._member.finish(self._held)
+        return DONE
 
-    def nak(self, delay_s: float = 0.0, error: str = "") -> None:
+    async def _ack_durably(self) -> None:
+        self._member.finish(self._held)  # only here, so that a refused wait finishes nothing
+        await self._member.ack()
+
+    def nak(self, delay_s: float = 0.0, error: str = "") -> Awaitable[None]:
         """See `TopicMessage.nak`."""
         self._member.fail(self._held, milliseconds(delay_s, "delay_s"), _short(error))
+        return DONE
 
-    def in_progress(self) -> None:
+    def in_progress(self) -> Awaitable[None]:
         """See `TopicMessage.in_progress`."""
         self._member.progress(self._held)
+        return DONE
 
-    def reject(self, error: str = "") -> None:
+    def reject(self, error: str = "") -> Awaitable[None]:
         """See `TopicMessage.reject`."""
         self._member.fail(self._held, None, _short(error))
+        return DONE
 
 
 def _short(error: object) -> str:
