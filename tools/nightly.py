@@ -59,13 +59,13 @@ PARTS: dict[str, Part] = {
         "SEEDS=1",
     ),
     "history-links-release": Part(
-        "history SEEDS=1-5 'ARGS=--workloads messages,fleet --release f31dd203 "
+        "history SEEDS=1-5 'ARGS=--workloads messages,fleet --release 5c3ce7e3 "
         "--faults link,flap,kill,restart'",
         "SEEDS=1",
     ),
     "history-progress": Part("npm history SEEDS=1-2 'ARGS=--workloads progress_node'", "SEEDS=1"),
     "history-progress-release": Part(
-        "history SEEDS=1-3 'ARGS=--release f31dd203 --faults full-disk,slow-refill,wipe'", "SEEDS=1"
+        "history SEEDS=1-3 'ARGS=--release 5c3ce7e3 --faults full-disk,slow-refill,wipe'", "SEEDS=1"
     ),
     "history-progress-fails": Part(
         "history SEEDS=1-2 'ARGS=--without fitness --faults full-disk,slow-refill "
@@ -73,7 +73,7 @@ PARTS: dict[str, Part] = {
         None,
     ),
     "history-release": Part(
-        "history SEEDS=1-5 'ARGS=--workloads messages --release f31dd203'", "SEEDS=1"
+        "history SEEDS=1-5 'ARGS=--workloads messages --release 5c3ce7e3'", "SEEDS=1"
     ),
     "history-release-0.1": Part(
         "history SEEDS=1-5 'ARGS=--workloads messages --release e2253339 "

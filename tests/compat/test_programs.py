@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from luxrelay.bus import SigningKey, prove_key, topic_namespace
-from luxrelay.client import LaneSigner, Publisher, connect
+from luxrelay.client import Client, LaneSigner, Publisher, connect
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import PublishError
 from luxrelay.keyfile import create_key_file
@@ -32,6 +32,7 @@ from luxrelay.keyfile import create_key_file
 pytestmark = pytest.mark.slow
 TOPIC = "/chat/1/room"
 DEADLINE_S = 600
+LUXRELAY = (sys.executable, "-m", "luxrelay")
 
 
 def files_of(path):
@@ -45,7 +46,8 @@ RELEASES = {
     for path in sorted(Path(__file__).with_name("programs").glob("*.tar.gz"))
 }
 UNCHANGED = ("fleet.py", "spark_fleet.py", "spark_window_counts.py")
-RUN_APART = {"file_provider.py", "login_chat.py", "web_chat.py", *UNCHANGED}
+SERVERS = ("backend.py", "login_chat.py", "web_chat.py")
+RUN_APART = {"file_provider.py", "publisher.py", "service.py", "worker.py", *SERVERS, *UNCHANGED}
 """Modules, servers and jobs, which need more than a relay."""
 EXAMPLES = {
     (name, content): release
@@ -58,12 +60,14 @@ EXPECTED = {
     "custom_policy.py": "policy hash",
     "drive_the_router.py": "bob received a message",
     "encrypted_state.py": "alice: a very secret line\nthe disk keeps the secret\n",
+    "lossy_channel.py": " has arrived",
     "node_with_channel.py": "in room, open requests: 0",
     "publish_and_follow.mjs": "stored\n",
     "publish_and_follow.py": "stored\n",
     "publish_and_read.go": "stored true\n",
     "publish_and_read.py": "1 hello\n2 is anybody here?\n3 good night\n",
     "publish_and_read.sh": '"stored":true',
+    "sign_by_hand.py": "1 hello\n2 is anybody here?\n3 good night\n",
     "simulate.py": "d_lo = 6",
     "verify_proof.py": "holds: ",
 }
@@ -102,7 +106,7 @@ def relay(module_node):
     module_node.sections["gateway"] = {"listen": "127.0.0.1:0"}
     module_node.write_config()
     new = ("node", "token", "new", "--config", module_node.config, "--scope", "read")
-    token = run(sys.executable, "-m", "luxrelay", *new, "--scope", "publish", "--json", "examples")
+    token = run(*LUXRELAY, *new, "--scope", "publish", "--json", "examples")
     return module_node.start(), json.loads(token)["token"]
 
 
@@ -127,7 +131,7 @@ def test_example(example, relay, new_node, tmp_path, monkeypatch):
     path.write_bytes(content)
     arguments = [TOPIC] if "/http/" in name else []
     match path.name:
-        case "publish_and_read.py":
+        case "publish_and_read.py" | "sign_by_hand.py":
             arguments = [runtime.sync, TOPIC]
         case "publish_and_read.sh":
             signer = LaneSigner(SigningKey.generate(), topic_namespace(TOPIC))
@@ -162,16 +166,38 @@ def test_the_other_examples_are_those_that_their_own_tests_run():
 
 
 @contextmanager
-def web_server(name, *arguments):
-    """Run a server of the last release in the current folder; yield the address that it prints."""
-    for file in (f"{name}.py", f"{name}.html"):
-        Path(file).write_bytes(RELEASES["f31dd203"][f"examples/{file}"])
-    command = [sys.executable, f"{name}.py", *arguments]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+def started(release, name, *arguments):
+    """Run an example in the current folder, beside its release's others; yield its output."""
+    for file, content in RELEASES[release].items():
+        Path(Path(file).name).write_bytes(content)
+    command = [sys.executable, name, *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            yield re.search(r"http://\S+", server.stdout.readline())[0]
+            yield process.stdout
         finally:
-            server.kill()
+            process.kill()
+
+
+@contextmanager
+def web_server(*example):
+    """Yield the address that an example prints."""
+    with started(*example) as output:
+        yield re.search(r"http://\S+", output.readline())[0]
+
+
+@pytest.fixture
+def _dev(tmp_path, monkeypatch, eventually):
+    """The relay of ``luxrelay dev``, and an empty working directory."""
+    monkeypatch.chdir(tmp_path)
+    for name in ("XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    with subprocess.Popen([*LUXRELAY, "dev", "--port", "0"]) as dev:
+        try:
+            eventually(lambda: dev.poll() is not None or Contexts.read().current, DEADLINE_S)
+            assert dev.poll() is None
+            yield
+        finally:
+            dev.kill()
 
 
 def fetch(url, body=None, headers=None):
@@ -181,25 +207,32 @@ def fetch(url, body=None, headers=None):
         return response.read().decode()
 
 
-def test_the_web_chat(tmp_path, monkeypatch, eventually):
+@pytest.mark.usefixtures("_dev")
+def test_the_publisher_the_worker_and_the_service():
+    with started("5c3ce7e3", "worker.py") as worker:
+        assert run(sys.executable, "publisher.py", "pears") == "stored pears\n"
+        assert worker.readline() == "shipping pears\n"
+    with started("5c3ce7e3", "service.py"), Client() as client:
+        assert client.request("/shop/1/prices", "pears", timeout_s=60).text == "1.50"
+
+
+@pytest.mark.usefixtures("_dev")
+def test_the_web_chat():
     """What is posted to the server is in the event stream that its page reads."""
-    monkeypatch.chdir(tmp_path)
-    for name in ("XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME"):
-        monkeypatch.setenv(name, str(tmp_path))
-    with subprocess.Popen([sys.executable, "-m", "luxrelay", "dev", "--port", "0"]) as dev:
-        try:
-            eventually(lambda: dev.poll() is not None or Contexts.read().current, DEADLINE_S)
-            with web_server("web_chat", connect().url, "0") as site:
-                fetch(site, '{"name": "a", "text": "hi"}', {"Content-Type": "application/json"})
-                (stream,) = re.findall(r'new URL\("(.+?)"', fetch(site))
-            events = map(json.loads, fetch(f"{stream}&follow=false").splitlines())
-        finally:
-            dev.kill()
+    with web_server("f31dd203", "web_chat.py", connect().url, "0") as site:
+        fetch(site, '{"name": "a", "text": "hi"}', {"Content-Type": "application/json"})
+        (stream,) = re.findall(r'new URL\("(.+?)"', fetch(site))
+    events = map(json.loads, fetch(f"{stream}&follow=false").splitlines())
 
     assert [base64.b64decode(each["blob"]) for each in events if "blob" in each] == [b"a: hi"]
 
 
-def test_the_backend_of_the_login_chat(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    "backend",
+    [("f31dd203", "login_chat.py", "key", "client.js"), ("5c3ce7e3", "backend.py", "key")],
+    ids=lambda backend: backend[0],
+)
+def test_the_backend_of_the_login_chat(backend, tmp_path, monkeypatch):
     """It binds a proven key to its user, and names the key in that user's token."""
     monkeypatch.chdir(tmp_path)
     issuer = Ed25519PrivateKey.generate()
@@ -207,7 +240,7 @@ def test_the_backend_of_the_login_chat(tmp_path, monkeypatch):
     Path("client.js").touch()
     proof = prove_key(SigningKey.generate(), "alice at https://chat.example.org")
 
-    with web_server("login_chat", "key", "client.js", "127.0.0.1:9643", "0", "alice") as link:
+    with web_server(*backend, "127.0.0.1:9643", "0", "alice") as link:
         site, session = link.split("#user=alice&session=")
         token = fetch(f"{site}token", proof, {"Session": session})
         (sender,) = jwt.decode(token, issuer.public_key(), ["EdDSA"], audience="luxrelay")[
@@ -229,7 +262,7 @@ def test_the_provider_of_e2253339(new_node, tmp_path):
         "writers": {"mode": "allowlist", "list": [{"type": "ens", "value": "a.eth"}]},
     }
     node.policy = run(
-        *(sys.executable, "-m", "luxrelay", "policy", "sign", json.dumps(policy)),
+        *(*LUXRELAY, "policy", "sign", json.dumps(policy)),
         *("--key", tmp_path / "owner.pem", "--network", "test", "--topic", TOPIC),
     ).strip()
     node.variables["PYTHONPATH"] = str(tmp_path)
@@ -240,7 +273,7 @@ def test_the_provider_of_e2253339(new_node, tmp_path):
     }
     node.write_config()
     new = ("node", "token", "new", "--config", node.config, "--scope=read", "--scope=publish", "t")
-    token = run(sys.executable, "-m", "luxrelay", *new).strip()
+    token = run(*LUXRELAY, *new).strip()
     relay = connect(node.start().gateway, token)
 
     with Publisher(TOPIC, alice, relay=relay) as named:
@@ -257,21 +290,12 @@ def test_readme_of_482efbd():
     run(sys.executable, "-c", readme_block("482efbd", "python"))
 
 
-@pytest.mark.parametrize("release", ["ba98f2a9", "e2253339", "f31dd203"])
-def test_readme_with_dev(release, tmp_path, monkeypatch, eventually):
+@pytest.mark.usefixtures("_dev")
+@pytest.mark.parametrize("release", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3"])
+def test_readme_with_dev(release):
     """The program finds the relay of ``luxrelay dev``, and the sample proof still holds."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    luxrelay = (sys.executable, "-m", "luxrelay")
-    with subprocess.Popen([*luxrelay, "dev", "--port", "0"]) as dev:
-        try:
-            eventually(lambda: dev.poll() is not None or Contexts.read().current, DEADLINE_S)
-            assert dev.poll() is None
-            printed = run(sys.executable, "-c", readme_block(release, "python"))
-        finally:
-            dev.kill()
+    printed = run(sys.executable, "-c", readme_block(release, "python"))
 
     assert printed == "1 order 0\n2 order 1\n3 order 2\n"
     Path("proof.json").write_bytes(RELEASES[release]["examples/proof.json"])
-    assert "two crates of apples" in run(*luxrelay, "verify", "proof.json")
+    assert "two crates of apples" in run(*LUXRELAY, "verify", "proof.json")

@@ -15,7 +15,7 @@ from surface import declared, entries, python_api, releases
 from surface.entries import Entry
 
 RECORDED = releases.recorded()
-LATEST = RECORDED["f31dd203"]
+LATEST = RECORDED["5c3ce7e3"]
 
 
 def breaks(now):

@@ -16,7 +16,7 @@ from .container import ROOT, output_of
 from .engine import wait_for
 from .manual import GROUP, RELAYS, TOPIC, Shell, commands_under, quoted
 
-RELEASE = "f31dd203"
+RELEASE = "5c3ce7e3"
 CERTIFICATE = "python -c \"import ssl; print(ssl.get_server_certificate(('{}', 9643)), end='')\""
 
 
@@ -34,7 +34,7 @@ class Platform:
 
 
 COMPOSE = Platform(
-    "Start with Compose", "", "luxrelay:0.3.0", "", "docker compose run --rm secrets",
+    "Start with Compose", "", "luxrelay:0.4.0", "", "docker compose run --rm secrets",
     (
         "docker compose down relay-2",
         "docker volume rm PROJECT_relay-2-data",
@@ -42,7 +42,7 @@ COMPOSE = Platform(
     ),
 )  # fmt: skip
 KUBERNETES = Platform(
-    "Start on Kubernetes", "bus", "example.org/luxrelay:0.3.0", ".luxrelay.bus.svc",
+    "Start on Kubernetes", "bus", "example.org/luxrelay:0.4.0", ".luxrelay.bus.svc",
     "kubectl apply -k .", ("kubectl -n bus delete pvc/data-relay-2 pod/relay-2",),
 )  # fmt: skip
 
@@ -78,7 +78,7 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     )
     platform.start(shell)
     before, log = shell.sandbox.call("addresses"), tmp_path / "jobs.log"
-    assert versions(shell) == {"0.2.0"}
+    assert versions(shell) == {"0.3.0"}
     log.touch()
     program = "python", "-P", str(Path(__file__).with_name("traffic.py"))
     submitter, *workers = (
@@ -107,7 +107,7 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     )
     assert [each.returncode for each in (submitter, *workers)] == [0, 0, 0]
     assert not [job for job, times in finished.items() if max(started[job]) > min(times)]
-    assert "0.2.0" not in versions(shell)
+    assert "0.3.0" not in versions(shell)
     assert set(before.values()).isdisjoint(shell.sandbox.call("addresses").values())
     for name in RELAYS if platform is KUBERNETES else ():
         assert "preStop passed" in (shell.sandbox.state / f"{name}.log").read_text()

@@ -72,10 +72,11 @@ OLD = "482efbd"
 frames got their bounds."""
 FIRST_RELEASES = (OLD, "ba98f2a9")
 """The releases without replicas, groups, batches and KZG."""
-LATER_RELEASES = ("e2253339", "f31dd203")
+LATER_RELEASES = ("e2253339", "f31dd203", "5c3ce7e3")
 RELEASES = (*FIRST_RELEASES, *LATER_RELEASES)
 WITHOUT_PATTERNS = (*FIRST_RELEASES, "e2253339")
 """Also without pages of history."""
+WITHOUT_ENVELOPES = (*WITHOUT_PATTERNS, "f31dd203")
 PARENT = topic_namespace("/chat/1/room")
 COUNT = 20
 """Messages published at each node."""
@@ -391,7 +392,7 @@ with Subscriber("/chat/1/room", relay=connect(*sys.argv[1:])) as subscriber:
 """
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", WITHOUT_ENVELOPES)
 def test_attributes_pass_a_relay_of_a_release_and_stop_none_of_its_readers(
     release: str,
     new_node: Callable[[str], Any],
@@ -456,23 +457,24 @@ def test_batches_reach_a_relay_of_each_release_and_pass_through_it(
     line: list[RuntimeInfo] = []
     # Today's relays are beside those that know no batches.
     earlier = map(source_of, (OLD, "e2253339", "ba98f2a9"))
-    for number, source in enumerate((None, source_of("f31dd203"), None, *earlier, None)):
+    later = map(source_of, ("5c3ce7e3", "f31dd203"))
+    for number, source in enumerate((None, *later, None, *earlier, None)):
         node = configured(new_node, f"relay-{number}", source)
         peers = [before.gossip[0] for before in line[-1:]]
         node.sections["gossip"] |= {"exchange": False, "outbound_target": 0, "peers": peers}
         node.sections["sync"] |= {"interval_ms": FAR_MS}
         line.append(node.start())
     topic = topic_for_namespace("test", PARENT)
-    for runtime, peers in zip(line, (1, 2, 2, 2, 2, 2, 1), strict=True):
+    for runtime, peers in zip(line, (1, 2, 2, 2, 2, 2, 2, 1), strict=True):
         eventually(lambda at=runtime, peers=peers: status(at)["mesh"].get(topic) == peers)
 
-    for number, entry in enumerate((line[0], line[-1], line[3]), 1):
+    for number, entry in enumerate((line[0], line[-1], line[4]), 1):
         publish(entry)
         eventually(lambda due=number * COUNT: all(messages(each) == due for each in line))
 
-    assert metric(line[2], "luxrelay_gossip_batches_total") >= 1
+    assert metric(line[3], "luxrelay_gossip_batches_total") >= 1
     assert metric(line[0], "luxrelay_gossip_resigned_total") == 0
-    for beside_a_release in (line[2], line[-1]):
+    for beside_a_release in (line[3], line[-1]):
         assert metric(beside_a_release, "luxrelay_gossip_resigned_total") == COUNT
     for runtime in line:
         assert metric(runtime, "luxrelay_gossip_rejected_total") == 0

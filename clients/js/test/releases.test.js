@@ -60,7 +60,7 @@ async function relayOn(t, release, folder) {
   return { gateway, options, shiftMs, expected };
 }
 
-for (const release of ["e2253339", "f31dd203"]) {
+for (const release of ["e2253339", "f31dd203", "5c3ce7e3"]) {
   test(`a store of ${release} gives its key, its unconfirmed message and its position`, async (t) => {
     const { gateway, options, shiftMs } = await relayOn(t, release, "applications");
 
@@ -75,12 +75,14 @@ for (const release of ["e2253339", "f31dd203"]) {
   });
 }
 
-test("positions of f31dd203 go on after most of their lanes have expired", async (t) => {
-  const { options, expected } = await relayOn(t, "f31dd203", "fleet");
+for (const release of ["f31dd203", "5c3ce7e3"]) {
+  test(`positions of ${release} go on after most of their lanes have expired`, async (t) => {
+    const { options, expected } = await relayOn(t, release, "fleet");
 
-  for (const topic of [{ pattern: "/fleet/**" }, "/jobs/1/work"]) {
-    const subscriber = await Subscriber.open(topic, options);
-    const texts = await take(subscriber, 3).finally(() => subscriber.close());
-    assert.deepEqual(texts.sort(), expected.unread);
-  }
-});
+    for (const topic of [{ pattern: "/fleet/**" }, "/jobs/1/work"]) {
+      const subscriber = await Subscriber.open(topic, options);
+      const texts = await take(subscriber, 3).finally(() => subscriber.close());
+      assert.deepEqual(texts.sort(), expected.unread);
+    }
+  });
+}

@@ -53,16 +53,17 @@ def test_the_archives_offset_goes_on_and_shrinks(stored, eventually, monkeypatch
         assert ([text for _, text in read(stream, relay)], stream.position.lost) == (["back"], 0)
 
 
-@pytest.mark.parametrize("stored", ["f31dd203"], indirect=True)
+@pytest.mark.parametrize("stored", ["f31dd203", "5c3ce7e3"], indirect=True)
 def test_the_offsets_of_a_topic_and_a_pattern_go_on_and_shrink(stored, eventually, monkeypatch):
-    """Each names fifteen lanes of the first day, which go at once."""
+    """An offset without dates names fifteen lanes of the first day, which go at once."""
     monkeypatch.chdir("fleet")
     monkeypatch.setenv("LUXRELAY_TOKEN", stored.expected["fleet"]["tokens"]["app"])
     streams = (
         stream_of("topic-checkpoint", topics=JOBS),
         stream_of("pattern-checkpoint", topicPattern="/fleet/**"),
     )
-    assert [len(stream.position.lasts) for stream in streams] == [19, 20]
+    sizes = [(len(each.position.lasts), len(each.position.dates)) for each in streams]
+    assert sizes == ([(19, 0), (20, 0)] if stored.release == "f31dd203" else [(4, 4), (5, 5)])
     unread = [(1, "new"), (1, "unread 2"), (1, "unread 3"), (3, "unread 1")]
 
     with stored.running_relay(eventually, "fleet") as relay:

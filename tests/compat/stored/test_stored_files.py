@@ -80,7 +80,7 @@ def test_segments_are_read_beside_new_ones(stored, cli, kind):
         ] == [(each["header"], each["blob"], each["receivedAt"]) for each in stored.messages]
 
 
-@pytest.mark.parametrize("stored", ["ba98f2a9", "e2253339", "f31dd203"], indirect=True)
+@pytest.mark.parametrize("stored", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3"], indirect=True)
 def test_a_proof_holds(stored, cli):
     """And today's proof of the same message is the same file."""
     verified = json.loads(cli("verify", "proof.json", "--json"))

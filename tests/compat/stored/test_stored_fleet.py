@@ -10,7 +10,10 @@ from luxrelay.client import Client, Displaced, Group, Live, Publisher, RelayClie
 from luxrelay.errors import ClientRefusedError
 from luxrelay.node.folder import DataFolder
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("stored", ["f31dd203"], indirect=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("stored", ["f31dd203", "5c3ce7e3"], indirect=True),
+]
 JOBS, CLUB, ROOM, NOTES = "/jobs/1/work", "/club/1/talk", "/chat/1/room", "/visits/1/notes"
 
 
@@ -54,7 +57,7 @@ def test_readers_get_what_they_had_not_read(stored, relay):
         {"topics": JOBS, "position": "topic.position"},
     ],
 )
-def test_a_position_drops_the_lanes_that_have_expired(relay, eventually, options):
+def test_a_position_drops_the_lanes_that_have_expired(stored, relay, eventually, options):
     """And the next run gets neither their messages nor gaps for them."""
 
     def lanes():
@@ -69,7 +72,8 @@ def test_a_position_drops_the_lanes_that_have_expired(relay, eventually, options
     before = lanes()
     with Client(relay.gateway) as client:
         run()
-        assert (lanes() < before, run()) == (True, [])
+        assert lanes() < before or stored.release != "f31dd203"  # later ones drop them themselves
+        assert run() == []
 
 
 def test_the_relay_keeps_names_displaced_messages_closures_and_blocks(relay, tokens, cli):

@@ -28,6 +28,7 @@ import pyarrow.parquet as pq
 from release_processes import command, relay
 from write_applications import write_applications
 from write_fleet import write_fleet
+from write_jobs import write_jobs
 
 from luxrelay import channel, client
 from luxrelay.bus import topic_namespace
@@ -246,6 +247,10 @@ def write_all():
         Path("fleet").mkdir()
         with chdir("fleet"):
             expected["fleet"] = write_fleet(CONFIG)
+    if hasattr(client, "Missed"):  # the release that also has envelopes
+        Path("jobs").mkdir()
+        with chdir("jobs"):
+            expected["jobs"] = write_jobs(CONFIG)
     Path("expected.json").write_text(json.dumps(expected, indent=1))
 
 

@@ -88,7 +88,12 @@ def publish_day(gateway, day, senders):
 
 
 def read_all(at, of_fleet, of_jobs):
-    """Have every kind of reader read so many further messages."""
+    """Have every kind of reader read so many further messages.
+
+    The group comes last, because the queue may then delete what it has finished.
+    """
+    run("node", Path(__file__).with_name("write_js_fleet.mjs"), at["gateway"], of_fleet, of_jobs)
+    run(sys.executable, "-c", SPARK, at["sync"], timeout_s=900)
     with client.Client(at["gateway"]) as reader:
         for count, options in (
             (of_fleet, {"pattern": FLEET, "position": "pattern.position"}),
@@ -100,8 +105,6 @@ def read_all(at, of_fleet, of_jobs):
                     message = subscriber.receive(120)
                     assert message, options
                     message.ack(wait=True) if "group" in options else subscriber.ack()
-    run("node", Path(__file__).with_name("write_js_fleet.mjs"), at["gateway"], of_fleet, of_jobs)
-    run(sys.executable, "-c", SPARK, at["sync"], timeout_s=900)
 
 
 def heads(at):
