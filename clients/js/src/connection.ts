@@ -26,6 +26,8 @@ export interface ConnectOptions {
 export interface Connection extends Readonly<Required<Omit<ConnectOptions, "tokenInClear">>> {
   readonly urls: readonly string[];
   readonly token: TokenSource;
+  /** By URL, if each relay has its own; `token` is then empty. */
+  readonly tokens?: ReadonlyMap<string, TokenSource>;
   /** Forgets the token, closes the sockets and ends what reads. A later call asks the token callback again. */
   logout(): void;
 }
@@ -50,24 +52,43 @@ function gatewayUrl(address: unknown, needsTls: boolean): string {
 /**
  * Describes the relays to use. Nothing is sent until a publisher or subscriber opens.
  *
- * @param relays One gateway, or several of one network in order of preference.
+ * @param relays One gateway, or several of one network in order of preference. An object with a token for each
+ *   address sends each relay its own token and no other.
  * @param token A bearer token for all of them, or a callback that returns a fresh one.
  */
 export function connect(
-  relays: string | readonly string[] = "127.0.0.1:9643",
+  relays: string | readonly string[] | Readonly<Record<string, string | TokenCallback>> = "127.0.0.1:9643",
   token: string | TokenCallback = "",
   options: ConnectOptions = {},
 ): Connection {
-  const addresses = typeof relays === "string" ? relays.split(",") : [relays].flat();
-  const urls = [...new Set(addresses.map((each) => gatewayUrl(each, !!token && !options.tokenInClear)))];
+  const listed = typeof relays === "string" ? relays.split(",") : relays;
+  const isList = Array.isArray(listed);
+  if (!isList && token) throw new ArgumentError("give one token for all relays, or an object with one for each");
+  const pairs = isList ? listed.map((each) => [each, token] as const) : Object.entries(Object(listed) as object);
+  const sources = new Map<unknown, TokenSource>();
+  const sourceOf = (own: string | TokenCallback): TokenSource => {
+    const source = sources.get(own) ?? new TokenSource(own);
+    sources.set(own, source);
+    return source;
+  };
+  const tokens = new Map<string, TokenSource>();
+  for (const [address, own] of pairs as [string, string | TokenCallback][]) {
+    const url = gatewayUrl(address, !!own && !options.tokenInClear);
+    const source = sourceOf(own);
+    if ((tokens.get(url) ?? source) !== source) throw new ArgumentError(`${url} is listed with two tokens`);
+    tokens.set(url, source);
+  }
+  const urls = [...tokens.keys()];
   if (!urls.length || urls.length > RELAYS_MAX) throw new ArgumentError(`give 1 to ${RELAYS_MAX} relays`);
   const { timeoutMs = urls.length > 1 ? 5000 : 10_000, connectMs = 5000 } = options;
   requirePositive({ timeoutMs, connectMs });
-  const source = new TokenSource(token);
   return {
     urls,
-    token: source,
-    logout: () => void source.logout(),
+    token: sourceOf(token),
+    ...(!isList && { tokens }),
+    logout: () => {
+      for (const source of sources.values()) source.logout();
+    },
     timeoutMs,
     connectMs,
     withholdTopics: !!options.withholdTopics,

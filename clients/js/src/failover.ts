@@ -234,9 +234,10 @@ export class Failover {
       if (this.current.http.discardToken()) return;
     }
 
-    // Relays pass a revocation on, so it stands for all. Otherwise one that is down would hide the reason.
-    const revoked = error instanceof RefusedError && isRevocation(error.problem);
-    if (revoked) this.#revokedAt ??= performance.now();
+    // Relays pass a revocation on, so it stands for all with that token. Otherwise one that is down would hide it.
+    const isRevoked = error instanceof RefusedError && isRevocation(error.problem);
+    if (isRevoked) this.#revokedAt ??= performance.now();
+    const revoked = isRevoked && this.all.every(({ http }) => http.tokenSource === this.current.http.tokenSource);
     if (!(error instanceof RefusedError) || error.status >= 500) this.current.http.state.probe.outdated = true;
     this.#round.set(this.current, error);
     const errors = revoked ? [error] : [...this.#round.values()];
@@ -295,7 +296,7 @@ export class Failover {
     if (!this.#waitsOutOutages) return false;
     if (isRevocation(problem) && performance.now() - (this.#revokedAt ?? 0) > REVOKED_MS) return false;
     // The backend may hand out a bad token for a while. To end a session it returns null, or fewer rights.
-    if (status === 401) return this.current.http.connection.token.renewable;
+    if (status === 401) return this.all.some(({ http }) => http.tokenSource.renewable);
     // Some proxies answer 404, 403 or a redirect while their relay restarts.
     return !problem["code"] && status !== 407;
   }

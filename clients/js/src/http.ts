@@ -6,8 +6,9 @@ import { utf8 } from "./bytes.js";
 import type { Connection } from "./connection.js";
 import { describe, NoTokenError, type RefusedError, RemoteError, UnreachableError } from "./errors.js";
 import { jsonOf } from "./json.js";
-import { RelayState } from "./relay-state.js";
+import { hasAnswered, RelayState } from "./relay-state.js";
 import { type HttpAnswer, refusal } from "./responses.js";
+import type { TokenSource } from "./token.js";
 import { BYTES_PER_MS_MIN } from "./uplink.js";
 import { sleep, within } from "./wait.js";
 
@@ -35,6 +36,7 @@ export class Http {
   /** Whether requests name the topic; the relay's limits decide. */
   namesTopic = false;
   readonly state: RelayState;
+  readonly tokenSource: TokenSource;
   /** The token of the last call. */
   lastToken = "";
 
@@ -47,6 +49,7 @@ export class Http {
     readonly signal: AbortSignal,
   ) {
     this.state = RelayState.of(connection, url);
+    this.tokenSource = connection.tokens?.get(url) ?? connection.token;
   }
 
   /** How long the relay may be silent. */
@@ -82,15 +85,22 @@ export class Http {
 
   /** Forgets the token of the last call; returns whether there may be another. */
   discardToken(): boolean {
-    return this.connection.token.discard(this.lastToken);
+    return this.tokenSource.discard(this.lastToken);
   }
 
   /** Returns the answer, whatever its status. After a 401 it tries one fresh token. */
   async send(path: string, call: HttpCall = {}): Promise<HttpAnswer> {
     const token = await this.token();
-    const answer = await this.#fetch(path, call, token);
-    if (answer.status !== 401 || !this.connection.token.discard(token)) return answer;
-    return this.#fetch(path, call, await this.token());
+    let answer = await this.#fetch(path, call, token);
+    if (answer.status === 401 && this.tokenSource.discard(token)) {
+      answer = await this.#fetch(path, call, await this.token());
+    }
+    // While another relay serves, no error reaches the application.
+    if (answer.status === 401 && !this.state.warnedOfToken && hasAnswered(this.connection, this.state)) {
+      this.state.warnedOfToken = true;
+      console.warn(`luxrelay: ${this.url} refuses the token, so it can neither check nor replace another relay`);
+    }
+    return answer;
   }
 
   /** Returns a gateway's answer with status 200. */
@@ -119,7 +129,7 @@ export class Http {
 
   async token(): Promise<string> {
     const late = (): Error => new NoTokenError("the token callback did not return in time");
-    const token = within(2 * this.timeoutMs, this.signal, late, (signal) => this.connection.token.get(signal));
+    const token = within(2 * this.timeoutMs, this.signal, late, (signal) => this.tokenSource.get(signal));
     return (this.lastToken = await token);
   }
 

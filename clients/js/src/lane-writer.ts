@@ -306,7 +306,7 @@ export class LaneWriter {
     for (const spool of this.#spools) this.#take(spool, Infinity);
     // A message that a relay may have waits for a better token, if one can come.
     const { code } = refusal.problem;
-    const { renewable } = this.#relays.current.http.connection.token;
+    const renewable = this.#relays.all.some(({ http }) => http.tokenSource.renewable);
     const tokenStays = !renewable && (code === "gateway.token" || code === "gateway.scope");
     this.outbox.refuse(refusal, tokenStays || isRevocation(refusal.problem));
     await this.#settle();

@@ -94,7 +94,7 @@ export class RelaySocket implements Carrier {
     private token: string,
   ) {
     this.#stopWatching = this.#expectAnswer(http.connectTimeoutMs);
-    http.connection.token.sockets.add(this.#close);
+    http.tokenSource.sockets.add(this.#close);
     socket.binaryType = "arraybuffer";
     socket.onopen = () => {
       this.#opened();
@@ -250,12 +250,12 @@ export class RelaySocket implements Carrier {
   /** Schedules the renewal of the token that a `hello` or the result of a `refresh` describes. */
   #renewBefore(terms: JsonObject): void {
     this.#stopRenewing?.();
-    if (this.http.connection.token.renewable) this.#stopRenewing = renewBefore(terms, this.#renew);
+    if (this.http.tokenSource.renewable) this.#stopRenewing = renewBefore(terms, this.#renew);
   }
 
   /** The next token is used only once the relay has taken it, so a bad one ends nothing. */
   readonly #renew = async (signal: AbortSignal): Promise<void> => {
-    const [source, token] = [this.http.connection.token, this.token];
+    const [source, token] = [this.http.tokenSource, this.token];
     const next = await source.next(token, signal);
     if (next === token || token !== this.token) return;
     const id = ++this.#lastId;
@@ -330,7 +330,7 @@ export class RelaySocket implements Carrier {
   readonly #close = (error?: Error): void => {
     if (this.#closed) return;
     this.#closed = true;
-    this.http.connection.token.sockets.delete(this.#close);
+    this.http.tokenSource.sockets.delete(this.#close);
     this.#stopSharing();
     this.#stopWatching();
     this.#stopRenewing?.();

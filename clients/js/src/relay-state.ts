@@ -12,8 +12,8 @@ const SILENCE_LASTS_MS = 60_000;
 const states = new WeakMap<Connection, Map<string, RelayState>>();
 
 /** Whether a relay of this `connect` has ever answered, so that its address and the token were right. */
-export function hasAnswered(connection: Connection): boolean {
-  return [...(states.get(connection)?.values() ?? [])].some(({ probe }) => probe.last);
+export function hasAnswered(connection: Connection, apartFrom?: RelayState): boolean {
+  return [...(states.get(connection)?.values() ?? [])].some((each) => each !== apartFrom && each.probe.last);
 }
 
 /** An answer to the request for a relay's limits. */
@@ -63,6 +63,8 @@ export class RelayState {
   warnedOfClock = false;
   /** Likewise, that the relay ignores ids and delays. */
   warnedOfEnvelopes = false;
+  /** Likewise, that it refuses its token. */
+  warnedOfToken = false;
   /** Until the relay has declined, streams wait for a shared socket that is still opening. */
   multiplexes = true;
   /** False for a replacement of `WebSocket` until one has shown that it reports the selected subprotocol. */

@@ -6,7 +6,7 @@ import argparse
 from dataclasses import replace
 
 from luxrelay.cli.arguments import SubParsers, add_command
-from luxrelay.cli.gateway import add_token, chosen_token
+from luxrelay.cli.gateway import add_token, chosen_token, own_tokens
 from luxrelay.cli.output import print_json, table
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import UsageError
@@ -51,7 +51,11 @@ def register(commands: SubParsers) -> None:
     ):
         add.add_argument(name, default="", metavar="ADDRESS", help=words)
     token = add_command(
-        actions, "token", "print a context's token, for curl", "luxrelay context token", _token
+        actions,
+        "token",
+        "print the token of a context's first relay, for curl",
+        "luxrelay context token",
+        _token,
     )
     token.add_argument(
         "name", nargs="?", metavar="NAME", help="name of the context (default: the current one)"
@@ -62,7 +66,7 @@ def _list(arguments: argparse.Namespace) -> int:
     contexts = Contexts.read()
     headings = ("name", "current", "url", "token")
     rows = [
-        (name, name == contexts.current, ",".join(each.urls), bool(each.token))
+        (name, name == contexts.current, ",".join(each.urls), any((each.token, *each.tokens)))
         for name, each in sorted(contexts.named.items())
     ]
     if arguments.json:
@@ -75,8 +79,11 @@ def _list(arguments: argparse.Namespace) -> int:
 
 
 def _add(arguments: argparse.Namespace) -> int:
-    token = chosen_token(arguments) if arguments.token_file else ""
-    context = RelayContext.of(arguments.url, token, token_in_clear=arguments.token_in_clear)
+    context = RelayContext.of(arguments.url, token_in_clear=arguments.token_in_clear)
+    if own := own_tokens(arguments, context.urls):
+        context = replace(context, tokens=tuple(own.values()))
+    elif arguments.token_file:
+        context = replace(context, token=chosen_token(arguments))
     with Contexts.changed() as contexts:
         contexts.put(arguments.name, replace(context, admin=arguments.admin, sync=arguments.sync))
         contexts.current = contexts.current or arguments.name
@@ -101,7 +108,7 @@ def _remove(arguments: argparse.Namespace) -> int:
 
 def _token(arguments: argparse.Namespace) -> int:
     context = Contexts.read().chosen(arguments.name)
-    if context is None or not context.token:
+    if context is None or not context.first_token:
         raise UsageError("there is no token", hint="see `luxrelay context list`")
-    print(context.token)
+    print(context.first_token)
     return 0

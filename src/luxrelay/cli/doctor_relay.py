@@ -64,9 +64,10 @@ def _now_ms() -> int:
 
 
 def _client(arguments: argparse.Namespace, address: str) -> RelayClient:
+    own = {} if arguments.config else chosen_relays(arguments).tokens
     return RelayClient(
         address,
-        token=chosen_token(arguments),
+        token=own.get(address, "") if own else chosen_token(arguments),
         timeout_s=arguments.timeout_s,
         token_in_clear=arguments.token_in_clear,
     )

@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 from luxrelay._os.system import exposes_secret
@@ -18,6 +19,7 @@ from luxrelay.client.connection import (
     CONNECT_S,
     DEFAULT_GATEWAY,
     FAILOVER_S,
+    OWN_TOKENS_SENT,
     TOKEN_VARIABLE,
     Connection,
     Contexts,
@@ -124,10 +126,20 @@ def _use_admin_of_context(arguments: argparse.Namespace) -> None:
 def _adopt(
     arguments: argparse.Namespace, contexts: Contexts, context: RelayContext, urls: Sequence[str]
 ) -> None:
-    arguments.gateway, arguments.context_token = ",".join(urls), context.token
+    arguments.gateway, arguments.context_token = ",".join(urls), context.first_token
     arguments.context_urls = urls
+    arguments.context_tokens = context.own_tokens if urls == context.urls else {}
     arguments.context_name = arguments.context or contexts.current
     arguments.token_in_clear |= context.token_in_clear
+
+
+class _TokenFiles(argparse.Action):
+    """Keeps the last file in ``token_file``, and all in ``token_files``."""
+
+    def __call__(
+        self, _: object, given: argparse.Namespace, file: object, __: object = None
+    ) -> None:
+        given.token_file, given.token_files = file, [*getattr(given, "token_files", ()), file]
 
 
 def add_token(
@@ -137,11 +149,12 @@ def add_token(
     """Add --token-file and --token-in-clear."""
     parser.add_argument(
         "--token-file",
+        action=_TokenFiles,
         type=local_path,
         metavar="FILE",
         help=(
-            f"file that contains the token (default: {default}; a token is never an argument, "
-            "which other users could see)"
+            "file that contains the token, or one for each gateway in their order (default: "
+            f"{default}; a token is never an argument, which other users could see)"
         ),
     )
     add_token_in_clear(parser)
@@ -197,9 +210,11 @@ def add_withholding(parser: argparse.ArgumentParser) -> None:
 
 def chosen_relays(arguments: argparse.Namespace) -> Connection:
     """Return the relays, token and timeouts that the options name."""
+    urls = getattr(arguments, "context_urls", arguments.gateway)
+    own = own_tokens(arguments, RelayContext.of(urls).urls) if urls else {}
     relays = connect(
-        getattr(arguments, "context_urls", arguments.gateway),
-        chosen_token(arguments),
+        own or urls,
+        None if own else chosen_token(arguments),
         token_in_clear=arguments.token_in_clear,
         timeout_s=arguments.timeout_s or TIMEOUT_S,
         connect_s=getattr(arguments, "connect_s", CONNECT_S) or math.inf,
@@ -207,6 +222,19 @@ def chosen_relays(arguments: argparse.Namespace) -> Connection:
         withhold_topics=getattr(arguments, "withhold_topics", False),
     )
     return replace(relays, token_source=chosen_source(arguments))
+
+
+def own_tokens(arguments: argparse.Namespace, urls: Sequence[str]) -> dict[str, str]:
+    """Return the token of each relay; empty if they share `chosen_token`."""
+    files = getattr(arguments, "token_files", ())
+    if len(files) < 2 or len(urls) < 2:
+        return getattr(arguments, "context_tokens", {})
+    if not len(files) == len(urls) == len(set(urls)):
+        raise UsageError(
+            f"{len(files)} token files were given for {len(set(urls))} different relays",
+            hint="give --token-file once, or once for each relay in their order",
+        )
+    return {url: _read_token(arguments, file) for url, file in zip(urls, files, strict=True)}
 
 
 def chosen_token(arguments: argparse.Namespace) -> str:
@@ -218,27 +246,33 @@ def chosen_token(arguments: argparse.Namespace) -> str:
     """
     if arguments.token_file is None:
         return getattr(arguments, "context_token", os.environ.get(TOKEN_VARIABLE, "").strip())
+    return _read_token(arguments, arguments.token_file)
+
+
+def _read_token(arguments: argparse.Namespace, file: Path) -> str:
     try:
-        token = read_text(arguments.token_file, _TOKEN_BYTES_MAX).strip()
-        exposed = exposes_secret(arguments.token_file.stat())
+        token = read_text(file, _TOKEN_BYTES_MAX).strip()
+        exposed = exposes_secret(file.stat())
     except OSError as error:
-        raise InputError(
-            f"the token cannot be read: {error.strerror}", where=str(arguments.token_file)
-        ) from error
+        raise InputError(f"the token cannot be read: {error.strerror}", where=str(file)) from error
     if not (token.isascii() and token.isprintable()):
-        raise InputError(
-            "the token cannot be read: it is not one line of ASCII", where=str(arguments.token_file)
-        )
+        raise InputError("the token cannot be read: it is not one line of ASCII", where=str(file))
     # Only a warning: `luxrelay node token new > FILE` makes such a file under the usual umask.
-    if exposed and not getattr(arguments, "token_file_warned", False):
-        arguments.token_file_warned = True
-        name = printable(str(arguments.token_file))
+    if exposed and file not in (warned := getattr(arguments, "token_files_warned", ())):
+        arguments.token_files_warned = (*warned, file)
+        name = printable(str(file))
         print(f"luxrelay: warning: other users can open {name}; chmod 600 it", file=sys.stderr)
     return token
 
 
 def chosen_source(arguments: argparse.Namespace) -> str:
     """Return in words where `chosen_token` takes the token from."""
+    if getattr(arguments, "context_tokens", None):
+        return OWN_TOKENS_SENT
+    if len(getattr(arguments, "token_files", ())) > 1 and "," in (
+        getattr(arguments, "gateway", "") or ""
+    ):
+        return OWN_TOKENS_SENT
     if arguments.token_file is not None:
         return f"the token in {arguments.token_file} was sent"
     return token_source(chosen_token(arguments), getattr(arguments, "context_name", ""))

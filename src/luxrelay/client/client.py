@@ -46,7 +46,7 @@ from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
 from luxrelay.client._state.recorder import Recorder
 from luxrelay.client._wire.directory import TopicPager
-from luxrelay.client.connection import Connection, connect
+from luxrelay.client.connection import Connection, Tokens, connect
 from luxrelay.client.group import Group
 from luxrelay.client.publisher import PublisherConfig, PublisherStats, _sender
 from luxrelay.client.responder import AsyncResponder, Responder
@@ -61,7 +61,7 @@ from luxrelay.client.subscriber import (
 from luxrelay.client.values import Event
 from luxrelay.errors import ClientArgumentError
 
-Relays = Connection | str | Sequence[str] | None
+Relays = Connection | str | Sequence[str] | Tokens | None
 _RECORDS_MAX: Final = 64
 """Lanes that have a recorded batch under way at once; each takes a file descriptor."""
 _Blocking = TypeVar("_Blocking", bound=BlockingForm[Any])
@@ -149,8 +149,9 @@ class AsyncClient(_OpensOnUse):
 
     Args:
         relays: ``host:port`` or the URL of a relay, or a list of relays of one network: the first
-            is used until it fails, then the next. By default the current context, or
-            ``127.0.0.1:9643``. For TLS settings and timeouts, give the result of `connect`.
+            is used until it fails, then the next. A mapping gives each address its own token. By
+            default the current context, or ``127.0.0.1:9643``. For TLS settings and timeouts, give
+            the result of `connect`.
         token: Bearer token, or a function that returns one, as `connect` takes it.
         key: The sender's key, or the path of its file, which is created if missing. None generates
             a new key each time.

@@ -1,7 +1,8 @@
 """`connect`: which relays a program speaks to, and the user's file of named relays (contexts).
 
 A context's token is sent to that context's addresses only, and no other token goes there unless the
-caller names that relay.
+caller names that relay. Relays of several operators each have their own token, because a relay
+could use any token that it is sent.
 
 Source: docs/tutorial/get-started.md.
 """
@@ -14,15 +15,17 @@ import os
 import re
 import ssl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from luxrelay._os.files import locked, make_folder, write_whole
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.textfile import read_text
+from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._io.credentials import RenewedToken, TokenCallback, checked_endpoint
 from luxrelay.client._io.failover import AsyncFailoverClient, Client, FailoverClient
@@ -39,9 +42,13 @@ FAILOVER_S: Final = 5.0
 """Seconds after which one of several relays is left if it is silent or behind."""
 RELAYS_MAX: Final = 16
 """Addresses of one connection."""
+OWN_TOKENS_SENT: Final = "each relay was sent its own token"
 _FILE_BYTES_MAX: Final = 1024 * 1024
 _SEPARATOR: Final = re.compile(r",\s*(?=https?://|[^/,]+:[0-9]+(?:[/,]|$))")
 """A comma before an address; any other may be part of a URL's path."""
+
+Tokens: TypeAlias = Mapping[str, str | TokenCallback]
+"""The token of each address."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +68,10 @@ class Connection:
     withhold_topics: bool = False
     token_source: str = field(default="", compare=False)
     """Where the token came from, for error messages."""
+    tokens: Tokens = field(default_factory=dict, repr=False, hash=False)
+    """Each relay's own token, by its address; ``token`` is then empty."""
+    _refusing: set[str] = field(default_factory=set, repr=False, compare=False)
+    """The relays whose refusal of the token has been logged."""
     _stalls: dict[tuple[str, float], StallLimit] = field(
         default_factory=dict, repr=False, compare=False
     )
@@ -89,7 +100,7 @@ class Connection:
     def _client(self, kind: type[Client], url: str, timeout_s: float) -> Client:
         client = kind(
             url,
-            token=self.token,
+            token=self.tokens.get(url, self.token),
             timeout_s=timeout_s,
             tls=self.tls,
             token_in_clear=self.token_in_clear,
@@ -104,15 +115,32 @@ class Connection:
             self._stalls.setdefault((url, self.failover_s), StallLimit(self.failover_s))
             for url in self.urls
         ]
-        for client, probe, stall in zip(clients, probes, stalls, strict=True):
-            client._stall = probe._stall = stall  # noqa: SLF001
         # Behind a reverse proxy, only their paths may tell the relays apart.
         places = [each.endpoint.place + each.endpoint.prefix for each in clients]
-        return RelayChoice(clients, places, probes, self.failover_s, stalls, clock=time.monotonic)
+        for client, probe, stall, place in zip(clients, probes, stalls, places, strict=True):
+            client._stall = probe._stall = stall  # noqa: SLF001
+            probe._credentials.on_refusal = partial(self._log_refusal, place)  # noqa: SLF001
+        return RelayChoice(
+            clients,
+            places,
+            probes,
+            self.failover_s,
+            stalls,
+            clock=time.monotonic,
+            shares_token=not self.tokens,
+        )
+
+    def _log_refusal(self, place: str, error: ClientRefusedError) -> None:
+        """Warn once, since the application never sees the errors of questions to other relays."""
+        # A shared token lacks the same scopes at the current relay, which reports that.
+        if (error.status == 401 or self.tokens) and place not in self._refusing:
+            self._refusing.add(place)
+            words = "relay %s refuses the token, so it can neither check nor replace another: %s"
+            LOG.warning(words, place, error.what)
 
 
 def connect(
-    url: str | Sequence[str] | None = None,
+    url: str | Sequence[str] | Tokens | None = None,
     token: str | TokenCallback | None = None,
     *,
     context: str | None = None,
@@ -130,6 +158,7 @@ def connect(
     Args:
         url: ``host:port`` of the gateway, or its http or https URL. Several relays of one network
             are a list, or are separated by commas: the first is used until it fails, then the next.
+            A mapping from addresses to tokens sends each relay its own token and no other.
             By default the current context, or ``127.0.0.1:9643`` if there is none.
         token: Bearer token, sent to each of the relays. By default the context's token if a context
             is used, otherwise ``LUXRELAY_TOKEN``. A function that returns one, which may be
@@ -153,17 +182,29 @@ def connect(
         raise ClientArgumentError("give either an address or a context, not both", hint="give one")
     if not 0 < failover_s < math.inf:
         raise ClientArgumentError("a number of seconds above zero is expected", where="failover_s")
+    if token is not None and any(isinstance(each, Mapping) for each in (url, token)):
+        raise ClientArgumentError(
+            "tokens for single relays belong to their addresses",
+            where="token",
+            hint='give only {"https://relay-1": token_1, "https://relay-2": token_2}',
+        )
     contexts = Contexts.read() if url is None else Contexts()
     chosen = contexts.chosen(context, own_token=bool(token))
     name = (context or contexts.current) if chosen else ""
     if chosen is None:
         variable = os.environ.get(TOKEN_VARIABLE, "").strip()
-        chosen = RelayContext.of(DEFAULT_GATEWAY if url is None else url, variable)
+        listed = list(url) if isinstance(url, Mapping) else url
+        chosen = RelayContext.of(DEFAULT_GATEWAY if listed is None else listed, variable)
+    tokens = url if isinstance(url, Mapping) else chosen.own_tokens if token is None else {}
     source = "the token given to connect() was sent" if token else "no token was sent"
-    if token is None:
+    if tokens:
+        token, source = "", OWN_TOKENS_SENT
+    elif token is None:
         token, source = chosen.token, token_source(chosen.token, name)
     in_clear = token_in_clear or chosen.token_in_clear
-    _check_addresses(chosen.urls, token, token_in_clear=in_clear)
+    _check_addresses(chosen.urls, token, tokens, token_in_clear=in_clear)
+    # Relays with the same callback share its calls.
+    renewed = {id(own): RenewedToken.of(own) for own in tokens.values() if callable(own)}
     return Connection(
         url=chosen.url,
         fallbacks=chosen.fallbacks,
@@ -175,13 +216,19 @@ def connect(
         failover_s=failover_s,
         withhold_topics=withhold_topics,
         token_source=source,
+        tokens={address: renewed.get(id(own), own) for address, own in tokens.items()},
     )
 
 
 def _check_addresses(
-    urls: Sequence[str], token: str | TokenCallback, *, token_in_clear: bool
+    urls: Sequence[str], token: str | TokenCallback, tokens: Tokens, *, token_in_clear: bool
 ) -> None:
-    endpoints = [checked_endpoint(url, token, token_in_clear=token_in_clear) for url in urls]
+    given: Mapping[str, object] = tokens
+    if wrong := [url for url, own in given.items() if not (isinstance(own, str) or callable(own))]:
+        hint = 'give a str or a function; "" sends none'
+        raise ClientArgumentError("the relay's token is missing", where=wrong[0][:100], hint=hint)
+    check = partial(checked_endpoint, token_in_clear=token_in_clear)
+    endpoints = [replace(check(url, tokens.get(url, token)), token="") for url in urls]
     for index, endpoint in enumerate(endpoints):
         if endpoint in endpoints[:index]:
             raise ClientArgumentError(
@@ -233,6 +280,9 @@ class RelayContext:
     """The admin listener of the first relay, for commands; empty if it is not known."""
     sync: str = ""
     """Its sync port, likewise."""
+    tokens: tuple[str, ...] = field(default=(), repr=False)
+    """One for each relay, if they share none. ``token`` is then empty, since an earlier release
+    would send it to all."""
 
     @classmethod
     def of(
@@ -260,6 +310,16 @@ class RelayContext:
     def urls(self) -> tuple[str, ...]:
         """All addresses, in order."""
         return (self.url, *self.fallbacks)
+
+    @property
+    def own_tokens(self) -> dict[str, str]:
+        """``tokens`` by address."""
+        return dict(zip(self.urls, self.tokens, strict=False))
+
+    @property
+    def first_token(self) -> str:
+        """The token of the first relay."""
+        return self.tokens[0] if self.tokens else self.token
 
 
 @dataclass(slots=True)
@@ -294,6 +354,7 @@ class Contexts:
                     tuple(map(str, each.get("fallbacks", ()))),
                     str(each.get("admin", "")),
                     str(each.get("sync", "")),
+                    tuple(map(str, each.get("tokens", ()))),
                 )
                 for name, each in parsed["named"].items()
             }
@@ -316,7 +377,8 @@ class Contexts:
 
         Raises:
             ClientArgumentError: no context has the name; or the caller has its ``own_token`` and
-                names no relay, while the current one is not at the default address.
+                names no relay, while the current one is not at the default address; or has one
+                token for relays that share none.
 
         """
         if name is not None and name not in self.named:
@@ -335,6 +397,12 @@ class Contexts:
                     "belongs to"
                 ),
             )
+        if own_token and found is not None and found.tokens:
+            raise ClientArgumentError(
+                "the context has a token for each relay, which one token cannot replace",
+                where=f"context {name}",
+                hint="leave the token out, or name the relays with their tokens",
+            )
         return found
 
     def put(self, name: str, context: RelayContext) -> None:
@@ -349,9 +417,10 @@ class Contexts:
                 f"{name[:80]!r} is not a valid context name",
                 hint="use 1 to 64 letters, digits, _ . or -",
             )
-        _check_addresses(context.urls, context.token, token_in_clear=context.token_in_clear)
+        in_clear = context.token_in_clear
+        _check_addresses(context.urls, context.token, context.own_tokens, token_in_clear=in_clear)
         if context.admin:
-            checked_endpoint(context.admin, context.token, token_in_clear=context.token_in_clear)
+            checked_endpoint(context.admin, context.first_token, token_in_clear=in_clear)
         self.named[name] = context
 
 

@@ -109,7 +109,7 @@ def may_have_stored(fault: Fault) -> bool:
     return not (refused or fault.unsent or is_busy(fault))
 
 
-def _another_may_serve(error: Fault) -> bool:
+def _another_may_serve(error: Fault, *, shares_token: bool) -> bool:
     """Return whether the fault is the relay's and not the request's."""
     if not isinstance(error, ClientRefusedError) or isinstance(
         error, NotCarriedError | OlderRelayError
@@ -119,8 +119,8 @@ def _another_may_serve(error: Fault) -> bool:
         return True
     if "replicas" in error.where:  # it is of an earlier release, or has too few peers
         return True
-    if error.problem.get("where") == REVOKED_USER:  # or a dead relay would hide the reason
-        return False
+    if shares_token and error.problem.get("where") == REVOKED_USER:
+        return False  # or a dead relay would hide the reason
     # A relay that has lost its disk may no longer know the token. A rate limit is obeyed.
     return error.status in {401, 403} or (error.status != 429 and may_retry(error, known=True))
 
@@ -153,6 +153,7 @@ class RelayChoice(Generic[Client]):
         failover_s: Seconds after which a relay that is silent or behind is left.
         stalls: Know for each relay whether it has timed out.
         clock: Monotonic seconds; only several relays need it.
+        shares_token: Whether all get the same token, so that a revocation at one stands for all.
     """
 
     __slots__ = (
@@ -164,6 +165,7 @@ class RelayChoice(Generic[Client]):
         "probes",
         "service",
         "several",
+        "shares_token",
         "topics",
     )
 
@@ -176,12 +178,14 @@ class RelayChoice(Generic[Client]):
         stalls: Sequence[StallLimit] = (),
         *,
         clock: Callable[[], float] = float,
+        shares_token: bool = True,
     ) -> None:
         self.clients: Sequence[Client] = clients
         self.places = places
         self.probes: Sequence[Client] = probes
         self.failover_s = failover_s
         self.several = len(clients) > 1
+        self.shares_token = shares_token
         self.topics: Sequence[str] = ()
         """Those that the calls are about, for errors and logs."""
         self.service = Service.SUBSCRIBE
@@ -199,7 +203,7 @@ class RelayChoice(Generic[Client]):
         clients, probes = tuple(map(convert, self.clients)), tuple(map(convert, self.probes))
         other = RelayChoice(clients, self.places, probes, self.failover_s, self._stalls)
         other._choice, other.topics = self._choice, self.topics if topics is None else topics
-        other.service = service or self.service
+        other.service, other.shares_token = service or self.service, self.shares_token
         return other
 
     @property
@@ -343,7 +347,9 @@ class Round(Generic[Client]):
 
         That is one which may pass if any relay gave one: a refusal is final only if all agree.
         """
-        if not self._relays.several or not _another_may_serve(fault):
+        if not self._relays.several or not _another_may_serve(
+            fault, shares_token=self._relays.shares_token
+        ):
             return fault
         fault.what = self._relays.with_names(fault.what)
         self._faults[relay] = fault

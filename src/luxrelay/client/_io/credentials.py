@@ -44,6 +44,8 @@ class ClientCredentials:
         self.withholds = False
         """Whether the names of topics are kept from the relay."""
         self.has_token = bool(token)
+        self.on_refusal: Callable[[ClientRefusedError], None] | None = None
+        """Called when the relay refuses the token, and a callback has no better one."""
         self._timeout_s = timeout_s
         self._topics: tuple[str, ...] = ()
 
@@ -80,8 +82,26 @@ class ClientCredentials:
 
     def run(self, request: Callable[[], Result]) -> Result:
         """Make a request, and once more with a new token if the relay refuses the present one."""
-        if (token := self._renewed) is None:
-            return request()
+        try:
+            return request() if self._renewed is None else self._run(self._renewed, request)
+        except ClientRefusedError as error:
+            self._report(error)
+            raise
+
+    async def run_async(self, request: Callable[[], Awaitable[Result]]) -> Result:
+        """Do as `run` does, on asyncio or trio."""
+        try:
+            token = self._renewed
+            return await (request() if token is None else self._run_async(token, request))
+        except ClientRefusedError as error:
+            self._report(error)
+            raise
+
+    def _report(self, error: ClientRefusedError) -> None:
+        if self.on_refusal is not None and is_about_token(error) and not error.unsent:
+            self.on_refusal(error)
+
+    def _run(self, token: RenewedToken, request: Callable[[], Result]) -> Result:
         refusal = None
         if sent := token.current:
             try:
@@ -93,10 +113,9 @@ class ClientCredentials:
         token.require_another(sent, refusal)
         return request()
 
-    async def run_async(self, request: Callable[[], Awaitable[Result]]) -> Result:
-        """Do as `run` does, on asyncio or trio."""
-        if (token := self._renewed) is None:
-            return await request()
+    async def _run_async(
+        self, token: RenewedToken, request: Callable[[], Awaitable[Result]]
+    ) -> Result:
         refusal = None
         if sent := token.current:
             try:
