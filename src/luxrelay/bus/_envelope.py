@@ -106,6 +106,12 @@ def unwrap(blob: bytes) -> tuple[MessageEnvelope | None, bytes]:
     return found[0], blob[found[1] :]
 
 
+def envelope_of(blob: bytes) -> bytes:
+    """Return the bytes of a blob that come before its payload."""
+    found = read_envelope(blob)
+    return b"" if found is None else blob[: found[1]]
+
+
 def read_envelope(blob: bytes) -> tuple[MessageEnvelope, int] | None:
     """Return the envelope and its size; None unless the blob begins with a well-formed one.
 

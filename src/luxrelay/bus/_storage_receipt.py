@@ -172,6 +172,29 @@ class StorageReceipt:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class BatchReceipts:
+    """The storage receipts of a batch, with all that is needed to verify them later."""
+
+    nonce: bytes
+    ids: Sequence[bytes]
+    """The content id of each message of the batch."""
+    receipts: Sequence[StorageReceipt]
+
+    def by(self, relays: Sequence[str]) -> BatchReceipts:
+        """Return only the receipts that `tally` has read of these relays."""
+        first = {each.relay: each for each in reversed(self.receipts)}
+        return replace(self, receipts=[first[each] for each in relays])
+
+    def all_cover(self, content_id: bytes) -> bool:
+        """Return whether each receipt is valid, covers the message and is of another relay."""
+        if content_id not in self.ids:
+            return False
+        relays = [each.relay for each in self.receipts]
+        signers, _ = tally(self.receipts, self.nonce, self.ids, relays)
+        return len(signers[self.ids.index(content_id)]) == len(relays)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicatedAnswer:
     """A relay's answer to a batch with a `ReplicaRequest`."""
@@ -193,12 +216,13 @@ class ReplicatedAnswer:
 
         """
         trusted = request.relays or self.relays
-        signers, refused = tally(
-            self.storage_receipts, request.nonce, content_ids(headers), trusted
-        )
+        batch = BatchReceipts(request.nonce, content_ids(headers), self.storage_receipts)
+        signers, refused = tally(batch.receipts, batch.nonce, batch.ids, trusted)
         receipts = [
             replace(each, stored_by=by) for each, by in zip(self.receipts, signers, strict=True)
         ]
+        for each in receipts:
+            object.__setattr__(each, "_storage", batch)
         fewest = min((len(each.stored_by) for each in receipts if each.stored), default=None)
         if fewest is None or fewest >= request.replicas:
             return receipts

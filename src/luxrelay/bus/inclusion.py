@@ -1,4 +1,4 @@
-"""Proofs of inclusion, and the file that proves one message from its sender to its row. Pure.
+"""Proofs of inclusion, and the file that proves one message offline. Pure.
 
 A day of a namespace is a Merkle tree over the content ids of its messages, in order of sequence
 and content id:
@@ -10,8 +10,8 @@ and content id:
 The tree is that of RFC 9162 with another hash: leaves, nodes and roots cannot be taken for one
 another, no leaf is repeated, and a proof names its place. A day is its number since 1970-01-01.
 With a day's root, a client can check that a message belongs to it without trusting the archive.
-A proof has no signature of a relay: that would cost one for each message or page, and a change of
-RelaySync.
+An archive's proof has no signature of a relay: that would cost one for each message or page, and a
+change of RelaySync. A client's proof has no tree; a publisher's may have storage receipts instead.
 
 Source: LP-6440's proofs of inclusion; decision J11.
 """
@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -28,6 +28,7 @@ from luxrelay._os.formats import check_version
 from luxrelay._parsing.text import json_text, parse_json
 from luxrelay._parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
+from luxrelay.bus._storage_receipt import NONCE_BYTES, REPLICAS_MAX, BatchReceipts, StorageReceipt
 from luxrelay.bus.bound import verify_header_bound
 from luxrelay.bus.header import MsgHeader, check_blob
 from luxrelay.bus.keys import verify_header
@@ -35,8 +36,10 @@ from luxrelay.bus.namespace import lane, topic_namespace
 from luxrelay.errors import BusArgumentError, HeaderError, ProofError
 
 _FORMAT_NAME: Final = "luxrelay-proof"
-_VERSION: Final = 1
-FORMAT: Final = f"{_FORMAT_NAME}/{_VERSION}"
+_VERSION: Final = 2
+FORMAT: Final = f"{_FORMAT_NAME}/1"
+"""Of a proof with a tree, which earlier releases verify too."""
+_FORMAT_WITHOUT_TREE: Final = f"{_FORMAT_NAME}/2"
 FILE_BYTES_MAX: Final = 2 * c.MAX_BLOB_BYTES + 1024 * 1024
 """Largest proof file: the largest payload in hex, and the rest."""
 _DAY_MS: Final = 86_400_000
@@ -115,25 +118,31 @@ class ServedCopy(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessageProof:
-    """One message with what leads from its sender's key to the root of its day."""
+    """One signed message, with its place in an archive or with relays' storage receipts."""
 
     header: MsgHeader
     """The signed header."""
     blob: bytes | None
     """The payload; None when only the commitment to it is shown."""
-    inclusion: InclusionProof
-    """Its place in the tree of its namespace and day."""
-    root: bytes
-    """The root of that tree, 32 bytes."""
+    inclusion: InclusionProof | None = None
+    """Its place in the tree of its namespace and day; None in a client's proof."""
+    root: bytes = b""
+    """The root of that tree, 32 bytes; empty without one."""
     topic: str | None = None
     """The content topic that its namespace derives from, where the archive knows the name."""
     bound_network: str | None = None
     """The network, if the signature is bound to one."""
     receipts: tuple[ServedCopy, ...] = ()
     """The relays that served it. `check` cannot verify these."""
+    _storage: BatchReceipts | None = None
+
+    @property
+    def stored_by(self) -> tuple[str, ...]:
+        """The peer ids of the relays that have signed for it, which `check` verifies."""
+        return () if self._storage is None else tuple(x.relay for x in self._storage.receipts)
 
     def check(self, root: bytes | None = None) -> None:
-        """Check signature, payload, topic and path; needs neither archive nor network.
+        """Check signature, payload, topic, storage receipts and path, offline.
 
         Args:
             root: The day's root from a source that the caller trusts. Without it the proof shows
@@ -153,6 +162,12 @@ class MessageProof:
         if self.blob is not None:
             verdict = check_blob(header, self.blob)
             _require(verdict.accepted, verdict.reason, "blob")
+        if self._storage is not None:
+            covered = self._storage.all_cover(header.content_id)
+            _require(covered, "a storage receipt is invalid or not for this message", "storage")
+        if place is None:
+            _require(root is None, "this proof is not of an archive", "root")
+            return
         own = (header.namespace_id, header.timestamp // _DAY_MS)
         _require(
             (place.namespace, place.day) == own, "the tree belongs to another day", "proof.day"
@@ -174,22 +189,29 @@ class MessageProof:
 
     def encode(self) -> bytes:
         """Return the file: JSON in UTF-8, as docs/reference/archive.md describes it."""
-        place = self.inclusion
-        value = {
-            "format": FORMAT,
+        place, storage = self.inclusion, self._storage
+        value: dict[str, Any] = {
+            "format": _FORMAT_WITHOUT_TREE if place is None else FORMAT,
             "topic": self.topic,
             "boundNetwork": self.bound_network,
             "header": to_hex(self.header.encode()),
             "blob": None if self.blob is None else to_hex(self.blob),
-            "proof": {
+        }
+        if place is not None:
+            value["proof"] = {
                 "day": place.day,
                 "count": place.count,
                 "index": place.index,
                 "path": [to_hex(node) for node in place.path],
                 "root": to_hex(self.root),
-            },
-            "receipts": [{"relay": relay, "receivedAt": at} for relay, at in self.receipts],
-        }
+            }
+            value["receipts"] = [{"relay": relay, "receivedAt": at} for relay, at in self.receipts]
+        elif storage is not None:
+            value["storage"] = {
+                "nonce": to_hex(storage.nonce),
+                "contentIds": [to_hex(each) for each in storage.ids],
+                "receipts": [each.to_json() for each in storage.receipts],
+            }
         return json_text(value, indent=2).encode() + b"\n"
 
     @classmethod
@@ -211,16 +233,23 @@ class MessageProof:
                     where="format",
                     error=ProofError,
                 )
-            _require(stated == FORMAT, f"it is not {FORMAT}", "format")
+            _require(numbered is not None, f"it is not a {_FORMAT_NAME}", "format")
             header = MsgHeader.decode(from_hex(_member(value, "header", str)))
-            blob, place = _optional(value, "blob", str), _member(value, "proof", dict)
-            return cls(
+            blob = _optional(value, "blob", str)
+            message = cls(
                 header=header,
                 blob=None if blob is None else from_hex(blob),
-                inclusion=_inclusion(header.namespace_id, place),
-                root=from_hex(_member(place, "root", str), c.HASH_BYTES),
                 topic=_optional(value, "topic", str),
                 bound_network=_optional(value, "boundNetwork", str),
+            )
+            if stated != FORMAT:
+                storage = _optional(value, "storage", dict)
+                return message if storage is None else replace(message, _storage=_storage(storage))
+            place = _member(value, "proof", dict)
+            return replace(
+                message,
+                inclusion=_inclusion(header.namespace_id, place),
+                root=from_hex(_member(place, "root", str), c.HASH_BYTES),
                 receipts=tuple(
                     ServedCopy(_member(each, "relay", str), _optional(each, "receivedAt", int))
                     for each in _member(value, "receipts", list)
@@ -239,6 +268,20 @@ def _inclusion(namespace: bytes, place: dict[str, Any]) -> InclusionProof:
     _require(all(isinstance(node, str) for node in nodes), "a tree node is not text", "proof.path")
     path = tuple(from_hex(node, c.HASH_BYTES) for node in nodes)
     return InclusionProof(namespace=namespace, day=day, count=count, index=index, path=path)
+
+
+def _storage(value: dict[str, Any]) -> BatchReceipts:
+    ids, receipts = _member(value, "contentIds", list), _member(value, "receipts", list)
+    _require(len(receipts) <= REPLICAS_MAX, "there are too many receipts", "storage")
+    try:
+        # The signed statement joins these, so other lengths would shift bytes between them.
+        return BatchReceipts(
+            from_hex(_member(value, "nonce", str), NONCE_BYTES),
+            [from_hex(each, c.HASH_BYTES) for each in ids],
+            [StorageReceipt.of(each) for each in receipts],
+        )
+    except (AttributeError, KeyError, OverflowError, TypeError, ValueError) as error:
+        raise ProofError("the storage receipts are malformed", where="storage") from error
 
 
 def _member(value: object, name: str, kind: type[_T]) -> _T:

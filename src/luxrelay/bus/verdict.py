@@ -6,13 +6,16 @@ A `Receipt` is the verdict as a publisher gets it, the same on every transport.
 Source: decisions G19, S11, J10; docs/reference/verdicts.md.
 """
 
-from collections.abc import Mapping
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, Self, cast
 
 from luxrelay._deprecated import behaves_as, warn
 from luxrelay._parsing.wire import from_hex
+from luxrelay.errors import ProofError
 
 
 class VerdictKind(IntEnum):
@@ -36,7 +39,7 @@ class VerdictKind(IntEnum):
     __hash__ = int.__hash__
 
     @classmethod
-    def _missing_(cls, value: object) -> "VerdictKind | None":
+    def _missing_(cls, value: object) -> VerdictKind | None:
         return _KINDS.get(value) if isinstance(value, str) else None
 
 
@@ -143,8 +146,15 @@ _KINDS: Final = {kind.name.lower(): kind for kind in VerdictKind}
 _CODE_NAMES: Final = {int(code): code.name.lower() for code in Code}
 
 
+class _Evidence:
+    """What `Receipt.proof` needs. These are no fields, so `dataclasses.asdict` omits them."""
+
+    __slots__ = ("_prove", "_storage")
+    _prove: Callable[[bytes | None], bytes]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Receipt:
+class Receipt(_Evidence):
     """The outcome of publishing one message."""
 
     verdict: int
@@ -186,6 +196,23 @@ class Receipt:
     def retry_after(self) -> float | None:
         """Seconds after which the same message may be accepted; None if waiting does not help."""
         return self.retry_after_ms / 1000 if self.retry_after_ms else None
+
+    def proof(self, payload: bytes | str | None) -> bytes:
+        """Return a file for ``luxrelay verify``: the signed message and its storage receipts.
+
+        Relays sign for a message if the client has ``replicas`` or ``trusted_relays``.
+
+        Args:
+            payload: What was published, since a receipt does not keep it. None leaves it out.
+
+        Raises:
+            ProofError: it is another payload, or the receipt is not the one that ``publish`` of a
+                `Client` or `Publisher` returned.
+        """
+        if not hasattr(self, "_prove"):
+            hint = "use the receipt that publish() of a Client or Publisher returned, not a copy"
+            raise ProofError("this receipt lacks its message", where="receipt", hint=hint)
+        return self._prove(payload.encode() if isinstance(payload, str) else payload)
 
     def to_json(self) -> dict[str, Any]:
         """Return it as JSON, with the names of verdict and code; an unknown code has no name."""

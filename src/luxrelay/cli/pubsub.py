@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any, BinaryIO
 
 from luxrelay._model.events import Live
 from luxrelay._model.groups import ATTEMPTS_MAX, WAIT_MS_MAX
@@ -116,6 +117,11 @@ def register(commands: SubParsers) -> None:
             pub,
             "--state",
             "record messages in FILE before sending them; the next run sends any that remain",
+        ),
+        (
+            pub,
+            "--proof",
+            "save the message and its storage receipts in a new FILE, for `verify`",
         ),
         (sub, "--position", "save the position in FILE and resume from it on the next run"),
     ):
@@ -342,19 +348,27 @@ def _read(path: Path) -> bytes:
         return read_bounded(path, MAX_BLOB_BYTES)
 
 
-def _require_one_message(arguments: argparse.Namespace, noun: str, option: str) -> None:
-    if arguments.file is None and len(arguments.text or ()) != 1:
-        hint = "give one TEXT, or --file"
-        raise UsageError(f"{noun} needs exactly one message", where=option, hint=hint)
+def _message_options(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Return the keyword arguments of `Publisher.send`."""
+    ciphertext = chosen_ciphertext(arguments)
+    for value, noun, option in (
+        (ciphertext, "a sidecar", "--sidecar"),
+        (arguments.id, "an id", "--id"),  # a group would run only the first of several
+        (arguments.proof, "a proof", "--proof"),
+    ):
+        if value is not None and arguments.file is None and len(arguments.text or ()) != 1:
+            hint = "give one TEXT, or --file"
+            raise UsageError(f"{noun} needs exactly one message", where=option, hint=hint)
+    return {
+        "ciphertext": ciphertext,
+        "attributes": chosen_attributes(arguments),
+        "id": arguments.id,
+        "delay_s": arguments.delay_s,
+    }
 
 
 def _pub(arguments: argparse.Namespace) -> int:
-    ciphertext = chosen_ciphertext(arguments)
-    if ciphertext is not None:
-        _require_one_message(arguments, "a sidecar", "--sidecar")
-    if arguments.id is not None:  # a group would run only the first of several
-        _require_one_message(arguments, "an id", "--id")
-    attributes, job_id, delay_s = chosen_attributes(arguments), arguments.id, arguments.delay_s
+    options = _message_options(arguments)
     batches, key = _payloads(arguments), chosen_key(arguments)
     config = PublisherConfig(wait_s=arguments.wait_max_s, remember=True)
     with sigterm_interrupts(), relay_with_warnings(arguments) as relay:
@@ -375,13 +389,11 @@ def _pub(arguments: argparse.Namespace) -> int:
                 for batch in batches:
                     read += len(batch)
                     for payload in batch:
-                        publisher.send(
-                            payload,
-                            ciphertext=ciphertext,
-                            attributes=attributes,
-                            id=job_id,
-                            delay_s=delay_s,
-                        )
+                        if arguments.proof is None:
+                            publisher.send(payload, **options)
+                        else:
+                            with _new_proof(arguments.proof) as file:
+                                file.write(publisher.publish(payload, **options).proof(payload))
                     publisher.flush()  # while input is waited for, nobody would notice a failure
         except BaseException as error:
             if isinstance(error, PublishError):
@@ -402,6 +414,19 @@ def _pub(arguments: argparse.Namespace) -> int:
             words = "nothing was given for the topic %r: give TEXT after it, --file, or input lines"
             LOG.warning(words, arguments.topic)
     return 0
+
+
+@contextmanager
+def _new_proof(path: Path) -> Iterator[BinaryIO]:
+    """Create the file before anything is published; it may not replace an earlier proof."""
+    with file_errors(path, "the proof"), path.open("xb") as file:
+        try:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        except BaseException:
+            path.unlink()
+            raise
 
 
 def _show_earlier(error: PublishError, own: Container[bytes]) -> None:

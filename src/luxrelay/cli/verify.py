@@ -22,7 +22,7 @@ def register(commands: SubParsers) -> None:
     parser = add_command(
         commands,
         "verify",
-        "verify a file from `archive prove` offline; exit 1 if it is invalid",
+        "verify a message's proof offline; exit 1 if it is invalid",
         "luxrelay verify proof.json",
         _verify,
     )
@@ -30,6 +30,13 @@ def register(commands: SubParsers) -> None:
     parser.add_argument("--root", metavar="HEX", help="the day's root, from a source you trust")
     parser.add_argument(
         "--sender", metavar="HEX", help="the expected sender: an address or key field"
+    )
+    parser.add_argument(
+        "--stored-by",
+        action="append",
+        default=[],
+        metavar="PEER_ID",
+        help="a relay that must have signed for the message; repeatable",
     )
     parser.add_argument("--json", action="store_true", help="print JSON")
 
@@ -43,12 +50,14 @@ def _verify(arguments: argparse.Namespace) -> int:
         raise InputError(
             f"the proof cannot be read: {error.strerror or error}",
             where=str(arguments.file),
-            hint="name a file that `luxrelay archive prove` wrote",
+            hint="name a file from `archive prove`, `pub --proof` or proof()",
         ) from error
     proof.check(root)
     header = proof.header
     if sender not in {None, header.sender_address, header.sender_pub_key}:
         raise ProofError(f"the sender is {header.sender_address.hex()}", where="--sender")
+    if lacking := [each for each in arguments.stored_by if each not in proof.stored_by]:
+        raise ProofError(f"it has no storage receipt of {lacking[0][:60]}", where="--stored-by")
     if not arguments.json:
         _print(proof, compared=root is not None)
         return 0
@@ -63,8 +72,9 @@ def _verify(arguments: argparse.Namespace) -> int:
             "timestamp": header.timestamp,
             "blobCommitment": to_hex(header.blob_commitment),
             "blob": None if proof.blob is None else to_hex(proof.blob),
-            "root": to_hex(proof.root),
+            "root": None if proof.inclusion is None else to_hex(proof.root),
             "rootCompared": root is not None,
+            "storedBy": list(proof.stored_by),
         }
     )
     return 0
@@ -80,15 +90,20 @@ def _print(proof: MessageProof, *, compared: bool) -> None:
         data, label = labelled(proof.blob[: header.blob_len])
         more = "…" if len(data) > _TEXT_SHOWN else ""
         payload = repr(data[:_TEXT_SHOWN].decode(errors="replace")) + more + label
-    relays = ", ".join(each.relay for each in proof.receipts) or "none"
     rows = {
         "signed by": header.sender_address.hex() + network,
         "signed at": f"{stamp:%Y-%m-%d %H:%M:%S} UTC by the sender's clock",
         "sequence": f"{header.seq} in {proof.topic or header.namespace_id.hex()}",
         "payload": f"{header.blob_len:,} bytes, {payload}",
-        "place": f"{place.index + 1:,} of {place.count:,} under the root {proof.root.hex()}",
-        "root": "equals --root" if compared else "NOT COMPARED: give the archive's with --root",
-        "relays": f"unsigned, as the file claims: {relays}",
     }
+    if place is None:
+        rows["stored by"] = ", ".join(proof.stored_by) or "no relay has signed for it in this file"
+    else:
+        relays = ", ".join(each.relay for each in proof.receipts) or "none"
+        rows |= {
+            "place": f"{place.index + 1:,} of {place.count:,} under the root {proof.root.hex()}",
+            "root": "equals --root" if compared else "NOT COMPARED: give the archive's with --root",
+            "relays": f"unsigned, as the file claims: {relays}",
+        }
     for name, text in rows.items():
         print(f"{name:10} {printable(text)}")

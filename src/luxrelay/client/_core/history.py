@@ -85,7 +85,11 @@ async def read_history(
             before = cursor_of(found[-1].header)
     whole = [await _with_payload(core, relays, each) for each in reversed(found)]
     return HistoryPage(
-        [TopicMessage._of(x.payload, x.header, topic) for x in whole if x.payload is not None],  # noqa: SLF001
+        [
+            TopicMessage._of(x.payload, x.header, topic, core.bound_network)  # noqa: SLF001
+            for x in whole
+            if x.payload is not None
+        ],
         before,
         [each.header for each in whole if each.payload is None],
         incomplete,

@@ -9,11 +9,18 @@ from typing import Self
 from luxrelay._model.history import cursor_of
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import unwrap
+from luxrelay.client._core.proof import ProofParts
 from luxrelay.errors import ClientArgumentError
 
 
+class _Signed:
+    """What `TopicMessage.proof` needs. These are no fields, so `dataclasses.asdict` omits them."""
+
+    __slots__ = ("_bound_network", "_envelope")
+
+
 @dataclass(frozen=True, slots=True)
-class TopicMessage:
+class TopicMessage(_Signed):
     """A message with its payload; its signature and commitment have been verified."""
 
     payload: bytes
@@ -32,15 +39,26 @@ class TopicMessage:
 
     @classmethod
     def _of(
-        cls, blob: bytes, header: MsgHeader, topic: str, *, late: bool = False, attempt: int = 1
+        cls,
+        blob: bytes,
+        header: MsgHeader,
+        topic: str,
+        bound_network: str,
+        *,
+        late: bool = False,
+        attempt: int = 1,
     ) -> Self:
         """Return the message of a verified blob without KZG proofs."""
         found, payload = unwrap(blob)
         if found is None:
-            return cls(payload, header, late, attempt, topic=topic)
-        return cls(
-            payload, header, late, attempt, topic=topic, attributes=found.attributes, id=found.id
-        )
+            made = cls(payload, header, late, attempt, topic=topic)
+        else:
+            values = payload, header, late, attempt
+            made = cls(*values, topic=topic, attributes=found.attributes, id=found.id)
+            object.__setattr__(made, "_envelope", blob[: len(blob) - len(payload)])
+        if bound_network:
+            object.__setattr__(made, "_bound_network", bound_network)
+        return made
 
     @property
     def text(self) -> str:
@@ -56,6 +74,15 @@ class TopicMessage:
     def cursor(self) -> str:
         """Its place in the topic's history: the ``before`` of a page of older messages."""
         return cursor_of(self.header)
+
+    def proof(self) -> bytes:
+        """Return a file for ``luxrelay verify``: the signed message, with payload and topic.
+
+        Raises:
+            ProofError: this is a copy that lacks some of what was signed.
+        """
+        network, envelope = getattr(self, "_bound_network", ""), getattr(self, "_envelope", b"")
+        return ProofParts(self.header, self.topic, network, envelope).file(self.payload)
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """Finish a job of a group; nothing else does.

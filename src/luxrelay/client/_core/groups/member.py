@@ -194,7 +194,10 @@ class GroupMember(Activity):
         self.state.returned()
         self._prefetch.start()
         kind = Job if self._in_flight_max else TopicMessage
-        job = kind._of(payload, message.header, topic, late=message.late, attempt=taken.attempt)  # noqa: SLF001
+        network = self._core.bound_network
+        job = kind._of(  # noqa: SLF001
+            payload, message.header, topic, network, late=message.late, attempt=taken.attempt
+        )
         if isinstance(job, Job):
             job.belongs_to(self, held)
             self.jobs[id(job)] = job

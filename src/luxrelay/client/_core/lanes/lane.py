@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -36,6 +35,7 @@ from luxrelay.client._core.lanes.backlog import QueuedMessage
 from luxrelay.client._core.lanes.courier import Courier
 from luxrelay.client._core.lanes.intake import Intake
 from luxrelay.client._core.lanes.sender import PublisherStats, SenderContext
+from luxrelay.client._core.proof import provable
 from luxrelay.client.values import checked_payload
 from luxrelay.errors import (
     BusArgumentError,
@@ -85,7 +85,7 @@ class PublishLane(Activity):
     ) -> None:
         super().__init__(core)
         self._core, self._sender, self._starts = core, sender, starts
-        self.topic = topic or parent.hex()
+        self.topic, self._name = topic or parent.hex(), topic
         self._courier = Courier(
             core, sender, topic, parent, settled=self._settled, departing=self._departing
         )
@@ -189,8 +189,8 @@ class PublishLane(Activity):
             if wanted is not None and not message.outcome:
                 self._unwanted = [x for x in (*self._unwanted, message) if not x.outcome]
         assert message.receipt is not None
-        content_id = MsgHeader.decode(message.header).content_id
-        return replace(message.receipt, seq=message.seq, content_id=content_id)
+        header, network = MsgHeader.decode(message.header), self._backlog.signer._bound_network  # noqa: SLF001
+        return provable(message.receipt, header, payload, self._name, network)
 
     async def _time_out(self, message: QueuedMessage, timeout_s: float) -> None:
         """Raise, unless the request that is under way gives the message an outcome just now."""

@@ -64,11 +64,11 @@ _TOPICS_PER_STREAM: Final = 64
 """Unless the relay names another limit."""
 
 
-def _topic_message(message: Message, topics: Topics) -> TopicMessage:
+def _topic_message(message: Message, topics: Topics, network: str) -> TopicMessage:
     payload = message.payload
     assert payload is not None
     late = message.late or message.completes
-    return TopicMessage._of(payload, message.header, topics.of(message), late=late)  # noqa: SLF001
+    return TopicMessage._of(payload, message.header, topics.of(message), network, late=late)  # noqa: SLF001
 
 
 def _in_order(event: Queued) -> TypeGuard[Message]:
@@ -217,7 +217,11 @@ class ClientSubscription(Activity):
         """Take a message in an application thread; None if only the loop can."""
         handover = self._handover
         message = None if handover is None else handover.take(receiving)
-        return None if message is None else _topic_message(message, self._topics)
+        return (
+            None
+            if message is None
+            else _topic_message(message, self._topics, self._core.bound_network)
+        )
 
     async def ack(self) -> None:
         """Count the last message as handled, and save the position durably."""
@@ -307,7 +311,7 @@ class ClientSubscription(Activity):
             elif event.blob is None:
                 reports = self._skip(event)
             elif self.position.is_new(event):
-                taken = _topic_message(event, self._topics)
+                taken = _topic_message(event, self._topics, self._core.bound_network)
                 self._receiving, self._in_hand = receiving, event
             elif event.contested or _in_order(event) or self.position.is_missing(event.header):
                 self._record(event)  # a repeat, but news for the position

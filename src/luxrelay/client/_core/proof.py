@@ -1,0 +1,45 @@
+"""The proof files of a published and of a received message."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from luxrelay.bus import MsgHeader
+from luxrelay.bus._envelope import envelope_of
+from luxrelay.bus._storage_receipt import BatchReceipts
+from luxrelay.bus.inclusion import MessageProof
+from luxrelay.bus.verdict import Receipt
+
+
+@dataclass(frozen=True, slots=True)
+class ProofParts:
+    """A proof without its payload, which a program that keeps receipts must not have to keep."""
+
+    header: MsgHeader
+    topic: str
+    bound_network: str
+    envelope: bytes
+    """The bytes of the blob before the payload."""
+    storage: BatchReceipts | None = None
+    signers: tuple[str, ...] = ()
+
+    def file(self, payload: bytes | None) -> bytes:
+        """Return the file; raise `ProofError` rather than return one that does not verify."""
+        proof = MessageProof(
+            header=self.header,
+            blob=None if payload is None else self.envelope + payload,
+            topic=self.topic or None,
+            bound_network=self.bound_network or None,
+            _storage=self.storage and self.storage.by(self.signers),
+        )
+        proof.check()
+        return proof.encode()
+
+
+def provable(receipt: Receipt, header: MsgHeader, blob: bytes, topic: str, network: str) -> Receipt:
+    """Return a stored message's receipt as the application gets it."""
+    storage = getattr(receipt, "_storage", None)
+    parts = ProofParts(header, topic, network, envelope_of(blob), storage, receipt.stored_by)
+    result = replace(receipt, seq=header.seq, content_id=header.content_id)
+    object.__setattr__(result, "_prove", parts.file)
+    return result
