@@ -72,9 +72,10 @@ def test_the_offsets_of_a_topic_and_a_pattern_go_on_and_shrink(stored, eventuall
         assert [len(stream.position.lasts) for stream in streams] == [19 - 15 + 3, 20 - 15 + 3]
 
     with stored.days_later(2, monkeypatch).running_relay(eventually, "fleet") as relay:
-        await_expiry(relay, eventually, kept=2)  # for the archive, in topics that it has seen
+        # For the archive: in topics that it has seen, or with a hold in all of its pattern.
+        await_expiry(relay, eventually, kept=(kept := 2 if stored.release == "f31dd203" else 4))
         assert [read(stream, relay) for stream in streams] == [[], []]
-        assert [len(stream.position.lasts) for stream in streams] == [0, 2]
+        assert [len(stream.position.lasts) for stream in streams] == [0, kept]
         publish(relay, "lasting.pem", "back", JOBS, LASTING)
         for stream in streams:
             assert [text for _, text in read(stream, relay)] == ["back"]
