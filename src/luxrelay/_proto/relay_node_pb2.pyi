@@ -1123,6 +1123,7 @@ class GroupState(_message.Message):
     IDS_PER_SENDER_FIELD_NUMBER: _builtins.int
     REDELIVERED_FIELD_NUMBER: _builtins.int
     DEAD_LETTERED_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1145,6 +1146,10 @@ class GroupState(_message.Message):
     """likewise"""
     @_builtins.property
     def lanes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLane]: ...
+    @_builtins.property
+    def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupFailure]:
+        """in an answer, those whose message has not arrived"""
+
     def __init__(
         self,
         *,
@@ -1166,14 +1171,63 @@ class GroupState(_message.Message):
         ids_per_sender: _builtins.bool = ...,
         redelivered: _builtins.int = ...,
         dead_lettered: _builtins.int = ...,
+        failures: _abc.Iterable[Global___GroupFailure] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "redelivered", b"redelivered", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "redelivered", b"redelivered", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
+
+@_typing.final
+class GroupFailure(_message.Message):
+    """An unfinished job that has failed. Of two for one job, that with more attempts counts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_ID_FIELD_NUMBER: _builtins.int
+    SEQ_FIELD_NUMBER: _builtins.int
+    CONTENT_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    SUSPECT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    namespace_id: _builtins.bytes
+    """20 bytes"""
+    seq: _builtins.int
+    content_id: _builtins.bytes
+    """32 bytes"""
+    attempts: _builtins.int
+    wait_ms: _builtins.int
+    """from now to the next attempt, so that clocks need not agree"""
+    suspect: _builtins.bool
+    """it may have killed a member"""
+    reason: _builtins.str
+    """set if it is to become a dead letter"""
+    error: _builtins.str
+    """with a reason: what the member has reported"""
+    def __init__(
+        self,
+        *,
+        namespace_id: _builtins.bytes = ...,
+        seq: _builtins.int = ...,
+        content_id: _builtins.bytes = ...,
+        attempts: _builtins.int = ...,
+        wait_ms: _builtins.int = ...,
+        suspect: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "content_id", b"content_id", "error", b"error", "namespace_id", b"namespace_id", "reason", b"reason", "seq", b"seq", "suspect", b"suspect", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupFailure: _TypeAlias = GroupFailure  # noqa: Y015
 
 @_typing.final
 class GroupLane(_message.Message):

@@ -89,6 +89,22 @@ def test_planned_restarts_and_a_lost_disk_repeat_no_finished_job(relays, eventua
     assert relays.work(1, 5) == [str(each) for each in range(25, 30)]
 
 
+def test_attempts_and_waits_outlast_a_rolling_restart(relays):
+    def fail(number, delay_s):
+        relay = connect(relays.at(number).gateway, relays.token)
+        with Client(relay) as client, client.subscribe(TOPIC, group=GROUP) as jobs:
+            (job := jobs.receive(WAIT_S)).nak(delay_s)
+            return job.text, job.attempt
+
+    relays.submit(1, ["waits", "poison"], replicas=2)
+    assert [fail(1, 3600), fail(1, 0)] == [("waits ", 1), ("poison ", 1)]
+    relays.stop(1)
+    assert fail(2, 0) == ("poison ", 2)
+    relays.start(1)
+    relays.stop(2)
+    assert fail(1, 0) == ("poison ", 3)
+
+
 def test_a_reset_and_a_deletion_reach_a_relay_that_was_away(relays, eventually):
     relays.submit(1, range(3), replicas=2)
     for group in (GROUP, "audit"):

@@ -18,8 +18,8 @@ alone. At most half of the members are kept free for that.
 absent, and keeps its jobs for a few seconds, with their timers stopped. A new connection of that
 name takes them over, and says which it still works on. The others were finished or never arrived,
 so they stay reserved until its report, and then go back without an attempt. A member that does not
-return has failed its jobs, unless it was the relay that went away. Each absent member has a job, so
-the limit on jobs bounds their number.
+return has failed its jobs, unless it was the relay that went away, or another relay has taken the
+group over. Each absent member has a job, so the limit on jobs bounds their number.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ SMALL_BYTES_MAX: Final = 4096
 """A job keeps a payload up to this size until it is finished, a larger one until its delivery."""
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 """Of the larger payloads of one group; beyond it, members fetch them by their commitment."""
+_FAILED_UNREAD_MAX: Final = 4096
 
 __all__ = ["Delivery", "Dispatcher", "MemberRecord", "Output"]
 
@@ -92,6 +93,12 @@ class Dispatcher:
         """Gaps that were found while there was no member."""
         self._restart_until: float | None = None
         self._claims: dict[ContentId, MemberRecord] = {}
+        self._failed_unread: dict[ContentId, tuple[float | None, str]] = {}
+        """Claims that have failed before they were read: the end of each wait, and the error."""
+        self.failed: list[GroupJob] = []
+        """The jobs that have had a failed attempt here; the driver empties it."""
+        self.coordinates = True
+        """False while another relay serves the group, where absent members may have gone on."""
         self.kept_bytes = 0
         self.woken: set[MemberRecord] = set()
         """The members with new output; the driver empties it."""
@@ -113,6 +120,11 @@ class Dispatcher:
 
     def add(self, job: GroupJob, now: float) -> None:
         """Take a job that may be delivered, once its payload is here and its delay is over."""
+        if self._failed_unread and job.content_id in self._failed_unread:
+            due, job.error = self._failed_unread.pop(job.content_id)
+            job.is_early = job.is_copy = False  # a member has got it at another relay
+            self.nak(job, max(0.0, (due or now) - now), now, final=due is None)
+            return
         if (member := self._claims.get(job.content_id)) is not None:
             self._hold(member, job, now)
             return
@@ -190,7 +202,7 @@ class Dispatcher:
         for member in {*self.members, *self._named.values()}:
             self._revoke(member)
         self.ready, self._suspects, self._last_attempts = JobQueue(), JobQueue(), JobQueue()
-        for place in (self.delayed, self.lacking, self.dead, self.blocked):
+        for place in (self.delayed, self.lacking, self.dead, self.blocked, self._failed_unread):
             place.clear()
         self.kept_bytes = 0
 
@@ -314,6 +326,12 @@ class Dispatcher:
         job.suspect = False  # its member has survived it
         self._fail(job, "reject" if final else "nak", delay_s, now)
 
+    def nak_unread(self, content_id: ContentId, due: float | None, error: str) -> None:
+        """Do as `nak` does once a claimed job is read; a rejection has no ``due``."""
+        self._failed_unread[content_id] = due, error
+        if len(self._failed_unread) > _FAILED_UNREAD_MAX:
+            del self._failed_unread[next(iter(self._failed_unread))]
+
     def release(self, job: GroupJob, delay_s: float, now: float) -> None:
         """Put a job back without counting an attempt."""
         self._take(job, now)
@@ -359,6 +377,9 @@ class Dispatcher:
     def _fail_all(self, member: MemberRecord, reason: str, now: float) -> None:
         jobs = self._revoke(member)
         for job in jobs:
+            if not self.coordinates:
+                self.release(job, 0.0, now)
+                continue
             # Workers die for many reasons, and running their concurrent jobs one by one is slow.
             job.suspect, job.error = not member.job_timers or job.attempts > 0, ""
             self._fail(job, reason if len(jobs) == 1 else "", 0.0, now)
@@ -379,6 +400,7 @@ class Dispatcher:
         """Count an attempt; ``reason`` is empty if another job may have caused the failure."""
         settings = self.settings
         job.attempts += 1
+        self.failed.append(job)
         if reason == "reject" or (reason and 0 < settings.max_attempts <= job.attempts):
             if settings.dead_letters:
                 job.reason, delay_s = reason, 0.0

@@ -12,7 +12,13 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from luxrelay._model.groups import ACK_WAIT_MS_MIN, ATTEMPTS_MAX, GROUP_NAME, WAIT_MS_MAX
+from luxrelay._model.groups import (
+    ACK_WAIT_MS_MIN,
+    ATTEMPTS_MAX,
+    ERROR_CHARS_MAX,
+    GROUP_NAME,
+    WAIT_MS_MAX,
+)
 from luxrelay._proto import relay_node_pb2 as pb
 from luxrelay._relay.groups.values import (
     ID_KEY_BYTES,
@@ -22,6 +28,7 @@ from luxrelay._relay.groups.values import (
     Generation,
     GroupRecord,
     GroupSettings,
+    JobFailure,
     JobId,
     Totals,
 )
@@ -42,7 +49,10 @@ RUNS_MAX: Final = 128
 """Most released runs of one lane in a frame; the lowest that the peer lacks are sent."""
 CONTENTS_MAX: Final = 2048
 """Slots whose contents one frame names."""
+FAILURES_MAX: Final = 512
+"""Failed jobs of one group in a frame."""
 _NUMBER_MAX: Final = 2**53
+_REASONS: Final = frozenset({"", "nak", "reject", "timeout", "disconnect"})
 
 
 class LaneOffer(NamedTuple):
@@ -66,6 +76,8 @@ class GroupOffer(NamedTuple):
     members: int = 0
     deleted: bool = False
     totals: Totals = Totals()
+    failures: Sequence[JobFailure] = ()
+    """In an answer, those whose message has not arrived."""
 
 
 class Frame(NamedTuple):
@@ -78,13 +90,13 @@ class Frame(NamedTuple):
     refused: bool = False
 
 
-def encode(frame: Frame) -> bytes:
-    """Return the bytes of a frame."""
-    fields = frame._asdict() | {"groups": map(_from_group, frame.groups)}
+def encode(frame: Frame, now_ms: int = 0) -> bytes:
+    """Return the bytes of a frame; waits are sent as what is left of them at ``now_ms``."""
+    fields = frame._asdict() | {"groups": (_from_group(x, now_ms) for x in frame.groups)}
     return pb.GroupExchange(format=1, **fields).SerializeToString()
 
 
-def _from_group(offer: GroupOffer) -> pb.GroupState:
+def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
     record = offer.record
     lanes = (
         pb.GroupLane(
@@ -114,9 +126,17 @@ def _from_group(offer: GroupOffer) -> pb.GroupState:
         configured_ms=record.configured_ms,
         members=offer.members,
         lanes=lanes,
+        failures=(_from_failure(each, now_ms) for each in offer.failures),
         **asdict(record.settings),
         **offer.totals._asdict(),
     )
+
+
+def _from_failure(failure: JobFailure, now_ms: int) -> pb.GroupFailure:
+    fields = failure._asdict()
+    (name, seq), wait_ms = fields.pop("slot"), fields.pop("due_ms") - now_ms
+    wait_ms = min(max(0, wait_ms), WAIT_MS_MAX)
+    return pb.GroupFailure(namespace_id=name, seq=seq, wait_ms=wait_ms, **fields)
 
 
 def _from_deleted(deleted: Deleted) -> pb.GroupDeleted:
@@ -124,7 +144,7 @@ def _from_deleted(deleted: Deleted) -> pb.GroupDeleted:
     return pb.GroupDeleted(**deleted._asdict() | {"runs": runs})
 
 
-def decode(data: bytes) -> Frame:
+def decode(data: bytes, now_ms: int = 0) -> Frame:
     """Parse a frame; raises only `FrameError`."""
     try:
         frame = pb.GroupExchange.FromString(data)
@@ -133,11 +153,11 @@ def decode(data: bytes) -> Frame:
     lanes = sum(len(each.lanes) for each in frame.groups)
     if frame.format != 1 or max(len(frame.groups), lanes) > LANES_MAX:
         raise _malformed()
-    groups = list(map(_to_group, frame.groups))
+    groups = [_to_group(each, now_ms) for each in frame.groups]
     return Frame(groups, frame.last, frame.asks, frame.answers, frame.refused)
 
 
-def _to_group(state: pb.GroupState) -> GroupOffer:
+def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
     texts = state.topic, state.dead_letters, state.owner, state.generation_relay
     if not (
         state.topic
@@ -146,6 +166,7 @@ def _to_group(state: pb.GroupState) -> GroupOffer:
         and GROUP_NAME.fullmatch(state.name)
         and ACK_WAIT_MS_MIN <= state.ack_wait_ms <= WAIT_MS_MAX
         and state.max_attempts <= ATTEMPTS_MAX
+        and len(state.failures) <= FAILURES_MAX
         and max(state.generation, state.created_ms, state.configured_ms) <= _NUMBER_MAX
         and max(totals := Totals(state.redelivered, state.dead_lettered)) <= _NUMBER_MAX
     ):
@@ -167,7 +188,24 @@ def _to_group(state: pb.GroupState) -> GroupOffer:
         configured_ms=state.configured_ms,
     )
     lanes = list(map(_to_lane, state.lanes))
-    return GroupOffer(record, lanes, state.members, state.deleted, totals)
+    failures = [_to_failure(each, now_ms) for each in state.failures]
+    return GroupOffer(record, lanes, state.members, state.deleted, totals, failures or ())
+
+
+def _to_failure(sent: pb.GroupFailure, now_ms: int) -> JobFailure:
+    if not (
+        len(sent.namespace_id) == NAMESPACE_BYTES
+        and len(sent.content_id) == HASH_BYTES
+        and sent.seq
+        and 0 < sent.attempts < 2**31
+        and sent.wait_ms <= WAIT_MS_MAX
+        and sent.reason in _REASONS
+        and len(sent.error) <= ERROR_CHARS_MAX
+    ):
+        raise _malformed()
+    job = (NamespaceId(sent.namespace_id), sent.seq), ContentId(sent.content_id)
+    due_ms = now_ms + sent.wait_ms if sent.wait_ms else 0
+    return JobFailure(*job, sent.attempts, due_ms, sent.suspect, sent.reason, sent.error)
 
 
 def _to_lane(lane: pb.GroupLane) -> LaneOffer:

@@ -197,6 +197,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         lanes[name.hex()] = [seq, content_id.hex(), newest_ms, lane.unfinished, attempts]
         more = {
             "jobs": _runs(lane.jobs),
+            "dead": [[seq, x.reason, x.error] for seq, x in lane.jobs.items() if x.reason],
             "only": [[seq, [x.hex() for x in ids]] for seq, ids in lane.only.items()],
             "contested": [each.hex() for each in lane.contested],
             "lost": lane.lost,
@@ -239,12 +240,13 @@ def _runs(jobs: Mapping[int, SavedJob]) -> list[list[Any]]:
 
 def _lane(values: Any, more: dict[str, Any]) -> SavedLane:
     seq, content_id, newest_ms, unfinished, attempts = values
+    dead = {int(each): (str(reason), str(error)) for each, reason, error in more.get("dead", ())}
     return SavedLane(
         Checkpoint(int(seq), from_hex(content_id), int(newest_ms)),
         _ranges(unfinished) or (),
         {int(each): int(count) for each, count in attempts},
         {
-            each: SavedJob(int(due_ms), str(holder), bool(suspect))
+            each: SavedJob(int(due_ms), str(holder), bool(suspect), *dead.get(each, ("", "")))
             for first, last, (due_ms, holder, suspect) in more.get("jobs", ())
             for each in range(first, last + 1)[:_JOBS_MAX]
         },

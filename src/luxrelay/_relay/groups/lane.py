@@ -72,7 +72,8 @@ class GroupLaneState:
                 state = with_member.get(holder)
                 jobs[job.seq] = state or with_member.setdefault(holder, SavedJob(0, holder, False))
             elif (due_ms := job.retry_ms(epoch_ms)) or holder or job.attempts:
-                jobs[job.seq] = SavedJob(0 if holder else due_ms, holder, job.suspect)
+                dead = (job.reason, job.error) if job.reason else ("", "")
+                jobs[job.seq] = SavedJob(0 if holder else due_ms, holder, job.suspect, *dead)
             if only and job.seq in only:
                 only[job.seq].add(job.content_id)
         return SavedLane(
@@ -107,6 +108,15 @@ class GroupLaneState:
                 self.only.pop(row.slot[1], None)
         self.attempts, self.saved_jobs = attempts or _NONE, jobs or _NONE
         progress.reopen((row.slot[1], row.slot[1]) for row in rows)
+
+    def unread_failures(self) -> list[WaitingRow]:
+        """Return the slots that have failed and have not been read again, without contents."""
+        name, rows = self.progress.namespace_id, []
+        for seq, attempts in self.attempts.items():
+            job = self.saved_jobs.get(seq, SavedJob(suspect=True))
+            due_ms, state = job.due_ms, (job.suspect, job.reason, job.error)
+            rows.append(WaitingRow((name, seq), ContentId(b""), due_ms, 0, attempts, *state))
+        return rows
 
     def order_ms(self, seq: int, timestamp: int, now_ms: int) -> int:
         """Return the time by which a new job is ordered; a sender's clock may have gone back."""

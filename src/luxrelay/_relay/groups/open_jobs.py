@@ -247,11 +247,15 @@ class OpenJobs(dict[ContentId, GroupJob]):
         since_ms = 0 if job.is_copy else job.since_ms
         return WaitingRow((job.order[1], job.seq), job.content_id, due_ms, since_ms, *state)
 
+    def retry_row(self, job: GroupJob) -> WaitingRow:
+        """Return a job with only the wait that its message does not show."""
+        return self.row_of(job, job.due)._replace(due_ms=job.retry_ms(self.epoch_ms))
+
     def unload(self, job: GroupJob, until: float, now: float) -> None:
         """Have a waiting job read again at a time; in an ordered group with its whole lane."""
         lane = self.lanes[name := job.order[1]]
         jobs = list(lane.jobs.values()) if lane.current is job else [job]
-        rows = [self.row_of(x, x.due)._replace(due_ms=x.retry_ms(self.epoch_ms)) for x in jobs]
+        rows = list(map(self.retry_row, jobs))
         for each in jobs:
             self.drop(each, now)
         lane.reopen(rows, {(name, each.seq) for each in jobs if each.contested})

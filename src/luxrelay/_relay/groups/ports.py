@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Protocol
 
-from luxrelay._relay.groups.values import FinishedMessage, GroupActivity, GroupKey, GroupRecord
+from luxrelay._relay.groups.values import (
+    FinishedMessage,
+    GroupActivity,
+    GroupKey,
+    GroupRecord,
+    JobFailure,
+)
 from luxrelay.bus import NamespaceId
 
 
@@ -19,6 +25,9 @@ class Peers(Protocol):
         lanes: Collection[NamespaceId],
     ) -> None:
         """Learn that a group has changed, has finished messages, or has moved on in lanes."""
+
+    def failed(self, record: GroupRecord, failures: Sequence[JobFailure]) -> None:
+        """Learn of failed attempts."""
 
     def members(self, key: GroupKey) -> int:
         """Return how many members a group has there."""

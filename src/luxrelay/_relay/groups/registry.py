@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial, reduce
@@ -19,7 +19,7 @@ from luxrelay._relay.fitness.rules import REFILL
 from luxrelay._relay.groups import access
 from luxrelay._relay.groups.coordination.driver import Coordination
 from luxrelay._relay.groups.dead_letters import DeadLetters
-from luxrelay._relay.groups.exchange import GroupOffer, LaneOffer
+from luxrelay._relay.groups.exchange import GroupOffer
 from luxrelay._relay.groups.file import (
     DELETED_FILE,
     SUFFIX,
@@ -83,7 +83,7 @@ class Groups:
         self._letters = DeadLetters(parts)
         self.runners: dict[GroupKey, GroupRunner] = {}
         self.deleted: dict[GroupKey, Generation] = {}
-        self._replication = Replication(self, parts.group_peers, parts.clock_ms())
+        self._replication = Replication(self, parts.group_peers, parts.clock_ms)
         self._coordination = (
             Coordination(self, parts, parts.group_peers, self._replication)
             if parts.group_peers is not None and parts.group_peers.listed
@@ -323,8 +323,8 @@ class Groups:
             return GroupOffer(record, deleted=True)
         return None
 
-    async def merge(self, offer: GroupOffer) -> Sequence[LaneOffer] | None:
-        """Take a peer's group; return what is wanted of its lanes, or None if it is not ours.
+    async def merge(self, offer: GroupOffer) -> GroupOffer | None:
+        """Take a peer's group; return the answer, or None if the group is not ours.
 
         Raises:
             GatewayError: the disk refuses.
@@ -352,7 +352,11 @@ class Groups:
             elif theirs.generation != known or not await _reconcile(runner, theirs):
                 return None
             runner.hear(offer.totals)
-            return await runner.progress.merge(offer.lanes) if offer.lanes else ()
+            wanted = await runner.progress.merge(offer.lanes) if offer.lanes else ()
+            news, early = await runner.failures.merge(offer.failures)
+            # Their relay may be lost before it has told every other.
+            self._replication.failed(runner.record, news)
+            return GroupOffer(offer.record, wanted, failures=early)
 
     async def merge_deleted(self, answer: GroupOffer) -> None:
         """Take a peer's word on the finished messages that it has deleted."""

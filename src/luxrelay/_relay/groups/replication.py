@@ -3,7 +3,8 @@
 Each relay pushes to each peer on one stream, in rounds. A round first names the messages that were
 finished since the last, from a journal in memory. Then, for lanes of which the peer may have missed
 something, it sends the finished ranges; the peer answers with those that it lacks, and gets their
-content ids from the store. Its last frame says how many members each changed group has.
+content ids from the store. The attempts that have failed follow, and those whose message the peer
+still lacks are sent again. A round's last frame says how many members each changed group has.
 
 A peer finishes only contents that are named to it. What a relay has finished and deleted it cannot
 name, and may have dropped from its groups. It says so in its answer when a peer offers such a lane,
@@ -28,8 +29,15 @@ import trio
 
 from luxrelay._relay.groups import exchange
 from luxrelay._relay.groups.exchange import Frame, GroupOffer, LaneOffer
+from luxrelay._relay.groups.failure_outbox import FailureOutbox
 from luxrelay._relay.groups.runner import GroupRunner
-from luxrelay._relay.groups.values import FinishedMessage, Generation, GroupKey, GroupRecord
+from luxrelay._relay.groups.values import (
+    FinishedMessage,
+    Generation,
+    GroupKey,
+    GroupRecord,
+    JobFailure,
+)
 from luxrelay._relay.log import field_log
 from luxrelay._relay.parts import GroupPeers
 from luxrelay.bus import NamespaceId
@@ -83,8 +91,8 @@ class Replica(Protocol):
     def offer(self, key: GroupKey) -> GroupOffer | None:
         """Return a group without its lanes."""
 
-    async def merge(self, offer: GroupOffer) -> Sequence[LaneOffer] | None:
-        """Take a peer's group; return what is wanted of its lanes, or None if it is not ours."""
+    async def merge(self, offer: GroupOffer) -> GroupOffer | None:
+        """Take a peer's group; return the answer, or None if the group is not ours."""
 
     async def merge_deleted(self, answer: GroupOffer) -> None:
         """Take a peer's word on the finished messages that it has deleted."""
@@ -96,6 +104,7 @@ class _ReplicationPeer:
 
     peer: PeerId
     journal: deque[tuple[GroupRecord, FinishedMessage]] = field(default_factory=deque)
+    failures: FailureOutbox = field(default_factory=FailureOutbox)
     changed: set[GroupKey] = field(default_factory=set)
     """The groups whose record or members have changed."""
     unsettled: set[tuple[GroupKey, NamespaceId]] = field(default_factory=set)
@@ -122,8 +131,10 @@ class _ReplicationPeer:
 class Replication:
     """Both sides of the exchange; on the loop, but any thread may call `members`."""
 
-    def __init__(self, groups: Replica, peers: GroupPeers | None, now_ms: int) -> None:
-        self._groups, self._peers = groups, peers
+    def __init__(
+        self, groups: Replica, peers: GroupPeers | None, clock_ms: Callable[[], int]
+    ) -> None:
+        self._groups, self._peers, self._clock_ms = groups, peers, clock_ms
         self._links = {x: _ReplicationPeer(PeerId(x)) for x in (peers.listed if peers else ())}
         self._outbound = {
             link.peer: OutboundStream(
@@ -137,7 +148,7 @@ class Replication:
             if peers is not None
         }
         self._inbound = InboundStreams()
-        self._asks = now_ms
+        self._asks = clock_ms()
         self._pulling = False
         self._now: Callable[[], float] = trio.current_time
 
@@ -160,6 +171,13 @@ class Replication:
             if len(link.unsettled) > UNSETTLED_MAX:
                 link.everything, link.unsettled = True, set()
             link.due.set()
+
+    def failed(self, record: GroupRecord, failures: Sequence[JobFailure]) -> None:
+        """Learn of failed attempts."""
+        for link in self._links.values():
+            if failures and not link.declines:
+                link.failures.add(record, failures)
+                link.due.set()
 
     def members(self, key: GroupKey) -> int:
         """Return how many members of a group the peers that are up serve."""
@@ -239,7 +257,8 @@ class Replication:
                 link.due = trio.Event()
                 await self._round(link, stream, leaving=False)
                 await trio.sleep(ROUND_S)
-                busy = link.unsettled or any(x.members for x in self._groups.runners.values())
+                waits = link.unsettled or link.failures.waits
+                busy = waits or any(x.members for x in self._groups.runners.values())
                 with trio.move_on_after(AGAIN_S if busy else _IDLE_S):
                     await link.due.wait()
         return Obstacle.REFUSED
@@ -249,6 +268,7 @@ class Replication:
         if link.declines:
             link.everything = True
             link.journal.clear()
+            link.failures.send_all()
 
     async def _send_last(self, peers: GroupPeers, link: _ReplicationPeer) -> None:
         if link.declines:
@@ -282,11 +302,13 @@ class Replication:
         if link.everything:
             link.everything, link.unsettled, offered = False, set(), self._asks
             changed = {*runners, *self._groups.deleted}
+            link.failures.send_all()
             for key, runner in list(runners.items()):
                 lanes += [(key, name) for name in await runner.progress.lanes()]
         elif link.again_at <= trio.current_time():
             link.again_at = trio.current_time() + AGAIN_S
             lanes, link.unsettled = sorted(link.unsettled), set()
+            link.failures.repeat()
         # Counted first: whoever has left by now has all its acknowledgements in the journal.
         heads = list(
             filter(None, map(self._groups.offer, changed | set(runners if leaving else ())))
@@ -295,6 +317,7 @@ class Replication:
         for at in range(0, len(lanes), exchange.LANES_MAX):
             await self._settle(link, stream, lanes[at : at + exchange.LANES_MAX])
             link.answered_at = trio.current_time()
+        await link.failures.send(runners, partial(self._offer_failures, link, stream))
         link.offered = offered
         while True:
             part, heads = heads[: exchange.LANES_MAX], heads[exchange.LANES_MAX :]
@@ -320,6 +343,13 @@ class Replication:
                 link.journal.popleft()
             left -= taken
             link.unsettled.update((key, name) for key, name, _ in wanted)
+
+    async def _offer_failures(
+        self, link: _ReplicationPeer, stream: RelayStream, offer: GroupOffer
+    ) -> Sequence[GroupOffer]:
+        answer = await self._call(link, stream, Frame([offer]))
+        link.answered_at = trio.current_time()
+        return answer.groups
 
     async def _settle(
         self,
@@ -395,11 +425,18 @@ class Replication:
 
     async def _call(self, link: _ReplicationPeer, stream: RelayStream, frame: Frame) -> Frame:
         with trio.fail_after(_CALL_S):
-            await stream.send_all(encode_frame(exchange.encode(frame._replace(asks=self._asks))))
-            answer = exchange.decode(await read_frame(stream, exchange.FRAME_BYTES_MAX))
+            await self._write(stream, frame._replace(asks=self._asks))
+            answer = await self._read(stream)
         if answer.refused:
             raise _UnlistedError("the peer does not list this relay", where=peer_text(link.peer))
         return answer
+
+    async def _write(self, stream: RelayStream, frame: Frame) -> None:
+        await stream.send_all(encode_frame(exchange.encode(frame, self._clock_ms())))
+
+    async def _read(self, stream: RelayStream) -> Frame:
+        data = await read_frame(stream, exchange.FRAME_BYTES_MAX)
+        return exchange.decode(data, self._clock_ms())
 
     # Receiving.
 
@@ -410,11 +447,11 @@ class Replication:
         self._outbound[link.peer].retry()  # its gateway starts later than its connections
         with self._inbound.serving(stream):
             while True:
-                frame = exchange.decode(await read_frame(stream, exchange.FRAME_BYTES_MAX))
+                frame = await self._read(stream)
                 with trio.CancelScope(shield=True):  # a merge must not end halfway
                     answer = await self._answer(link, frame)
                 with trio.fail_after(_CALL_S):
-                    await stream.send_all(encode_frame(exchange.encode(answer)))
+                    await self._write(stream, answer)
 
     async def _answer(self, link: _ReplicationPeer, frame: Frame) -> Frame:
         link.heard_at, answers = trio.current_time(), []
@@ -424,10 +461,10 @@ class Replication:
                 link.members.clear()
             link.due.set()
         for offer in frame.groups:
-            wanted, key = await self._groups.merge(offer), offer.record.key
-            if wanted:
-                answers.append(GroupOffer(offer.record, wanted))
-            if frame.last and wanted is not None and offer.members:
+            answer, key = await self._groups.merge(offer), offer.record.key
+            if answer is not None and (answer.lanes or answer.failures):
+                answers.append(answer)
+            if frame.last and answer is not None and offer.members:
                 link.members[key] = offer.members
                 self._groups.runners[key].expect(offer.members)
             elif frame.last:

@@ -22,6 +22,7 @@ from luxrelay._relay.groups.group_letters import GroupLetters
 from luxrelay._relay.groups.lane_table import GroupLaneTable
 from luxrelay._relay.groups.overview import GroupOverview
 from luxrelay._relay.groups.payloads import PayloadFetcher
+from luxrelay._relay.groups.peer_failures import PeerFailures
 from luxrelay._relay.groups.peer_progress import PeerProgress
 from luxrelay._relay.groups.ports import GroupRole, Peers
 from luxrelay._relay.groups.queue_release import QueueRelease
@@ -133,6 +134,7 @@ class GroupRunner:
             moved=lambda lanes: peers.changed(self.record, (), lanes),
             releases=self._release is not None,
         )
+        self.failures = PeerFailures(parts, work, self._state, self._waiting, self._compared)
         self.overview = GroupOverview(
             parts,
             self.record.key,
@@ -236,11 +238,7 @@ class GroupRunner:
         while state.dispatcher.woken:
             if (wake := self._members.get(state.dispatcher.woken.pop())) is not None:
                 wake()
-        if state.handled:
-            if self._remembers_finished:
-                self.finished.add(state.handled)
-            self._peers.changed(self.record, state.handled, ())
-            state.handled = []
+        self._tell_peers()
         self._payloads.wake()
         if state.lanes.changed:
             self.saver.request()
@@ -249,6 +247,16 @@ class GroupRunner:
                 self._timer.deadline = wake_at
         if self._next_use() is not None:
             self._work_due.set()
+
+    def _tell_peers(self) -> None:
+        state = self._state
+        if state.handled:
+            if self._remembers_finished:
+                self.finished.add(state.handled)
+            self._peers.changed(self.record, state.handled, ())
+            state.handled = []
+        if state.dispatcher.failed:
+            self._peers.failed(self.record, state.take_failures())
 
     def _on_saved(self) -> None:
         saved, self._saving = self._saving, None
@@ -266,6 +274,7 @@ class GroupRunner:
             with self._timer:
                 await trio.sleep_forever()
             self._timer = trio.CancelScope()
+            self._state.dispatcher.coordinates = self._may_deliver()
             while self._left:
                 self._state.dispatcher.leave(self._left.pop(), trio.current_time())
             self._state.wake(trio.current_time(), self._parts.clock_ms())
@@ -415,6 +424,7 @@ class GroupRunner:
             self.warnings.warn("displaced messages were dropped; their group may not have had them")
         if self._release is not None:  # first, or what the floor passes next would count as lost
             self._expiry.pass_released(await self._work.wait_and_run(self._expiry.find_released))
+        state.dispatcher.coordinates = self._may_deliver()
         state.wake(began, now_ms)  # the wall clock may have been set forward
         self.warnings.gaps(await self._waiting.expire())
         look = partial(self._expiry.look, state.expirable(), now_ms)

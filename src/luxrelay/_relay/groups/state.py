@@ -15,7 +15,7 @@ the position reopens its slot, unless it is known. Where notices may have been m
 newer than all of its lane, the driver compares the checkpoints with the store.
 
 What a peer has finished is finished here too, but only for the contents that the peer names: the
-same sequence may have another content here.
+same sequence may have another content here. A peer's failed attempts count in the same way.
 
 The driver passes no notice between `next_reads` and `read`, since a page that was read
 before the commit would close the slot again.
@@ -47,6 +47,7 @@ from luxrelay._relay.groups.values import (
     GroupRead,
     GroupSettings,
     GroupTurn,
+    JobFailure,
     LaneChange,
     SavedLane,
     Slot,
@@ -146,6 +147,10 @@ class GroupMachine:
         """Apply a member's report."""
         dispatcher = self.dispatcher
         if member.claims:
+            for content_id in member.claims.intersection((*report.nak, *report.reject)):
+                delay_ms = report.nak.get(content_id)
+                due = None if delay_ms is None else now + delay_ms / 1000
+                dispatcher.nak_unread(content_id, due, report.errors.get(content_id, ""))
             dispatcher.unclaim(member, (*report.ack, *report.nak, *report.reject, *report.release))
         for content_id in report.ack:
             self.jobs.finish(content_id, now)
@@ -240,6 +245,51 @@ class GroupMachine:
         if progress.unread:
             self.waiting.check_holes(name)
             self._read_later(name)
+
+    def take_failures(self) -> list[JobFailure]:
+        """Return the attempts that have failed here since the last call."""
+        jobs, self.dispatcher.failed = self.dispatcher.failed, []
+        return [JobFailure.of(self.jobs.retry_row(x)) for x in jobs if x.content_id in self.jobs]
+
+    def failed_in_memory(self) -> list[WaitingRow]:
+        """Return the unfinished jobs that have failed, except those with rows on disk."""
+        unread = (row for x in self.lanes.values() if x.attempts for row in x.unread_failures())
+        return [*unread, *(self.jobs.retry_row(x) for x in self.jobs.values() if x.attempts)]
+
+    def merge_failures(
+        self, failures: Sequence[JobFailure], stored: StoredSlots, now: float
+    ) -> list[JobFailure]:
+        """Take a peer's attempts of stored jobs of a lane; return those that were news.
+
+        The caller has reopened those of them that had rows on disk.
+        """
+        name = stored.head.namespace_id
+        lane = self.lanes.adopt(stored.head)
+        if news := [each for each in failures if self._is_news(each, now)]:
+            lane.progress.skip((), stored.checkpoint)
+            lane.reopen((each.row for each in news), ())
+            self.lanes.changed.add(name)
+            self._schedule.end_sleep(name)
+            self.waiting.check_holes(name)
+            self._read_later(name)
+        return news
+
+    def _is_news(self, failure: JobFailure, now: float) -> bool:
+        """Return whether a peer knows of more attempts; the job is then left to be read again."""
+        (name, seq), content_id = failure.slot, failure.content_id
+        lane = self.lanes[name]
+        if (job := self.jobs.get(content_id)) is None:
+            is_unread = seq > lane.progress.position or inside(lane.progress.unread, seq)
+            is_open = self.jobs.is_new(content_id) and content_id in lane.only.get(
+                seq, [content_id]
+            )
+            return is_unread and is_open and lane.attempts.get(seq, 0) < failure.attempts
+        first = lane.current or job
+        # The other side of a split takes a member that works here for dead.
+        if job.attempts >= failure.attempts or first.holder in self.dispatcher.members:
+            return False
+        self.jobs.unload(first, now, now)
+        return True
 
     def hear(self, name: NamespaceId, finished: SeqRanges, newest_ms: int) -> None:
         """Learn that a peer has finished sequences, dated up to a time; they are then no loss."""

@@ -225,7 +225,7 @@ class SavedJob(NamedTuple):
     """The name of its member."""
     suspect: bool = False
     reason: str = ""
-    """As in `GroupJob`, like ``error``; the group's file has neither."""
+    """As in `GroupJob`, like ``error``."""
     error: str = ""
 
 
@@ -262,6 +262,31 @@ class WaitingRow(NamedTuple):
     error: str = ""
     job_id: JobId | None = None
     is_copy: bool = False
+
+
+class JobFailure(NamedTuple):
+    """The attempts of an unfinished job, as relays tell each other; see `GroupJob`."""
+
+    slot: Slot
+    content_id: ContentId
+    attempts: int
+    due_ms: int = 0
+    """When its next attempt may begin, Unix milliseconds by this relay's clock."""
+    suspect: bool = False
+    reason: str = ""
+    error: str = ""
+
+    @classmethod
+    def of(cls, row: WaitingRow) -> JobFailure:
+        """Return that of a job that waits."""
+        state = row.suspect, row.reason, row.error if row.reason else ""
+        return cls(row.slot, row.content_id, row.attempts, row.due_ms, *state)
+
+    @property
+    def row(self) -> WaitingRow:
+        """The job as it waits."""
+        state = self.attempts, self.suspect, self.reason, self.error
+        return WaitingRow(self.slot, self.content_id, self.due_ms, 0, *state)
 
 
 class OnDisk(NamedTuple):

@@ -646,3 +646,37 @@ def test_a_restart_repeats_neither_content_of_a_contested_slot() -> None:
     world.restart(world.group.saved())
     world.group.compared([LaneChange(world.head(A), arrived=[Arrival(1, rival)])])
     assert got(world.join(1)) == []
+
+
+def test_a_nak_counts_that_comes_before_a_new_coordinator_has_read_its_job() -> None:
+    world = World()
+    world.put(A, 1)
+    world.group.join(member := MemberRecord("w"), ids(1), world.now)
+    world.group.found([world.head(A)])
+    world.report(member, nak=dict.fromkeys(ids(1), 5000), window=1)
+    assert ([x.attempts for x in world.group.take_failures()], got(member)) == ([1], [])
+    world.run(5.0)
+    assert attempts(member) == [(1, 2)]
+
+
+def test_a_member_that_has_followed_the_group_to_another_relay_has_not_failed() -> None:
+    world = World()
+    world.put(A, 1)
+    world.leave(world.join(1, name="w"))
+    world.group.dispatcher.coordinates = False
+    world.run(60.0)
+    assert (world.group.take_failures(), attempts(world.join(1))) == ([], [(1, 1)])
+
+
+def test_a_rejected_job_is_not_delivered_again_after_a_restart(tmp_path: Path) -> None:
+    world = World()
+    world.put(A, 1)
+    world.report(world.join(1), reject=ids(1), errors=dict.fromkeys(ids(1), "no such item"))
+    record = GroupRecord(topic="/t", name="g", owner="", settings=world.settings, created_ms=1)
+    saved = {"store_id": "", "checked_ms": 0, "counts": Counts(), "lanes": world.group.saved()}
+    (written := GroupFile(tmp_path, "/t", "g")).replace(SavedGroup(record=record, **saved))
+    world.restart(dict(read_group(written.path).lanes))
+    assert got(world.join(1)) == []
+    assert [(x.reason, x.error) for x in world.group.dispatcher.dead] == [
+        ("reject", "no such item")
+    ]

@@ -21,6 +21,7 @@ from luxrelay._relay.groups.values import (
     GroupPage,
     GroupRead,
     GroupTurn,
+    JobFailure,
     JobId,
     JobMarks,
     Slot,
@@ -263,6 +264,17 @@ class WaitingDriver:
         if (seqs := await self._try(partial(self.table.seqs, name, *span[0], limit))) is None:
             return span, last
         return of_seqs(seqs), seqs[-1] if len(seqs) == limit else last
+
+    async def failed_rows(self, after: Slot, limit: int) -> Sequence[WaitingRow]:
+        """Return `WaitingTable.failed`; none if the table refuses."""
+        return await self._try(partial(self.table.failed, after, limit)) or ()
+
+    async def unknown(self, failures: Sequence[JobFailure]) -> Sequence[JobFailure]:
+        """Return those that no row has yet, so that a repeated offer moves no rows."""
+        if not self.table.exists:
+            return failures
+        attempts = self.table.attempts
+        return await self._try(lambda: [x for x in failures if attempts(x.slot) < x.attempts]) or ()
 
     async def describe(
         self, name: NamespaceId, slots: Mapping[int, Sequence[ContentId]]

@@ -5,7 +5,8 @@ group's table, and their lane keeps only the span and the number of its rows. A 
 sequence to be read again, as after a restart, so the store still decides what a slot contains.
 
 A relay that only follows a peer's progress has not read the jobs that wait there. It sees them as
-holes among the finished sequences, and makes rows of the holes when a lane has many.
+holes among the finished sequences, or as the peer's failed attempts, and makes rows of both when a
+lane has many.
 
 An ordered group needs no rows: a waiting job is its lane's next one, so the whole lane sleeps.
 """
@@ -14,22 +15,24 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, TypeVar
 
+from luxrelay._relay.groups.lane import GroupLaneState
 from luxrelay._relay.groups.open_jobs import OpenJobs
 from luxrelay._relay.groups.records import GroupJob
-from luxrelay._relay.groups.values import OnDisk, WaitingRow
+from luxrelay._relay.groups.values import JobFailure, OnDisk, WaitingRow
 from luxrelay.bus import NamespaceId
-from luxrelay.bus.seq_ranges import minus, of_seqs
+from luxrelay.bus.seq_ranges import inside, minus, of_seqs
 
 IN_MEMORY_MAX: Final = 512
 """Waiting jobs at which half of them leave memory."""
 HOLES_MAX: Final = 64
-"""Unread ranges of a lane at which all but the newest half become rows."""
+"""Unread ranges of a lane at which all but the newest half become rows; or its unread failures."""
 HOLE_ROWS_MAX: Final = 4096
 """Rows that are made of holes in one step; a longer hole stays a range, which is cheaper."""
 DEAD_LETTER_RETRY_S: Final = 30.0
 """For dead letters that cannot be stored, once they are so many that they leave memory."""
+_Row = TypeVar("_Row", WaitingRow, JobFailure)
 
 
 class WaitingJobs:
@@ -61,7 +64,8 @@ class WaitingJobs:
 
     def check_holes(self, name: NamespaceId) -> None:
         """Learn that a lane may have more unread ranges."""
-        many = len(self._jobs.lanes[name].progress.unread) > HOLES_MAX
+        lane = self._jobs.lanes[name]
+        many = max(len(lane.progress.unread), len(lane.attempts)) > HOLES_MAX
         if many and not self._jobs.dispatcher.settings.ordered:
             self._fragmented.add(name)
 
@@ -89,6 +93,8 @@ class WaitingJobs:
         while self._fragmented and len(rows) < HOLE_ROWS_MAX:
             if (lane := self._jobs.lanes.get(name := self._fragmented.pop())) is None:
                 continue
+            if len(lane.attempts) > HOLES_MAX:
+                rows += (x for x in lane.unread_failures() if _is_plain(lane, x.slot[1]))
             known = of_seqs((*lane.only, *lane.attempts, *lane.saved_jobs))
             for first, last in minus(lane.progress.unread[: -(HOLES_MAX // 2)], known):
                 if len(rows) >= HOLE_ROWS_MAX:
@@ -113,6 +119,7 @@ class WaitingJobs:
             lane.on_disk = OnDisk(*span, count + len(own), failed + _failed(own))
             holes = of_seqs(row.slot[1] for row in own if not row.content_id)
             lane.progress.unread = minus(lane.progress.unread, holes)
+            lane.forget_read()
             lanes.changed.add(name)
         for job in filter(None, map(self._job_of, rows)):
             self._jobs.drop(job, now)
@@ -142,12 +149,18 @@ class WaitingJobs:
                 self._jobs.schedule.add(name, 0)
 
 
-def by_lane(rows: Iterable[WaitingRow]) -> dict[NamespaceId, list[WaitingRow]]:
+def by_lane(rows: Iterable[_Row]) -> dict[NamespaceId, list[_Row]]:
     """Return the rows of each lane."""
-    found = defaultdict[NamespaceId, list[WaitingRow]](list)
+    found = defaultdict[NamespaceId, list[_Row]](list)
     for row in rows:
         found[row.slot[0]].append(row)
     return found
+
+
+def _is_plain(lane: GroupLaneState, seq: int) -> bool:
+    """Return whether a row without a content can stand for an unread slot."""
+    is_reserved = seq in lane.saved_jobs and lane.saved_jobs[seq].holder
+    return inside(lane.progress.unread, seq) and seq not in lane.only and not is_reserved
 
 
 def _failed(rows: Iterable[WaitingRow]) -> int:

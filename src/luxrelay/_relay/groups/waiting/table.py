@@ -138,6 +138,17 @@ class WaitingTable:
         found = self._select(query, _key((lane, first)), _key((lane, last)), limit)
         return [_slot(key)[1] for (key,) in found]
 
+    def failed(self, after: Slot, limit: int) -> list[WaitingRow]:
+        """Return the lowest rows above a slot that have had an attempt."""
+        query = _ROWS + "slot > ? AND attempts > 0 ORDER BY slot LIMIT ?"
+        return list(map(_row, self._select(query, _key(after), limit)))
+
+    def attempts(self, slot: Slot) -> int:
+        """Return the most attempts of a slot's rows."""
+        return max(
+            (_row(x).attempts for x in self._select(_ROWS + "slot = ?", _key(slot))), default=0
+        )
+
     def oldest(self) -> WaitingRow | None:
         """Return the row with the lowest ``since_ms``."""
         found = self._select(_ROWS + "since_ms > 0 ORDER BY since_ms LIMIT 1")

@@ -26,8 +26,10 @@ class Held:
 
 
 class _Done:
-    """What a job's calls return. Other clients' calls are awaited, and an error for that habit
-    would skip the rest of a handler whose job is already acknowledged.
+    """What a job's calls return.
+
+    Users of other libraries await these calls. An error for that would skip the rest of a handler
+    whose job is already acknowledged.
     """
 
     def __await__(self) -> Generator[Any, None, None]:
