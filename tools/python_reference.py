@@ -32,7 +32,7 @@ _CLIENT_SECTIONS: Final = {
     ],
     "Subscribers and responders": ["Subscriber", "AsyncSubscriber", "Responder", "AsyncResponder"],
     "Events": [
-        *("Gap", "Missed", "Live", "Reconnected", "Blocked"),
+        *("Gap", "Missed", "Withheld", "Live", "Reconnected", "Blocked"),
         *("Beyond", "Displaced", "Dropped", "Waiting"),
     ],
 }

@@ -44,6 +44,26 @@ class Missed:
 
 
 @dataclass(frozen=True, slots=True)
+class Withheld:
+    """The subscriber's relay has not delivered messages that another listed relay has.
+
+    The subscriber gets them from the other relay, and continues there. The first may be dishonest,
+    or merely behind or badly connected; the event cannot tell which, and proves nothing to others.
+    """
+
+    relay: str
+    """The address of the relay that has failed."""
+    witness: str
+    """The address of the relay that has shown the messages."""
+    namespace_id: NamespaceId
+    """Their lane."""
+    first: int
+    last: int
+    """Inclusive; further messages and lanes may have been withheld too."""
+    topic: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Progress:
     """All that the relay had stored by ``complete_ms`` was sent; applications do not see it."""
 

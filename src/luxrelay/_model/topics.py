@@ -65,7 +65,7 @@ class TopicPage(NamedTuple):
     """Topics that have messages and no known name; 0 unless counts were asked for."""
 
 
-class LaneEnd(NamedTuple):
+class ReportedHead(NamedTuple):
     """The latest message that a relay says it has of a lane."""
 
     lane: NamespaceId
@@ -83,7 +83,7 @@ class LaneEnd(NamedTuple):
         }
 
     @classmethod
-    def of(cls, said: Mapping[str, Any]) -> LaneEnd:
+    def of(cls, said: Mapping[str, Any]) -> ReportedHead:
         """Read what `to_json` returns; raises what a wrong form raises."""
         lane, parent = (from_hex(said[x], NAMESPACE_BYTES) for x in ("namespaceId", "parentId"))
         seq, time_ms = int(said["latestSeq"]), int(said["latestTimestamp"])

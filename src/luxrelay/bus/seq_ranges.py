@@ -169,6 +169,13 @@ class ToldGaps:
             del self.ranges[namespace_id]
         return True
 
+    def close(self, namespace_id: NamespaceId, first: int, last: int) -> None:
+        """Remove a range from the gaps, both ends inclusive."""
+        if rest := minus(self.ranges.get(namespace_id, ()), [(first, last)]):
+            self.ranges[namespace_id] = rest[-GAPS_MAX:]
+        else:
+            self.ranges.pop(namespace_id, None)
+
     def spans(self) -> Iterator[tuple[NamespaceId, int, int]]:
         """Yield namespace, first and last sequence of each gap; `fill` may be called meanwhile."""
         for namespace_id, gaps in list(self.ranges.items()):

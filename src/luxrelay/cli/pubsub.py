@@ -187,6 +187,12 @@ def register(commands: SubParsers) -> None:
     sub.add_argument(
         "--count", type=whole_number(1, MAX_U64), metavar="N", help="exit after N messages"
     )
+    sub.add_argument(
+        "--sender",
+        action="append",
+        metavar="ADDRESS",
+        help="print only the messages that this key has signed; repeat it (default: any key)",
+    )
     _add_group(sub)
     _add_request(commands)
 
@@ -509,6 +515,7 @@ def _sub(arguments: argparse.Namespace) -> int:
             start=_start(arguments),
             on_event=EventLog(topics, tell),
             group=chosen_group(arguments),
+            senders=arguments.sender,
         ) as subscriber,
     ):
         if arguments.group is not None:

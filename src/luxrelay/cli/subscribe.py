@@ -14,7 +14,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._model.events import Missed, Notice
+from luxrelay._model.events import Missed, Notice, Withheld
 from luxrelay._model.groups import Blocked
 from luxrelay._os.files import read_bounded, write_whole
 from luxrelay._os.formats import check_version
@@ -208,7 +208,7 @@ class _EventPrinter:
         self._topic, self._repeats = topic or "", EventLogLimiter()
         self._until = time.monotonic() + PERIOD_S
 
-    def show(self, event: Notice | Reconnected | Blocked | Missed) -> None:
+    def show(self, event: Notice | Reconnected | Blocked | Missed | Withheld) -> None:
         if time.monotonic() >= self._until:
             self._until = time.monotonic() + PERIOD_S
             self._repeats.next_period()
@@ -241,9 +241,9 @@ def _show(event: Event, notes: _EventPrinter, *, as_json: bool) -> None:
     notes.show(event)
 
 
-def _describe(event: Notice | Reconnected | Blocked | Missed, topic: str) -> str:
+def _describe(event: Notice | Reconnected | Blocked | Missed | Withheld, topic: str) -> str:
     match event:
-        case Gap() | Missed():
+        case Gap() | Missed() | Withheld():
             words = describe(event, topic)
         case Live():
             lines = [

@@ -5,7 +5,16 @@ from typing import TYPE_CHECKING
 
 from luxrelay._model.blocks import Block
 from luxrelay._model.dead_letter import DeadLetter
-from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Missed, Refused, Waiting
+from luxrelay._model.events import (
+    Beyond,
+    Displaced,
+    Dropped,
+    Live,
+    Missed,
+    Refused,
+    Waiting,
+    Withheld,
+)
 from luxrelay._model.groups import Blocked
 from luxrelay._model.topics import TopicInfo
 from luxrelay.bus.answers import Gap, Head
@@ -99,6 +108,7 @@ __all__ = [
     "TopicInfo",
     "TopicMessage",
     "Waiting",
+    "Withheld",
     "connect",
     "request",
     "request_async",

@@ -35,8 +35,9 @@ from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._core.lanes.table import PublishLaneTable
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.moving import leave_if_impaired
-from luxrelay.client._core.requests.caller import TIMEOUT_S, Callers, addresses, checked_timeout
+from luxrelay.client._core.requests.caller import TIMEOUT_S, Callers, checked_timeout
 from luxrelay.client._core.requests.envelopes import Reply, Request
+from luxrelay.client._core.senders import KnownSenders, addresses
 from luxrelay.client._core.subscriptions.start import Start
 from luxrelay.client._core.topics import namespace_of
 from luxrelay.client._io.connected_core import ConnectedCore
@@ -288,17 +289,25 @@ class AsyncClient(_OpensOnUse):
         await self._lanes.flush()
 
     async def history(
-        self, topic: str, limit: int = HISTORY_LIMIT_DEFAULT, before: str | None = None
+        self,
+        topic: str,
+        limit: int = HISTORY_LIMIT_DEFAULT,
+        before: str | None = None,
+        *,
+        senders: Iterable[bytes | str] | None = None,
     ) -> HistoryPage:
         """Return the newest stored messages of all senders, verified, the oldest first.
 
         All relays order them alike. A message that arrives late may enter a page that was read.
-        If no listed relay is sure to have all messages, the page says why in ``incomplete``.
+        A hole between two messages of a sender is filled from any listed relay, or named in
+        ``gaps``. If the page may lack messages that still exist, it says why in ``incomplete``.
 
         Args:
             topic: Content topic, such as ``/chat/1/room``.
             limit: How many, 10,000 at most.
             before: Only older messages: the ``cursor`` of a page or of a message.
+            senders: Only the messages of these addresses. A call looks at 10,000 messages at
+                most, so a page may be short and still have a cursor.
 
         Raises:
             ClientRefusedError: no relay carries the topic, takes the token, or is new enough.
@@ -306,7 +315,8 @@ class AsyncClient(_OpensOnUse):
             ClientRemoteError: a message fails verification, or the page is out of order.
         """
         self._require_open()
-        return await read_history(self._core, topic, limit, before)
+        known = KnownSenders(addresses(senders, "senders"))
+        return await read_history(self._core, topic, limit, before, known)
 
     async def request(
         self,
@@ -333,7 +343,7 @@ class AsyncClient(_OpensOnUse):
             topic,
             with_attributes(as_bytes(payload), attributes),
             checked_timeout(timeout_s),
-            addresses(responders),
+            addresses(responders, "responders"),
             reply_topic,
             ciphertext=ciphertext,
         )
@@ -349,6 +359,7 @@ class AsyncClient(_OpensOnUse):
         config: SubscriberConfig | None = None,
         group: Group | str | None = None,
         max_in_flight: int = IN_FLIGHT,
+        senders: Iterable[bytes | str] | None = None,
     ) -> AsyncSubscription:
         """Return a subscriber of topics or of a pattern; see `AsyncSubscriber` for the arguments.
 
@@ -367,6 +378,7 @@ class AsyncClient(_OpensOnUse):
             group=group,
             ack="next" if group is None else "explicit",
             max_in_flight=max_in_flight,
+            senders=senders,
         )
 
     async def topics(self, pattern: str = "**") -> list[TopicInfo]:
@@ -630,10 +642,15 @@ class Client(BlockingForm[AsyncClient]):
         self._call(self._inner.flush)
 
     def history(
-        self, topic: str, limit: int = HISTORY_LIMIT_DEFAULT, before: str | None = None
+        self,
+        topic: str,
+        limit: int = HISTORY_LIMIT_DEFAULT,
+        before: str | None = None,
+        *,
+        senders: Iterable[bytes | str] | None = None,
     ) -> HistoryPage:
         """Return the newest messages of all senders; see `AsyncClient.history`."""
-        return self._call(self._inner.history, topic, limit, before)
+        return self._call(partial(self._inner.history, senders=senders), topic, limit, before)
 
     def request(
         self,
@@ -667,6 +684,7 @@ class Client(BlockingForm[AsyncClient]):
         config: SubscriberConfig | None = None,
         group: Group | str | None = None,
         max_in_flight: int = IN_FLIGHT,
+        senders: Iterable[bytes | str] | None = None,
     ) -> Subscriber:
         """Return an open subscriber of topics or of a pattern; see `AsyncSubscriber`.
 
@@ -683,6 +701,7 @@ class Client(BlockingForm[AsyncClient]):
             config=config,
             group=group,
             max_in_flight=max_in_flight,
+            senders=senders,
         )
         return self._adopt(Subscriber, inner)
 

@@ -26,11 +26,11 @@ from luxrelay.client._core.lanes.lane import PublishLane
 from luxrelay.client._core.requests.caller import (
     TIMEOUT_S,
     ServiceCaller,
-    addresses,
     checked_timeout,
     timed_out,
 )
 from luxrelay.client._core.requests.envelopes import Reply
+from luxrelay.client._core.senders import addresses
 from luxrelay.client._core.topics import namespace_of
 from luxrelay.client.connection import Connection, connect
 from luxrelay.client.publisher import PublisherConfig, _sender
@@ -71,7 +71,7 @@ class AsyncRequester(AsyncForm):
         super().__init__(topic, relay)
         self.topic = topic
         """The content topic."""
-        self._responders = addresses(responders)
+        self._responders = addresses(responders, "responders")
         config = PublisherConfig(wait_s=math.inf)  # each call has its own deadline
         sender = _sender(key, config, fee=fee)
         self._key, self._lane = sender.key, PublishLane(self._core, sender, topic, parent)

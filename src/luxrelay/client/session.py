@@ -14,6 +14,7 @@ content ids are kept, for the relay may cut off a page inside a slot and send it
 dated at or before that. A lane without a position is read from its oldest message, and a message
 that is newer than its lane's entry is delivered whatever its sequence. So forgetting can only cause
 a repeat.
+*Jumps*: `HoleFinder` puts a `Jump` before whatever would skip sequences in silence.
 *Bounds*: a place has the lanes that moved last, `LANES_MAX` or as many as the relay takes. A relay
 before 0.3.0 takes ``NAMED_MAX`` of a topic; what it repeats of the others is left out here.
 
@@ -26,7 +27,7 @@ import json
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from luxrelay._model.events import Beyond, Live, Progress
 from luxrelay._model.requests import PREFIX_BYTES_MAX
@@ -44,6 +45,16 @@ LANES_MAX: Final = 100_000
 """Lanes of one place, unless its relay takes more."""
 LATEST: Final = "latest"
 """Begin with what comes from now on."""
+
+
+class Jump(NamedTuple):
+    """Sequences that a relay would pass over without declaring a gap."""
+
+    gap: Gap
+    cause: Message | Gap | None
+    """What follows them; None for a relay's positions."""
+    afresh: bool
+    """The lane has no position, and may have been dropped after they were read."""
 
 
 @dataclass(slots=True)
@@ -80,6 +91,9 @@ class Place:
     """
     _lanes_max: int = field(default=0, compare=False, repr=False)
     _began_ms: int = field(default=0, compare=False, repr=False)
+    _ttl_ms: int = field(default=0, compare=False, repr=False)
+    _has_dropped: bool = field(default=False, compare=False, repr=False)
+    """A lane may lack a position although this stream has sent messages or gaps of it."""
     _sweeps: Sweeps = field(default_factory=Sweeps, compare=False, repr=False)
 
     def named(
@@ -121,7 +135,12 @@ class Place:
             return self._message(event)
         return True
 
+    def _jump(self, jump: Jump) -> bool:
+        """Advance past a jump; False if the subscriber need not see its gap."""
+        return not jump.afresh and self._gap(jump.gap)
+
     def _begin(self, began: Began) -> None:
+        self._ttl_ms = began.now_ms - began.expired_ms if began.expired_ms else 0
         self._lanes_max, self._began_ms = began.positions_max, began.now_ms
         self._reach(began.positions, began.timestamps)
         self.since_ms = self.since_ms or began.since_ms
@@ -134,25 +153,30 @@ class Place:
     def _gap(self, gap: Gap) -> bool:
         lane, newest_ms = gap.namespace_id, gap.newest_ms if gap.final else 0
         passed = gap.expired and gap.last <= self.positions.get(lane, 0)
-        if passed or 0 < newest_ms <= self.horizon_ms:  # the latter was read, and then dropped
+        if passed:
+            return False
+        if 0 < newest_ms <= self.horizon_ms and not self.positions.get(lane):
+            self._has_dropped = True  # it was read, and then dropped
             return False
         known_ms = self.timestamps.get(lane, 0)
         self._move(lane, gap.last)
         if newest_ms:
             self.timestamps[lane] = max(known_ms, newest_ms)
-        if gap.reason in {"missing", "coming"}:
+        if not gap.expired:
             self.gaps.tell(lane, gap.first, gap.last)
         return True
 
     def _progress(self, progress: Progress) -> None:
         self.complete_ms = progress.complete_ms or self.complete_ms
-        self.horizon_ms = progress.horizon_ms or self.horizon_ms
-        if self.since_ms <= progress.horizon_ms:  # all that the start has passed over is gone
+        # No horizon is later than what has expired by the relay's own time to live.
+        horizon_ms = max(0, min(progress.horizon_ms, self.complete_ms - self._ttl_ms))
+        self.horizon_ms = horizon_ms or self.horizon_ms
+        if self.since_ms <= horizon_ms:  # all that the start has passed over is gone
             self.since_ms = 0
-        if progress.horizon_ms and self._sweeps.is_due(len(self.positions)):
+        if horizon_ms and self._sweeps.is_due(len(self.positions)):
             for lane in [each for each in self.positions if each not in self._kept]:
                 # Without a timestamp of its own, a lane has none later than this notice.
-                if self.timestamps.setdefault(lane, progress.complete_ms) <= progress.horizon_ms:
+                if self.timestamps.setdefault(lane, progress.complete_ms) <= horizon_ms:
                     self._forget(lane)
 
     def _late(self, message: Message) -> bool:
@@ -183,7 +207,11 @@ class Place:
         before, (seq, known) = self.positions.get(lane, 0), self._slot.get(lane, (0, []))
         # A relay's archive sends a dropped lane again. No stored message had expired when its
         # stream began; that is judged by this relay's clock, since an earlier one may be wrong.
-        if header.timestamp <= self.horizon_ms and message.expires_at <= self._began_ms:
+        archived = header.timestamp <= self.horizon_ms and message.expires_at <= self._began_ms
+        if archived and lane not in self._slot:
+            if lane in self.positions and lane not in self._kept:
+                self._forget(lane)
+            self._has_dropped = True
             return False
         newest_ms = self.timestamps.get(lane, 0)
         anew = header.seq <= before and 0 < newest_ms < header.timestamp
@@ -213,6 +241,7 @@ class Place:
 
     def _forget(self, lane: NamespaceId) -> None:
         del self.positions[lane]
+        self._has_dropped = True
         self._slot.pop(lane, None)
         self.timestamps.pop(lane, None)
         self.gaps.ranges.pop(lane, None)
@@ -285,6 +314,11 @@ class Subscribe:
     def _named_max(self) -> int:
         """How many positions a relay takes that does not say."""
         return NAMED_MAX
+
+    @property
+    def _filters(self) -> bool:
+        """Whether the relay is asked to leave messages out, so that sequences cannot be counted."""
+        return bool(self.payload_prefix or self.senders)
 
     def wants(self, message: Message) -> bool:
         """Return True if the message is from one of the requested senders, and has the prefix."""

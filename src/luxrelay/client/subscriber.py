@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, Self, TypeVar
@@ -28,6 +28,7 @@ from luxrelay.client._core.groups.member import GroupMember
 from luxrelay.client._core.message import TopicMessage as TopicMessage  # noqa: PLC0414  its public path
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
+from luxrelay.client._core.senders import KnownSenders, addresses
 from luxrelay.client._core.subscriptions.start import Start, StoredStart, stored_start
 from luxrelay.client._core.subscriptions.subscription import ClientSubscription
 from luxrelay.client._core.topics import Topics
@@ -68,6 +69,7 @@ def _reader(
     config: SubscriberConfig | None = None,
     group: Group | str | None = None,
     in_flight_max: int | None = None,
+    senders: Sequence[bytes] = (),
 ) -> ClientSubscription | GroupMember:
     """Return what reads the topics; ``in_flight_max`` makes acknowledgements explicit."""
     names, config = list(topics.names.values()), config or SubscriberConfig()
@@ -79,10 +81,20 @@ def _reader(
     if group is None:
         log = partial(PositionLog, position, list(topics.names), save_every=config.save_every)
         return ClientSubscription(
-            core, topics, latest=latest, start=start, on_event=on_event, config=config, log=log
+            core,
+            topics,
+            latest=latest,
+            start=start,
+            senders=KnownSenders(senders),
+            on_event=on_event,
+            config=config,
+            log=log,
         )
     if start is not None:
         raise ClientArgumentError('a group starts at "earliest" or "latest"', where="start")
+    if senders:
+        hint = "give the topic a policy that lists its writers"
+        raise ClientArgumentError("a group takes every sender's jobs", where="senders", hint=hint)
     if position:
         raise ClientArgumentError("a group keeps its position at the relay", where="position")
     if len(topics.named) != 1:
@@ -126,9 +138,9 @@ class AsyncSubscriber(AsyncForm):
             messages, ``"latest"`` for those published after opening, ``Last(50)`` for the newest 50
             of each topic, or a `datetime` with a time zone. After the last two, the stored messages
             come in the order of `AsyncClient.history`.
-        on_event: Called in order with each event that is not a message: `Gap`, `Missed`, `Live`,
-            `Beyond`, `Waiting`, `Displaced`, `Dropped`, `Reconnected`. It must not call the
-            subscriber.
+        on_event: Called in order with each event that is not a message: `Gap`, `Missed`,
+            `Withheld`, `Live`, `Beyond`, `Waiting`, `Displaced`, `Dropped`, `Reconnected`. It must
+            not call the subscriber.
         config: Limits.
         group: A consumer group, or its name: each message then goes to one of its members. The
             relay keeps the position, and ``start`` counts only for a new group. It needs a token.
@@ -136,6 +148,8 @@ class AsyncSubscriber(AsyncForm):
             ``"explicit"``, only `TopicMessage.ack`.
         max_in_flight: With explicit acknowledgements, how many messages the application may hold
             unsettled, 256 at most. Closing gives them back to the group.
+        senders: Deliver only the messages of these addresses, as bytes or hex digits; not in a
+            group. Those of others are still read, and count as handled.
 
     Raises:
         ClientUnreachableError: the relay cannot be reached on opening.
@@ -158,6 +172,7 @@ class AsyncSubscriber(AsyncForm):
         group: Group | str | None = None,
         ack: Literal["next", "explicit"] = "next",
         max_in_flight: int = IN_FLIGHT,
+        senders: Iterable[bytes | str] | None = None,
     ) -> None:
         stored = stored_start(start)
         if ack not in ({"next"} if group is None else {"next", "explicit"}):
@@ -182,6 +197,7 @@ class AsyncSubscriber(AsyncForm):
             config=config,
             group=group,
             in_flight_max=max_in_flight if ack == "explicit" else None,
+            senders=addresses(senders, "senders"),
         )
         self._explicit = ack == "explicit"
         self._last: tuple[Callable[[], object], TopicMessage] | None = None
@@ -338,6 +354,7 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         group: Group | str | None = None,
         ack: Literal["next", "explicit"] = "next",
         max_in_flight: int = IN_FLIGHT,
+        senders: Iterable[bytes | str] | None = None,
     ) -> None:
         super().__init__(
             AsyncSubscriber(
@@ -351,6 +368,7 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
                 group=group,
                 ack=ack,
                 max_in_flight=max_in_flight,
+                senders=senders,
             )
         )
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from luxrelay._model.events import Missed, Notice
+from luxrelay._model.events import Missed, Notice, Withheld
 from luxrelay._model.groups import Blocked
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import (
@@ -173,7 +173,7 @@ class Reconnected:
     """Connections tried."""
 
 
-Event = Message | Notice | Reconnected | Blocked | Missed
+Event = Message | Notice | Reconnected | Blocked | Missed | Withheld
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

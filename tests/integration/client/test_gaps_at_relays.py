@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -128,12 +129,15 @@ def test_which_head_needs_no_proof(own: int, others: list[int], confirmed: int) 
     assert (head.latest_seq if head else 0) == confirmed
 
 
-def test_each_disagreement_has_its_own_minute() -> None:
+def test_only_a_silent_relay_is_given_up_and_for_each_gap_after_a_minute() -> None:
     """What expires later, or in a later gap, is not given up with the first."""
     expiry = GapExpiry(5)
-    assert expiry.expired_to(LANE, 1, [10, 4], 0) == 4
-    assert expiry.expired_to(LANE, 5, [20, 0], 59) == 0
-    assert expiry.expired_to(LANE, 5, [20, 0], 60) == 10
-    assert expiry.expired_to(LANE, 11, [20, 0], 61) == 0
-    assert expiry.expired_to(LANE, 30, [40, 0], 200) == 0
-    assert expiry.expired_to(LANE, 30, [40, 40], 201) == 40
+    silent = partial(expiry.expired_to, LANE, all_answered=False)
+    assert [expiry.expired_to(LANE, 5, [10, 4], x, all_answered=True) for x in (0, 99)] == [4, 4]
+    assert [silent(5, [floor], now) for floor, now in ((10, 100), (20, 159), (20, 160))] == [
+        0,
+        0,
+        10,
+    ]
+    assert silent(11, [20], 161) == silent(30, [40], 300) == 0
+    assert expiry.expired_to(LANE, 30, [40, 40], 301, all_answered=True) == 40

@@ -27,6 +27,8 @@ from .virtual import EPOCH_MS, MemoryRelay, _Stream, opened
 A, B = "/shop/1/a", "/shop/1/b"
 T = EPOCH_MS
 KEY = SigningKey.generate()
+FLEETING = Began({}, now_ms=T, expired_ms=T)
+"""Of a relay whose time to live allows any horizon."""
 
 
 @dataclass(eq=False)
@@ -112,7 +114,7 @@ def lanes_in(file):
 @virtual
 async def test_all_tables_level_off_in_a_subscription_that_never_ends():
     patterns = Patterns("/shop/**")
-    async with run(relay := ScriptedRelay(), topics=patterns) as reading:
+    async with run(relay := ScriptedRelay(began=FLEETING), topics=patterns) as reading:
         for n in range(100):
             topic, now_ms = f"/shop/1/{n}", T + 10 * n
             notice = Progress(now_ms, now_ms - 50)
@@ -167,8 +169,9 @@ async def test_a_dropped_lane_is_read_from_its_beginning_whatever_the_start(star
 async def test_a_newer_message_is_delivered_whatever_its_sequence(file, tmp_path, told):
     """It costs no snapshot, and a killed run goes on in the lane as it is now."""
     async with run(relay := ScriptedRelay(), file) as reading:
+        first = gap(3, T - 100), message(4, T), message(5, T)
         snapshot, again = file.read_text(), message(1, T + 1)
-        assert await reading.gets(message(5, T), message(4, T), *told, again) == [5, 1]
+        assert await reading.gets(*first, message(4, T), *told, again) == [4, 5, 1]
         killed = shutil.copy(file, tmp_path / "killed")
         assert file.read_text().startswith(snapshot)
     relay.has(again)
@@ -193,7 +196,7 @@ async def test_only_what_was_deleted_unread_is_a_gap_and_it_names_its_topic(file
     async with run(relay := ScriptedRelay(), file, [A, B]) as reading:
         await reading.gets(gap(3, T - 100), gap(4, T - 99, "evicted", B))
         assert [(x.topic, x.reason) for x in reading.events] == [(B, "evicted")]
-        await reading.gets(message(4, T), Progress(T + 9, T + 5))
+        await reading.gets(message(4, T), Progress(T + 105, T + 5))
     assert not lanes_in(file)
     async with run(relay, file, [A, B]) as reading:
         await reading.gets(gap(4, T), gap(5, T + 6, topic=B))
@@ -244,7 +247,7 @@ async def test_a_reader_that_never_caught_up_misses_only_what_was_there(file, fo
 
 @virtual
 async def test_a_topic_that_is_left_out_keeps_its_lanes_and_no_others(file):
-    async with run(relay := ScriptedRelay(), file, [A, B]) as reading:
+    async with run(relay := ScriptedRelay(began=FLEETING), file, [A, B]) as reading:
         await reading.gets(message(1, T), kept := message(1, T, B), Progress(T, T - 5))
     async with run(relay, file, A) as reading:
         await reading.gets(Progress(T + 9, T + 5))
@@ -256,14 +259,14 @@ async def test_lanes_without_a_timestamp_are_dated_and_then_go(file):
     old = {"namespace": topic_namespace(A).hex(), "positions": {LANE.hex(): 3}, "gaps": []}
     file.write_text(json.dumps(old))
     for horizon_ms, left in ((T - 1, 1), (T - 1, 1), (T, 0)):
-        async with run(ScriptedRelay(), file) as reading:
+        async with run(ScriptedRelay(began=FLEETING), file) as reading:
             await reading.gets(Progress(horizon_ms + 1, horizon_ms))
         assert len(lanes_in(file)) == left
 
 
 @virtual
 async def test_the_hole_below_a_continued_lane_ends_at_the_horizon(file):
-    relay = ScriptedRelay(document={"archive": ""})
+    relay = ScriptedRelay(began=FLEETING, document={"archive": ""})
     async with run(relay, file) as reading:
         await reading.gets(gap(9, 0, "missing"), message(10, T), Progress(T + 1, T - 1))
         await trio.sleep(60)
@@ -291,7 +294,7 @@ async def test_all_lanes_are_kept_and_named_where_the_relay_takes_them(file, lim
 async def test_a_few_gaps_among_many_senders_list_no_heads():
     starts = {n.to_bytes(20): 1 for n in range(1, 9001)}
     relay = ScriptedRelay(began=Began(starts), document={"archive": ""})
-    async with run(relay) as reading:
+    async with run(relay, start=StoredStart(last=1)) as reading:
         await reading.gets(*(Gap(n.to_bytes(20), 2, 2, "missing") for n in range(1, 101)))
         await trio.sleep(20)
     calls = [name for name, _ in relay.calls]

@@ -50,23 +50,25 @@ async def reader_of_many_lanes(relays, topics):
     return reader
 
 
+@pytest.mark.parametrize("pushes", [True, False])
 @pytest.mark.parametrize("topics", [[TOPIC], [f"/core/1/{n}" for n in range(20)]])
 @virtual
-async def test_a_lag_is_found_at_the_cost_of_the_changed_lanes(topics):
-    a, *others = relays = cluster()
+async def test_a_lag_is_found_at_the_cost_of_the_changed_lanes(topics, pushes):
+    a, *others = relays = [MemoryRelay(pushes_heads=pushes) for _ in range(3)]
     reader = await reader_of_many_lanes(relays, topics)
+    await trio.sleep(24 * FAILOVER_S)  # each witness has had a turn
     listed, asked = sum(each.lanes_listed for each in relays), len(others[0].calls)
-    await trio.sleep(20 * FAILOVER_S)
+    await trio.sleep(24 * FAILOVER_S)
     assert sum(each.lanes_listed for each in relays) == listed
-    assert len(others[0].calls) - asked <= 11
+    assert len(others[0].calls) - asked == (1 if pushes else 4)
     put(relays, message(topic=topics[0]))
     await take(reader)
     await trio.sleep(4 * FAILOVER_S)
-    assert sum(each.lanes_listed for each in relays) == listed + 2
+    assert listed < sum(each.lanes_listed for each in relays) <= listed + 2
     assert not count(a, "head")
 
     put(others, message(b"new", topics[-1]))
-    assert (await take(reader, 3 * FAILOVER_S)).payload == b"new"
+    assert (await take(reader, (3 if pushes else 5) * FAILOVER_S + 1)).payload == b"new"
     await reader.close(None)
 
 

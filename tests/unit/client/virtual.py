@@ -10,7 +10,7 @@ import trio.testing
 
 from luxrelay._model.events import Live
 from luxrelay._model.history import cursor_of
-from luxrelay._model.topics import ChangedLanes
+from luxrelay._model.topics import ChangedLanes, ReportedHead
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind
 from luxrelay.bus.answers import Head
 from luxrelay.bus.policy import default_policy_hash
@@ -21,7 +21,7 @@ from luxrelay.client._core.lanes.table import PublishLaneTable
 from luxrelay.client._core.ports import LaneStatus, Limits
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._io.runtime import AnyioRuntime
-from luxrelay.client._wire.events import Began
+from luxrelay.client._wire.events import Began, HeadsReported
 from luxrelay.client._wire.groups import JobDelivered, Joined, Saved
 from luxrelay.client.publisher import PublisherConfig, _sender
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
@@ -69,6 +69,13 @@ class MemoryRelay:
     posts_repeated: int = 0
     lanes_listed: int = 0
     is_older: bool = False
+    """It has no log of changes, as before 0.3.0."""
+    pushes_heads: bool = False
+    shows: object = lambda _: True
+    """Says of each message whether a subscription gets it."""
+    claims: object = lambda ends: ends
+    """Edits the heads that it pushes."""
+    watches: list = field(default_factory=list)
     impaired: dict = field(default_factory=dict)
 
     def naming(self, _topics):
@@ -90,6 +97,7 @@ class MemoryRelay:
         for each in self.lane(lane):
             seq, time_ms = each.header.seq, each.header.timestamp
             known = {"parent_id": each.parent, "latest_timestamp": time_ms, "contiguous_seq": seq}
+            known["earliest_seq"] = head.earliest_seq or seq
             head = replace(head, latest_seq=seq, messages=head.messages + 1, **known)
         return head
 
@@ -140,7 +148,21 @@ class MemoryRelay:
     async def page(self, query):
         await self._call("page")
         found = [x for x in self.lane(query.namespace_id) if x.header.seq > query.after_seq]
+        found = [x for x in found if x.header.seq <= (query.to_seq or x.header.seq)]
+        found = found[::-1] if query.descending else found
         return Page(messages=found, complete=True, has_more=False, next_cursor="")
+
+    async def gaps(self, _lane):
+        await self._call("gaps")
+        return []
+
+    async def watch_heads(self, request):
+        await self._call("watch")
+        self.watches.append(stream := _Heads(self, request))
+        return stream
+
+    async def end_watching(self):
+        pass
 
     async def submit(self, messages, _replicas):
         await self._call("submit")
@@ -174,6 +196,8 @@ class MemoryRelay:
 
 
 class _Stream:
+    received_bytes = 0
+
     def __init__(self, relay, *first):
         self.relay, self.events, self.closed = relay, list(first), False
 
@@ -200,8 +224,30 @@ class _Subscription(_Stream):
 
     def news(self):
         unread, self.read = self.relay.log[self.read :], len(self.relay.log)
-        ours = (each for each in unread if each.parent in self.parents)
+        ours = (x for x in unread if x.parent in self.parents and self.relay.shows(x))
         return [x for x in ours if x.header.seq > self.positions.get(x.header.namespace_id, 0)]
+
+
+class _Heads(_Stream):
+    def __init__(self, relay, request):
+        super().__init__(relay)
+        self.request, self.read, self.due_at = request, int(request.get("cursor", 0)), None
+
+    def news(self):
+        log, is_first = self.relay.log, self.due_at is None
+        if not is_first and (trio.current_time() < self.due_at or self.read == len(log)):
+            return []
+        unread, self.read = log[self.read :], len(log)
+        self.due_at = trio.current_time() + self.request["everyMs"] / 1000
+        ends = {
+            x.header.namespace_id: ReportedHead(
+                x.header.namespace_id, x.parent, x.header.seq, x.header.timestamp
+            )
+            for x in unread
+            if x.parent.hex() in self.request["namespaces"]
+        }
+        self.relay.lanes_listed += len(ends)
+        return [HeadsReported(self.relay.claims([*ends.values()]), str(self.read) * is_first)]
 
 
 class _Membership(_Stream):

@@ -59,7 +59,7 @@ class StreamSlots:
         self._user_max = user_max
         self._of_users: OrderedDict[StreamSlot, None] = OrderedDict()
         self._per_user: Counter[bytes] = Counter()
-        self._witnesses: dict[StreamSlot, None] = {}
+        self._witnesses: OrderedDict[StreamSlot, None] = OrderedDict()
         self._witnesses_of: Counter[bytes | None] = Counter()
         """By end user, and under None without a token."""
         self.on_evicted: Callable[[], None] = lambda: None

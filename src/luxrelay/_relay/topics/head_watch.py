@@ -17,7 +17,7 @@ from typing import Final
 
 import trio
 
-from luxrelay._model.topics import LaneEnd
+from luxrelay._model.topics import ReportedHead
 from luxrelay._relay.access.auth import Caller, Scope, authorize
 from luxrelay._relay.feed import CommitNotice
 from luxrelay._relay.limits.work import WorkerPool
@@ -50,8 +50,8 @@ class HeadWatch:
         self._topics, self._includes = topics, includes
         self._cursors = ChangeCursors(parts.store)
         self._position = self._cursors.open(cursor)
-        self._changed: dict[NamespaceId, LaneEnd] = {}
-        self._listing: Iterator[LaneEnd | None] | None = None
+        self._changed: dict[NamespaceId, ReportedHead] = {}
+        self._listing: Iterator[ReportedHead | None] | None = None
         self._needs_listing = True
         self._due = trio.Event()
         self._due.set()
@@ -64,7 +64,7 @@ class HeadWatch:
         known = self._changed.get(last.namespace_id)
         # A lane that begins again has a lower sequence, and a later timestamp.
         if known is None or last.seq > known.seq or last.timestamp > known.timestamp:
-            end = LaneEnd(last.namespace_id, last.parent, last.seq, last.timestamp)
+            end = ReportedHead(last.namespace_id, last.parent, last.seq, last.timestamp)
             self._changed[last.namespace_id] = end
             self._due.set()
         if len(self._changed) > PAGE_LANES:
@@ -84,7 +84,7 @@ class HeadWatch:
         """Whether the last page was not the end of its report."""
         return self._listing is not None
 
-    async def page(self) -> tuple[list[LaneEnd], str]:
+    async def page(self) -> tuple[list[ReportedHead], str]:
         """Return the next heads, and after the last page of a listing the cursor of its start."""
         if self._listing is None:
             self._due = trio.Event()
@@ -99,20 +99,20 @@ class HeadWatch:
         self._listing = None
         return list(filter(None, page)), self._cursors.seal(self._position)
 
-    def _list(self) -> Iterator[LaneEnd | None]:
+    def _list(self) -> Iterator[ReportedHead | None]:
         """Yield the changed lanes, and None for each other step, so that a page is bounded."""
         store, since = self._parts.store, self._position
         lanes, self._position, complete = store._newest_changes(since, _SCANNED_MAX)  # noqa: SLF001
         if complete:
             includes = cache(self._includes)
-            yield from (LaneEnd(*each) for each in lanes if includes(each[1]))
+            yield from (ReportedHead(*each) for each in lanes if includes(each[1]))
             return
         for topic in self._topics():
             yield None
             for head in self._parts.names.heads(topic):
                 lane = head.namespace_id
                 if head.messages and store._has_changed(lane, since):  # noqa: SLF001
-                    yield LaneEnd(lane, topic, head.latest_seq, head.latest_timestamp)
+                    yield ReportedHead(lane, topic, head.latest_seq, head.latest_timestamp)
                 else:
                     yield None
 

@@ -25,6 +25,7 @@ from luxrelay.client._core.moving import BackgroundCheck, leave_if_impaired
 from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._core.ports import Job, LaneRelay, Limits, Result, Runtime
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice, Round, may_retry
+from luxrelay.client._core.witnesses.turns import Witnesses
 from luxrelay.client.values import Checks
 from luxrelay.errors import (
     ClientRefusedError,
@@ -89,6 +90,7 @@ class ClientCore(Generic[Port]):
         self.outage = OutagePauses(runtime)
         self.congestion = Congestion(runtime)
         self.senders_check = BackgroundCheck(runtime)
+        self.witnesses = Witnesses(runtime, relays)
         self.uplinks: list[Uplink] = [
             getattr(each, "uplink", None) or Uplink(runtime, measured=False)
             for each in relays.clients

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
-from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Missed, Waiting
+from luxrelay._model.events import Beyond, Displaced, Dropped, Live, Missed, Waiting, Withheld
 from luxrelay._model.groups import Blocked
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.activity import LOG
@@ -24,7 +24,7 @@ _EVICTED: Final = (
 )
 
 
-def describe(event: Event, topic: str = "") -> str:
+def describe(event: Event, topic: str = "") -> str:  # noqa: C901  one case for each event
     """Return the warning for an event of ``topic``; empty if no message is affected."""
     words = ""
     match event:
@@ -44,6 +44,9 @@ def describe(event: Event, topic: str = "") -> str:
         case Waiting(lane, first, last):
             words = f"the relay lacks {first} to {last} of lane {_short(lane)}, which its peers"
             words += " report"
+        case Withheld(relay, witness, lane, first, last):
+            words = f"relay {relay} has not delivered {first} to {last} of lane {_short(lane)},"
+            words += f" which {witness} has"
         case Beyond():
             words = _beyond(event)
         case Displaced(lane, seq, _, digest):
@@ -53,7 +56,7 @@ def describe(event: Event, topic: str = "") -> str:
             words = f"message {seq} is blocked: {detail}"
         case Dropped(lanes, late, blobs):
             words = f"the relay left out {lanes} lanes, {late} late messages, {blobs} payloads"
-    if isinstance(event, Gap) and event.topic:
+    if isinstance(event, Gap | Withheld) and event.topic:
         topic = _escaped(event.topic)
     return f"{words} ({topic})" if words and topic else words
 

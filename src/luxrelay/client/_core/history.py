@@ -2,7 +2,7 @@
 
 A relay ends its page at a size in bytes, so one page here may be several there. A cursor is valid
 at every relay, so each request may go to another. A relay that may lack messages says so in
-its page, which is used only if no other relay can do better.
+its page, which is used only if no other relay can do better. `PageHoles` checks its sequences.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from typing import Final
@@ -20,12 +20,15 @@ from luxrelay._model.history import CURSOR_BYTES, cursor_of
 from luxrelay._model.requests import LAST_MAX
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus.answers import Gap
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.moving import leave_if_impaired
+from luxrelay.client._core.page_holes import PageHoles
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.relay_choice import FAULTS, NotCarriedError, OlderRelayError, RelayChoice
+from luxrelay.client._core.senders import KnownSenders
 from luxrelay.client._core.topics import Topics, checked_topic
 from luxrelay.client.values import Message, Page
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
@@ -33,6 +36,8 @@ from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemot
 _CURSOR: Final = re.compile(f"[0-9a-f]{{{2 * CURSOR_BYTES}}}")
 _EMPTY_PAGES_MAX: Final = 8
 """Most empty pages in one call; a relay returns them while it skips expired messages."""
+_FILTERED_PAGE: Final = 256
+"""The least that is asked for at once when only some senders count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +51,11 @@ class HistoryPage:
     unavailable: list[MsgHeader]
     """What is left out because no relay has its payload yet, or it needs ``luxrelay[kzg]``."""
     incomplete: str = ""
-    """Why messages may be missing, here or before ``cursor``: the relay is impaired, as while it
-    refills, and no other could do better. Ask again later. Empty otherwise."""
+    """Why messages may be missing, here or before ``cursor``: one of ``gaps`` is not final, or the
+    relay is impaired and no other could do better. Ask again later. Empty otherwise."""
+    gaps: list[Gap] = field(default_factory=list)
+    """The sequences between two messages of a sender that no relay has given. The reason is
+    ``expired`` if all that answered have deleted them, and otherwise ``missing``."""
 
     def __iter__(self) -> Iterator[TopicMessage]:
         return iter(self.messages)
@@ -57,7 +65,11 @@ class HistoryPage:
 
 
 async def read_history(
-    core: ClientCore[ReadRelay], topic: str, limit: int, before: str | None
+    core: ClientCore[ReadRelay],
+    topic: str,
+    limit: int,
+    before: str | None,
+    senders: KnownSenders | None = None,
 ) -> HistoryPage:
     """Return a page; arguments and errors are those of `AsyncClient.history`."""
     if type(limit) is not int or not 1 <= limit <= LAST_MAX:
@@ -67,23 +79,21 @@ async def read_history(
         raise ClientArgumentError("the cursor of a page or a message is expected", where="before")
     topics, relays = Topics(checked_topic(topic)), core.relays_for([topic], Service.HISTORY)
     await core.open([topic])
-    found: list[Message] = []
-    empty, incomplete = 0, ""
-    while len(found) < limit and empty < _EMPTY_PAGES_MAX:
-        ask = partial(_page, relays, topics, limit - len(found), before)
-        try:
-            page = await _best_page(core, relays, ask)
-        except NotCarriedError:
-            raise await core.not_carried(topic) from None
-        found += reversed(page.messages)
-        empty, incomplete = empty + (not page.messages), incomplete or page.impaired
-        if (before := page.next_cursor if page.has_more else None) is None:
-            break
+    found, before, incomplete = await _pages(
+        core, relays, topics, limit, before, senders=senders or KnownSenders()
+    )
+    holes = PageHoles(core.runtime, relays, topics, found)
+    found = await holes.filled(limit)
+    if len(found) > limit:
+        found = found[-limit:]
+        before = cursor_of(found[0].header)
+    gaps = holes.gaps(found)
+    if gap := next((each for each in gaps if not each.final), None):
+        lane = gap.namespace_id.hex()[:12]
+        incomplete = incomplete or f"no relay gives {gap.first} to {gap.last} of lane {lane}"
     if incomplete:
         core.report_incomplete(incomplete)
-        if found and before is None:  # older ones may yet come
-            before = cursor_of(found[-1].header)
-    whole = [await _with_payload(core, relays, each) for each in reversed(found)]
+    whole = [await _with_payload(core, relays, each) for each in found]
     return HistoryPage(
         [
             TopicMessage._of(x.payload, x.header, topic, core.bound_network)  # noqa: SLF001
@@ -93,7 +103,37 @@ async def read_history(
         before,
         [each.header for each in whole if each.payload is None],
         incomplete,
+        gaps,
     )
+
+
+async def _pages(
+    core: ClientCore[ReadRelay],
+    relays: RelayChoice[ReadRelay],
+    topics: Topics,
+    limit: int,
+    before: str | None,
+    *,
+    senders: KnownSenders,
+) -> tuple[list[Message], str | None, str]:
+    """Return the messages, the oldest first, the next cursor, and why the relay is impaired."""
+    found: list[Message] = []
+    empty, read, impaired = 0, 0, ""
+    while len(found) < limit and empty < _EMPTY_PAGES_MAX and read < LAST_MAX:
+        count = max(limit - len(found), _FILTERED_PAGE if senders.listed else 0)
+        try:
+            page = await _best_page(core, relays, partial(_page, relays, topics, count, before))
+        except NotCarriedError:
+            raise await core.not_carried(topics.named[0]) from None
+        found += filter(senders.wants, reversed(page.messages))
+        empty, read = empty + (not page.messages), read + len(page.messages)
+        impaired = impaired or page.impaired
+        if (before := page.next_cursor if page.has_more else None) is None:
+            break
+    if found and (len(found) > limit or (impaired and before is None)):  # older ones may yet come
+        del found[limit:]
+        before = cursor_of(found[-1].header)
+    return found[::-1], before, impaired
 
 
 async def _best_page(

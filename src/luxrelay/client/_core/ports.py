@@ -206,6 +206,10 @@ class ConditionalRelay(Protocol):
 class Stream(Protocol):
     """One subscription or membership at one relay; it reads only as fast as it is asked."""
 
+    @property
+    def received_bytes(self) -> int:
+        """What has come on its connection so far, also for other streams."""
+
     async def receive(self) -> Sequence[StreamEvent]:
         """Return the next verified events, perhaps none; raises when the stream is over."""
 
@@ -232,6 +236,16 @@ class Probe(Protocol):
 
     async def changed_lanes(self, scope: Sequence[NamespaceId] | str, cursor: str) -> ChangedLanes:
         """Return the lanes of some topics, or of a pattern, that have changed after a cursor."""
+
+    @property
+    def pushes_heads(self) -> bool:
+        """False if `watch_heads` is known to return None now."""
+
+    async def watch_heads(self, request: Mapping[str, Any]) -> Stream | None:
+        """Open a stream of `HeadsReported`; None if the relay has to be polled."""
+
+    async def end_watching(self) -> None:
+        """Close the socket of those streams, unless one is open."""
 
 
 class ReadRelay(LaneRelay, Probe, Protocol):

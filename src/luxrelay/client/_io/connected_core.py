@@ -8,8 +8,7 @@ from functools import partial
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._io.failover import relays_of
-from luxrelay.client._io.http_relay import HttpRelay
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay, SocketUse
+from luxrelay.client._io.multiplexed_relay import MultiplexedRelay, SocketUse, WitnessRelay
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.client.connection import Connection, explain_token
 from luxrelay.client.http import AsyncRelayClient
@@ -22,11 +21,13 @@ class ConnectedCore(ClientCore[ReadRelay]):
         self.client = relay.async_client()
         """For single calls."""
         self.sockets: list[MultiplexedRelay] = []
+        self._witnesses: list[WitnessRelay] = []
         runtime, choice = AnyioRuntime(), relays_of(self.client)
 
         def port(client: AsyncRelayClient) -> ReadRelay:
-            if client in choice.probes:  # they only ask, which needs no WebSocket
-                return HttpRelay(client, runtime)
+            if client in choice.probes:
+                self._witnesses.append(witness := WitnessRelay(client, runtime))
+                return witness
             self.sockets.append(found := MultiplexedRelay(client, runtime, use))
             return found
 
@@ -39,4 +40,7 @@ class ConnectedCore(ClientCore[ReadRelay]):
             stack.push_async_callback(self.client.aclose)
             for each in self.sockets:
                 stack.push_async_callback(each.aclose)
+            for witness in self._witnesses:
+                stack.push_async_callback(witness.aclose)
+            stack.push_async_callback(self.witnesses.aclose)
             stack.push_async_callback(self.senders_check.aclose)

@@ -226,6 +226,10 @@ class _Begun:
     def __init__(self, stream: Stream, first: Sequence[StreamEvent]) -> None:
         self._stream, self._first = stream, first
 
+    @property
+    def received_bytes(self) -> int:
+        return self._stream.received_bytes
+
     async def receive(self) -> Sequence[StreamEvent]:
         first, self._first = self._first, ()
         return first or await self._stream.receive()

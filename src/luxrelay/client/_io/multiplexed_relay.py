@@ -6,6 +6,7 @@ blobs always go by HTTP.
 
 from __future__ import annotations
 
+import copy
 import json
 import math
 from collections.abc import Mapping, Sequence
@@ -18,6 +19,7 @@ from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.activity import Signal
 from luxrelay.client._core.lanes.uplink import Uplink
 from luxrelay.client._core.ports import LaneStatus, Limits, ReplicaRequirement, Runtime, Stream
+from luxrelay.client._core.relay_choice import is_busy
 from luxrelay.client._io.http_relay import HttpRelay
 from luxrelay.client._io.multiplexed_socket import MultiplexedSocket
 from luxrelay.client._io.publish_frames import LaneBatch, PublishFrames
@@ -27,7 +29,7 @@ from luxrelay.client._io.websocket import upgrade
 from luxrelay.client._wire import lanes
 from luxrelay.client._wire.events import format_errors
 from luxrelay.client._wire.fitness import Impairments, impairments_of
-from luxrelay.client._wire.multiplexing import OFFERED, SUBPROTOCOL
+from luxrelay.client._wire.multiplexing import OFFERED, SUBPROTOCOL, WITNESS_OFFERED
 from luxrelay.client.calls import refused
 from luxrelay.client.http import AsyncRelayClient
 from luxrelay.client.values import Outgoing
@@ -35,6 +37,7 @@ from luxrelay.errors import (
     ClientRefusedError,
     ClientRemoteError,
     ClientUnreachableError,
+    LuxRelayError,
     ReplicationError,
 )
 from luxrelay.pause import doubled
@@ -66,8 +69,12 @@ class SocketUse(Enum):
 class _Dialler:
     """Keeps the socket to one relay. All who need it wait for one attempt, and share its result."""
 
-    def __init__(self, client: AsyncRelayClient, runtime: Runtime, use: SocketUse) -> None:
-        self._client, self._runtime = client, runtime
+    def __init__(
+        self, client: AsyncRelayClient, runtime: Runtime, use: SocketUse, offered: str = OFFERED
+    ) -> None:
+        self._client, self._runtime, self._offered = client, runtime, offered
+        self.refusal: LuxRelayError | None = None
+        """Why the last handshake has led to HTTP; None if it has not, or for an earlier release."""
         self.uplink = Uplink(runtime)
         self.uplink.probe = self._probe
         self._has_worked = False
@@ -93,6 +100,11 @@ class _Dialler:
         """Those of the socket that `socket` has just returned."""
         assert self._frames is not None
         return self._frames
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether nobody has a stream on the socket, or waits for it."""
+        return not self._dialling and (self._socket is None or self._socket.is_idle)
 
     async def socket(self) -> MultiplexedSocket | None:
         """Return the socket, with the newest token; None if HTTP is to be used."""
@@ -136,8 +148,11 @@ class _Dialler:
         # An attempt that began during an outage must not delay the next for long.
         timeout_s = self._client._timeout_s  # noqa: SLF001
         timeout_s = min(timeout_s, max(timeout_s / 2, _REDIAL_S)) if self._has_worked else timeout_s
+        self.refusal = None
         try:
-            upgraded = await upgrade(self._client, {"Sec-WebSocket-Protocol": OFFERED}, timeout_s)
+            upgraded = await upgrade(
+                self._client, {"Sec-WebSocket-Protocol": self._offered}, timeout_s
+            )
             if upgraded.subprotocol != SUBPROTOCOL:
                 await upgraded.line.aclose()
                 self._by_http_until = self._runtime.now() + _OLDER_RELAY_S
@@ -165,6 +180,7 @@ class _Dialler:
                 raise
             if _is_proxy_outage(error):
                 await self._require_relay()
+            self.refusal = error
             self._by_http_until = self._runtime.now() + _REFUSED_S  # a call says what is wrong
 
     async def _require_relay(self) -> None:
@@ -317,3 +333,44 @@ class MultiplexedRelay(HttpRelay):
             named = {name: value for name, value in request.items() if name != "namespaces"}
             request = named | {"topics": list(self._topics)}
         return socket.open_stream(request)
+
+
+class WitnessRelay(HttpRelay):
+    """A relay that is only asked: by HTTP, and for its heads on a socket that needs no slot."""
+
+    def __init__(self, client: AsyncRelayClient, runtime: Runtime) -> None:
+        super().__init__(client, runtime)
+        # Nobody waits for this socket, so it need not ping as often as one that may be left.
+        patient = copy.copy(client)
+        patient._stall = None  # noqa: SLF001
+        self._dialler = _Dialler(patient, runtime, SocketUse.ALWAYS, WITNESS_OFFERED)
+        self._polled_until = -math.inf
+
+    @property
+    def pushes_heads(self) -> bool:
+        """False for a while after a socket has come to nothing."""
+        return self._runtime.now() >= self._polled_until
+
+    async def watch_heads(self, request: Mapping[str, Any]) -> Stream | None:
+        """Open a stream; a relay without a free slot raises `ClientRefusedError`."""
+        socket = await self._dialler.socket()
+        if socket is None and (refusal := self._dialler.refusal) and is_busy(refusal):
+            raise refusal
+        features = None if socket is None else socket.hello.get("features")
+        if socket is None or not (isinstance(features, list) and "heads" in features):
+            self._polled_until = self._runtime.now() + _OLDER_RELAY_S
+            await self._dialler.aclose()
+            return None
+        withheld = "topics" if self._credentials.withholds else "namespaces"
+        both = "topics" in request and "namespaces" in request
+        return socket.open_stream({k: v for k, v in request.items() if not both or k != withheld})
+
+    async def end_watching(self) -> None:
+        """Close the socket, unless a stream uses it."""
+        if self._dialler.is_unused:
+            with self._runtime.timeout(_REFUSED_S, shield=True):
+                await self._dialler.aclose()
+
+    async def aclose(self) -> None:
+        """Close the socket."""
+        await self._dialler.aclose()

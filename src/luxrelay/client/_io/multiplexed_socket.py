@@ -353,7 +353,7 @@ class _Stream:
 
     def __init__(self, socket: MultiplexedSocket, request: Mapping[str, Any]) -> None:
         self._runtime, self._mux, self._flush = socket._runtime, socket._mux, socket._flush  # noqa: SLF001
-        self._where = socket._where  # noqa: SLF001
+        self._socket, self._where = socket, socket._where  # noqa: SLF001
         self._decoder = decoder_for(request)(socket._client.checks, self._where)  # noqa: SLF001
         self._first: Patience | None = socket._patience(awaited_answer(request))  # noqa: SLF001
         self._await_answer, self._answered = socket._await_answer, self._runtime.flag()  # noqa: SLF001
@@ -361,6 +361,10 @@ class _Stream:
         self._inbox = self._mux.open(request, self._wake)
         socket._marked_at = -math.inf  # noqa: SLF001
         self._flush()
+
+    @property
+    def received_bytes(self) -> int:
+        return self._socket._heard_bytes  # noqa: SLF001
 
     def _wake(self) -> None:
         self._answered.set()

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from luxrelay._model.topics import ChangedLanes
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Head
 from luxrelay.client import calls
 from luxrelay.client._core.moving import leave_if_impaired
-from luxrelay.client._core.ports import Result
+from luxrelay.client._core.ports import Result, Stream
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._io.no_loop import end_if_cancelled, result_of
 from luxrelay.client._wire import directory, lanes
@@ -20,7 +21,20 @@ from luxrelay.client.http import AsyncRelayClient, RelayClient
 
 
 class HttpProbe(ABC):
-    """Implements `ports.Probe`."""
+    """Implements `ports.Probe`, without a socket for heads."""
+
+    @property
+    def pushes_heads(self) -> bool:
+        """It has to be polled."""
+        return False
+
+    async def watch_heads(self, request: Mapping[str, Any]) -> Stream | None:
+        """Return None."""
+        del request
+        return None
+
+    async def end_watching(self) -> None:  # noqa: B027
+        """Do nothing."""
 
     @abstractmethod
     async def _call(self, call: Call[Result]) -> Result:

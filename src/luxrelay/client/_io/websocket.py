@@ -106,6 +106,7 @@ class SocketStream:
     def __init__(self, line: AsyncLine | BlockingLine, session: StreamSession) -> None:
         self._line, self._session = line, session
         self._sending = False
+        self.received_bytes = 0
 
     def request(self, frame: Mapping[str, Any], *rest: Mapping[str, Any]) -> None:
         """Queue the frames of a ``subscribe`` or a ``join``; start the timeout of its answer."""
@@ -118,7 +119,8 @@ class SocketStream:
         """Send the request or a pong if one waits, then read once."""
         await self._flush()
         before = self._session.progress
-        found = self._session.receive(await self._line.receive_frames())
+        found = self._session.receive(data := await self._line.receive_frames())
+        self.received_bytes += len(data or b"")
         if self._session.progress != before:
             self._line.patience.begin(FRAME, SILENCE_S)
         return found

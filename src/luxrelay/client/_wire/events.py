@@ -17,6 +17,7 @@ from luxrelay._model.events import (
     Refused,
     Waiting,
 )
+from luxrelay._model.topics import ReportedHead
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
@@ -69,13 +70,22 @@ class TopicNamed:
     name: str
 
 
+@dataclass(frozen=True, slots=True)
+class HeadsReported:
+    """What a witness says that it has."""
+
+    ends: Sequence[ReportedHead]
+    cursor: str
+    """Set at the end of a listing."""
+
+
 class GroupEvent:
     """An event that only a member of a group gets."""
 
     __slots__ = ()
 
 
-StreamEvent = Event | Began | Progress | Receipts | GroupEvent | TopicNamed
+StreamEvent = Event | Began | Progress | Receipts | GroupEvent | TopicNamed | HeadsReported
 
 
 _FORMAT_ERRORS: Final = (
@@ -157,6 +167,10 @@ class EventDecoder:
                 return self._start(value)
             case "progress":
                 return Progress(int(value["completeMs"]), int(value["horizonMs"]))
+            case "heads":
+                return HeadsReported(
+                    [*map(ReportedHead.of, value["heads"])], str(value.get("cursor", ""))
+                )
             case "receipts":
                 self.unanswered -= 1
                 return Receipts([Receipt.of(each) for each in value["receipts"]])

@@ -28,6 +28,8 @@ from luxrelay.errors import ClientRemoteError, ClientUnreachableError, LuxRelayE
 
 SUBPROTOCOL: Final = "luxrelay.v2"
 OFFERED: Final = f"{SUBPROTOCOL}, luxrelay.v1"
+WITNESS_OFFERED: Final = f"{OFFERED}, luxrelay.witness"
+"""With it the socket takes only a slot that no subscriber needs."""
 CREDIT_BYTES: Final = 1024 * 1024
 _UNREAD_BYTES_MAX: Final = 80 * 1024 * 1024
 """Above a member's largest window of inline payloads."""
@@ -105,11 +107,11 @@ class Multiplexer:
         self.frames.send_text(frame.encode().ljust(size_bytes))
 
     def open(self, request: Mapping[str, Any], wake: Callable[[], None]) -> Inbox:
-        """Open a stream for a ``subscribe`` or a ``join`` of the other subprotocol."""
+        """Open a stream for a ``subscribe``, a ``join`` or ``heads``."""
         fields = dict(request)
         kind, inbox = fields.pop("type"), Inbox(next(self._numbers), wake)
         self._inboxes[inbox.number] = inbox
-        credit = {"credit": CREDIT_BYTES} if kind == "subscribe" else {}
+        credit = {"credit": CREDIT_BYTES} if kind != "join" else {}
         self.frames.send_json({"type": "open", "stream": inbox.number, **credit, kind: fields})
         return inbox
 

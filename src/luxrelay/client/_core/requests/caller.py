@@ -12,12 +12,10 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from luxrelay._parsing.text import clean
-from luxrelay._parsing.wire import from_hex
 from luxrelay.bus._envelope import MARKER
-from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.bus.sidecar import TFHECiphertext
 from luxrelay.client._core.activity import Activity, not_open
 from luxrelay.client._core.client import ClientCore
@@ -203,24 +201,6 @@ def checked_timeout(timeout_s: object) -> float:
         what = f"seconds above 0 and up to {_TIMEOUT_S_MAX:,} are expected"
         raise ClientArgumentError(what, where="timeout_s")
     return timeout_s
-
-
-def addresses(given: Any) -> list[bytes]:
-    """Return the responders; an empty list is refused, not taken for anyone."""
-    if given is None:
-        return []
-    try:
-        listed = [given] if isinstance(given, bytes | str) else list(given)
-        found = [from_hex(each) if isinstance(each, str) else each for each in listed]
-    except (TypeError, ValueError):
-        found = []
-    if not found or not all(isinstance(x, bytes) and len(x) == ADDRESS_BYTES for x in found):
-        raise ClientArgumentError(
-            f"one or more addresses of {ADDRESS_BYTES} bytes are expected",
-            where="responders",
-            hint="`luxrelay keys show FILE` prints the address of a key",
-        )
-    return found
 
 
 def timed_out(topic: str, timeout_s: float, *, stored: bool) -> RequestTimeoutError:

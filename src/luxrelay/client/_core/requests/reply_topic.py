@@ -14,6 +14,7 @@ from luxrelay.client._core.relay_choice import NotCarriedError
 from luxrelay.client._core.requests.envelopes import reply_prefix
 from luxrelay.client._core.subscriptions.follow import follow
 from luxrelay.client._core.topics import Topics
+from luxrelay.client._core.witnesses.lag_check import LagCheck
 from luxrelay.client.session import LATEST, Place, Subscribe
 from luxrelay.client.values import Message
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
@@ -62,7 +63,11 @@ class ReplyTopic:
         )
         retry = replace(RETRY, first_contact_s=self._core.connect_s or RETRY.first_s)
         relays = self._core.relays_for([self.name])
-        events = follow(self._core.runtime, relays, wanted, Place(), retry=retry, lost=self._lost)
+        core, place = self._core, Place()
+        check = LagCheck(core.runtime, relays, core.witnesses, wanted, place)
+        events = follow(
+            core.runtime, relays, wanted, place, retry=retry, lost=self._lost, check=check
+        )
         try:
             async with aclosing(events):
                 async for event in events:

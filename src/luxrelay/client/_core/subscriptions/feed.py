@@ -3,122 +3,40 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import ClassVar, Protocol
+from typing import ClassVar, Final
 
 from luxrelay._model.events import Beyond, Live, Missed, Progress
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.client._core.activity import LOG
+from luxrelay.client._core.activity import LOG, FairSemaphore
 from luxrelay.client._core.backoff import RETRY, opening_s, patiently
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.ports import ReadRelay
+from luxrelay.client._core.ports import Job, ReadRelay
 from luxrelay.client._core.relay_choice import NotCarriedError, may_retry
+from luxrelay.client._core.subscriptions.audit import StreamAudit
 from luxrelay.client._core.subscriptions.follow import follow
+from luxrelay.client._core.subscriptions.gap_repair import GapRepair, Recovered
 from luxrelay.client._core.subscriptions.gap_search import GapSearch
-from luxrelay.client._core.subscriptions.position import SubscriberPosition, TopicProgress
+from luxrelay.client._core.subscriptions.position import TopicProgress
+from luxrelay.client._core.subscriptions.queued import FeedTarget, Passed, Queued, Reached
 from luxrelay.client._core.subscriptions.relay_heads import HEADS_PER_PAGE, Heads, RelayHeads
-from luxrelay.client._core.subscriptions.resume import Checkpoints, ResumeCheck
+from luxrelay.client._core.subscriptions.resume import ResumeCheck
 from luxrelay.client._core.subscriptions.start import StoredStart
+from luxrelay.client._core.subscriptions.watched_place import WatchedPlace
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import Began
-from luxrelay.client.session import LANES_MAX, LATEST, Place, Subscribe
+from luxrelay.client.session import LANES_MAX, LATEST, Jump, Subscribe
 from luxrelay.client.values import Event, Message, Reconnected
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, LuxRelayError
 
-
-@dataclass(frozen=True, slots=True)
-class Reached:
-    """The events before it are all that some topics had up to a notice."""
-
-    progress: Progress
-    topics: Sequence[NamespaceId]
-
-
-@dataclass(frozen=True, slots=True)
-class Passed:
-    """A gap that moves the position and is not reported: it precedes the first run."""
-
-    gap: Gap
-
-
-Queued = Event | Reached | Passed
-
-
-class FeedTarget(Protocol):
-    """What a feed needs of its subscription."""
-
-    position: SubscriberPosition
-
-    def began(self, began: Began, *, first: bool) -> None:
-        """Note that a stream has begun, and where the feed's first one does."""
-
-    async def put(self, event: Queued) -> None:
-        """Queue an event, once there is room."""
-
-    def put_now(self, events: Iterable[Queued]) -> None:
-        """Queue events without waiting."""
-
-    def is_unknown(self, message: Message) -> bool:
-        """Return whether a message below the position is neither handled, queued nor in a gap."""
-
-
-class WatchedPlace(Place):
-    """The place of a feed's stream; it refuses messages of other topics.
-
-    Args:
-        positions: A copy of the saved ones.
-        checkpoints: Of the lanes that were read.
-        topics: The feed's.
-        into: Its subscription.
-        lanes_max: How many lanes are kept.
-        began: Is called when a relay has taken the subscription.
-        forgot: Is called with each lane that is dropped.
-    """
-
-    def __init__(
-        self,
-        positions: dict[NamespaceId, int],
-        checkpoints: Checkpoints,
-        topics: Topics,
-        into: FeedTarget,
-        *,
-        lanes_max: int,
-        began: Callable[[WatchedPlace, Began], None],
-        forgot: Callable[[NamespaceId], None],
-    ) -> None:
-        super().__init__(positions, _lanes_max=lanes_max)
-        self.topics, self._handled = topics, into.position.ids
-        self._began, self._forgot = began, forgot
-        self.check = ResumeCheck(self, checkpoints, into.is_unknown)
-        self.before_gap = 0
-        """The position of the last gap's lane before that gap."""
-
-    def _named_timestamps(self) -> dict[NamespaceId, int]:
-        # What is read again is compared by `ResumeCheck`, which works with every release.
-        return {x: time_ms for x, time_ms in self.timestamps.items() if not self.check.rereads(x)}
-
-    def _forget(self, lane: NamespaceId) -> None:
-        super()._forget(lane)
-        self.check.forget(lane)
-        self._forgot(lane)
-
-    def _named_handled(self) -> list[bytes]:
-        return self._handled.named()
-
-    def take(self, event: Event | Began | Progress) -> bool:
-        if isinstance(event, Message):
-            self.topics.of(event)  # raised inside the stream, it leads to the next relay
-        elif isinstance(event, Began):
-            self._began(self, event)
-        elif isinstance(event, Gap):
-            self.before_gap = self.positions.get(event.namespace_id, 0)
-        return super().take(event)
+_SLOW_CLOCK_MS: Final = 60_000
+"""A message that follows a start at ``latest`` may be dated so much earlier."""
 
 
 def lanes_max(core: ClientCore[ReadRelay]) -> int:
@@ -129,7 +47,7 @@ def lanes_max(core: ClientCore[ReadRelay]) -> int:
 class StreamFeed:
     """Reads some of a subscription's topics; make all feeds before the first one runs."""
 
-    _place: ClassVar[type[WatchedPlace]] = WatchedPlace
+    _place_type: ClassVar[type[WatchedPlace]] = WatchedPlace
 
     def __init__(
         self,
@@ -154,8 +72,8 @@ class StreamFeed:
         lanes = into.position.sequences.__len__
         self.heads = RelayHeads(core.runtime, self.relays, topics, lanes, self._lanes_max)
         self._search = GapSearch(core.runtime, self.relays, topics, self.heads)
-        self._source = self.relays.current
-        """The relay of the stream."""
+        self._turn = FairSemaphore(core.runtime, 1)
+        """Orders the stream's events and what the audit fetches."""
         self._resumes = bool(self._position.sequences)
         """An earlier run has saved positions."""
         self._added = set(self._parents) - self._position.sequences.keys()
@@ -164,20 +82,33 @@ class StreamFeed:
         self._answered_at = core.runtime.now()
         """Opening counts from the last page of heads, since many lanes take long to list."""
         self.subscribed = self._outage_reported = False
+        self._place: WatchedPlace
+        self._gaps: GapRepair
+        self._audit: StreamAudit
 
-    async def run(self) -> None:
+    async def run(self, spawn: Callable[[Job[object]], None]) -> None:
         """Read until cancelled; raise what no relay and no retry would change."""
-        heads = await self._find_start()
+        began_ms, heads = self._core.relay_time_ms(), await self._find_start()
         for lane, head in (heads or {}).items():
             self._position.note_parent(lane, head.parent_id)
-        place = self._saved_place()
-        check = place.check
+        self._place = place = self._saved_place()
+        place.start_ms = (
+            began_ms - _SLOW_CLOCK_MS
+            if self._latest and not self._resumes
+            else self._wanted.since_ms - 1
+        )
         if heads is not None:
-            self._into.put_now(check.compare(heads))
+            self._into.put_now(place.check.compare(heads))
         del heads
+        self._gaps = GapRepair(self.relays, self._search, place, self._into, self._pass_on)
+        self._audit = StreamAudit(
+            self._core, self.relays, self._wanted, place, into=self._into, fetch=self._fetch
+        )
+        if self.relays.several:
+            spawn(self._audit.run)
         try:
             while True:
-                await self._follow(place, check)
+                await self._follow(place, place.check)
         except NotCarriedError as error:
             absent = next((x for x in self._parents if x in error.namespaces), self._parents[0])
             raise await self._core.not_carried(self.topics.names[absent]) from None
@@ -192,12 +123,13 @@ class StreamFeed:
         checkpoints = {
             x: each for x, each in position.checkpoints.items() if x in own or not self._resumes
         }
-        place = self._place(
+        place = self._place_type(
             own,
             checkpoints,
             self.topics,
             self._into,
             lanes_max=self._lanes_max,
+            clock_ms=self._core.relay_time_ms,
             began=self._began,
             forgot=self._forget,
         )
@@ -220,7 +152,9 @@ class StreamFeed:
 
     async def put(self, event: Queued) -> None:
         """Queue an event; a message whose payload the stream has left out gets it first."""
-        if isinstance(event, Message) and event.blob is None and not unverifiable(event.header):
+        if isinstance(event, Message) and not self._into.senders.wants(event):
+            event = Passed(event)
+        elif isinstance(event, Message) and event.blob is None and not unverifiable(event.header):
             header, blob = event.header, b""
             with suppress(ClientUnreachableError, ClientRefusedError):  # it becomes a gap
                 if header.blob_len:
@@ -237,7 +171,10 @@ class StreamFeed:
         added = self._added if from_latest else set()
         heads = await self._heads() if latest or self._resumes else None
         if from_latest and self.relays.several:
+            is_listed = heads is not None and len(heads) <= self._lanes_max
             heads = await self._latest_anywhere(heads or {})
+            if is_listed and "positionsMax" in self._core.first_limits.document:
+                self._start_added_topics(heads)  # so that the stream's relay chooses no start
         if from_latest and not latest:
             self._start_added_topics(heads or {})
         if added and heads is None:  # without the start's heads nothing below it is surely new
@@ -251,14 +188,13 @@ class StreamFeed:
                 position.origins[lane] = head.latest_seq, started_ms
         return heads
 
-    def _opened(self, relay: ReadRelay) -> None:
-        self._source = relay
-
     def _began(self, place: WatchedPlace, began: Began) -> None:
         first, self.subscribed = not self.subscribed, True
         self._outage_reported = False
         if first and (self._wanted.last or self._wanted.since_ms or self._latest):
             self._note_start(place.check, began)
+        if first and self._wanted.last:
+            place.start_ms = began.expired_ms
         for topic in self._parents if began.now_ms else ():
             known = TopicProgress(place.complete_ms or began.gone_ms)
             if first and topic in self._added:
@@ -322,33 +258,51 @@ class StreamFeed:
             place,
             retry=RETRY,
             lost=self._lost,
-            opened=self._opened,
+            check=self._audit,
             fetches_blobs=True,
         )
         async with aclosing(events):
             async for event in events:
-                if isinstance(event, Live) and event.not_carried:
-                    raise NotCarriedError.of(event.not_carried)
-                if isinstance(event, Gap):
-                    await self._pass_gap(event, place, check)
-                elif isinstance(event, Progress):
-                    await self.put(Reached(event, self._parents))
-                elif isinstance(event, Missed):
-                    # It is reported once, however long the next notice takes.
-                    reported = Reached(Progress(place.complete_ms, 0), self._parents)
-                    self._into.put_now([event, reported])
-                elif not (isinstance(event, Message) and self._search.has_delivered(event)):
-                    await self._pass_on(event, check)
+                before, jump = place.before_gap, place.jump  # the audit may change them meanwhile
+                await self._turn.acquire()
+                try:
+                    if isinstance(event, Gap):
+                        await self._pass_gap(event, before, jump)
+                    else:
+                        await self._take(event)
+                finally:
+                    self._turn.release()
                 if isinstance(event, Reconnected) and (heads := await self._heads()) is not None:
                     behind = check.compare(heads)
                     for each in behind if self.subscribed else ():
                         await self.put(each)
                     # The heads are those of the current relay, so the stream has to be there too.
-                    check.rewound |= self.relays.current is not self._source
+                    check.rewound |= self.relays.current is not self._audit.source
+                    place.paused_at = self._runtime.now()
                 if check.rewound:
                     return
 
-    async def _pass_on(self, event: Event, check: ResumeCheck) -> None:
+    async def _take(self, event: Event | Progress) -> None:
+        place = self._place
+        if isinstance(event, Message):
+            if not self._search.has_delivered(event):
+                await self._pass_on(event)
+        elif isinstance(event, Live) and event.not_carried:
+            raise NotCarriedError.of(event.not_carried)
+        elif isinstance(event, Progress):
+            believed = replace(event, horizon_ms=min(event.horizon_ms, place.horizon_ms))
+            await self.put(Reached(believed, self._parents))
+        elif isinstance(event, Missed):
+            # It is reported once, however long the next notice takes.
+            self._into.put_now([event, Reached(Progress(place.complete_ms, 0), self._parents)])
+        else:
+            await self._pass_on(event)
+            # The new relay is no witness any more, so it will not report what it has of them.
+            for lane in list(place.doubted) if isinstance(event, Reconnected) else ():
+                await self._gaps.recheck(lane, list(self.relays.probes))
+
+    async def _pass_on(self, event: Queued) -> None:
+        check = self._place.check
         for each in check.take(event) if isinstance(event, Message) else [event]:
             if isinstance(each, Beyond) and each.anew:
                 self._search.forget(each.namespace_id)
@@ -357,28 +311,39 @@ class StreamFeed:
             if self.subscribed:
                 await self.put(each)
 
-    async def _pass_gap(self, gap: Gap, place: WatchedPlace, check: ResumeCheck) -> None:
-        lane, progress = gap.namespace_id, self._position.progress
-        gap = replace(gap, topic=self.topics.name_of(gap.parent_id, gap.topic))
-        known = [progress[each] for each in self.topics.covering(gap.topic) if each in progress]
-        dated_ms = gap.newest_ms if gap.final else 0
-        if any(0 < dated_ms <= each.horizon_ms for each in known):  # it was read, and then dropped
-            return
-        before_start = any(0 < dated_ms <= each.passed_ms for each in known)
-        # What expired at the peers is undated here; a new reader meets it before any progress.
-        undated = not dated_ms and not place.horizon_ms and any(x.passed_ms for x in known)
+    async def _pass_gap(self, gap: Gap, before: int, jump: Jump | None) -> None:
         if gap.reason == "evicted":
-            self.evicted[lane] = gap.last
-        passed = max(place.before_gap, self._position.sequences.get(lane, 0))
-        # Another relay may keep messages for longer, so it is asked even for those.
-        async with aclosing(self._search.search(gap, self._source, passed)) as events:
-            async for event in events:
-                if isinstance(event, Gap) and (
-                    before_start or (undated and event.reason == "expired")
-                ):
-                    await self.put(Passed(replace(event, reason=gap.reason)))
-                else:
-                    await self._pass_on(event, check)
+            self.evicted[gap.namespace_id] = gap.last
+        began, others = self._runtime.now(), self.relays.others(self._audit.source)
+        found = await self._gaps.repair(gap, before, jump, others)
+        if self._runtime.now() - began > self.relays.failover_s / 4:
+            self._place.paused_at = self._runtime.now()
+        # A message out of order only proves that the others exist; they may still follow.
+        if found and jump and not (isinstance(jump.cause, Message) and jump.cause.contested):
+            await self._audit.blame(found)
+
+    async def _fetch(self, witness: ReadRelay, proof: Message) -> Recovered | None:
+        """Queue a lane up to a message that a witness has shown, as the stream should have."""
+        place, header, lane = self._place, proof.header, proof.header.namespace_id
+        await self._turn.acquire()
+        with self._turn.releasing():
+            before, found = place.positions.get(lane, 0), None
+            others = sorted(self.relays.others(self._audit.source), key=lambda x: x is not witness)
+            if header.seq <= before or not self.subscribed:
+                return await self._gaps.recheck(lane, others)
+            afresh = not before and place.horizon_ms > 0
+            is_new = not afresh or self._into.is_unknown(proof)
+            if before + 1 < header.seq and (is_new or header.timestamp > place.read_ms):
+                gap = Gap(lane, before + 1, header.seq - 1, "missing", None, proof.parent)
+                place.take(gap)
+                found = await self._gaps.repair(gap, before, Jump(gap, proof, afresh), others)
+            # Whatever the witness says of its expiry, it is not an archive's repeat.
+            if place.take(proof := replace(proof, expires_at=MAX_U64, late=False, completes=False)):
+                await self._pass_on(proof)
+            if not is_new:
+                return found
+            first = found.first if found and found.is_new else header.seq
+            return replace(Recovered.of(witness, proof, self.topics), first=first)
 
     async def _heads(self) -> Heads | None:
         """Return the heads of all lanes, waiting out an outage; None if it is refused."""

@@ -3,7 +3,7 @@
 After a failure it subscribes again behind the last position, so nothing is lost or repeated. What
 came into a reported gap meanwhile is read from the relay's pages and delivered as late. A position
 is valid at every relay, so it continues at the next when one fails, falls behind or is
-impaired.
+impaired. Sequences that a relay skips in silence are yielded as a gap.
 
 Every subscription runs this one loop: a `Client`'s, `subscribe_async`, and `subscribe`, whose
 relays block instead of suspending (`client/_io/no_loop.py`).
@@ -22,10 +22,10 @@ from typing import Any, Final, Generic
 
 from luxrelay._model.events import Dropped, Live, Missed, Progress
 from luxrelay._model.fitness import Service
-from luxrelay.bus.seq_ranges import NAMED_MAX
+from luxrelay.bus.seq_ranges import NAMED_MAX, inside
 from luxrelay.client._core.backoff import Retry, opening_s, patiently
 from luxrelay.client._core.moving import leave_if_impaired
-from luxrelay.client._core.ports import BasicRuntime, Job, Limits, ReadRelay, Stream
+from luxrelay.client._core.ports import BasicRuntime, Limits, ReadRelay, Stream
 from luxrelay.client._core.relay_choice import (
     FAULTS,
     Client,
@@ -36,11 +36,20 @@ from luxrelay.client._core.relay_choice import (
     Round,
     may_retry,
 )
-from luxrelay.client._core.subscriptions.lag_check import until_left
-from luxrelay.client._wire.events import Began, GroupEvent, Receipts, StreamEvent, TopicNamed
+from luxrelay.client._core.subscriptions.holes import HoleFinder
+from luxrelay.client._core.witnesses.lag_check import LagCheck
+from luxrelay.client._core.witnesses.turns import Witnesses
+from luxrelay.client._wire.events import (
+    Began,
+    GroupEvent,
+    HeadsReported,
+    Receipts,
+    StreamEvent,
+    TopicNamed,
+)
 from luxrelay.client._wire.refusals import lacks_stored_start
 from luxrelay.client.calls import Query
-from luxrelay.client.session import LATEST, Place, Subscribe
+from luxrelay.client.session import LATEST, Jump, Place, Subscribe
 from luxrelay.client.values import Event, Message, Reconnected
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 
@@ -51,19 +60,27 @@ Lost = Callable[[ClientUnreachableError | ClientRefusedError], None]
 """Is called with each failure after which a subscription is tried again."""
 
 
-def _apply(event: StreamEvent, place: Place, wanted: Subscribe) -> Event | Progress | None:
+def _apply(event: StreamEvent | Jump, place: Place, wanted: Subscribe) -> Event | Progress | None:
     """Move the place; return what the subscriber is to see of an event."""
     if isinstance(event, Message):
+        header = event.header
+        if header.namespace_id in place.gaps.ranges and not (event.late or event.completes):
+            # Its relay has declared the gap in error, or is another than the one that did.
+            event = replace(event, late=inside(place.gaps.ranges[header.namespace_id], header.seq))
         # Before the place moves: Ctrl-C may be raised at any call, and would skip the message.
         unwanted = wanted._lacks_prefix(event)  # noqa: SLF001
         return event if place.take(event) and not unwanted else None
+    if isinstance(event, Jump):
+        return event.gap if place._jump(event) else None  # noqa: SLF001
+    if isinstance(event, Live) and not wanted._filters:  # noqa: SLF001  it moves no position then
+        return event
     if isinstance(event, TopicNamed):
         place._note_topic(event.name)  # noqa: SLF001
     elif isinstance(event, Began):
         since_ms = place.complete_ms
         place.take(event)
         return Missed(since_ms) if 0 < since_ms < event.forgotten_ms else None
-    elif not isinstance(event, Receipts | GroupEvent) and place.take(event):
+    elif not isinstance(event, Receipts | GroupEvent | HeadsReported) and place.take(event):
         return event
     return None
 
@@ -202,47 +219,46 @@ async def follow(  # noqa: C901  a generator for each stream would cost every me
     *,
     retry: Retry,
     lost: Lost | None,
-    opened: Callable[[ReadRelay], None] = lambda _: None,
+    check: LagCheck | None = None,
     fetches_blobs: bool = False,
 ) -> AsyncGenerator[Event | Progress, None]:
     """Yield events until closed; arguments and errors are those of `luxrelay.client.subscribe`.
 
-    ``opened`` gets the relay of each new stream. The client's other users may have moved on from
-    it by then. A caller that ``fetches_blobs`` can do without late ones, which the first release
-    does not deliver.
+    Without a ``check``, the other relays are polled for this subscription alone. A caller that
+    ``fetches_blobs`` can do without late ones, which the first release does not deliver.
     """
     again: Reconnection[ReadRelay] = Reconnection(relays, retry, lost, runtime)
     again.optional |= {"blobs"} if fetches_blobs else set()
+    check = check or LagCheck(runtime, relays, Witnesses(runtime, relays), wanted, place)
 
-    while True:
-        await leave_if_impaired(relays, again.next_relay(), _services_of_start(wanted, place))
-        relay, watching = again.next_relay(), None
-        try:
-            async with aclosing(await _open(runtime, relay, again, wanted, place)) as stream:
-                opened(relay)
-                if relays.several:
-                    until = partial(until_left, runtime.sleep, relays, relay, wanted, place)
-                    watching = runtime.spawn(partial(_close_if_behind, until, stream))
-                if again.is_reconnecting:
-                    yield Reconnected(again.attempts)
-                had_gaps = bool(place.gaps.ranges)
-                while True:
-                    for event in await stream.receive():
-                        again.received(relay, event, wanted)
-                        if (seen := _apply(event, place, wanted)) is None:
-                            continue
-                        yield seen
-                        queries = _gap_queries(place, seen, had_gaps=had_gaps)
-                        while queries:
-                            for message in await _next_page(relay, queries):
-                                if late := _as_late(place, wanted, message):
-                                    yield late
-        except FAULTS as fault:
-            pause_s = again.failed(relay, fault)
-        finally:
-            if watching is not None:
-                watching.cancel()
-        await runtime.sleep(pause_s)
+    with check.running():
+        while True:
+            await leave_if_impaired(relays, again.next_relay(), _services_of_start(wanted, place))
+            relay = again.next_relay()
+            try:
+                stream, holes = await _open(runtime, relay, again, wanted, place)
+                async with aclosing(stream):
+                    check.opened(relay, stream)
+                    if again.is_reconnecting:
+                        yield Reconnected(again.attempts)
+                    had_gaps = bool(place.gaps.ranges)
+                    while True:
+                        for received in await stream.receive():
+                            again.received(relay, received, wanted)
+                            for event in holes.split(received):
+                                if (seen := _apply(event, place, wanted)) is None:
+                                    continue
+                                yield seen
+                                queries = _gap_queries(place, seen, had_gaps=had_gaps)
+                                while queries:
+                                    for message in await _next_page(relay, queries):
+                                        if late := _as_late(place, wanted, message):
+                                            yield late
+            except FAULTS as fault:
+                pause_s = again.failed(relay, fault)
+            finally:
+                check.closed()
+            await runtime.sleep(pause_s)
 
 
 async def _open(
@@ -251,14 +267,11 @@ async def _open(
     again: Reconnection[ReadRelay],
     wanted: Subscribe,
     place: Place,
-) -> Stream:
+) -> tuple[Stream, HoleFinder]:
     if not _needs_limits(place):
-        return await relay.open_stream(again.request(wanted, place, None))
-    # Reading so many lanes may have put the caller over its budget, which is no outage.
-    request = again.request(wanted, place, await patiently(runtime, relay.limits))
-    return await patiently(runtime, partial(relay.open_stream, request))
-
-
-async def _close_if_behind(until: Job[None], stream: Stream) -> None:
-    await until()
-    await stream.aclose()
+        stream = await relay.open_stream(request := again.request(wanted, place, None))
+    else:
+        # Reading so many lanes may have put the caller over its budget, which is no outage.
+        request = again.request(wanted, place, await patiently(runtime, relay.limits))
+        stream = await patiently(runtime, partial(relay.open_stream, request))
+    return stream, HoleFinder(wanted, place, request)

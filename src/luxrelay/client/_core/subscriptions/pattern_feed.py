@@ -17,9 +17,11 @@ from luxrelay.bus import NamespaceId
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
-from luxrelay.client._core.subscriptions.feed import FeedTarget, StreamFeed, WatchedPlace
+from luxrelay.client._core.subscriptions.feed import StreamFeed
+from luxrelay.client._core.subscriptions.queued import FeedTarget
 from luxrelay.client._core.subscriptions.relay_heads import Heads
 from luxrelay.client._core.subscriptions.start import StoredStart
+from luxrelay.client._core.subscriptions.watched_place import WatchedPlace
 from luxrelay.client._wire.events import Began
 from luxrelay.client.session import Subscribe
 from luxrelay.client.values import Event
@@ -70,7 +72,7 @@ class _PatternPlace(WatchedPlace):
 class PatternFeed(StreamFeed):
     """Takes the arguments of a `StreamFeed`."""
 
-    _place = _PatternPlace
+    _place_type = _PatternPlace
 
     def __init__(
         self,

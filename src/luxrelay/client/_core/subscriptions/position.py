@@ -131,11 +131,7 @@ class SubscriberPosition:
         position, gaps = self.sequences.get(lane, 0), self.gaps.ranges.get(lane, [])
         parts = [(max(a, first), min(b, last)) for a, b in (*gaps, (position + 1, last))]
         if gap.final:
-            self.gaps.ranges.pop(lane, None)
-            for a, b in gaps:
-                for rest in ((a, min(b, first - 1)), (max(a, last + 1), b)):
-                    if rest[0] <= rest[1]:
-                        self.gaps.tell(lane, *rest)
+            self.gaps.close(lane, first, last)
         elif last > position:
             self.gaps.tell(lane, *parts[-1])
         advance(self.sequences, lane, last)

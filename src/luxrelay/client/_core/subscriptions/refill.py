@@ -53,22 +53,25 @@ class GapRefill:
 
     async def _refill_lane(self, lane: NamespaceId, relays: list[int], current: int) -> None:
         """Ask each relay for the gaps of a lane; one that fails is taken out of ``relays``."""
-        gaps, floors = list(self._gaps.ranges.get(lane, ())), list[int | None]()
+        gaps, answers = list(self._gaps.ranges.get(lane, ())), list[Head | None]()
         in_turn = sorted(relays, key=lambda x: self._relays.is_silent(self._relays.clients[x]))
         for index in in_turn if gaps else ():
             try:
-                floors.append(await self._refill_from(index, lane, gaps, probe=index != current))
+                answers.append(await self._refill_from(index, lane, gaps, probe=index != current))
             except FAULTS as fault:  # the stream reports an outage
                 if self._relays.several:
                     relays.remove(index)
                 elif isinstance(fault, ClientRemoteError):
                     raise
-        if not floors or None in floors:
+        if not answers or len(heads := list(filter(None, answers))) < len(answers):
             return
-        known = [each or 0 for each in floors] + [0] * (len(self._relays.clients) - len(floors))
-        floor = self._expiry.expired_to(lane, gaps[0][0], known, self._runtime.now())
+        floors, all_answered = [x.floor_seq for x in heads], len(heads) == len(self._relays.clients)
+        floor = self._expiry.expired_to(
+            lane, gaps[0][0], floors, self._runtime.now(), all_answered=all_answered
+        )
         feed, parent = self._owners.get(lane) or (self._feeds[0], None)
-        if 0 < self._position.newest_ms(lane) <= self._position.horizon_ms(feed.topics.names):
+        is_old = 0 < self._position.newest_ms(lane) <= self._position.horizon_ms(feed.topics.names)
+        if is_old and not (self._relays.several and any(each.messages for each in heads)):
             floor = gaps[-1][1]
         topic = feed.topics.name_of(parent or self._position.parents.get(lane))
         for first, last in gaps:
@@ -78,13 +81,13 @@ class GapRefill:
 
     async def _refill_from(
         self, index: int, lane: NamespaceId, gaps: list[tuple[int, int]], *, probe: bool
-    ) -> int | None:
-        """Queue what a relay has of the gaps; return its floor, or None if they must stay open."""
+    ) -> Head | None:
+        """Queue what a relay has of the gaps; return its head, or None if they must stay open."""
         if (found := await self._head(index, lane, probe=probe)) is None:
             return None  # for a run that names their topic
         feed, relay, head = found
         if not await feed.heads.may_serve(relay, head, gaps[0][0], gaps[-1][1]):
-            return head.floor_seq
+            return head
         holes, answered = await patiently(self._runtime, partial(relay.gaps, lane)), True
         for first, last in gaps:
             gone = first <= head.floor_seq
@@ -93,7 +96,7 @@ class GapRefill:
             query = Query(namespace_id=lane, after_seq=first - 1, to_seq=last)
             if still_open and (gone or not lacking):
                 answered &= await self._fetch(feed, relay, query)
-        return head.floor_seq if answered else None
+        return head if answered else None
 
     async def _head(
         self, index: int, lane: NamespaceId, *, probe: bool

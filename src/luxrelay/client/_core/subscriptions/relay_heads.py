@@ -100,10 +100,14 @@ class RelayHeads:
             period.until = self._runtime.now() + self._relays.failover_s
         return period.listed.get(lane) or Head(namespace_id=lane, parent_id=lane)
 
-    async def may_serve(self, relay: ReadRelay, head: Head, first: int, last: int) -> bool:
+    async def may_serve(
+        self, relay: ReadRelay, head: Head, first: int, last: int, *, stored_only: bool = False
+    ) -> bool:
         """Return whether a relay with this head, or its archive, may have any of a range."""
         if head.earliest_seq and head.earliest_seq <= last and first <= head.latest_seq:
             return True
+        if stored_only:
+            return False
         if relay not in self._archives:
             limits = await patiently(self._runtime, relay.limits)
             self._archives[relay] = limits.document.get("archive") != ""

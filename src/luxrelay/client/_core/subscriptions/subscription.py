@@ -11,7 +11,8 @@ process loses nothing and repeats its last message. The blocking form takes most
 *Gaps* are saved with the positions. A stream fills only those that it has reported, so a second
 task asks for all of them now and then, until they are filled or have expired. A header whose
 payload the relay cannot give yet is such a gap. With several relays, `GapSearch` asks the others
-before a gap is reported, and `GapExpiry` decides when it is given up.
+before a gap is reported, `GapExpiry` decides when it is given up, and `StreamAudit` finds what a
+relay withholds without leaving a gap.
 *Checkpoints* are saved too; by them `ResumeCheck` finds lanes that were begun again.
 *Lanes go* when the application has handled all up to a relay's `Progress` whose horizon is past
 their newest message. So the position follows what the relay stores, and not all that it ever had.
@@ -35,19 +36,23 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeGuard, cast
 
 from luxrelay._model.events import Beyond, Live, Missed
+from luxrelay._model.topics import WATCHED_TOPICS_MAX
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap
+from luxrelay.bus.seq_ranges import ToldGaps, inside
 from luxrelay.client._core.activity import Activity, Receiving
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
-from luxrelay.client._core.subscriptions.feed import Passed, Queued, Reached, StreamFeed, lanes_max
+from luxrelay.client._core.senders import KnownSenders
+from luxrelay.client._core.subscriptions.feed import StreamFeed, lanes_max
 from luxrelay.client._core.subscriptions.handover import ThreadHandover
 from luxrelay.client._core.subscriptions.pattern_feed import PatternFeed
 from luxrelay.client._core.subscriptions.position import SubscriberPosition, message_record
+from luxrelay.client._core.subscriptions.queued import Passed, Queued, Reached, Unconfirmed
 from luxrelay.client._core.subscriptions.refill import GapRefill
 from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.subscriptions.sweeps import Sweeps
@@ -79,7 +84,8 @@ def _in_order(event: Queued) -> TypeGuard[Message]:
 
 
 def _size_bytes(event: Queued) -> int:
-    return len(event.blob or b"") if isinstance(event, Message) else 0
+    message = event.event if isinstance(event, Passed) else event
+    return len(message.blob or b"") if isinstance(message, Message) else 0
 
 
 class ClientSubscription(Activity):
@@ -90,6 +96,7 @@ class ClientSubscription(Activity):
         topics: What to follow.
         latest: A topic without a saved position begins with what is published after opening.
         start: Or it begins there.
+        senders: Whose messages are delivered; by default everybody's.
         on_event: Is given what is not a message.
         config: Limits.
         log: Returns the position file, given what takes a snapshot.
@@ -102,13 +109,14 @@ class ClientSubscription(Activity):
         *,
         latest: bool,
         start: StoredStart | None = None,
+        senders: KnownSenders | None = None,
         on_event: Callable[[Event], None],
         config: SubscriberConfig,
         log: Callable[[Callable[[], dict[str, Any]]], PositionLog],
     ) -> None:
         super().__init__(core)
         self._core, self._topics, self._latest = core, topics, latest
-        self._start = start
+        self._start, self.senders = start, senders or KnownSenders()
         if isinstance(topics, Patterns):  # every lane without a position would be read again
             config = replace(config, lanes_max=None)
         self._on_event, self._config = on_event, config
@@ -120,6 +128,10 @@ class ClientSubscription(Activity):
         """The times of the latest stream's relay."""
         self._missed_until_ms = 0
         """`Missed` was reported for an absence up to here."""
+        self._reported = ToldGaps()
+        """The open gaps that were reported as final already."""
+        self._waiting, self._full_at = 0, -math.inf
+        """How many new messages wait for room in the queue, and when one last did."""
         self._files = ExitStack()
         self._queue: deque[Queued] = deque()
         """Includes what is handed over, until that is taken back."""
@@ -138,7 +150,7 @@ class ClientSubscription(Activity):
         feeds = self._feeds()
         self._relay_lanes_max = lanes_max(self._core)
         for feed in feeds:
-            self._spawn(feed.run)
+            self._spawn(partial(feed.run, self._spawn))
         self._spawn(GapRefill(self._core, feeds, self.position, self._config.refill_s).run)
         while not all(feed.subscribed for feed in feeds):
             await self._change()
@@ -153,7 +165,7 @@ class ClientSubscription(Activity):
         return [
             StreamFeed(self._core, part, self, latest=self._latest, start=start)
             for topics, start in self._by_start()
-            for part in topics.split(int(count_max))
+            for part in topics.split(min(int(count_max), WATCHED_TOPICS_MAX))
         ]
 
     def _by_start(self) -> list[tuple[Topics, StoredStart | None]]:
@@ -243,6 +255,10 @@ class ClientSubscription(Activity):
 
     # The feeds' calls.
 
+    def is_behind(self, since: float) -> bool:
+        """Return whether a new message has had to wait for room in the queue since a time."""
+        return bool(self._waiting) or self._full_at >= since
+
     def began(self, began: Began, *, first: bool) -> None:
         """Note that a stream has begun, and where the first one of a feed does."""
         self._relay_lanes_max = max(self._relay_lanes_max, began.positions_max)
@@ -259,7 +275,14 @@ class ClientSubscription(Activity):
         while queue and (
             len(queue) >= config.queue_max or self._queued_bytes >= config.queue_bytes_max
         ):
-            await self._changes.wait()
+            if _in_order(event):
+                self._waiting += 1
+            try:
+                await self._changes.wait()
+            finally:
+                if _in_order(event):
+                    self._waiting -= 1
+                    self._full_at = self._runtime.now()
         # The name of its topic may have gone meanwhile; `GapRefill` then brings it again.
         if not (
             isinstance(event, Message) and event.completes and self._topics.find(event) is None
@@ -301,7 +324,7 @@ class ClientSubscription(Activity):
         while not self.closed and not receiving.raised:
             self._take_back()
             if not self._queue:
-                if not await self._change(until - self._runtime.now()):
+                if not await self._await_event(until):
                     return None
                 continue
             # An event leaves the queue only once it is recorded: the next one moves the position.
@@ -318,9 +341,19 @@ class ClientSubscription(Activity):
             self._dequeue()
             if taken is not None:
                 return taken
-            for each in reports:
-                self._on_event(each)
+            self._report(reports)
         return None
+
+    async def _await_event(self, until: float) -> bool:
+        if self._log.needs_snapshot:  # messages that are not delivered have records too
+            await self._log.compact()
+            return True
+        return await self._change(until - self._runtime.now())
+
+    def _report(self, events: Iterable[Event]) -> None:
+        for each in events:
+            if self.senders.wants_lane(getattr(each, "namespace_id", None)) is not False:
+                self._on_event(each)
 
     def _record(self, message: Message) -> None:
         for record in self.position.handled(message):
@@ -346,11 +379,19 @@ class ClientSubscription(Activity):
             case Reached():
                 self._reach(event)
                 return []
-            case Passed(gap):
-                self._pass_gap(gap)
+            case Passed(passed):
+                if isinstance(passed, Message):
+                    self._record(passed)
+                else:
+                    self._pass_gap(passed)
                 return []
-            case Gap():
-                return self._pass_gap(event)
+            case Unconfirmed(gap):
+                parts = self._pass_gap(replace(gap, reason="unanswered"))
+                self._reported.tell(gap.namespace_id, gap.first, gap.last)
+                return [replace(each, reason=gap.reason) for each in parts]
+            case Gap(lane):
+                known = self._reported.ranges.get(lane, ()) if event.final else ()
+                return [x for x in self._pass_gap(event) if not inside(known, x.first)]
             case Beyond():
                 return self._beyond(event)
             case Missed(since_ms):
@@ -359,7 +400,7 @@ class ClientSubscription(Activity):
                 self._missed_until_ms = self._began.forgotten_ms
         return [event]
 
-    def _pass_gap(self, gap: Gap) -> list[Event]:
+    def _pass_gap(self, gap: Gap) -> list[Gap]:
         if gap.reason == "displaced":
             started = self.position.origins.get(gap.namespace_id, (0, 0))[0]
             return [gap] if gap.last > started else []
@@ -369,7 +410,9 @@ class ClientSubscription(Activity):
             self.position.set_back(lane, 0)
         parts = self.position.pass_gap(gap)
         self._log.add(self.position.lane_record(lane), at_once=True)
-        return [*parts]
+        if lane not in self.position.gaps.ranges:
+            self._reported.ranges.pop(lane, None)
+        return parts
 
     def _has_expired(self, lane: NamespaceId) -> bool:
         return 0 < self.position.newest_ms(lane) <= self._began.horizon_ms

@@ -1,0 +1,1 @@
+"""How a reader learns from the other relays what its own relay has not delivered."""

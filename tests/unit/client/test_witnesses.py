@@ -1,0 +1,339 @@
+"""A reader checks its relay against the others, in virtual time.
+
+`vectors/lies` has the lies that real relays can be made to tell in seconds. These take minutes, or
+need a count of requests.
+"""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import pytest
+import trio
+
+from luxrelay._model.events import Progress, Waiting
+from luxrelay._model.fitness import Service
+from luxrelay._model.topics import ReportedHead
+from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus.answers import Gap, Head
+from luxrelay.client import LaneSigner, Message, SubscriberConfig, Withheld
+from luxrelay.client._core.history import read_history
+from luxrelay.client._core.senders import KnownSenders
+from luxrelay.client._core.topics import Topics
+from luxrelay.client._wire.events import Began, HeadsReported
+from luxrelay.client.subscriber import _reader
+from luxrelay.errors import ClientRefusedError
+
+from .test_core import TOPIC, take, virtual
+from .test_forgetting import ScriptedRelay
+from .virtual import MemoryRelay, opened, true_ms
+
+PERIOD_S, TURN_S = 5.0, 60.0
+
+
+class Sender:
+    def __init__(self, topic=TOPIC):
+        self.signer = LaneSigner(SigningKey.generate(), topic_namespace(topic))
+        self.lane = self.signer.namespace_id
+
+    def signs(self, count=1, time_ms=None):
+        found = []
+        for _ in range(count):
+            signed = self.signer.sign(b"x", time_ms or true_ms())
+            header, times = MsgHeader.decode(signed.header), {"received_at": 1, "expires_at": 2**60}
+            found.append(Message(header=header, blob=b"x", parent=signed.parent, **times))
+        return found
+
+
+class Reading:
+    def __init__(self, reader, events):
+        self.reader, self.events = reader, events
+
+    async def gets(self, seconds):
+        """Return the sequences that come within a time."""
+        found, until = [], trio.current_time() + seconds
+        while each := await take(self.reader, max(0.0, until - trio.current_time())):
+            found.append(each.header.seq)
+        return found
+
+    def of(self, kind):
+        return [each for each in self.events if isinstance(each, kind)]
+
+
+@asynccontextmanager
+async def reading(core, topic=TOPIC, **options):
+    events = []
+    reader = _reader(core, Topics(topic), latest=False, on_event=events.append, **options)
+    try:
+        await reader.open()
+        yield Reading(reader, events)
+    finally:
+        await reader.stop()
+
+
+def cluster(count=3, first=MemoryRelay, **options):
+    """Return relays with one log, and without an archive."""
+    options = {"log": [], "pushes_heads": True, "document": {"archive": ""}} | options
+    return [first(**options), *(MemoryRelay(**options) for _ in range(count - 1))]
+
+
+def names(relays, since=0.0):
+    return [name for x in relays for name, at in x.calls if at >= since and name != "impairments"]
+
+
+def nothing(_):
+    return False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pushes", "asked"), [(True, ["watch"] * 11), (False, ["changes"] * 42)])
+@virtual
+async def test_five_idle_rooms_cost_one_comparison(pushes, asked):
+    relays = cluster(pushes_heads=pushes)
+    core, _ = await opened(*relays)
+    rooms = [_reader(core, Topics(f"/chat/1/{n}"), latest=False) for n in range(5)]
+    for each in rooms:
+        await each.open()
+        await trio.sleep(7)
+    await trio.sleep(3 * TURN_S)
+    since = trio.current_time()
+    await trio.sleep(10 * TURN_S)
+    assert names(relays, since) == asked[: len(names(relays, since))]
+    assert all(names([each], since) for each in relays[1:])
+    assert sum(not x.closed for each in relays for x in each.watches) == pushes
+    for each in rooms:
+        await each.stop()
+    await trio.sleep(1)
+    assert all(x.closed for each in relays for x in each.watches)
+
+
+@pytest.mark.parametrize(
+    ("first_witness", "bound_s"), [("honest", 16), ("down", 21), ("silent", TURN_S + 16)]
+)
+@virtual
+async def test_one_honest_relay_is_enough(first_witness, bound_s):
+    a, b, _ = relays = cluster()
+    a.shows, b.up = nothing, first_witness != "down"
+    b.claims = lambda ends: ends * (first_witness == "honest")
+    core, _ = await opened(*relays)
+    async with reading(core) as reader:
+        a.log += (sender := Sender()).signs(3)
+        assert await reader.gets(bound_s) == [1, 2, 3]
+        a.log += sender.signs()
+        assert await reader.gets(1) == [4]
+    witness = "relay-1" if first_witness == "honest" else "relay-2"
+    assert reader.of(Withheld) == [Withheld("relay-0", witness, sender.lane, 1, 3, TOPIC)]
+
+
+@virtual
+async def test_all_subscriptions_leave_a_relay_that_has_failed_one():
+    a, b = relays = cluster(2)
+    a.shows = nothing
+    core, _ = await opened(*relays)
+    async with reading(core) as reader, reading(core, "/core/1/other") as other:
+        a.log += Sender().signs()
+        assert await reader.gets(25) == [1]
+        a.log += Sender("/core/1/other").signs()
+        assert await other.gets(1) == [1]
+    assert names([b]).count("subscribe") == 2
+
+
+@virtual
+async def test_a_relay_cannot_stall_a_reader_by_its_rate_limit():
+    def refuse():
+        error = ClientRefusedError("too fast")
+        error.status = 429
+        raise error
+
+    class Limiting(MemoryRelay):
+        async def open_stream(self, request):
+            self.stream = refuse() if self.log else await super().open_stream(request)
+            return self.stream
+
+    a, _ = relays = cluster(2, Limiting)
+    core, _ = await opened(*relays)
+    async with reading(core) as reader:
+        a.stream.news = refuse
+        a.log += Sender().signs(2)
+        assert await reader.gets(30) == [1, 2]
+
+
+@virtual
+async def test_false_heads_move_nobody_and_cost_few_requests():
+    a, b = relays = cluster(2)
+    sender, invented = Sender(), topic_namespace(TOPIC)
+    b.claims = lambda ends: [
+        *(x._replace(seq=x.seq + 1) for x in ends),
+        *(ReportedHead(n.to_bytes(20), invented, 9, true_ms()) for n in range(1, 500)),
+    ]
+    core, _ = await opened(*relays)
+    async with reading(core) as reader:
+        for seq in range(1, 61):
+            a.log += sender.signs()
+            assert await reader.gets(10) == [seq]
+    assert not reader.of(Withheld)
+    assert "subscribe" not in names([b])
+    assert names([b]).count("page") <= 4 * 600 / TURN_S
+
+
+@virtual
+async def test_a_witness_that_floods_loses_its_turn():
+    a, b, _ = relays = cluster()
+    core, _ = await opened(*relays)
+    async with reading(core) as reader:
+        await trio.sleep(PERIOD_S + 1)
+        a.shows, b.log = nothing, []
+        (stream,) = b.watches
+        stream.events += [HeadsReported([], "")] * 2000
+        a.log += Sender().signs()
+        assert await reader.gets(20) == [1]
+        assert stream.closed
+
+
+@virtual
+async def test_a_slow_application_raises_no_alarm():
+    a, _ = relays = cluster(2)
+    a.log += Sender().signs(40)
+    core, _ = await opened(*relays)
+    async with reading(core, config=SubscriberConfig(queue_max=2)) as reader:
+        for seq in range(1, 41):
+            assert (await take(reader.reader)).header.seq == seq
+            await trio.sleep(30)
+    assert (reader.of(Withheld), names(relays).count("page")) == ([], 0)
+
+
+@dataclass(eq=False)
+class Padding(ScriptedRelay):
+    """Its connection is always busy."""
+
+    async def open_stream(self, request):
+        stream = await super().open_stream(request)
+        busy = property(lambda _: int(100_000 * trio.current_time()))
+        stream.__class__ = type("Busy", (type(stream),), {"received_bytes": busy})
+        return stream
+
+
+@pytest.mark.parametrize("says", ["nothing", "all was sent", "that it is behind"])
+@virtual
+async def test_a_busy_relay_is_named_only_by_its_own_words(says):
+    a, b = relays = cluster(2, Padding)
+    a.log = [] if says == "that it is behind" else b.log
+    core, _ = await opened(*relays)
+    async with reading(core) as reader:
+        b.log += Sender().signs()
+        got = await reader.gets(12)
+        a.script += [Progress(true_ms(), 0)] * (says == "all was sent")
+        assert got + await reader.gets(10) == [1] * (says != "nothing")
+        assert await reader.gets(TURN_S) == [1] * (says == "nothing")
+    assert len(reader.of(Withheld)) == (says != "nothing")
+
+
+@pytest.mark.parametrize("excuse", ["waiting", "expired", "impaired witness"])
+@virtual
+async def test_what_is_excused_is_fetched_and_names_nobody(excuse):
+    a, b = relays = cluster(2, ScriptedRelay)
+    a.log, sender = [], Sender()
+    b.log += sender.signs(2, true_ms() - 1000 * (excuse == "expired"))
+    a.script += [Waiting(sender.lane, 1, 2)] * (excuse == "waiting")
+    b.impaired = {Service.SUBSCRIBE: "it is cut off"} if excuse == "impaired witness" else {}
+    core, _ = await opened(*relays)
+    async with reading(core) as reader:
+        assert await reader.gets(30) == [1, 2]
+    assert (reader.of(Withheld), names([b]).count("subscribe")) == ([], 0)
+
+
+@pytest.mark.parametrize("witness_is_late", [False, True])
+@virtual
+async def test_a_false_horizon_hides_nothing_and_repeats_nothing(witness_is_late):
+    a, b = relays = cluster(2, ScriptedRelay)
+    a.began, a.log = Began({}, now_ms=true_ms(), expired_ms=true_ms() - 1), []
+    core, _ = await opened(*relays)
+    async with reading(core) as reader:
+        await trio.sleep(1)
+        first, second, third = messages = Sender().signs(3)
+        b.log += messages * (not witness_is_late)
+        a.script += [first, Progress(true_ms() + 9, true_ms() + 5), third]
+        got = await reader.gets(1)
+        b.log[:] = messages
+        assert sorted(got + await reader.gets(30)) == [1, 2, 3]
+    assert [(x.first, x.last) for x in reader.of(Withheld)] == [(second.header.seq,) * 2]
+
+
+@virtual
+async def test_a_lane_that_was_dropped_and_continues_raises_no_alarm():
+    a, b = relays = cluster(2, ScriptedRelay)
+    a.began, a.log = Began({}, now_ms=true_ms()), []
+    core, _ = await opened(*relays)
+    async with reading(core) as reader:
+        a.script += [*(sender := Sender()).signs(2), Progress(true_ms() + 9, true_ms() + 5)]
+        assert await reader.gets(900) == [1, 2]
+        b.log += (later := sender.signs())
+        a.script += later
+        assert await reader.gets(2 * TURN_S) == [3]
+    assert reader.events == []
+
+
+@dataclass(eq=False)
+class Expired(MemoryRelay):
+    """It has deleted the first two messages of every lane."""
+
+    async def head(self, lane):
+        await self._call("head")
+        return Head(namespace_id=lane, parent_id=topic_namespace(TOPIC), latest_seq=2, floor_seq=2)
+
+
+@pytest.mark.parametrize("returns", [False, True])
+@virtual
+async def test_a_gap_that_all_answering_relays_call_deleted_is_reported_once(returns):
+    sender, archive = Sender(), {"archive": ""}
+    a, b, c = ScriptedRelay(document=archive), Expired(document=archive), MemoryRelay(up=False)
+    a.head = b.head
+    c.log += sender.signs(2)
+    core, _ = await opened(a, b, c)
+    async with reading(core) as reader:
+        a.script.append(gap := Gap(sender.lane, 1, 2, "evicted"))
+        assert await reader.gets(30) == []
+        c.up = returns
+        assert await reader.gets(2 * TURN_S) == [1, 2] * returns
+        assert not reader.reader.position.gaps.ranges
+    assert reader.events == [gap]
+
+
+@virtual
+async def test_other_senders_give_neither_messages_nor_alarms():
+    a, b = relays = cluster(2)
+    known, other, hidden = Sender().signs(2), Sender().signs(3), Sender().signs()
+    a.log += [known[0], other[0], other[2], known[1], *hidden]
+    a.shows = lambda each: each not in hidden
+    core, _ = await opened(*relays)
+    address = known[0].header.sender_address
+    async with reading(core, senders=[address]) as reader:
+        assert await reader.gets(2 * TURN_S) == [1, 2]
+    assert (reader.of(Gap | Withheld), names([b]).count("subscribe")) == ([], 0)
+    page = await read_history(core, TOPIC, 1, None, KnownSenders([address]))
+    older = await read_history(core, TOPIC, 5, page.cursor, KnownSenders([address]))
+    assert [x.header for x in (*older, *page)] == [each.header for each in known]
+
+
+@virtual
+async def test_a_filled_page_keeps_its_limit_and_its_cursor_leads_on():
+    messages, (a, b) = Sender().signs(6), cluster(2)
+    a.log, b.log = [messages[0], messages[5]], messages
+    core, _ = await opened(a, b)
+    page = await read_history(core, TOPIC, 3, None)
+    assert ([x.header.seq for x in page], page.gaps, page.incomplete) == ([4, 5, 6], [], "")
+    assert page.cursor == page.messages[0].cursor
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+@virtual
+async def test_a_hole_leaves_a_page_complete_only_if_all_call_it_deleted(deleted):
+    sender, (a, b) = Sender(), cluster(2)
+    a.log += sender.signs(3)[::2]
+    if not deleted:
+        b.log = []
+    core, _ = await opened(a, b)
+    page = await read_history(core, TOPIC, 10, None)
+    assert page.gaps == [Gap(sender.lane, 2, 2, "expired" if deleted else "missing")]
+    assert bool(page.incomplete) != deleted
