@@ -89,6 +89,8 @@ export function unwrap(blob: Uint8Array): [Uint8Array, MessageOptions?] {
     const attributes = Object.fromEntries(pairs);
     const names = Object.keys(attributes).filter((name) => NAME.test(name));
     if (names.length !== pairs.length || pairs.length > ATTRIBUTES_MAX || delayMs > DELAY_MS_MAX) return [blob];
+    // In a retry, this names the groups that run it, and is not the sender's.
+    if (view.getUint8(MARKER.length) & 1) delete attributes["luxrelay.groups"];
     return [blob.subarray(at), { attributes, ...(id && { id }), ...(delayMs > 0 && { delayMs }) }];
   } catch {
     return [blob];

@@ -1071,6 +1071,7 @@ class GroupExchange(_message.Message):
     ASKS_FIELD_NUMBER: _builtins.int
     ANSWERS_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    RETRIED_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """1"""
     last: _builtins.bool
@@ -1083,6 +1084,8 @@ class GroupExchange(_message.Message):
     """in an answer: the sender is no configured peer"""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupState]: ...
+    @_builtins.property
+    def retried(self) -> _containers.RepeatedCompositeFieldContainer[Global___RetriedLetters]: ...
     def __init__(
         self,
         *,
@@ -1092,14 +1095,51 @@ class GroupExchange(_message.Message):
         asks: _builtins.int = ...,
         answers: _builtins.int = ...,
         refused: _builtins.bool = ...,
+        retried: _abc.Iterable[Global___RetriedLetters] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "asks", b"asks", "format", b"format", "groups", b"groups", "last", b"last", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "asks", b"asks", "format", b"format", "groups", b"groups", "last", b"last", "refused", b"refused", "retried", b"retried"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GroupExchange: _TypeAlias = GroupExchange  # noqa: Y015
+
+@_typing.final
+class RetriedLetters(_message.Message):
+    """Consecutive messages of a dead-letter topic whose jobs were published again."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    NEWEST_MS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.bytes
+    """20 bytes"""
+    lane: _builtins.bytes
+    """20 bytes"""
+    first: _builtins.int
+    last: _builtins.int
+    newest_ms: _builtins.int
+    """a later message with one of these sequences is not meant"""
+    def __init__(
+        self,
+        *,
+        topic: _builtins.bytes = ...,
+        lane: _builtins.bytes = ...,
+        first: _builtins.int = ...,
+        last: _builtins.int = ...,
+        newest_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "lane", b"lane", "last", b"last", "newest_ms", b"newest_ms", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RetriedLetters: _TypeAlias = RetriedLetters  # noqa: Y015
 
 @_typing.final
 class GroupState(_message.Message):

@@ -38,6 +38,9 @@ ENVELOPE_BYTES_MAX: Final = 16 * 1024
 """From the marker to the last value; W3C baggage alone may take 8 KiB."""
 
 _RETRY: Final = 0x01
+_GROUPS: Final = "luxrelay.groups"
+"""With the flag of a retry, this attribute is `MessageEnvelope.groups`. Earlier readers accept no
+other new field."""
 _FIXED: Final = struct.Struct(">BQ")
 _NAME: Final = re.compile(rf"[!-<>-~]{{1,{NAME_BYTES_MAX}}}")
 """Visible ASCII without ``=``, so that ``NAME=VALUE`` has one reading."""
@@ -54,6 +57,8 @@ class MessageEnvelope:
     """A group delivers the job no sooner than this after the header's timestamp."""
     retry: bool = False
     """It is a dead letter that was put back: a group runs it although it knows the id."""
+    groups: tuple[str, ...] = ()
+    """Of a retry: the groups that run it; empty for all."""
 
     def encode(self) -> bytes:
         """Return the bytes that go in front of the payload.
@@ -70,12 +75,13 @@ class MessageEnvelope:
         if not isinstance(self.attributes, Mapping):
             what = f"expected a mapping of str to str, not {type(self.attributes).__name__}"
             raise BusArgumentError(what, where="attributes")
-        if (count := len(self.attributes)) > ATTRIBUTES_MAX:
+        groups = {_GROUPS: ",".join(self.groups)} if self.groups else {}
+        if (count := len(attributes := {**self.attributes, **groups})) > ATTRIBUTES_MAX:
             what = f"{count} attributes, of at most {ATTRIBUTES_MAX}"
             raise BusArgumentError(what, where="attributes", hint="move some into the payload")
         data = bytearray(MARKER + _FIXED.pack(_RETRY if self.retry else 0, self.delay_ms))
         data += bytes([len(job_id)]) + job_id + bytes([count])
-        for name, text in self.attributes.items():
+        for name, text in attributes.items():
             if not _is_name(name):
                 what = f"a name has 1 to {NAME_BYTES_MAX} visible ASCII characters other than '='"
                 raise BusArgumentError(what, where=f"attribute {name!a:.80}")
@@ -135,7 +141,9 @@ def read_envelope(blob: bytes) -> tuple[MessageEnvelope, int] | None:
     except (struct.error, IndexError, ValueError):
         return None
     # Other flags are ignored, so that a later release can define them.
-    return MessageEnvelope(attributes, job_id or None, delay_ms, bool(flags & _RETRY)), at
+    retry = bool(flags & _RETRY)
+    groups = tuple(attributes.pop(_GROUPS).split(",")) if retry and _GROUPS in attributes else ()
+    return MessageEnvelope(attributes, job_id or None, delay_ms, retry, groups), at
 
 
 def _is_name(name: object) -> bool:

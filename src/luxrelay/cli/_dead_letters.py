@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import argparse
 import base64
+import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
-from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from luxrelay._model.dead_letter import DeadLetter
 from luxrelay._model.groups import DEAD_LETTERS
-from luxrelay._os.files import make_folder, write_whole
 from luxrelay._parsing.wire import to_hex
-from luxrelay.bus import MsgHeader, lane, topic_namespace
+from luxrelay.bus import lane, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus._storage_receipt import peer_text
+from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli._envelope import labelled
+from luxrelay.cli._retried import PublishedLetter, RetryRecord
 from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json, printable, table
@@ -25,36 +28,20 @@ from luxrelay.cli.passphrase import add_passphrase_file
 from luxrelay.cli.pubsub import chosen_key
 from luxrelay.cli.quotas import add_fee, chosen_fee
 from luxrelay.client import Checks, Query
-from luxrelay.client._state.lane_mark import state_folder
-from luxrelay.client.connection import file_errors
+from luxrelay.client.calls import Call
 from luxrelay.client.publisher import Publisher, PublisherConfig
-from luxrelay.errors import ClientRemoteError, InputError, UsageError
+from luxrelay.errors import (
+    BusArgumentError,
+    ClientRefusedError,
+    ClientRemoteError,
+    InputError,
+    UsageError,
+)
 
 _ID_CHARS: Final = 12
 _PAYLOAD_CHARS: Final = 60
-
-
-class _PublishedLetter(NamedTuple):
-    """A dead letter, with the header under which a relay has published it."""
-
-    header: MsgHeader
-    letter: DeadLetter
-    from_relay: bool
-
-    @property
-    def id(self) -> str:
-        """The original's content id, so that it is retried once however many groups failed."""
-        return self.letter.header.content_id.hex()
-
-    @property
-    def mark(self) -> Path | None:
-        """The marker file that records that this user has retried it."""
-        folder = state_folder()
-        return folder and folder / "retried" / self.id
-
-    @property
-    def is_back(self) -> bool:
-        return self.mark is not None and self.mark.exists()
+_RECORDED_TOGETHER: Final = 64
+"""Retries that one request records; a kill repeats at most so many."""
 
 
 def register(actions: SubParsers) -> None:
@@ -69,7 +56,7 @@ def register(actions: SubParsers) -> None:
     retry = add_command(
         actions,
         "retry",
-        "publish the payloads of dead letters to their topic again, as new messages for all groups",
+        "publish the payloads of dead letters to their topic again, for the groups that failed",
         "luxrelay group retry /orders/1/new --all",
         _retry,
     )
@@ -90,8 +77,10 @@ def register(actions: SubParsers) -> None:
         )
         command.add_argument("--json", action="store_true", help="print JSON")
         add_gateway(command)
-    retry.add_argument("ids", nargs="*", metavar="ID", help="ids that `dead-letters` has shown")
-    retry.add_argument("--all", action="store_true", help="all that this user has not put back yet")
+    retry.add_argument(
+        "ids", nargs="*", metavar="ID", help="ids that `dead-letters` has shown, or jobs' own ids"
+    )
+    retry.add_argument("--all", action="store_true", help="all that nobody has put back yet")
     retry.add_argument(
         "--key",
         type=local_path,
@@ -102,9 +91,14 @@ def register(actions: SubParsers) -> None:
     add_fee(retry)
 
 
-def _letters(arguments: argparse.Namespace) -> Iterator[_PublishedLetter]:
+def _source(arguments: argparse.Namespace) -> str:
+    topic: str = arguments.dead_letters or arguments.topic + DEAD_LETTERS
+    return topic
+
+
+def _letters(arguments: argparse.Namespace) -> Iterator[PublishedLetter]:
     """Yield the dead letters of the topic; anything else in their topic is counted in a warning."""
-    source, invalid = topic_namespace(arguments.dead_letters or arguments.topic + DEAD_LETTERS), 0
+    source, invalid = topic_namespace(_source(arguments)), 0
     parent, gone = topic_namespace(arguments.topic), 0
     with chosen_relays(arguments).client() as client:
         limits = client.described("/v1/limits")
@@ -128,7 +122,7 @@ def _letters(arguments: argparse.Namespace) -> Iterator[_PublishedLetter]:
                 original, signer = letter.header, peer_text(message.header.sender_pub_key[1:])
                 ours = original.namespace_id in {parent, lane(parent, original.sender_pub_key)}
                 if ours and arguments.group in {None, letter.group}:
-                    yield _PublishedLetter(message.header, letter, signer in relays)
+                    yield PublishedLetter(message.header, letter, signer in relays)
             gone += first - 1
     if gone:
         what = f"{gone} earlier messages of the dead-letter topic have expired or were evicted"
@@ -138,7 +132,8 @@ def _letters(arguments: argparse.Namespace) -> Iterator[_PublishedLetter]:
 
 
 def _show(arguments: argparse.Namespace) -> int:
-    rows = [(x.header.timestamp, _describe(x, whole=arguments.json)) for x in _letters(arguments)]
+    record, found = RetryRecord(chosen_relays(arguments), _source(arguments)), _letters(arguments)
+    rows = [(x.header.timestamp, _describe(x, record, whole=arguments.json)) for x in found]
     described = [each for _, each in sorted(rows, key=lambda row: row[0])]
     if arguments.json:
         print_json(described)
@@ -150,10 +145,10 @@ def _show(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _describe(found: _PublishedLetter, *, whole: bool) -> dict[str, object]:
+def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> dict[str, object]:
     letter, payload = found.letter, found.letter.payload
     time = datetime.fromtimestamp(found.header.timestamp // 1000, UTC)
-    state = "retried" if found.is_back else "dead" if found.from_relay else "untrusted"
+    state = "retried" if record.has(found) else "dead" if found.from_relay else "untrusted"
     shown = {"time": f"{time:%Y-%m-%dT%H:%M:%SZ}", "attempts": letter.attempts, "state": state}
     texts = {"group": letter.group, "reason": letter.reason, "error": letter.error}
     if whole:
@@ -172,47 +167,94 @@ def _describe(found: _PublishedLetter, *, whole: bool) -> dict[str, object]:
     }
 
 
-def _retried(letter: DeadLetter, payload: bytes) -> bytes:
-    """Return the blob with which a job runs again, at once and in spite of its id."""
-    if not letter.envelope:  # also one that begins with the marker, which may leave no room for one
-        return payload
-    return wrap(payload, MessageEnvelope(letter.attributes, letter.id, retry=letter.id is not None))
+def _groups(arguments: argparse.Namespace) -> set[str] | None:
+    """Return the names of the topic's groups; None if the token may not list them."""
+    call = Call(
+        target="/v1/groups",
+        read=lambda answer: {
+            str(x["group"])
+            for x in json.loads(answer.body)["groups"]
+            if x["topic"] == arguments.topic
+        },
+    )
+    with suppress(ClientRefusedError), chosen_relays(arguments).client() as client:
+        return client.call(call)
+    return None
+
+
+def _retried(letters: Sequence[PublishedLetter], payload: bytes, groups: set[str] | None) -> bytes:
+    """Return the blob with which a job runs again in the groups that have failed it, at once."""
+    letter, failed = letters[0].letter, {each.letter.group for each in letters}
+    envelope = MessageEnvelope(letter.attributes, letter.id, retry=letter.id is not None)
+    # Not every reader knows envelopes, so a job without one gets one only against another group.
+    is_alone = groups is not None and groups <= failed
+    if letter.envelope or not is_alone:
+        with suppress(BusArgumentError):
+            blob = wrap(payload, replace(envelope, retry=True, groups=tuple(sorted(failed))))
+            if len(blob) <= MAX_BLOB_BYTES:
+                return blob
+    if not is_alone:
+        what = f"{letters[0].id[:_ID_CHARS]} has no room for its group's name, so all groups run it"
+        print(f"luxrelay: warning: {what}", file=sys.stderr)
+    # A payload that begins with the marker may leave no room for an envelope either.
+    return wrap(payload, envelope) if letter.envelope else payload
+
+
+def _named(given: str, letters: Sequence[PublishedLetter]) -> list[PublishedLetter]:
+    """Return the letters of the jobs with an id, or else of the one job whose id begins so."""
+    if found := [each for each in letters if each.letter.id == given]:
+        return found
+    prefix = given.lower().removeprefix("0x")
+    found = [each for each in letters if prefix and each.id.startswith(prefix)]
+    if (count := len({each.id for each in found})) != 1:
+        hint = "take the id from `luxrelay group dead-letters`; an untrusted one needs --trust"
+        raise InputError(f"{count} dead letters have this id", where=given[:64], hint=hint)
+    return found
+
+
+def _chosen(arguments: argparse.Namespace, record: RetryRecord) -> list[list[PublishedLetter]]:
+    """Return the letters of each job that is to run again, the oldest job first."""
+    trusted = (each for each in _letters(arguments) if each.from_relay)
+    letters = [x for x in trusted if not record.has(x)] if arguments.all else list(trusted)
+    letters.sort(key=lambda each: each.letter.header.timestamp)
+    chosen = letters if arguments.all else []
+    for given in arguments.ids:
+        named = _named(given, letters)
+        # A job whose retry has failed too has several letters, and is to run once.
+        newest = {each.letter.group: each for each in named}
+        chosen += [each for each in named if not record.has(each)] or newest.values()
+    jobs: dict[str, list[PublishedLetter]] = {}
+    for each in chosen:
+        jobs.setdefault(each.id, []).append(each)
+    return sorted(jobs.values(), key=lambda each: each[0].letter.header.timestamp)
 
 
 def _retry(arguments: argparse.Namespace) -> int:
-    ids = tuple(each.lower().removeprefix("0x") for each in arguments.ids)
-    if bool(ids) == arguments.all or not all(ids):
+    if bool(arguments.ids) == arguments.all or not all(arguments.ids):
         raise UsageError("give either ids or --all", where="ID")
-    chosen = {
-        x.id: x
-        for x in _letters(arguments)
-        if x.from_relay and (x.id.startswith(ids) if ids else not x.is_back)
-    }
-    for given in ids:
-        if (count := sum(each.startswith(given) for each in chosen)) != 1:
-            hint = "take the id from `luxrelay group dead-letters`; an untrusted one needs --trust"
-            raise InputError(f"{count} dead letters have this id", where=given[:64], hint=hint)
-    key, done, failed = chosen_key(arguments), list[str](), 0
-    with Publisher(
-        arguments.topic,
-        key,
-        relay=chosen_relays(arguments),
-        fee=chosen_fee(arguments, key),
-        config=PublisherConfig(remember=True),
-    ) as publisher:
-        for found in sorted(chosen.values(), key=lambda each: each.letter.header.timestamp):
-            if found.letter.payload is None:
-                failed += 1
-                print(f"luxrelay: {found.id[:_ID_CHARS]} has no payload", file=sys.stderr)
-                continue
-            publisher._publish_blob(_retried(found.letter, found.letter.payload))  # noqa: SLF001
-            done.append(found.id)
-            if (mark := found.mark) is not None:
-                with file_errors(mark, "the record of retried dead letters"):
-                    make_folder(mark.parent)
-                    write_whole(mark, b"")
+    relays = chosen_relays(arguments)
+    record = RetryRecord(relays, _source(arguments))
+    jobs, groups = _chosen(arguments, record), _groups(arguments)
+    key, done, unrecorded = chosen_key(arguments), list[str](), list[PublishedLetter]()
+    config, fee = PublisherConfig(remember=True), chosen_fee(arguments, key)
+    try:
+        with Publisher(arguments.topic, key, relay=relays, fee=fee, config=config) as publisher:
+            for letters in jobs:
+                if (payload := letters[0].letter.payload) is None:
+                    print(f"luxrelay: {letters[0].id[:_ID_CHARS]} has no payload", file=sys.stderr)
+                    continue
+                # Published first, so that a crash repeats a retry and loses none.
+                publisher._publish_blob(_retried(letters, payload, groups))  # noqa: SLF001
+                done.append(letters[0].id)
+                unrecorded += letters
+                if len(unrecorded) >= _RECORDED_TOGETHER:
+                    record.add(unrecorded)
+                    unrecorded = []
+    finally:
+        if unrecorded:
+            record.add(unrecorded)
     if arguments.json:
         print_json({"topic": arguments.topic, "retried": done})
     else:
         print(printable(f"{len(done)} dead letters were published to {arguments.topic} again"))
-    return 1 if failed else 0
+    return int(len(done) < len(jobs))

@@ -291,7 +291,8 @@ def test_a_dead_letter_keeps_them_and_runs_again_in_spite_of_its_id(run, relay, 
         again = taken(jobs, 3)
     assert seen(again) == expected
     first, _, last = held(relay, again[0].header.namespace_id)
-    assert (first, last) == (wrap(b"{}", MessageEnvelope(*expected[0][1:], retry=True)), b"plain")
+    envelope = MessageEnvelope(*expected[0][1:], retry=True, groups=("workers",))
+    assert (first, last) == (wrap(b"{}", envelope), b"plain")
 
 
 def test_the_largest_jobs_are_put_back_from_their_dead_letters(run, relay, topic):

@@ -105,6 +105,24 @@ def test_attempts_and_waits_outlast_a_rolling_restart(relays):
     assert fail(1, 0) == ("poison ", 3)
 
 
+def test_a_relay_that_was_away_learns_what_was_retried(relays, eventually, capsys, monkeypatch):
+    def run(number, *words):
+        address = ["--gateway", relays.at(number).gateway, "--json"]
+        capsys.readouterr()
+        assert main(["group", words[0], TOPIC, *address, *words[1:]]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    monkeypatch.setenv("LUXRELAY_TOKEN", relays.token)
+    relays.stop(2)
+    relays.submit(1, ["job"])
+    with Client(connect(relays.at(1).gateway, relays.token)) as client:
+        client.subscribe(TOPIC, group=GROUP).receive(WAIT_S).reject()
+    eventually(lambda: run(1, "dead-letters"))
+    assert len(run(1, "retry", "--all", "--key", str(relays.folder / "sender.pem"))["retried"]) == 1
+    relays.start(2)
+    eventually(lambda: [each["state"] for each in run(2, "dead-letters")] == ["retried"])
+
+
 def test_a_reset_and_a_deletion_reach_a_relay_that_was_away(relays, eventually):
     relays.submit(1, range(3), replicas=2)
     for group in (GROUP, "audit"):

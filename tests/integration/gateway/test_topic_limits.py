@@ -183,6 +183,7 @@ def http_call(stand: Stand, method: str, path: str, operation: Any, *, admin: bo
                 {"messages": [entry(topic.large)]},
             ],
             "/v1/namespaces/{namespace}/policy": [{"documents": ["00"]}],
+            "/v1/retries": [{"topic": topic.name, "contentIds": []}],
             "/v1/events": [{"namespaces": [each.hex()]} for each in topic.ids["namespace"]],
         }[path]
 
@@ -328,7 +329,8 @@ def test_no_call_reads_or_writes_another_topic(world: World, kind: str) -> None:
     for name in calls.keys() - public.keys():
         assert all(refused for refused, _ in calls[name](token, own, named)), name
     answered = {name: ask(token, own, named) for name, ask in public.items()}
-    assert {x for x, found in answered.items() if all(no for no, _ in found)} == WHOLE_RELAY
+    refused = {x for x, found in answered.items() if all(no for no, _ in found)}
+    assert refused == WHOLE_RELAY | ({"POST /v1/retries"} if kind.startswith("JWT") else set())
     with_data = {x for x, found in answered.items() if any(own.shows_in(y) for _, y in found)}
     assert with_data >= {
         "GET /v1/messages", "GET /v1/messages/{message}", "GET /v1/namespaces", "GET /v1/stream",

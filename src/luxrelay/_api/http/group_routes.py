@@ -1,4 +1,4 @@
-"""The HTTP routes that list, reset and delete consumer groups.
+"""The HTTP routes that list, reset and delete consumer groups, and record retried dead letters.
 
 A topic may be longer than a request's head allows, so the admin calls name it in a body.
 """
@@ -16,7 +16,8 @@ from luxrelay._api.http.exchange import (
     as_json,
 )
 from luxrelay._api.http.group_frames import blocked_json
-from luxrelay._api.http.request_bodies import GroupName, GroupReset
+from luxrelay._api.http.parameters import Param, text_of
+from luxrelay._api.http.request_bodies import GroupName, GroupReset, NewRetries
 from luxrelay._api.http.routes import problem_answers, read
 from luxrelay._api.http.schemas import ref
 from luxrelay._model.history import cursor_of
@@ -73,9 +74,32 @@ class GroupRoutes:
         self._relay = relay
 
     def public(self) -> list[Route]:
-        """Return the route of the public listener."""
+        """Return the routes of the public listener."""
         sentence = "With the scope admin, each names its owner."
-        return [read("/v1/groups", self._list, "Every consumer group", "Groups", sentence=sentence)]
+        return [
+            read("/v1/groups", self._list, "Every consumer group", "Groups", sentence=sentence),
+            read(
+                "/v1/retries",
+                self._retried,
+                "The dead letters that were put back",
+                "Retries",
+                Param(name="topic", kind=text_of(1, 1024), sentence="Their topic.", required=True),
+                by_topic=True,
+                sentence="They are the messages in these ranges that are dated up to newestMs.",
+            ),
+            Route(
+                method="POST",
+                path="/v1/retries",
+                scope=Scope.PUBLISH,
+                by_topic=True,
+                summary="Record that dead letters were put back",
+                sentence="Name their topic and their own content ids, after publishing their jobs. "
+                "Configured peers follow. An end user's token is refused.",
+                bodies={JSON_TYPE: ref("NewRetries")},
+                answers={204: HttpAnswer("It is saved.")} | problem_answers(415),
+                handler=self._note_retried,
+            ),
+        ]
 
     def admin(self) -> list[Route]:
         """Return the routes of the admin listener."""
@@ -116,6 +140,23 @@ class GroupRoutes:
             for x in statuses
         ]
         return as_json({"groups": groups})
+
+    async def _retried(self, request: HttpRequest) -> Response:
+        runs = [
+            {
+                "namespaceId": to_hex(x.lane),
+                "first": x.first,
+                "last": x.last,
+                "newestMs": x.newest_ms,
+            }
+            for x in self._relay.groups.retried_in(request.caller, request.values["topic"])
+        ]
+        return as_json({"retried": runs})
+
+    async def _note_retried(self, request: HttpRequest) -> Response:
+        body = NewRetries.parse(request.body)
+        await self._relay.groups.note_retried(request.caller, body.topic, body.content_ids)
+        return Response(status=204)
 
     async def _reset(self, request: HttpRequest) -> Response:
         body = GroupReset.parse(request.body)

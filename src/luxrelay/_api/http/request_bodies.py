@@ -20,19 +20,21 @@ from luxrelay._api.http.json_types import (
     JsonType,
     array,
     checked,
+    hex_string,
     matching,
     unchecked,
 )
 from luxrelay._api.http.messages import too_many_items
 from luxrelay._api.http.schemas import bytes_in_hex, ref
 from luxrelay._model.blocks import STATES
+from luxrelay._model.groups import REPORTED_MAX
 from luxrelay._parsing.text import clean
 from luxrelay._parsing.wire import from_hex
 from luxrelay._relay import admin
 from luxrelay._relay.access.topic_limit import TOPICS_MAX
 from luxrelay._relay.topics.hosted import DOCUMENTS_MAX
-from luxrelay.bus import MsgHeader
-from luxrelay.bus.constants import MAX_U64, NAMESPACE_BYTES
+from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.errors import GatewayError, HeaderError
 from luxrelay.sync import PublishItem
 
@@ -214,8 +216,16 @@ class GroupReset(GroupName):
     to: object = json_field(unchecked(enum=["earliest", "latest"]))
 
 
+class NewRetries(RequestBody):
+    """``POST /v1/retries``."""
+
+    topic: str = json_field(TOPIC)
+    content_ids: Sequence[ContentId] = json_field(array(hex_string(HASH_BYTES), REPORTED_MAX))
+
+
 BODY_SCHEMAS: Final = {
     "Publish": NewMessages.schema(),
+    "NewRetries": NewRetries.schema(),
     "PublishItem": PublishEntry.schema(),
     **{
         each.__name__: each.schema()

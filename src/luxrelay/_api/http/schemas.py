@@ -377,6 +377,10 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         },
         "owner",
     ),
+    "Retries": _object({"retried": list_of(ref("RetriedLetters"))}),
+    "RetriedLetters": _object(
+        {"namespaceId": bytes_in_hex(20), "first": _U64, "last": _U64, "newestMs": _U64}
+    ),
     "UnfinishedJob": _object(
         {
             "namespaceId": bytes_in_hex(20),

@@ -84,6 +84,20 @@ def require_owner(caller: Caller, record: GroupRecord) -> None:
         )
 
 
+def require_retrier(naming: Callable[[list[str]], Caller], letters: str) -> None:
+    """Raise `GatewayError` unless a caller may say that dead letters of a topic were put back.
+
+    That hides them from the next retry, so it needs the operator's word and the right to write.
+    ``naming`` returns the caller of a request that names some topics.
+    """
+    jobs = letters.removesuffix(DEAD_LETTERS)
+    authorize(caller := naming([jobs, letters]), Scope.READ, topics=[topic_namespace(letters)])
+    if caller.token_digest or not caller.name:
+        raise GatewayError("only the operator's tokens may record retries", code="gateway.scope")
+    if _refusal(caller, letters):
+        authorize(caller, Scope.PUBLISH, topics=[topic_namespace(jobs)])
+
+
 def _taken(record: GroupRecord) -> GatewayError:
     kind, _, name = record.owner.partition(":")
     who = f"the end user {record.owner}" if kind == "user" else f"the restricted token {name!r}"

@@ -30,6 +30,7 @@ from luxrelay._relay.groups.values import (
     GroupSettings,
     JobFailure,
     JobId,
+    RetriedRun,
     Totals,
 )
 from luxrelay.bus import ContentId, NamespaceId
@@ -51,6 +52,8 @@ CONTENTS_MAX: Final = 2048
 """Slots whose contents one frame names."""
 FAILURES_MAX: Final = 512
 """Failed jobs of one group in a frame."""
+RETRIED_MAX: Final = 8192
+"""Runs of retried dead letters in a frame."""
 _NUMBER_MAX: Final = 2**53
 _REASONS: Final = frozenset({"", "nak", "reject", "timeout", "disconnect"})
 
@@ -88,11 +91,13 @@ class Frame(NamedTuple):
     asks: int = 0
     answers: int = 0
     refused: bool = False
+    retried: Sequence[RetriedRun] = ()
 
 
 def encode(frame: Frame, now_ms: int = 0) -> bytes:
     """Return the bytes of a frame; waits are sent as what is left of them at ``now_ms``."""
     fields = frame._asdict() | {"groups": (_from_group(x, now_ms) for x in frame.groups)}
+    fields["retried"] = (pb.RetriedLetters(**each._asdict()) for each in frame.retried)
     return pb.GroupExchange(format=1, **fields).SerializeToString()
 
 
@@ -154,7 +159,15 @@ def decode(data: bytes, now_ms: int = 0) -> Frame:
     if frame.format != 1 or max(len(frame.groups), lanes) > LANES_MAX:
         raise _malformed()
     groups = [_to_group(each, now_ms) for each in frame.groups]
-    return Frame(groups, frame.last, frame.asks, frame.answers, frame.refused)
+    retried = list(map(_to_retried, frame.retried)) or ()
+    return Frame(groups, frame.last, frame.asks, frame.answers, frame.refused, retried)
+
+
+def _to_retried(sent: pb.RetriedLetters) -> RetriedRun:
+    if not (len(sent.topic) == len(sent.lane) == NAMESPACE_BYTES and 0 < sent.first <= sent.last):
+        raise _malformed()
+    names = NamespaceId(sent.topic), NamespaceId(sent.lane)
+    return RetriedRun(*names, sent.first, sent.last, sent.newest_ms)
 
 
 def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from functools import partial
 from hashlib import sha3_256
@@ -33,6 +33,7 @@ from luxrelay._relay.groups.values import (
     GroupSettings,
     LaneExtent,
     OnDisk,
+    RetriedRun,
     SavedJob,
     SavedLane,
     TableVersion,
@@ -46,6 +47,7 @@ GROUPS_FOLDER: Final = "groups"
 SUFFIX: Final = ".group"
 TABLE_SUFFIX: Final = ".waiting"
 DELETED_FILE: Final = "deleted.json"
+RETRIED_FILE: Final = "retried.json"
 _VERSION: Final = 1
 _LOG_BYTES_MIN: Final = 256 * 1024
 """The lines may grow to this size, or to that of the snapshot."""
@@ -150,7 +152,7 @@ def read_group(path: Path) -> SavedGroup:
                 **{name: int(count) for name, count in last["counts"].items()},
                 elsewhere=Totals(*map(int, last.get("counted_elsewhere", ()))),
             ),
-            lanes={NamespaceId(from_hex(k, NAMESPACE_BYTES)): _lane(*v) for k, v in lanes.items()},
+            lanes={_name(k): _lane(*v) for k, v in lanes.items()},
             forgotten=Forgotten(*map(int, last.get("forgotten", ()))),
             table=TableVersion(*map(int, last["table"])) if "table" in last else None,
         )
@@ -173,6 +175,27 @@ def read_deleted(path: Path) -> dict[GroupKey, Generation]:
         return {(str(x), str(name)): _generation(*rest) for x, name, *rest in value["groups"]}
     except (TypeError, KeyError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
+
+
+def write_retried(folder: Path, runs: Iterable[RetriedRun]) -> None:
+    """Save which dead letters were put back, durably; raises `OSError`."""
+    rows = [[topic.hex(), lane.hex(), *numbers] for topic, lane, *numbers in runs]
+    make_folder(folder)
+    write_whole(folder / RETRIED_FILE, json.dumps({"version": _VERSION, "runs": rows}).encode())
+
+
+def read_retried(path: Path) -> list[RetriedRun]:
+    """Return what `write_retried` has saved; raises as `read_group` does."""
+    try:
+        value = json.loads(read_bounded(path, _FILE_BYTES_MAX))
+        _check_version(value, path)
+        return [RetriedRun(_name(x), _name(y), *map(int, rest)) for x, y, *rest in value["runs"]]
+    except (TypeError, KeyError, RecursionError) as error:
+        raise ValueError(f"unexpected format: {error!r}") from error
+
+
+def _name(digits: str) -> NamespaceId:
+    return NamespaceId(from_hex(digits, NAMESPACE_BYTES))
 
 
 def _check_version(value: dict[str, Any], path: Path) -> None:

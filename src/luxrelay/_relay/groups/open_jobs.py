@@ -133,6 +133,9 @@ class OpenJobs(dict[ContentId, GroupJob]):
 
     def _mark(self, job: GroupJob, marks: JobMarks, now: float, now_ms: int) -> bool:
         """Apply a job's id and delay; return False if that has finished it."""
+        if marks.is_foreign:
+            self._finish_copy(job, now)
+            return False
         job.not_before_ms = marks.not_before_ms
         if marks.not_before_ms > now_ms:
             job.is_early, job.due = True, self._end_of_delay(job, now)

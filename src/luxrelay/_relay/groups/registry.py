@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial, reduce
@@ -14,7 +14,7 @@ import trio
 
 from luxrelay._model.fitness import Service
 from luxrelay._model.groups import JoinRequest
-from luxrelay._relay.access.auth import Caller
+from luxrelay._relay.access.auth import Caller, Scope, authorize
 from luxrelay._relay.fitness.rules import REFILL
 from luxrelay._relay.groups import access
 from luxrelay._relay.groups.coordination.driver import Coordination
@@ -22,15 +22,18 @@ from luxrelay._relay.groups.dead_letters import DeadLetters
 from luxrelay._relay.groups.exchange import GroupOffer
 from luxrelay._relay.groups.file import (
     DELETED_FILE,
+    RETRIED_FILE,
     SUFFIX,
     GroupFile,
     SavedGroup,
     read_deleted,
     read_group,
+    read_retried,
     write_deleted,
 )
 from luxrelay._relay.groups.membership import Member, Membership, MemberSink, cannot_read
 from luxrelay._relay.groups.replication import Replication
+from luxrelay._relay.groups.retried import RetriedLetters, runs_of
 from luxrelay._relay.groups.runner import GroupRunner
 from luxrelay._relay.groups.values import (
     Counts,
@@ -39,6 +42,7 @@ from luxrelay._relay.groups.values import (
     GroupRecord,
     GroupSettings,
     GroupStatus,
+    RetriedRun,
 )
 from luxrelay._relay.limits.refusals import busy_refusal
 from luxrelay._relay.limits.work import WorkerPool
@@ -83,6 +87,7 @@ class Groups:
         self._letters = DeadLetters(parts)
         self.runners: dict[GroupKey, GroupRunner] = {}
         self.deleted: dict[GroupKey, Generation] = {}
+        self.retried = RetriedLetters(parts)
         self._replication = Replication(self, parts.group_peers, parts.clock_ms)
         self._coordination = (
             Coordination(self, parts, parts.group_peers, self._replication)
@@ -104,7 +109,8 @@ class Groups:
 
         """
         parts, self._started_at = self._parts, trio.current_time()
-        found, self.deleted = await trio.to_thread.run_sync(_load, parts.groups_folder)
+        loaded = await trio.to_thread.run_sync(_load, parts.groups_folder)
+        found, self.deleted, self.retried.runs = loaded
         async with trio.open_nursery() as self._nursery:
             for saved in found:
                 # A deletion is recorded before its file is removed.
@@ -381,6 +387,20 @@ class Groups:
         runners = (self.runners.get((topic, name)) for name in self._parts.queues[topic])
         return any(each.finished.is_other(lane, seq, x) for each in runners if each is not None)
 
+    # Dead letters that were put back.
+
+    def retried_in(self, caller: Caller, topic: str) -> list[RetriedRun]:
+        """Return those of a dead-letter topic; raises `GatewayError` unless it may be read."""
+        name = topic_namespace(topic)
+        authorize(self._with_topics(caller, [topic]), Scope.READ, topics=[name])
+        return sorted(each for each in self.retried.runs if each.topic == name)
+
+    async def note_retried(self, caller: Caller, topic: str, letters: Sequence[ContentId]) -> None:
+        """Remember some durably; raises `GatewayError` unless the caller may say so."""
+        access.require_retrier(partial(self._with_topics, caller), topic)
+        find = partial(runs_of, self._parts.store, topic_namespace(topic), letters)
+        await self._replication.add_retried(await self._work.run(find))
+
     # Administration.
 
     def statuses(self) -> list[GroupStatus]:
@@ -496,10 +516,13 @@ async def _reconcile(runner: GroupRunner, theirs: GroupRecord) -> bool:
     return not (theirs.latest and theirs.created_ms > older.created_ms)
 
 
-def _load(folder: Path) -> tuple[list[SavedGroup], dict[GroupKey, Generation]]:
+def _load(
+    folder: Path,
+) -> tuple[list[SavedGroup], dict[GroupKey, Generation], frozenset[RetriedRun]]:
     groups = _read_all(folder, f"*{SUFFIX}", read_group)
     deleted = _read_all(folder, DELETED_FILE, read_deleted)
-    return groups, deleted[0] if deleted else {}
+    retried = _read_all(folder, RETRIED_FILE, read_retried)
+    return groups, deleted[0] if deleted else {}, frozenset(*retried)
 
 
 def _read_all(folder: Path, pattern: str, read: Callable[[Path], _Loaded]) -> list[_Loaded]:

@@ -30,6 +30,7 @@ import trio
 from luxrelay._relay.groups import exchange
 from luxrelay._relay.groups.exchange import Frame, GroupOffer, LaneOffer
 from luxrelay._relay.groups.failure_outbox import FailureOutbox
+from luxrelay._relay.groups.retried import RetriedLetters
 from luxrelay._relay.groups.runner import GroupRunner
 from luxrelay._relay.groups.values import (
     FinishedMessage,
@@ -37,6 +38,7 @@ from luxrelay._relay.groups.values import (
     GroupKey,
     GroupRecord,
     JobFailure,
+    RetriedRun,
 )
 from luxrelay._relay.log import field_log
 from luxrelay._relay.parts import GroupPeers
@@ -88,6 +90,10 @@ class Replica(Protocol):
     def deleted(self) -> Mapping[GroupKey, Generation]:
         """Those that were deleted."""
 
+    @property
+    def retried(self) -> RetriedLetters:
+        """The dead letters that were put back."""
+
     def offer(self, key: GroupKey) -> GroupOffer | None:
         """Return a group without its lanes."""
 
@@ -105,6 +111,8 @@ class _ReplicationPeer:
     peer: PeerId
     journal: deque[tuple[GroupRecord, FinishedMessage]] = field(default_factory=deque)
     failures: FailureOutbox = field(default_factory=FailureOutbox)
+    retried: frozenset[RetriedRun] = frozenset()
+    """What it has got of them."""
     changed: set[GroupKey] = field(default_factory=set)
     """The groups whose record or members have changed."""
     unsettled: set[tuple[GroupKey, NamespaceId]] = field(default_factory=set)
@@ -177,6 +185,12 @@ class Replication:
         for link in self._links.values():
             if failures and not link.declines:
                 link.failures.add(record, failures)
+                link.due.set()
+
+    async def add_retried(self, runs: Sequence[RetriedRun]) -> None:
+        """Remember retried dead letters, and pass the new ones on; raises `GatewayError`."""
+        if runs and await self._groups.retried.add(runs):
+            for link in self._links.values():
                 link.due.set()
 
     def members(self, key: GroupKey) -> int:
@@ -303,6 +317,7 @@ class Replication:
             link.everything, link.unsettled, offered = False, set(), self._asks
             changed = {*runners, *self._groups.deleted}
             link.failures.send_all()
+            link.retried = frozenset()
             for key, runner in list(runners.items()):
                 lanes += [(key, name) for name in await runner.progress.lanes()]
         elif link.again_at <= trio.current_time():
@@ -318,6 +333,7 @@ class Replication:
             await self._settle(link, stream, lanes[at : at + exchange.LANES_MAX])
             link.answered_at = trio.current_time()
         await link.failures.send(runners, partial(self._offer_failures, link, stream))
+        await self._send_retried(link, stream)
         link.offered = offered
         while True:
             part, heads = heads[: exchange.LANES_MAX], heads[exchange.LANES_MAX :]
@@ -343,6 +359,13 @@ class Replication:
                 link.journal.popleft()
             left -= taken
             link.unsettled.update((key, name) for key, name, _ in wanted)
+
+    async def _send_retried(self, link: _ReplicationPeer, stream: RelayStream) -> None:
+        if (runs := self._groups.retried.runs) is not link.retried:
+            new = list(runs - link.retried)
+            for at in range(0, len(new), exchange.RETRIED_MAX):
+                await self._call(link, stream, Frame(retried=new[at : at + exchange.RETRIED_MAX]))
+            link.retried = runs
 
     async def _offer_failures(
         self, link: _ReplicationPeer, stream: RelayStream, offer: GroupOffer
@@ -469,5 +492,6 @@ class Replication:
                 self._groups.runners[key].expect(offer.members)
             elif frame.last:
                 link.members.pop(key, None)
+        await self.add_retried(frame.retried)
         link.answers = frame.answers or link.answers
         return Frame(answers)

@@ -101,7 +101,14 @@ class GroupRunner:
         table = file.path.with_suffix(TABLE_SUFFIX)
         is_queue = self.record.name in parts.queues.get(self.record.topic, ())
         self._waiting = WaitingDriver(
-            parts, work, self._state, table, saved.table, warn=self.warnings.warn, is_queue=is_queue
+            parts,
+            work,
+            self._state,
+            table,
+            saved.table,
+            group=self.record.name,
+            warn=self.warnings.warn,
+            is_queue=is_queue,
         )
         self.saver = Saver(file, self._waiting, self._to_save, self._on_saved)
         self._store_id = saved.store_id

@@ -246,6 +246,8 @@ class JobMarks(NamedTuple):
     is_finished: bool = False
     first_due_ms: int | None = None
     """When the job that runs for the id is due, if it waits in the table."""
+    is_foreign: bool = False
+    """It is the retry of another group's dead letter."""
 
 
 class WaitingRow(NamedTuple):
@@ -369,6 +371,17 @@ class Deleted(NamedTuple):
     def ranges(self) -> SeqRanges:
         """All its sequences."""
         return union([(1, self.seq)] if self.seq else (), spans(self.runs))
+
+
+class RetriedRun(NamedTuple):
+    """Consecutive dead letters of one lane that were put back."""
+
+    topic: NamespaceId
+    lane: NamespaceId
+    first: int
+    last: int
+    newest_ms: int
+    """Later messages with these sequences are other letters, of a lane that has begun again."""
 
 
 class StoredSlots(NamedTuple):

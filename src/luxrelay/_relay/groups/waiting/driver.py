@@ -71,6 +71,7 @@ class WaitingDriver:
         state: The group.
         path: The table's file.
         version: What the group's file names; None for a group without a table.
+        group: The group's name.
         warn: Logs what the disk refuses.
         is_queue: The topic is a queue for this group.
 
@@ -84,10 +85,11 @@ class WaitingDriver:
         path: Path,
         version: TableVersion | None,
         *,
+        group: str,
         warn: WaitingLog,
         is_queue: bool,
     ) -> None:
-        self._is_queue = is_queue
+        self._group, self._is_queue = group, is_queue
         self._parts, self._work, self._state, self._warn = parts, work, state, warn
         self._topic = topic_namespace(state.topic)
         self._version = version or TableVersion(parts.clock_ms())
@@ -222,7 +224,7 @@ class WaitingDriver:
     def _marks(self, messages: Iterable[StoredMessage]) -> dict[ContentId, JobMarks]:
         found, per_sender = {}, self._state.dispatcher.settings.ids_per_sender
         for message in messages:
-            if (marks := marks_of(message, per_sender=per_sender)) is not None:
+            if (marks := marks_of(message, per_sender=per_sender, group=self._group)) is not None:
                 with suppress(OSError):  # a repeated job is better than a group that stands still
                     marks = self.table.look_up(marks, self._state.jobs.ids.window_ms)
                 found[message.header.content_id] = marks

@@ -26,7 +26,7 @@ UNSAVED_MAX: Final = 65_536
 """Finished ids that wait for a disk that refuses them; a further one makes the oldest run again."""
 
 
-def marks_of(message: StoredMessage, *, per_sender: bool) -> JobMarks | None:
+def marks_of(message: StoredMessage, *, per_sender: bool, group: str = "") -> JobMarks | None:
     """Return the id and the delay of a message; None if it has neither."""
     if not (blob := message.blob or b"").startswith(MARKER):
         return None
@@ -34,6 +34,8 @@ def marks_of(message: StoredMessage, *, per_sender: bool) -> JobMarks | None:
     if (found := read_envelope(blob[: header.blob_len])) is None:  # KZG proofs may follow
         return None
     envelope, sent_ms, job_id = found[0], min(header.timestamp, TIME_MS_MAX), None
+    if envelope.groups and group not in envelope.groups:
+        return JobMarks(None, is_foreign=True)
     if envelope.id is not None and not envelope.retry:
         scope = header.sender_address if per_sender else b""
         digest = blake2b(envelope.id.encode(), digest_size=ID_KEY_BYTES, key=scope)
