@@ -16,6 +16,8 @@ export interface ConnectOptions {
   tokenInClear?: boolean;
   /** Gives relays only the ids of topics, except to join a group. No pattern and no token's prefix then matches. */
   withholdTopics?: boolean;
+  /** The network's name if its signatures are bound, or "" if not. By default, what most relays say. */
+  boundNetwork?: string;
   /** Replaces the platform's `fetch`. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
   /** Replaces `new WebSocket`. */
@@ -23,7 +25,8 @@ export interface ConnectOptions {
 }
 
 /** The result of `connect`. */
-export interface Connection extends Readonly<Required<Omit<ConnectOptions, "tokenInClear">>> {
+export interface Connection extends Readonly<Required<Omit<ConnectOptions, "tokenInClear" | "boundNetwork">>> {
+  readonly boundNetwork?: string | undefined;
   readonly urls: readonly string[];
   readonly token: TokenSource;
   /** By URL, if each relay has its own; `token` is then empty. */
@@ -92,6 +95,7 @@ export function connect(
     timeoutMs,
     connectMs,
     withholdTopics: !!options.withholdTopics,
+    boundNetwork: options.boundNetwork,
     fetch: (url, init) => (options.fetch ?? fetch)(url, init),
     webSocket: options.webSocket ?? openWebSocket,
   };

@@ -9,6 +9,7 @@ import { PatternGateway } from "./pattern-gateway.js";
 import { Patterns } from "./patterns.js";
 import { probeRelay } from "./probe.js";
 import { isRevocation } from "./responses.js";
+import { requireMajority } from "./signing.js";
 import { LOGGED_OUT } from "./token.js";
 import { Condition, SharedPause, sleep, waitUpTo } from "./wait.js";
 
@@ -177,10 +178,17 @@ export class Failover {
   /** Asks for a relay's limits. Every relay must be of the network of those that answered before. */
   async limits(gateway = this.current): Promise<Limits> {
     const limits = await gateway.limits(this.clock);
-    for (const { network, networkId, boundNetwork } of this.#limits.values()) {
+    if (this.all[1])
+      await requireMajority(
+        gateway.http,
+        this.all.map(({ http }) => http),
+      );
+    for (const [other, { network, networkId, boundNetwork }] of this.#limits) {
       // A relay without an id may be an earlier release within a network that has one.
       const idsDiffer = networkId && limits.networkId && networkId !== limits.networkId;
-      if (limits.network !== network || limits.boundNetwork !== boundNetwork || idsDiffer) {
+      if (this.all[1] && limits.boundNetwork !== boundNetwork)
+        this.#limits.delete(other); // it is outvoted by now
+      else if (limits.network !== network || limits.boundNetwork !== boundNetwork || idsDiffer) {
         throw new RemoteError(`${gateway.http.url} is of another network than the other relays, or signs differently`);
       }
     }

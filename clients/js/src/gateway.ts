@@ -13,6 +13,7 @@ import { checkPayload, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from
 import { sharedSocket } from "./relay-socket.js";
 import { replicaQuery, type ReplicaRequest, replicaRequest, type Replication, signersOf } from "./replicas.js";
 import { impairmentOf, olderRelay, parsing, refusal } from "./responses.js";
+import { boundNetworkOf } from "./signing.js";
 
 /** How long a relay waits for its peers before it answers with the copies that it has. */
 const REPLICAS_MS_MAX = 2000;
@@ -44,6 +45,8 @@ export interface LaneEnd {
 }
 
 export interface Head extends LaneEnd {
+  /** 0 if it stores no message of the lane. */
+  readonly earliestSeq: number;
   readonly contiguousSeq: number;
   /** Everything up to here has expired. */
   readonly floorSeq: number;
@@ -87,6 +90,7 @@ function endOf(value: JsonObject): LaneEnd {
 function headOf(value: JsonObject): Head {
   return {
     ...endOf(value),
+    earliestSeq: integer(value["earliestSeq"] ?? 0),
     contiguousSeq: integer(value["contiguousSeq"]),
     floorSeq: integer(value["floorSeq"] ?? 0),
     windowStartMs: integer(value["windowStartMs"] ?? 0),
@@ -153,7 +157,7 @@ export class Gateway {
       return {
         network,
         networkId: string(value["networkId"] ?? ""),
-        boundNetwork: value["signing"] === "bound" ? network : "",
+        boundNetwork: connection.boundNetwork ?? boundNetworkOf(value),
         publishItemsMax: Math.max(1, integer(value["publishItemsMax"])),
         bodyBytesMax: this.#bodyBytesMax,
         hasArchive: value["archive"] !== "",
@@ -206,6 +210,11 @@ export class Gateway {
   page(lane: string, [first, last]: Range, cursor: string, boundNetwork: string): Promise<Page> {
     const query = new URLSearchParams({ after_seq: `${first - 1}`, to_seq: `${last}`, limit: "256", cursor });
     return this.#page(`/v1/namespaces/${lane}/messages?${query.toString()}`, boundNetwork);
+  }
+
+  /** Returns a lane's last message. */
+  newest(lane: string, boundNetwork: string): Promise<Page> {
+    return this.#page(`/v1/namespaces/${lane}/messages?descending=true&limit=1`, boundNetwork);
   }
 
   /** Returns the topic's newest messages, or those before a cursor, the oldest first. */

@@ -5,6 +5,9 @@
  * messages have an outcome. They are saved before they are sent, so if the tab or process dies, the
  * next turn of any publisher finishes them. A sequence is therefore signed twice only by publishers
  * without a common store.
+ *
+ * After a refusal without proof, the lane visits the other relays with the same bytes. It moves only if one of them
+ * stores what its relay refused.
  */
 
 import { concat } from "./bytes.js";
@@ -12,21 +15,14 @@ import { agreedOffsetMs, clocksAgree } from "./clock.js";
 import { Congestion, WINDOW_MIN } from "./congestion.js";
 import { NoTokenError, RefusedError, StoreError, UnreachableError } from "./errors.js";
 import { type Failover, isRelayError, type Move, orNothing } from "./failover.js";
-import type { Gateway, Limits, Verdict } from "./gateway.js";
+import type { Gateway, Head, Limits, Verdict } from "./gateway.js";
+import { HeadClaims } from "./head-claims.js";
 import { signHeader } from "./header.js";
 import type { SigningKey } from "./key.js";
 import { laneOf } from "./namespace.js";
-import {
-  Code,
-  type Entry,
-  isRelayTrouble,
-  type LaneView,
-  RELAY_SPECIFIC,
-  Outbox,
-  type Sign,
-  type Signed,
-} from "./outbox.js";
+import { Code, type Entry, isRelayTrouble, type LaneView, Outbox, type Sign, type Signed } from "./outbox.js";
 import { probeRelay } from "./probe.js";
+import { isExcused } from "./proof.js";
 import { encodeRecord } from "./records.js";
 import type { Replication } from "./replicas.js";
 import { exceeded, isRevocation } from "./responses.js";
@@ -46,6 +42,9 @@ const ADOPTED_TIME_MS = 30_000;
 const OVERLOAD_TIMEOUTS = 3;
 /** So that the next relay still accepts the timestamps, and a caller still waits. */
 const OVERLOAD_MS_MAX = 15_000;
+/** How long a visited relay may take to get the message that is said to have a slot. */
+const GOSSIP_MS = 2000;
+const GOSSIP_PAUSE_MS = 50;
 /** Between two attempts with a message that relays refuse now, and may have stored before. */
 export const REFUSED_PAUSE_MS = 10_000;
 
@@ -90,6 +89,10 @@ export class LaneWriter {
   readonly congestion: Congestion;
   readonly #relays: Failover;
   readonly #options: LaneWriterOptions;
+  readonly #claims: HeadClaims;
+  /** The last sequence in the store at opening. */
+  #savedSeq = 0;
+  #hasStored = false;
   #name = "";
   #limits: Pick<Limits, "boundNetwork" | "publishItemsMax" | "bodyBytesMax"> = {
     boundNetwork: "",
@@ -128,7 +131,14 @@ export class LaneWriter {
       const fields = { namespaceId: this.lane, seq, timestamp, policyHash: this.#policyHash };
       return signHeader(options.key, fields, payload, this.#limits.boundNetwork);
     };
-    this.outbox = new Outbox(sign, options.clock, options.keyIsShared, options.replication?.replicas ?? 0);
+    this.outbox = new Outbox(
+      sign,
+      options.clock,
+      options.keyIsShared,
+      options.replication?.replicas ?? 0,
+      relays.all.map(({ http }) => http.url),
+    );
+    this.#claims = new HeadClaims(this.lane, () => this.#limits.boundNetwork);
   }
 
   /** Finds the end of the lane in a network. One relay may be behind, so all are asked. */
@@ -136,6 +146,8 @@ export class LaneWriter {
     const relays = this.#relays;
     const { store, keyIsShared, replication, warn } = this.#options;
     this.#name = valueName("lane", network, this.lane);
+    const saved = await storing(this.#name, () => store.get(this.#name));
+    this.#savedSeq = Number(/"usedSeq":(\d+)/.exec(saved ?? "")?.[1] ?? 0); // the first turn reads the rest
     const { head } = await relays.retrying(async () => {
       const view = await this.#survey(relays.current);
       return relays.move(await relays.better(), warn) ? this.#survey(relays.current) : view;
@@ -144,9 +156,9 @@ export class LaneWriter {
     let listening = true;
     const ask = async (gateway: Gateway): Promise<void> => {
       await relays.knownLimits(gateway);
-      const { latestSeq, latestTimestamp, ready: isReady } = await gateway.head(this.lane);
-      if (listening) this.outbox.follow({ latestSeq, latestTimestamp });
-      if (isReady) ready.add(gateway);
+      const theirs = await this.#proven(gateway, await gateway.head(this.lane));
+      if (listening) this.outbox.follow(theirs);
+      if (theirs.ready) ready.add(gateway);
     };
     await relays.askOthers(ask);
 
@@ -154,7 +166,7 @@ export class LaneWriter {
     const replicas = replication?.replicas ?? 1;
     const needed = Math.max(1, relays.all.length - replicas + 1);
     const lacking = (): boolean => listening && ready.size < needed;
-    if (replicas > 1 && keyIsShared && lacking() && !(await storing(this.#name, () => store.get(this.#name)))) {
+    if (replicas > 1 && keyIsShared && lacking() && !saved) {
       const poll = async (gateway: Gateway): Promise<void> => {
         while (lacking()) {
           if (!ready.has(gateway)) await orNothing(ask(gateway));
@@ -166,6 +178,7 @@ export class LaneWriter {
       if (lacking()) warn(new UnreachableError(`only ${heard}; a sequence may be signed twice`));
     }
     listening = false;
+    this.outbox.follow(this.#believed({ ...head, latestSeq: this.outbox.usedSeq, latestTimestamp: 0 }));
     relays.opened = true;
   }
 
@@ -196,8 +209,7 @@ export class LaneWriter {
     const abandoned = outbox.abandon();
     for (const entry of abandoned) if (queued.has(entry)) entry.outcome = undefined;
     this.#handedOver(abandoned.filter((entry) => !queued.has(entry)));
-    const urls = this.#relays.all.map((gateway) => gateway.http.url);
-    if (saved !== undefined) outbox.restore(saved, urls);
+    if (saved !== undefined) outbox.restore(saved);
     this.#saved = saved;
     this.#handedOver(this.#forgetTaken());
   }
@@ -216,9 +228,10 @@ export class LaneWriter {
 
   /** Returns how many of the first messages the link has room for, one at least, and about their size. */
   #fitting(queue: readonly Entry[], countMax: number): [number, number] {
+    const windowMax = Math.max(this.#window, this.outbox.disputed.length);
     const { window } = this.#relays.current.http.state.uplink;
     let [count, bytes] = [0, 0];
-    for (const { payload } of queue.slice(0, Math.min(countMax, this.#window))) {
+    for (const { payload } of queue.slice(0, Math.min(countMax, windowMax))) {
       const own = this.#recordBytes + payload.length;
       if (count && bytes + own > window) break;
       [count, bytes] = [count + 1, bytes + own];
@@ -243,6 +256,9 @@ export class LaneWriter {
   async #attempt(): Promise<void> {
     const relays = this.#relays;
     this.#preferUnimpaired();
+    const { unasked } = this.outbox;
+    const other = relays.all.find(({ http }) => unasked.includes(http.url));
+    if (other && !unasked.includes(relays.current.http.url)) return this.#visit(other);
     try {
       const askedMs = await this.#sendBatch(relays.current);
       relays.succeeded();
@@ -264,6 +280,23 @@ export class LaneWriter {
       if (first && !limited && !(error instanceof RefusedError && error.problem["code"] === "gateway.scope"))
         this.#options.warn(error);
     }
+  }
+
+  /** Offers the disputed messages to another relay. One that gives no verdict has no say. */
+  async #visit(gateway: Gateway): Promise<void> {
+    const relays = this.#relays;
+    const { disputed } = this.outbox;
+    const offer = async (): Promise<number> => {
+      // It must have the slots too, or it would store a rival for them.
+      const taken = disputed.filter(({ slot, vacancy }) => isExcused(slot) && !vacancy).at(-1)?.header.seq ?? 0;
+      const until = performance.now() + Math.min(GOSSIP_MS, relays.failoverMs / 2);
+      while (taken && (await gateway.head(this.lane)).latestSeq < taken && performance.now() < until) {
+        await sleep(GOSSIP_PAUSE_MS, relays.signal);
+      }
+      return this.#sendBatch(gateway);
+    };
+    const answered = !gateway.http.state.silent && (await orNothing(offer())) !== undefined;
+    for (const { asked } of answered ? disputed.slice(0, 1) : disputed) if (asked.size) asked.add(gateway.http.url);
   }
 
   /** Pauses as a busy relay asks; returns false at once if the next relay is to be tried. */
@@ -355,24 +388,24 @@ export class LaneWriter {
     // A refused message costs the relay its checks, so send no more than it has just taken.
     const window = refusals.length ? batch.length - refusals.length : 2 * this.#window;
     this.#window = Math.min(Math.max(1, window), BATCH_MAX);
+    const { twins } = this.outbox;
     const unclear = this.outbox.answered(batch, verdicts, relay);
+    if (refusals.length < batch.length) this.#storedAt(gateway);
     await this.#settle();
 
     const askedMs = Math.max(0, ...refusals.map((verdict) => verdict.retryAfterMs));
     const tryNextRelay = (reason = ""): never => {
       throw new RefusedError(`${relay}: ${reason}`, 503, {}, askedMs);
     };
-    const untried = unclear.find(
-      (entry) => RELAY_SPECIFIC.includes(entry.verdict?.code ?? 0) && entry.sendings < this.#relays.all.length,
-    );
-    if (untried) tryNextRelay(untried.verdict?.reason);
+    // Two twins and no other sign of a second publisher: no other relay can disprove them.
+    const [from, [to]] = [gateway, this.#relays.others(gateway)];
+    if (to && twins && twins < this.outbox.twins && !this.outbox.shared) {
+      this.#relays.move({ from, to, reason: "it calls new messages duplicates" }, this.#options.warn);
+    }
     if (unclear.length) {
-      const view = await this.#survey(gateway);
+      const view = await this.#survey(gateway, unclear);
       const untimely = unclear.find(({ verdict }) => verdict?.code === Code.timestampInvalid);
       if (untimely && !clocksAgree(gateway.offsetMs, this.#offsetMs)) tryNextRelay(untimely.verdict?.reason);
-      for (const entry of unclear.filter(({ holders, header }) => holders.size && header.seq <= view.head.latestSeq)) {
-        this.outbox.slotHas(entry, await gateway.header(this.lane, entry.header.seq, this.#limits.boundNetwork));
-      }
       this.outbox.review(unclear, view);
       this.#refuseOverBudget(unclear);
       await this.#settle();
@@ -392,10 +425,24 @@ export class LaneWriter {
         this.trouble = reason;
         return HEAD_PAUSE_MS;
       }
-      if (isRelayTrouble(verdict) || (holders.size && unclear.includes(entry))) tryNextRelay(verdict.reason);
+      if (isRelayTrouble(verdict) || (holders.size && !holders.has(relay) && unclear.includes(entry)))
+        tryNextRelay(verdict.reason);
     }
     this.trouble = refusals[0]?.reason ?? "";
     return askedMs || (unclear.length && this.outbox.headIsAtTolerance ? HEAD_PAUSE_MS : 0);
+  }
+
+  /** Notes that a relay has stored a message, and moves there if it was only visited. */
+  #storedAt(to: Gateway): void {
+    const from = this.#relays.current;
+    this.#hasStored = true;
+    this.#claims.seqs.clear();
+    if (to === from) return;
+    this.#relays.move(
+      { from, to, reason: `it refused what another relay stores: ${this.trouble}` },
+      this.#options.warn,
+    );
+    for (const { asked } of this.outbox.entries) asked.clear();
   }
 
   /** Returns the verdicts of a batch, or undefined if it has to be split. */
@@ -411,7 +458,8 @@ export class LaneWriter {
       if (body.length <= this.#limits.bodyBytesMax) return await gateway.publish(body, ids, this.#options.replication);
     } catch (error) {
       const unsent = storedNothing(error) || neverLeft(error);
-      if (!unsent) for (const entry of batch) entry.holders.add(gateway.http.url);
+      if (!neverLeft(error))
+        for (const entry of batch) (unsent ? entry.refusedBy : entry.holders).add(gateway.http.url);
       // Smaller batches would only be more requests. One refusal may be for the costs of other lanes.
       this.#overBudget = storedNothing(error) && error.status === 429 && exceeded(error) !== "requests";
       if (!unsent || (this.#overBudget && overBudgetBefore)) this.#window = Math.max(1, batch.length >> 1);
@@ -422,12 +470,36 @@ export class LaneWriter {
     return [{ stored: false, storedBy: [], accepted: false, code: Code.blobTooLarge, reason, retryAfterMs: 0 }];
   }
 
-  /** Learns a relay's limits, policy and time, and the lane's head there. */
-  async #survey(gateway: Gateway): Promise<LaneView> {
+  /** The highest sequence that needs no proof. */
+  get #knownSeq(): number {
+    const { usedSeq, entries } = this.outbox;
+    return Math.max(this.#savedSeq, usedSeq, entries.filter(({ header }) => header).at(-1)?.header?.seq ?? 0);
+  }
+
+  /** Returns a relay's head, lowered to what is known here or it can show. */
+  async #proven(gateway: Gateway, head: Head): Promise<Head> {
+    const seq = await this.#claims.proven(gateway, head, this.#knownSeq);
+    return seq < head.latestSeq ? { ...head, latestSeq: Math.max(seq, this.outbox.usedSeq) } : head;
+  }
+
+  /** Returns a proven head, raised to what the relays' claims together support. */
+  #believed(head: Head): Head {
+    const seq = this.#options.keyIsShared && this.#claims.believed(Math.max(this.#knownSeq, head.latestSeq));
+    return seq ? { ...head, latestSeq: seq } : head;
+  }
+
+  /** Learns a relay's limits, policy and time, the lane's head there, and what has the slots of refused messages. */
+  async #survey(gateway: Gateway, refused: readonly Signed[] = []): Promise<LaneView> {
+    const { outbox } = this;
     this.#limits = await this.#relays.limits(gateway);
     this.#policyHash = await gateway.policyHash();
-    const head = await gateway.head(this.lane);
-    const holes = await gateway.holes(head);
+    let head = await gateway.head(this.lane);
+    const slots = refused.length && outbox.slotsToRead(refused, head, await gateway.holes(head));
+    if (slots) outbox.shown(refused, await this.#claims.signedHeaders(gateway, slots));
+    head = await this.#proven(gateway, head);
+    // A sender that has stored a message knows the lane, until all relays say otherwise.
+    const overruled = refused.some((x) => isExcused(x.slot) && !x.vacancy && outbox.isUnanimous(x, gateway.http.url));
+    if (overruled || (this.#relays.opened && !this.#hasStored)) head = this.#believed(head);
     const offsetMs = (this.#offsetMs = await agreedOffsetMs(this.#relays, gateway));
     const { http } = gateway;
     if (offsetMs && clocksAgree(offsetMs, gateway.offsetMs) && !http.state.warnedOfClock) {
@@ -443,7 +515,7 @@ export class LaneWriter {
       this.#keepMs = Math.ceil(ttlMs + Math.min(ttlMs / 2, MARGIN_MS_MAX));
     }
     [this.#surveyed, this.#surveyedAt] = [gateway, performance.now()];
-    return { relay: gateway.http.url, head, holes, policyHash: this.#policyHash };
+    return { relay: gateway.http.url, head, policyHash: this.#policyHash };
   }
 
   /** Saves before it reports, or the next publisher could send a message that was called refused. */

@@ -5,12 +5,16 @@
  * Without an answer, the same bytes go again. A message or a sequence is signed a second time only
  * when every relay that may have stored the first header has said that it did not. So the network
  * never sees two messages with one sequence, and a refusal leaves no gap.
+ *
+ * A payload gets a second sequence only if `mayRenumber` allows it. A refusal without proof counts once the same
+ * bytes were offered to all relays that answer, and the relay in use has repeated it.
  */
 
 import { fromHex, toHex } from "./bytes.js";
 import type { Head, Verdict } from "./gateway.js";
 import { decodeHeader, type Header } from "./header.js";
 import { array, integer, object, string } from "./json.js";
+import { hasDeleted, mayRenumber, type Slot } from "./proof.js";
 import { covers, type Range } from "./ranges.js";
 
 export const Code = {
@@ -29,8 +33,6 @@ export const Code = {
 
 /** Refusals that may end by themselves, and that another relay may not share. */
 const TRANSIENT: readonly number[] = [Code.sequenceGap, Code.storeFull, Code.localFault, Code.catchingUp];
-/** Final refusals that may be due to one relay's configuration. */
-export const RELAY_SPECIFIC: readonly number[] = [Code.notCarried, Code.uncheckable];
 /** A relay whose provider fails asks for at least this pause; one that awaits an answer for less. */
 const PROVIDER_FAILING_MS = 1000;
 const STALE: readonly number[] = [Code.timestampInvalid, Code.expired];
@@ -40,8 +42,10 @@ const TOLERANCE_MS = 30_000;
 const AGED_MS = 10_000;
 /** How long a refused message waits for the answer of a relay that may have stored it. */
 const DOUBT_MS = 15_000;
-/** Beyond this many duplicates of one message, the likelier cause is a proxy that repeats requests. */
-const DUPLICATES_MAX = 4;
+/** A twin is dated later by a random time up to this, so that it does not meet another. */
+const TWIN_SPREAD_MS = 100;
+/** Headers that a message remembers beside its current one. */
+const EARLIER_MAX = 16;
 /** A holder that no refusal removes: the message was stored, and gossip may have taken it anywhere. */
 const SOME_RELAY = "";
 /** Relays whose clocks are further apart do not share the lower bound of timestamps. */
@@ -65,8 +69,18 @@ export class Entry {
   holders = new Set<string>();
   /** When it or a message of its lane was first refused while another relay might have it. */
   refusedAtMs: number | undefined;
-  /** Times that it was signed again because a relay had the same bytes from another publisher. */
-  duplicates = 0;
+  /** The relays that have got this header, and said that they did not store it. */
+  refusedBy = new Set<string>();
+  /** Since a refusal without proof: the relays that have answered this header, or failed to. */
+  asked = new Set<string>();
+  /** What the last of them has shown. */
+  slot: Slot = "free";
+  /** The refusal of one that found the slot free. */
+  vacancy: Verdict | undefined;
+  /** Headers that were sent for this payload and may turn up yet, the newest last. */
+  earlier: readonly Header[] = [];
+  /** Times that it got another sequence without proof. */
+  unproven = 0;
   /** The last answer. */
   verdict: Verdict | undefined;
   outcome: Outcome | undefined;
@@ -86,8 +100,8 @@ export type Sign = (payload: Uint8Array, seq: number, timestamp: number) => Head
 /** What a relay said about the lane after it refused messages. */
 export interface LaneView {
   readonly relay: string;
+  /** With the sequence that is believed. */
   readonly head: Head;
-  readonly holes: readonly Range[];
   readonly policyHash: string;
 }
 
@@ -109,6 +123,14 @@ export class Outbox {
   taken = new Map<string, number>();
   /** Older messages have expired, as a relay said last. */
   expiredMs = 0;
+  /** Whether a publisher that does not share our store signs in the lane; undefined until one has taken a slot. */
+  shared: boolean | undefined;
+  /** Messages that relays have called duplicates of another publisher's. */
+  twins = 0;
+  /** The sequence of the first message that waits for a new header. It keeps that, as the head may be its old one. */
+  #resumeSeq = 0;
+  /** Of the last message that is stored. */
+  #stored: Header | undefined;
   #timestamp = 0;
   #headMs = 0;
   #offsetMs = 0;
@@ -117,10 +139,14 @@ export class Outbox {
     private readonly sign: Sign,
     private readonly ownClock: () => number,
     /** Whether a publisher that does not share our store may have the key. */
-    private readonly keyIsShared: boolean,
+    keyIsShared: boolean,
     /** Relays that must have signed for a stored message; with fewer it is sent again. */
     private readonly signersMin: number,
-  ) {}
+    /** The relays that the messages may go to. */
+    private readonly relays: readonly string[],
+  ) {
+    if (!keyIsShared) this.shared = false;
+  }
 
   /** Signs with a relay's time, which is ours plus the offset. */
   useClock(offsetMs: number): void {
@@ -153,11 +179,46 @@ export class Outbox {
     }
   }
 
-  /** Notes the header in a refused message's slot: a relay refuses an old message before it looks there. */
-  slotHas(entry: Signed, header: Header | undefined): void {
-    if (header && entry.verdict && header.contentId !== entry.header.contentId) {
-      entry.verdict = { ...entry.verdict, code: Code.contention };
+  /** Notes which refused messages a relay calls overtaken; returns the sequences that it has to show. */
+  slotsToRead(refused: readonly Signed[], head: Head, holes: readonly Range[]): Range | undefined {
+    const seqs = refused.flatMap((entry) => {
+      const { seq } = entry.header;
+      const taken = entry.verdict?.code === Code.contention || (seq <= head.latestSeq && !covers(holes, seq));
+      entry.slot = taken ? (hasDeleted(head, seq) ? "deleted" : "unshown") : "free";
+      return taken ? [seq, ...entry.earlier.map((each) => each.seq)] : [];
+    });
+    return seqs.length ? [Math.min(...seqs), Math.max(...seqs)] : undefined;
+  }
+
+  /** Notes the key's headers that a relay has shown; undefined if it refuses to be read. */
+  shown(refused: readonly Signed[], headers: readonly Header[] | undefined): void {
+    const ids = new Set(headers?.map(({ contentId }) => contentId));
+    const last = this.#stored;
+    for (const entry of refused.filter(({ slot }) => slot !== "free")) {
+      const own = [entry.header, ...entry.earlier].find(({ contentId }) => ids.has(contentId));
+      const rival = headers?.find(({ seq }) => seq === entry.header.seq);
+      // One that is dated before a lower message of ours is from before the lane began again.
+      const isPast = rival && last && rival.seq >= last.seq && rival.timestamp < last.timestamp;
+      if (own) [entry.header, entry.slot] = [own, "own"];
+      else if (rival) entry.slot = isPast ? "deleted" : "other";
+      else if (!headers) entry.slot = "unreadable";
     }
+  }
+
+  /** The messages that a relay has refused without proof. */
+  get disputed(): Signed[] {
+    return this.entries.filter(isSigned).filter(({ asked, outcome }) => asked.size && !outcome);
+  }
+
+  /** The relays to which the first message has yet to be offered, after a refusal. */
+  get unasked(): string[] {
+    const asked = this.entries.find(isSigned)?.asked;
+    return asked?.size ? this.relays.filter((relay) => !asked.has(relay)) : [];
+  }
+
+  /** Returns whether a relay's refusal is the last word: all were asked, and it repeats it. */
+  isUnanimous({ asked }: Entry, relay: string): boolean {
+    return this.relays.length === 1 || (asked.has(relay) && asked.size === this.relays.length);
   }
 
   /** Continues behind a head. A lane that has expired may have begun again, and then the newer end counts. */
@@ -171,8 +232,13 @@ export class Outbox {
   /** Returns what to send next. Messages get sequences only when no earlier one is open. */
   batch(countMax: number, leadMs = 0): Signed[] {
     if (!this.entries.some(isSigned)) {
-      for (const [index, entry] of this.entries.slice(0, countMax).entries())
-        this.#sign(entry, this.usedSeq + 1 + index, leadMs);
+      let seq = 0;
+      for (const entry of this.entries.slice(0, countMax)) {
+        const keeps = entry.earlier.at(-1)?.seq === this.#resumeSeq;
+        seq = keeps ? this.#resumeSeq : Math.max(seq, this.usedSeq) + 1;
+        this.#resumeSeq = keeps ? seq + 1 : 0;
+        this.#sign(entry, seq, leadMs);
+      }
     }
     const batch = this.entries.filter(isSigned).slice(0, countMax);
     for (const entry of batch) entry.sendings++;
@@ -185,15 +251,17 @@ export class Outbox {
       const verdict = (entry.verdict = verdicts[index]);
       if (!verdict?.stored) {
         if (verdict?.code === Code.localFault) entry.holders.add(relay);
+        entry.refusedBy.add(relay);
         return !verdict?.retryAfterMs && !TRANSIENT.includes(verdict?.code ?? 0);
       }
       this.usedSeq = Math.max(this.usedSeq, entry.header.seq);
-      // A duplicate at the first sending is another publisher's: equal payload, same millisecond.
-      if (!verdict.accepted && !entry.holders.size && this.keyIsShared) {
-        if (++entry.duplicates < DUPLICATES_MAX) this.#unsign(entry);
-        else entry.outcome = "unknown";
-      } else if (verdict.storedBy.length < this.signersMin) entry.holders.add(SOME_RELAY);
-      else entry.outcome = "stored";
+      // A duplicate that cannot have come from here is another publisher's: equal payload, same millisecond.
+      const ours = entry.holders.size || [...entry.refusedBy].some((each) => each !== relay);
+      if (verdict.accepted || ours || this.shared === false) this.#isStored(entry);
+      else {
+        entry.slot = "twin";
+        if (!this.#renumbers(entry, false)) entry.outcome = "unknown";
+      }
       return false;
     });
   }
@@ -202,7 +270,7 @@ export class Outbox {
   review(refused: readonly Signed[], view: LaneView): void {
     this.follow(view.head);
     this.#headMs = view.head.latestTimestamp;
-    const absent = refused.filter((entry) => this.#isAbsent(entry, view));
+    const absent = refused.filter((entry) => this.#isAbsent(entry, view.relay));
     const open = this.entries.filter(isSigned).filter((entry) => !entry.outcome);
     const elsewhere = open.filter((entry) => [...entry.holders].some((relay) => relay !== view.relay));
     const fixedSeq = Math.max(this.usedSeq, ...elsewhere.map((entry) => entry.header.seq));
@@ -217,6 +285,7 @@ export class Outbox {
       if (seq > fixedSeq) freeSeq = Math.min(freeSeq, seq);
     }
     for (const entry of open) if (!entry.outcome && entry.header.seq >= freeSeq) this.#unsign(entry);
+    if (freeSeq < Infinity) this.#resumeSeq = freeSeq;
   }
 
   /** Removes and returns the messages that have an outcome. */
@@ -230,6 +299,7 @@ export class Outbox {
   abandon(): Entry[] {
     for (const entry of this.entries) if (entry.outcome !== "stored") this.#unsign(entry);
     this.taken.clear();
+    this.#resumeSeq = 0;
     return this.entries.splice(0);
   }
 
@@ -251,7 +321,7 @@ export class Outbox {
   }
 
   /** Continues from `save`. Any of the relays may have stored the messages that were left. */
-  restore(text: string, relays: readonly string[]): void {
+  restore(text: string): void {
     const saved = object(JSON.parse(text));
     if (saved["format"] !== 1) throw new TypeError("unknown format");
     const sameClock = Math.abs(Number(saved["signedAheadMs"] ?? 0) - this.#offsetMs) <= CLOCKS_APART_MS;
@@ -268,34 +338,62 @@ export class Outbox {
       if (header) {
         entry.header = decodeHeader(fromHex(string(header)));
         entry.sendings = 1;
-        entry.holders = new Set(wasStored ? [SOME_RELAY] : relays);
+        entry.holders = new Set(wasStored ? [SOME_RELAY] : this.relays);
       }
       this.entries.push(entry);
     }
   }
 
+  #isStored(entry: Signed): void {
+    entry.asked.clear();
+    if ((entry.verdict?.storedBy.length ?? 0) < this.signersMin) entry.holders.add(SOME_RELAY);
+    else [entry.outcome, this.#stored] = ["stored", entry.header];
+  }
+
+  /** Takes a message's sequence away if the rule allows it; returns whether it has. */
+  #renumbers(entry: Signed, unanimous: boolean): boolean {
+    const { slot, header } = entry;
+    if (!mayRenumber(slot, unanimous, entry.unproven, this.shared)) return false;
+    this.usedSeq = Math.max(this.usedSeq, header.seq);
+    if (slot !== "other") entry.unproven++;
+    if (slot === "twin") {
+      this.twins++;
+      const laterMs = Math.ceil(Math.random() * TWIN_SPREAD_MS);
+      this.#timestamp = Math.max(this.#timestamp, header.timestamp + laterMs);
+    } else if (slot !== "deleted") this.shared ??= true;
+    this.#unsign(entry);
+    entry.earlier = [];
+    return true;
+  }
+
   /** Returns true if no relay has the message and its slot is empty; handles every other case. */
-  #isAbsent(entry: Signed, { relay, head, holes }: LaneView): boolean {
-    const { seq } = entry.header;
-    const contended = entry.verdict?.code === Code.contention;
-    const taken = contended || (seq <= head.latestSeq && !covers(holes, seq));
+  #isAbsent(entry: Signed, relay: string): boolean {
+    const { slot, holders, verdict, header } = entry;
     // Without contention, the slot may have been taken by this very message, which has expired.
-    if (contended || !taken) entry.holders.delete(relay);
-    if (entry.holders.size) {
+    const contended = slot === "other" || verdict?.code === Code.contention;
+    if (slot === "free" || contended) holders.delete(relay);
+    if (slot === "free") entry.vacancy = verdict;
+    const lastWord = this.isUnanimous(entry, relay);
+    if (slot !== "free" && !holders.size && this.#renumbers(entry, lastWord && !entry.vacancy)) return false;
+    entry.asked.add(relay);
+    if (slot !== "own" && holders.size && !holders.has(relay)) {
       const nowMs = this.ownClock();
       // The messages of a lost request wait together, and not one after another.
       if (!entry.refusedAtMs) for (const each of this.entries) if (each.holders.size) each.refusedAtMs ??= nowMs;
-      if (entry.holders.has(relay) || Math.abs(nowMs - (entry.refusedAtMs ?? nowMs)) >= DOUBT_MS) {
-        entry.outcome = "unknown";
-        this.usedSeq = Math.max(this.usedSeq, seq);
-      }
+      if (Math.abs(nowMs - (entry.refusedAtMs ?? nowMs)) < DOUBT_MS) return false;
+    } else if (!lastWord) {
+      entry.sendings--; // asking another relay has not made it old
       return false;
+    } else if (slot !== "own" && entry.vacancy && !holders.size) {
+      entry.verdict = entry.vacancy;
+      return true;
     }
-    if (taken) {
-      this.usedSeq = Math.max(this.usedSeq, seq);
-      this.#unsign(entry);
-    }
-    return !taken;
+    this.usedSeq = Math.max(this.usedSeq, header.seq);
+    if (slot === "own" && verdict) {
+      entry.verdict = { ...verdict, stored: true };
+      this.#isStored(entry);
+    } else entry.outcome = "unknown";
+    return false;
   }
 
   /** Returns whether a new header may pass where this one did not. */
@@ -316,7 +414,11 @@ export class Outbox {
   }
 
   #unsign(entry: Entry): void {
-    entry.header = entry.refusedAtMs = undefined;
+    if (entry.header && entry.refusedBy.size)
+      entry.earlier = [...entry.earlier.slice(0, EARLIER_MAX - 1), entry.header];
+    entry.header = entry.refusedAtMs = entry.vacancy = undefined;
+    entry.refusedBy.clear();
+    entry.asked.clear();
     entry.sendings = 0;
     entry.holders.clear();
   }

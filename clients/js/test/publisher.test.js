@@ -243,7 +243,7 @@ test("bound signatures, a rate limit and small requests", async (t) => {
 
 test("a relay of another network gets no message", async (t) => {
   const network = new Network();
-  const publisher = await openPublisher(t, { relay: network.connect([a, strict]) });
+  const publisher = await openPublisher(t, { relay: network.connect([a, strict], { boundNetwork: "" }) });
   network.onPublish.push(loseRequest);
   await publisher.publish("stays");
   assert.ok(network.published.every(({ url }) => url.startsWith(a.url)));

@@ -160,7 +160,7 @@ test("a relay that a subscription has lost, or that takes no connection, leaves 
       network.stop(a);
       await untilEvent(subscriber, "reconnected");
     } else network.onPublish.push(() => (network.down.add(a), fetch(closed)));
-    network.onPublish.push(() => overBudget(network));
+    network.onPublish.push(...Array(2).fill(() => overBudget(network)));
 
     await assert.rejects(publisher.publish("line"), /the message was refused: budget/);
   }

@@ -7,12 +7,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, TypeVar
 
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.constants import NAMESPACE_BYTES
+from luxrelay.bus.header import message_id
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.cli.arguments import open_relay
 from luxrelay.cli.gateway import chosen_relays, chosen_token, use_context
-from luxrelay.client import Outgoing, Receipt
+from luxrelay.client import Checks, Message, Outgoing, Page, Query, Receipt
 from luxrelay.client._core.lanes.inline import PlainRelay
 from luxrelay.client._core.ports import (
     LaneRelay,
@@ -59,6 +60,8 @@ def open_relays(
         return _alone(sync_port())
     client = chosen_relays(arguments).async_client()
     stack.push_async_callback(client.aclose)
+    if arguments.bound:
+        client.checks = Checks(bound_network=arguments.bound)
     gateways: RelayChoice[LaneRelay] = relays_of(client).map(lambda x: HttpRelay(x, runtime))
     if gateway_named:
         return gateways
@@ -75,16 +78,36 @@ class _SyncPort(PlainRelay):
 
     def __init__(self, client: RelaySyncClient, bound_network: str, topic: str) -> None:
         self._client, self._topic = client, topic
-        self._bound_network = bound_network
+        self.checks = Checks(bound_network=bound_network)
 
     async def limits(self) -> Limits:
         # The port names its network only if that has an id.
         said = self._client._network(bytes(NAMESPACE_BYTES))  # noqa: SLF001
         name, _, network_id = said.rpartition("/")
-        return Limits({"network": name or self._bound_network, "networkId": network_id})
+        return Limits({"network": name or self.checks.bound_network, "networkId": network_id})
 
     async def lane_status(self, parent: NamespaceId, lane: NamespaceId) -> LaneStatus:
         return LaneStatus(self._client.get_head(lane), (), default_policy_hash(parent))
+
+    async def page(self, query: Query) -> Page:
+        last = min(query.to_seq, query.after_seq + query.limit)
+        ids = [message_id(query.namespace_id, seq + 1) for seq in range(query.after_seq, last)]
+        try:
+            found, _ = self._client.get_messages(ids)
+        except SyncRemoteError as error:
+            raise ClientRefusedError(error.what) from error
+        headers = [MsgHeader.decode(each.header) for each in found]
+        for header in headers:
+            self.checks.check(header, None)
+        return Page(
+            messages=[
+                Message(header=x, blob=None, parent=x.namespace_id, received_at=0, expires_at=0)
+                for x in headers
+            ],
+            complete=False,
+            has_more=last < query.to_seq,
+            next_cursor="",
+        )
 
     async def quota(self, account: bytes) -> QuotaCount:
         try:
@@ -119,12 +142,17 @@ class _GatewayOrSyncPort(PlainRelay):
         self._relay = gateway
         self._sync_port = sync_port
         self._decided = False
+        self.checks = gateway.checks
 
     async def limits(self) -> Limits:
         return await self._call(lambda relay: relay.limits())
 
     async def lane_status(self, parent: NamespaceId, lane: NamespaceId) -> LaneStatus:
         return await self._call(lambda relay: relay.lane_status(parent, lane))
+
+    async def page(self, query: Query) -> Page:
+        self._relay.checks = self.checks
+        return await self._relay.page(query)
 
     async def quota(self, account: bytes) -> QuotaCount:
         return await self._relay.quota(account)

@@ -26,6 +26,7 @@ from luxrelay._os.files import locked, make_folder, write_whole
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.textfile import read_text
 from luxrelay.client._core.activity import LOG
+from luxrelay.client._core.network import ChosenChecks
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._io.credentials import RenewedToken, TokenCallback, checked_endpoint
 from luxrelay.client._io.failover import AsyncFailoverClient, Client, FailoverClient
@@ -76,6 +77,7 @@ class Connection:
         default_factory=dict, repr=False, compare=False
     )
     """Shared by its clients, so that only one of them waits for a frozen relay."""
+    bound_network: str | None = None
 
     @property
     def urls(self) -> tuple[str, ...]:
@@ -106,6 +108,8 @@ class Connection:
             token_in_clear=self.token_in_clear,
         )
         client._credentials.withholds = self.withhold_topics  # noqa: SLF001
+        if self.bound_network is not None:
+            client.checks = ChosenChecks(bound_network=self.bound_network)
         return client
 
     def _choice(self, kind: type[Client]) -> RelayChoice[Client]:
@@ -150,6 +154,7 @@ def connect(
     connect_s: float = CONNECT_S,
     failover_s: float = FAILOVER_S,
     withhold_topics: bool = False,
+    bound_network: str | None = None,
 ) -> Connection:
     """Describe the relays that publishers, subscribers and channels should use.
 
@@ -172,6 +177,8 @@ def connect(
         failover_s: Seconds after which one of several relays is left if it is silent or behind.
         withhold_topics: Send only the hashes of topics' names, except to join a group. Such a
             topic is not listed, and matches no pattern and no prefix in a token.
+        bound_network: The network's name if its signatures are bound, or ``""`` if they are not.
+            By default, what most of the relays that answer say.
 
     Raises:
         ClientArgumentError: the address or token is invalid, the context does not exist, or a token
@@ -215,6 +222,7 @@ def connect(
         connect_s=connect_s,
         failover_s=failover_s,
         withhold_topics=withhold_topics,
+        bound_network=bound_network,
         token_source=source,
         tokens={address: renewed.get(id(own), own) for address, own in tokens.items()},
     )

@@ -188,7 +188,7 @@ def test_a_lane_that_is_not_new_after_all_goes_on_behind_its_head(relay, topic, 
             await client.publish(later, "two")
 
     asyncio.run(main())
-    assert kinds(frames)[-2:] == ["lanes", "publish"], "it has stopped assuming"
+    assert kinds(frames)[-3:] == ["lanes", "GET", "publish"], "it asks, also for proof of the head"
     assert kinds(frames).count("publish") == 1
     stored = [held(relay, lane_of(each, key)) for each in (old, new, later)]
     assert stored == [[b"one", b"two"], [b"one"], [b"one", b"two"]]

@@ -78,9 +78,8 @@ def test_repeats_that_the_relay_cannot_recognise_end_in_an_error(relay, topic, m
         return await real(client, messages)
 
     monkeypatch.setattr(AsyncRelayClient, "publish", publish)
-    monkeypatch.setattr("luxrelay.client._core.lanes.backlog._TWINS_MAX", 2)
     with (
-        Publisher(topic, relay=relay) as publisher,
+        Publisher(topic, SigningKey.generate(), relay=relay) as publisher,
         pytest.raises(PublishError, match=r"may have been stored.*proxy"),
     ):
         publisher.publish("x")

@@ -315,9 +315,7 @@ def test_what_was_stored_with_too_few_replicas_is_not_signed_again() -> None:
         Receipt(verdict=VerdictKind.IGNORE, code=Code.TIMESTAMP_INVALID),
     )
     for time_ms in (60_000, 80_000):
-        backlog.review(
-            backlog.answered(backlog.batch(1, 100, time_ms), [too_old]), empty, [], time_ms
-        )
+        backlog.review(backlog.answered(backlog.batch(1, 100, time_ms), [too_old]), empty, time_ms)
     assert (message.outcome, message.header, signer.next_seq) == ("unknown", header, 2)
 
 
@@ -334,19 +332,20 @@ def test_a_relay_without_a_working_provider_is_left(retry_ms: int, *, moves: boo
     batch = backlog.batch(1, 100, 1_000)
     receipt = Receipt(verdict=VerdictKind.IGNORE, code=Code.UNCHECKABLE, retry_after_ms=retry_ms)
     empty = Head(namespace_id=signer.namespace_id, parent_id=signer.parent)
-    backlog.review(backlog.answered(batch, [receipt]), empty, [], 1_000)
-    assert (backlog.needs_another_relay(batch) is not None, backlog.signed) == (moves, batch)
+    backlog.review(backlog.answered(batch, [receipt]), empty, 1_000)
+    leaves = bool(backlog.needs_another_relay(batch) or backlog.unasked())
+    assert (leaves, backlog.signed) == (moves, batch)
 
 
 def test_a_relay_that_refuses_one_delay_and_the_rest_of_its_batch_is_not_left() -> None:
     signer = LaneSigner(SigningKey.generate(), topic_namespace(CARRIED[0]))
-    backlog = PublishBacklog(signer, relays=2)
+    backlog = PublishBacklog(signer)
     for payload in (b"stored", b"late", b"next"):
         backlog.add(QueuedMessage(payload))
     backlog.answered(backlog.batch(1, 9999, 1), [Receipt(verdict=VerdictKind.ACCEPT, stored=True)])
     batch, codes = backlog.batch(2, 9999, 1), (Code.POLICY_VIOLATION, Code.SEQUENCE_GAP)
     refused = backlog.answered(batch, [Receipt(verdict=VerdictKind.IGNORE, code=x) for x in codes])
-    backlog.review(refused, Head(namespace_id=signer.namespace_id, parent_id=signer.parent), [], 1)
+    backlog.review(refused, Head(namespace_id=signer.namespace_id, parent_id=signer.parent), 1)
     assert backlog.needs_another_relay(batch) is None
     assert [(x.payload, x.seq) for x in backlog.batch(2, 9999, 1)] == [(b"next", 2)]
 

@@ -2,6 +2,9 @@
 
 That is the choice of a relay, the pauses between attempts, and what each relay has said of its
 limits, its network and its clock.
+
+Whether signatures are bound decides which messages are valid, so it is not left to the relay whose
+messages are checked. Unless the application has chosen, opening asks all relays, and most decide.
 """
 
 from __future__ import annotations
@@ -22,7 +25,13 @@ from luxrelay.client._core.lanes.congestion import Congestion
 from luxrelay.client._core.lanes.outage import OutagePauses
 from luxrelay.client._core.lanes.uplink import Uplink
 from luxrelay.client._core.moving import BackgroundCheck, leave_if_impaired
-from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client._core.network import (
+    ChosenChecks,
+    NetworkIdentity,
+    bound_network_of,
+    disagreement,
+    majority,
+)
 from luxrelay.client._core.ports import Job, LaneRelay, Limits, Result, Runtime
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice, Round, may_retry
 from luxrelay.client._core.witnesses.turns import Witnesses
@@ -39,6 +48,8 @@ _LIMITS_FRESH_S: Final = 5.0
 """So long, one answer serves all lanes that begin at a relay."""
 _OTHER_CLOCKS_S: Final = 2.0
 """Seconds for which the other relays are waited for, when the clocks differ."""
+_OTHER_VOTES_S: Final = 1.0
+"""Seconds for which opening waits for relays that neither answer nor refuse the connection."""
 _REPORTED_S: Final = 5.0
 _BATCHES_MAX: Final = 1024
 """Signed and unanswered at once; those of further lanes would grow too old while they wait."""
@@ -81,6 +92,9 @@ class ClientCore(Generic[Port]):
         self.network = NetworkIdentity()
         self.bound_network = ""
         """The name that signatures cover; empty in a network with those of LP-6411."""
+        self._is_bound_by_choice = False
+        self._votes: dict[str, str] = {}
+        """What each relay, by its address, has last said of `bound_network`."""
         self.first_limits = Limits()
         """Of the relay that answered first."""
         self.is_open = False
@@ -107,7 +121,7 @@ class ClientCore(Generic[Port]):
         return self.relays.map(lambda relay: relay.naming(topics), service, topics)
 
     async def open(self, topics: Sequence[str] = ()) -> None:
-        """Learn the network from the first relay that answers, unless it is known."""
+        """Learn the network from the relays that answer, unless it is known."""
         if not self.is_open:
             relays = self.relays_for(topics)
             await self.first(partial(self.any_relay, relays, partial(self.limits, relays)))
@@ -117,6 +131,12 @@ class ClientCore(Generic[Port]):
     ) -> Limits:
         """Return a relay's limits; raise `ClientRemoteError` if it is of another network."""
         limits = await self._limits(relays, relay, fresh=fresh)
+        if not self.is_open:
+            await self._comparing.acquire()
+            with self._comparing.releasing():
+                if not self.is_open:
+                    await self._learn_network(relays, relay)
+            self._admit(relays.index(relay), limits)
         if relay in relays.clients:
             await self.compare_clocks(relays, relay, self.runtime.wall_ms)
         return limits
@@ -156,21 +176,75 @@ class ClientCore(Generic[Port]):
         known.asking, asked_at = True, self.runtime.now()
         try:
             limits = await relay.limits()
-            self._join(NetworkIdentity.of(limits.document), relays.place(relay))
+            self._votes[relays.place(relay)] = bound_network_of(limits.document)
+            if self.is_open:
+                self._admit(relays.index(relay), limits)
             known.limits, known.answered_at = limits, self.runtime.now()
             self.clocks.heard(relays.index(relay), limits.time_ms, asked_at)
             relays.note(relay, limits.impaired)
         finally:
             known.asking = False
             known.answered.notify()
-        bound = self.network.name if limits.document.get("signing") == "bound" else ""
-        if bound != self.bound_network and relay in relays.clients:
+        return limits
+
+    async def _learn_network(self, relays: RelayChoice[Port], relay: Port) -> None:
+        """Open the client, after ``relay`` has answered."""
+        own, runtime, count = relay.checks, self.runtime, len(relays.clients)
+        self._is_bound_by_choice = isinstance(own, ChosenChecks) or bool(own.bound_network)
+        self.bound_network = own.bound_network
+
+        async def ask(other: Port) -> None:
+            with suppress(*FAULTS):
+                await self._limits(relays, other, fresh=False)
+            waiting.remove(other)
+            said = [
+                (bound_network_of(x.document), str(NetworkIdentity.of(x.document)))
+                for known in self._known
+                if (x := known.limits)
+            ]
+            if waiting and 2 * max(map(said.count, said)) <= count:
+                await runtime.sleep(_OTHER_VOTES_S)
+
+        others = relays.responsive_others(relays.clients[relays.index(relay)])
+        if waiting := [] if self._is_bound_by_choice else others:
+            with runtime.timeout(_OTHER_VOTES_S):
+                await runtime.race([partial(ask, each) for each in waiting])
+        if not self._is_bound_by_choice and majority(self._votes) is None:
+            raise disagreement(self._votes)
+        # Likewise the network, or a first relay could shut the others out by naming another.
+        order = sorted(range(count), key=lambda index: index != relays.index(relay))
+        answers = {index: limits for index in order if (limits := self._known[index].limits)}
+        named = {
+            index: NetworkIdentity.of(limits.document)
+            for index, limits in answers.items()
+            if self._is_bound_by_choice
+            or bound_network_of(limits.document) == majority(self._votes)
+        }
+        first = min(named, key=lambda index: sum(map(named[index].differs, named.values())))
+        self.network, self.first_limits, self.is_open = named[first], answers[first], True
+        for index, limits in answers.items():
+            with suppress(ClientRemoteError):
+                self._admit(index, limits)
+
+    def _admit(self, index: int, limits: Limits) -> None:
+        """Follow the votes; raise for a relay of another network, and forget what it has said."""
+        try:
+            self._join(NetworkIdentity.of(limits.document), self.relays.places[index])
+            if not self._is_bound_by_choice:
+                self._follow_votes(bound_network_of(limits.document))
+        except ClientRemoteError:
+            self._known[index].limits = None
+            self.clocks.heard(index, None, 0.0)
+            raise
+
+    def _follow_votes(self, vote: str) -> None:
+        bound = majority(self._votes)
+        if bound is not None and bound != self.bound_network:
             self.bound_network = bound
             for each in (*self.relays.clients, *self.relays.probes):
                 each.checks = Checks(bound_network=bound)
-        if not self.is_open:
-            self.first_limits, self.is_open = limits, True
-        return limits
+        if vote != self.bound_network:
+            raise disagreement(self._votes)
 
     def _join(self, network: NetworkIdentity, place: str) -> None:
         if not self.relays.several:

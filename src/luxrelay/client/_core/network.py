@@ -1,12 +1,45 @@
-"""`NetworkIdentity`: which network a relay says that it belongs to. There is no I/O here."""
+"""Which network a relay says that it belongs to, and how that signs. There is no I/O here."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from luxrelay.client.values import Checks
+from luxrelay.errors import ClientRemoteError
+
 _RELAYS_MAX: Final = 128
+
+
+class ChosenChecks(Checks):
+    """Those of ``connect(bound_network=…)``, which no relay changes."""
+
+    __slots__ = ()
+
+
+def bound_network_of(limits: Mapping[str, Any]) -> str:
+    """Return the name to which a relay says that signatures are bound; empty if they are not."""
+    return str(limits.get("network", "")) if limits.get("signing") == "bound" else ""
+
+
+def majority(votes: Mapping[str, str]) -> str | None:
+    """Return the value that more relays give than any other; None for a tie."""
+    (first, count), *rest = Counter(votes.values()).most_common(2)
+    return None if rest and rest[0][1] == count else first
+
+
+def disagreement(votes: Mapping[str, str]) -> ClientRemoteError:
+    """Return the error for relays, by their addresses, that give different `bound_network_of`."""
+    sides: dict[str, list[str]] = {}
+    for place, name in votes.items():
+        sides.setdefault(f"bound to {name[:100]!r}" if name else "not bound", []).append(place)
+    said = "; ".join(f"{how} at {', '.join(places)}" for how, places in sides.items())
+    return ClientRemoteError(
+        f"the relays disagree on signatures: {said}",
+        hint="list only relays of one network, or give connect() the right bound_network",
+    )
 
 
 @dataclass(frozen=True, slots=True)

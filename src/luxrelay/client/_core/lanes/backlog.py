@@ -11,8 +11,11 @@ goes well. It is used only if it still fits and is recent; otherwise it never le
 *A sequence is signed a second time* only after the relay has said that it has not stored the first
 message and that the slot is empty. A relay spreads only what it has stored, so the network never
 sees two messages of one slot, and a refusal leaves no hole.
-*With several relays* every relay that may have the message has to say so. If one cannot within
-`_HOLDER_WAIT_MS`, the outcome is unknown and the sequence is never used again.
+*A payload gets a second sequence* only if `may_renumber` allows it.
+*With several relays* a refusal without proof counts only once the same bytes were offered to all
+that answer (`unasked`), and the relay in use has repeated it. Every relay that may have the message
+has to refuse it. If one cannot within `_HOLDER_WAIT_MS`, the outcome is unknown and the sequence is
+never used again.
 *A message of an earlier run* has no caller that could take that outcome. It is *parked* instead: it
 stays recorded with its sequence, later messages pass it, and it is sent again when that relay is
 back.
@@ -20,8 +23,8 @@ back.
 again, so it leaves no hole.
 *A message that is not stored* stays recorded until it has been *returned* to the application.
 *Two publishers with one key* can sign the same bytes: equal payloads, one sequence, one
-millisecond. If the relay knows a message that we send for the first time, it is the other's, and
-ours is signed again.
+millisecond. If the relay knows a message that no other has got from us, it is the other's, and ours
+is signed again.
 *A message larger than all that were stored* ends its batch: if its size is refused, nothing is
 stored above it.
 *A message that cannot be signed*, because no quota covers it, is refused here and uses no sequence.
@@ -32,9 +35,10 @@ Source: LP-6411 §2.2, §2.3; H17, J1, J6.
 
 from __future__ import annotations
 
+import random
 from base64 import b64decode, b64encode
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
@@ -46,6 +50,7 @@ from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MIN_HEADER_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.bus.sidecar import CiphertextType, TFHECiphertext, TFHESidecar
 from luxrelay.bus.verdict import Receipt
+from luxrelay.client._core.lanes.proof import EXCUSED, Slot, has_deleted, may_renumber
 from luxrelay.client.lane import LaneSigner
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import HeaderError, LuxRelayError, QuotaError
@@ -54,19 +59,14 @@ _AGED_MS: Final = 10_000
 """From this age on, a refused timestamp is blamed on the delay in transit, not on the clock."""
 _DRAFT_AGE_MAX_MS: Final = 1000
 """Age up to which a draft is sent; its timestamp is early by that much."""
-_TWINS_MAX: Final = 32
-"""Most times that a message is signed again because the relay reported a duplicate.
-
-Beyond that, the likelier cause is a proxy that sends each request twice.
-"""
+_TWIN_SPREAD_MS: Final = 100
+"""A twin is dated later by a random time up to this, so that it does not meet another."""
+_EARLIER_MAX: Final = 16
+"""Headers that a message remembers beside its current one."""
 _TRANSIENT: Final = frozenset(
     {Code.LOCAL_FAULT, Code.STORE_FULL, Code.CATCHING_UP, Code.SEQUENCE_GAP}
 )
 """Refusals that may end by themselves although the relay names no time."""
-_RELAY_SPECIFIC: Final = frozenset(
-    {Code.INVALID_NAMESPACE, Code.TIMESTAMP_INVALID, Code.UNCHECKABLE}
-)
-"""Final refusals that may be due to one relay's configuration or clock."""
 _KZG: Final = "kzg:"
 """Marks a saved payload that has proofs; it is not base64, so older code refuses the file."""
 _PROVIDER_FAILING_MS: Final = 1000
@@ -98,8 +98,18 @@ class QueuedMessage:
     """The relays, by their index in the list, that may have stored this header."""
     refusals: dict[int, int] = field(default_factory=dict)
     """When each of several relays first refused this header, Unix milliseconds."""
-    twins: int = 0
-    """Times that another publisher's equal message had its slot."""
+    refused_by: frozenset[int] = frozenset()
+    """The relays that have got this header, and said that they did not store it."""
+    asked: frozenset[int] = frozenset()
+    """Since a refusal without proof: the relays that have answered this header, or failed to."""
+    slot: Slot = Slot.FREE
+    """What the last of them has shown."""
+    vacancy: Receipt | None = None
+    """The refusal of one that found the slot free."""
+    earlier: tuple[tuple[bytes, bytes], ...] = ()
+    """Headers, with their sidecars, that were sent for this payload and may turn up yet."""
+    unproven: int = 0
+    """Times that it got another sequence without proof."""
     receipt: Receipt | None = None
     """The last answer."""
     outcome: str = ""
@@ -127,11 +137,21 @@ class QueuedMessage:
 
     def signed_as(self, header: bytes, seq: int, sidecar: bytes = b"") -> None:
         """Set a newly signed header, and reset the record of its attempts."""
+        if self.header:
+            if header and self.refused_by:
+                self.earlier = (*self.earlier[: _EARLIER_MAX - 1], (self.header, self.sidecar))
+            self.refused_by = self.asked = frozenset()
+            self.slot, self.vacancy = Slot.FREE, None
         self.sidecar = sidecar
         self.header, self.seq, self.sendings, self.in_doubt = header, seq, 0, False
         self.recorded = False
         self.holders.clear()
         self.refusals.clear()
+
+    def headers(self) -> list[tuple[MsgHeader, bytes]]:
+        """Return the current header and the earlier ones, each with its sidecar."""
+        sent = (self.header, self.sidecar), *self.earlier
+        return [(MsgHeader.decode(header), sidecar) for header, sidecar in sent]
 
 
 class _Draft(NamedTuple):
@@ -148,6 +168,8 @@ class PublishBacklog:
         signer: Signs for the lane.
         reserve: Returns False for a header that another publisher is known to have signed.
         relays: How many relays the messages may go to.
+        key_is_new: No other process can have the key.
+        rng: Spreads the timestamps of twins.
 
     """
 
@@ -156,8 +178,15 @@ class PublishBacklog:
         signer: LaneSigner,
         reserve: Callable[[MsgHeader], bool] = lambda _: True,
         relays: int = 1,
+        *,
+        key_is_new: bool = False,
+        rng: random.Random | None = None,
     ) -> None:
-        self._relays = relays
+        self._relays, self._rng = relays, rng
+        self.shared: bool | None = False if key_is_new else None
+        """Whether another process signs in the lane; None until one has taken a slot."""
+        self.twins = 0
+        """Messages that relays have called duplicates of another process's."""
         self.spent = 0
         """The highest sequence that some relay may have, apart from those in ``signed``."""
         self.signer = signer
@@ -228,7 +257,11 @@ class PublishBacklog:
         self._head_ms = head.latest_timestamp
         self.spent = max(self.spent, head.latest_seq)
         self._drafts.clear()  # the policy or the order of the queue may change with it
-        self.signer.follow(max(head.latest_seq, self.signer.next_seq - 1), head.latest_timestamp)
+        last = self.signer.next_seq - 1
+        # A message that waits for a new header keeps its sequence: the head may be its old one.
+        if not (self._unsigned and self._unsigned[0].seq == last + 1):
+            last = max(last, head.latest_seq)
+        self.signer.follow(last, head.latest_timestamp)
 
     def forget_timestamps(self) -> None:
         """Sign by the clock again, but not before a message that a relay may have."""
@@ -256,6 +289,8 @@ class PublishBacklog:
             while self._unsigned and len(self.signed) < count_max and size < bytes_max:
                 message = self._unsigned.popleft()
                 self.signed.append(message)
+                if self.spent >= self.signer.next_seq != message.seq:
+                    self.signer.next_seq = self.spent + 1
                 is_drafted = self._drafts and self._use_draft(message, now_ms)
                 if not is_drafted and not self._sign(message, now_ms):
                     continue
@@ -313,70 +348,198 @@ class PublishBacklog:
             message.in_doubt |= receipt.code == Code.LOCAL_FAULT
             if receipt.stored or receipt.code == Code.LOCAL_FAULT:
                 message.holders.add(relay)
-            if receipt.stored and receipt.verdict != VerdictKind.ACCEPT and not message.in_doubt:
+            if receipt.stored and receipt.verdict != VerdictKind.ACCEPT and self._is_twin(message):
                 message.receipt = replace(receipt, stored=False, code=Code.CONTENTION)
-                message.twins += 1
-                if message.twins < _TWINS_MAX:
-                    unclear.append(message)
-                else:
-                    message.remark = (
-                        "the relay reported a duplicate on every attempt: does a proxy repeat "
-                        "requests?"
-                    )
-                    self._end(message, "unknown")
+                message.slot = Slot.TWIN
+                unclear.append(message)
             elif receipt.stored and len(receipt.stored_by) < self.signers_min:
-                message.in_doubt = True  # so the duplicate that the next attempt meets is ours
-                message.holders.add(_ANY_RELAY)
-                message.refusals.clear()  # a relay that has it still answers
+                self._lacks_receipts(message)
             elif receipt.stored:
                 self._largest = max(self._largest, message.size_bytes)
                 self._end(message, "stored")
-            elif not receipt.retry_after_ms:
-                unclear.append(message)
+            else:
+                message.refused_by |= {relay}
+                if not receipt.retry_after_ms:
+                    message.slot = Slot.FREE
+                    unclear.append(message)
         return unclear
 
-    def review(
-        self,
-        refused: Sequence[QueuedMessage],
-        head: Head,
-        holes: SeqRanges,
-        now_ms: int,
-        relay: int = 0,
-    ) -> None:
-        """Decide on what a relay refused, by its lane as it stood after the receipts."""
-        moved = head.latest_timestamp > self._head_ms
-        self.follow(head)
-        again: list[QueuedMessage] = []
-        free = self.signer.next_seq
-        elsewhere = (each.seq for each in self.signed if each.holders - {relay})
-        in_use = max(head.latest_seq, self.spent, *elsewhere)
+    def refused(self, batch: Sequence[QueuedMessage], relay: int) -> None:
+        """Note that a relay has refused a request as a whole; it may keep the messages anyway."""
+        for message in batch:
+            message.refused_by |= {relay}
+
+    def _is_twin(self, message: QueuedMessage) -> bool:
+        """Return whether a duplicate cannot have come from here, by way of any relay."""
+        ours = message.in_doubt or message.refused_by - message.holders
+        return not ours and self.shared is not False
+
+    def _lacks_receipts(self, message: QueuedMessage) -> None:
+        message.in_doubt = True  # so the duplicate that the next attempt meets is ours
+        message.holders.add(_ANY_RELAY)
+        message.refusals.clear()  # a relay that has it still answers
+        message.asked = frozenset()
+
+    def slots_to_read(
+        self, refused: Sequence[QueuedMessage], head: Head, holes: SeqRanges
+    ) -> set[int]:
+        """Note which refused messages a relay calls overtaken; return the sequences to be shown."""
+        seqs = set()
         for message in refused:
             assert message.receipt is not None
-            code, below = message.receipt.code, message.seq <= in_use
-            # Its slot is or was taken: by another message, or by itself and it has expired.
             taken = message.seq <= head.latest_seq and not inside(holes, message.seq)
-            if code in _TRANSIENT and (message.in_doubt or not taken):
-                continue  # a relay that takes nothing now says later whose the slot is
-            if taken and message.in_doubt and code != Code.CONTENTION:
-                message.remark = f"its response was lost, and sequence {message.seq} is in use"
-                self._end(message, "unknown")
+            code = message.receipt.code
+            # A relay that takes nothing now says later whose the slot is.
+            if message.slot is Slot.TWIN or (code in _TRANSIENT and message.in_doubt):
                 continue
-            message.holders.discard(relay)
-            # A budget refuses all that follows in a request, also what would fit.
-            follows = code == Code.RATE_LIMITED and message.seq > free
-            if message.holders:
-                self._awaits_holder(message, relay, now_ms)
-            elif taken:
+            if taken or code == Code.CONTENTION:
+                message.slot = Slot.DELETED if has_deleted(head, message.seq) else Slot.UNSHOWN
+                seqs |= {header.seq for header, _ in message.headers()}
+        return seqs
+
+    def shown(self, refused: Sequence[QueuedMessage], headers: Iterable[MsgHeader] | None) -> None:
+        """Note the key's headers that a relay has shown; None if it refuses to be read."""
+        found = {each.content_id: each for each in headers or ()}
+        # One that is dated before a lower message of ours is from before the lane began again.
+        last = MsgHeader.decode(self._spent_header) if self._spent_header else None
+        current = {
+            each.seq
+            for each in found.values()
+            if last is None or each.seq < last.seq or each.timestamp >= last.timestamp
+        }
+        for message in refused:
+            if message.slot not in {Slot.DELETED, Slot.UNSHOWN}:
+                continue
+            for header, sidecar in message.headers():
+                # Not by its bytes: a relay can change those that the signature does not cover.
+                same = found.get(header.content_id)
+                if same and (not sidecar or same.tfhe_sidecar == header.tfhe_sidecar):
+                    message.header, message.sidecar = header.encode(), sidecar
+                    message.seq, message.slot = header.seq, Slot.OWN
+                    break
+            else:
+                if message.seq in current:
+                    message.slot = Slot.OTHER
+                elif headers is None:
+                    message.slot = Slot.UNREADABLE
+                elif any(each.seq == message.seq for each in found.values()):
+                    message.slot = Slot.DELETED
+        self.signed.sort(key=lambda each: each.seq)
+
+    def unasked(self) -> list[int]:
+        """Return the relays to which the first message has yet to be offered, after a refusal."""
+        asked = self.signed[0].asked if self.signed else None
+        return [each for each in range(self._relays) if each not in asked] if asked else []
+
+    def disputed(self) -> list[QueuedMessage]:
+        """Return the messages that a relay has refused without proof."""
+        return [each for each in self.signed if each.asked]
+
+    def is_unanimous(self, message: QueuedMessage, relay: int) -> bool:
+        """Return whether a relay's refusal is the last word: all were asked, and it repeats it."""
+        return self._relays == 1 or (relay in message.asked and len(message.asked) == self._relays)
+
+    def review(
+        self, refused: Sequence[QueuedMessage], head: Head, now_ms: int, relay: int = 0
+    ) -> None:
+        """Decide on what a relay refused, by what it has `shown` and by the believed head."""
+        moved = head.latest_timestamp > self._head_ms
+        self.follow(head)
+        empty, again = [], []
+        for message in refused:
+            if self._is_overtaken(message, now_ms, relay):
                 again.append(message)
-            elif not (follows or self._outdated(message, now_ms, moved=moved)):
-                if self._give_up(message, relay, now_ms, below=below) and not below:
-                    free = min(free, message.seq)
+            elif self._is_absent(message, now_ms, relay):
+                empty.append(message)
+        free = max([self.signer.next_seq, *(each.seq + 1 for each in again)])
+        in_use = max([self.spent, *(x.seq for x in self.signed if x.holders - {relay})])
+        for message in empty:
+            assert message.receipt is not None
+            below = message.seq <= in_use
+            # A budget refuses all that follows in a request, also what would fit.
+            follows = message.receipt.code == Code.RATE_LIMITED and message.seq > free
+            if not (follows or self._outdated(message, now_ms, moved=moved)):
+                message.remark = f"sequence {message.seq} remains a gap" if below else ""
+                self._end(message, "refused")
             elif below:
                 self._sign_in_place(message, now_ms)
-            else:
+            if not below:
                 free = min(free, message.seq)
         self._sign_again(again + [each for each in self.signed if each.seq >= free], free)
         self._refuse_over_budget(refused)
+
+    def _is_overtaken(self, message: QueuedMessage, now_ms: int, relay: int) -> bool:
+        """Return whether a message is to get another sequence, and note that this one is spent."""
+        assert message.receipt is not None
+        slot, code = message.slot, message.receipt.code
+        if slot is Slot.FREE or message.holders - {relay}:
+            return False
+        # A relay refuses an old message before it looks at the slot, which it may have itself.
+        if message.in_doubt and code != Code.CONTENTION and slot is not Slot.OTHER:
+            return False
+        unanimous = self.is_unanimous(message, relay) and message.vacancy is None
+        if not may_renumber(
+            slot, unanimous=unanimous, unproven=message.unproven, shared=self.shared
+        ):
+            return False
+        self.spent = max(self.spent, message.seq)
+        message.unproven += slot is not Slot.OTHER
+        message.earlier, message.refused_by = (), frozenset()
+        if slot is Slot.TWIN:
+            self.twins += 1
+            later_ms = self._rng.randint(1, _TWIN_SPREAD_MS) if self._rng else 0
+            signed_ms = max(now_ms, MsgHeader.decode(message.header).timestamp)
+            self.signer.follow(self.signer.next_seq - 1, signed_ms + later_ms)
+        elif slot is not Slot.DELETED and self.shared is None:
+            self.shared = True
+        return True
+
+    def _is_absent(self, message: QueuedMessage, now_ms: int, relay: int) -> bool:
+        """Return whether no relay has a message and its slot is free; handle every other case."""
+        assert message.receipt is not None
+        slot, code = message.slot, message.receipt.code
+        if slot is Slot.TWIN:
+            message.remark = "the relay reported a duplicate again: does a proxy repeat requests?"
+            self._end(message, "unknown")
+            return False
+        if code in _TRANSIENT and slot not in {Slot.OWN, Slot.OTHER}:
+            return False
+        # Unless it says that another message has the slot, this one may have had it and expired.
+        if slot in {Slot.FREE, Slot.OTHER} or (slot in EXCUSED and code == Code.CONTENTION):
+            message.holders.discard(relay)
+        if slot is Slot.FREE:
+            message.vacancy = message.receipt
+        last_word = self.is_unanimous(message, relay)
+        message.asked |= {relay}
+        if slot is not Slot.OWN and message.holders and relay not in message.holders:
+            self._awaits_holder(message, relay, now_ms)
+        elif not last_word:
+            message.sendings -= 1  # asking another relay has not made it old
+        elif slot is Slot.OWN:
+            self._found(message)
+        elif message.vacancy is None or message.holders:
+            why = "its response was lost" if message.in_doubt else "no relay shows another message"
+            message.remark = f"{why}, and sequence {message.seq} is in use"
+            self._end(message, "unknown")
+        else:
+            message.receipt = message.vacancy
+            return True
+        return False
+
+    def _found(self, message: QueuedMessage) -> None:
+        """Count a message as stored, because the relay that refused it has shown it."""
+        header = MsgHeader.decode(message.header)
+        message.receipt = Receipt(
+            verdict=VerdictKind.IGNORE,
+            code=Code.DUPLICATE,
+            stored=True,
+            digest=header.digest,
+            message_id=header.message_id,
+        )
+        if self.signers_min:
+            self._lacks_receipts(message)
+        else:
+            self._end(message, "stored")
 
     def _refuse_over_budget(self, refused: Sequence[QueuedMessage]) -> None:
         """If a budget has ended a message, end the waiting ones that are no smaller, unsent."""
@@ -405,23 +568,6 @@ class PublishBacklog:
             message.refusals.clear()
         self._unsigned.extendleft(reversed(messages))
         self.signer.next_seq = next_seq
-
-    def doubtful(self, refused: Sequence[QueuedMessage], head: Head) -> list[QueuedMessage]:
-        """Return the refused messages for which `review` cannot tell who holds the slot."""
-        return [
-            each
-            for each in refused
-            if each.in_doubt
-            and each.seq <= head.latest_seq
-            and each.receipt is not None
-            and each.receipt.code != Code.CONTENTION
-        ]
-
-    def slot_has(self, header: MsgHeader) -> None:
-        """Note a stored header: a relay refuses an old message before it looks at the slot."""
-        for message in self.signed:
-            if message.seq == header.seq and message.receipt and message.header != header.encode():
-                message.receipt = replace(message.receipt, code=Code.CONTENTION)
 
     def park(self, away: set[int]) -> list[QueuedMessage]:
         """Set aside the messages of earlier runs that wait only for relays that are away."""
@@ -550,18 +696,6 @@ class PublishBacklog:
         if abs(now_ms - min(message.refusals.values())) >= _HOLDER_WAIT_MS:
             message.remark = f"another relay may have it, so sequence {message.seq} is not reused"
             self._end(message, "unknown")
-
-    def _give_up(self, message: QueuedMessage, relay: int, now_ms: int, *, below: bool) -> bool:
-        """End a refused message, unless another relay is yet to be asked; return which."""
-        assert message.receipt is not None
-        others_may_differ = self._relays > 1 and message.receipt.code in _RELAY_SPECIFIC
-        if others_may_differ and relay not in message.refusals:
-            message.refusals[relay] = now_ms
-            message.sendings -= 1  # asking another relay has not made it old
-            return False
-        message.remark = f"sequence {message.seq} remains a gap" if below else ""
-        self._end(message, "refused")
-        return True
 
     def _outdated(self, message: QueuedMessage, now_ms: int, *, moved: bool) -> bool:
         """Return whether a new header may pass where this one did not."""

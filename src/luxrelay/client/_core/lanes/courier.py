@@ -7,6 +7,8 @@ again. *Does not know* who waits for a message.
 *One request is under way at a time*, so a refusal leaves no hole. It is recorded before it leaves.
 *Each attempt stays at one relay*, because a receipt is judged by that relay's head. The lane is
 *reviewed* on arriving at a relay and after a refusal: limits, time, policy, head and quotas.
+*After a refusal without proof* the lane *visits* the other relays with the same bytes. The client
+moves only if one of them stores what its relay refused.
 *A new lane is assumed* to be empty and to have the default policy, which saves its first review.
 Unless its key is new too, its first batch is stored only on the condition that the lane is empty.
 `state.py` has these states and their transitions::
@@ -28,7 +30,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -43,6 +44,7 @@ from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.backlog import PublishBacklog, QueuedMessage
 from luxrelay.client._core.lanes.end import LaneEnd
 from luxrelay.client._core.lanes.pace import LanePace
+from luxrelay.client._core.lanes.proof import EXCUSED
 from luxrelay.client._core.lanes.sender import SenderContext, reserve
 from luxrelay.client._core.lanes.state import CourierPhase, CourierState, StartStep
 from luxrelay.client._core.lanes.submitter import Submitter
@@ -50,13 +52,15 @@ from luxrelay.client._core.lanes.timestamps import Timestamps
 from luxrelay.client._core.lanes.uplink import Uplink
 from luxrelay.client._core.ports import LaneRelay, Limits
 from luxrelay.client._core.relay_choice import FAULTS, Fault, RelayChoice, Round, is_busy, may_retry
-from luxrelay.client.calls import Query
 from luxrelay.client.lane import LaneSigner
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 _OVERLOAD_FAILOVERS: Final = 3
 _OVERLOAD_MAX_S: Final = 15.0
 """So that the next relay still accepts the timestamps, and a caller still waits."""
+_GOSSIP_S: Final = 2.0
+"""How long a visited relay may take to get the message that is said to have a slot."""
+_GOSSIP_POLL_S: Final = 0.05
 
 
 class Courier:
@@ -94,13 +98,18 @@ class Courier:
         self._relay, self._index = self.relays.current, self.relays.index(self.relays.current)
         self.uplink: Uplink = core.uplinks[self._index]
         """The link to the relay in use."""
+        self._visiting = self._has_stored = False
         self._failing: set[int] = set()
         """The relays, by index, whose last call has failed."""
         self._overloaded: tuple[LaneRelay, float] | None = None
         """The relay that has been too busy for this lane since its last outcome, and since when."""
 
         self.backlog = PublishBacklog(
-            LaneSigner(sender.key, parent), reserve, len(self.relays.clients)
+            LaneSigner(sender.key, parent),
+            reserve,
+            len(self.relays.clients),
+            key_is_new=sender.key_is_new,
+            rng=core.runtime.rng,
         )
         self.backlog.signers_min = sender.replicas if sender.wants_receipts else 0
         self.recorder = sender.recorder(self.backlog)
@@ -175,9 +184,35 @@ class Courier:
     # Choosing the relay.
 
     def _choose_relay(self) -> None:
-        if self.relays.several and (relay := self._attempts.next_relay()) is not self._relay:
-            self._relay, self._index = relay, self.relays.index(relay)
-            self.uplink = self._core.uplinks[self._index]
+        if not self.relays.several:
+            return
+        relay, clients = self._attempts.next_relay(), self.relays.clients
+        for index in self.backlog.unasked():
+            if self.relays.is_silent(clients[index]):
+                self._count_as_asked(index)
+        unasked = self.backlog.unasked()
+        self._visiting = bool(unasked) and self.relays.index(relay) not in unasked
+        self._relay = clients[unasked[0]] if self._visiting else relay
+        self._index = self.relays.index(self._relay)
+        self.uplink = self._core.uplinks[self._index]
+
+    def _visit_is_due(self) -> bool:
+        """Return False also while the lane goes from relay to relay anyway, to find a holder."""
+        return bool(self.backlog.unasked()) and not self.backlog.signed[0].refusals
+
+    def _count_as_asked(self, index: int, batch: Sequence[QueuedMessage] = ()) -> None:
+        for message in batch or self.backlog.signed:
+            if message.asked:
+                message.asked |= {index}
+
+    async def _await_gossip(self) -> None:
+        """Wait until a visited relay has the slots too, or it would store a rival for them."""
+        taken = [x.seq for x in self.backlog.disputed() if x.slot in EXCUSED and not x.vacancy]
+        with self._runtime.timeout(min(_GOSSIP_S, self.relays.failover_s / 2)):
+            while self.end.claims.get(self._index, 0) < max(taken, default=0):
+                await self._runtime.sleep(_GOSSIP_POLL_S)
+                head, _ = await self._relay.head_and_readiness(self._lane)
+                self.end.claims[self._index] = head.latest_seq
 
     async def review_any(self) -> None:
         """Review the lane at the first relay that answers."""
@@ -280,8 +315,14 @@ class Courier:
             if self._start is not StartStep.DONE:
                 await prepare()
             await self.use_current()
+            if self._visiting:
+                await self._await_gossip()
             return await self._send_batch()
         except FAULTS as fault:
+            if self._visiting:
+                self._count_as_asked(self._index)
+                self._failing.add(self._index)
+                return None
             if self._is_retried and isinstance(fault, ClientRefusedError) and is_busy(fault):
                 return self._busy(fault)
             self._failing.add(self._index)
@@ -293,6 +334,8 @@ class Courier:
         if self.recorder.has_files:
             await self.recorder.admit()
         wanted = self.submitter.window
+        if self.backlog.signed:
+            wanted = max(wanted, min(len(self.backlog.disputed()), self.submitter.window_max))
         while not (allowed := self._pace.allowed(wanted, runtime.now()))[0]:
             await runtime.sleep(allowed[1])
         congestion, uplink, count = self._core.congestion, self.uplink, allowed[0]
@@ -312,7 +355,8 @@ class Courier:
                 await self._core.batches.acquire()
                 self.has_batch = True
                 # The client may have left the relay while this lane waited.
-                if not self.relays.several or self._attempts.next_relay() is self._relay:
+                stays = not self.relays.several or self._visiting
+                if stays or self._attempts.next_relay() is self._relay:
                     answer = await self._sign_and_send(count, lead_ms)
             finally:
                 if self.has_batch:
@@ -370,6 +414,9 @@ class Courier:
         taken = len(batch) - len(refused)
         if taken:
             self.state.confirmed(self._relay)
+            self._has_stored = True
+            self.end.claims.clear()
+            self._stay_here()
         elif self.state.phase is CourierPhase.ASSUMED and not unclear:  # else a review follows now
             self.state.refuted()
         self._pace.spent(taken, self._runtime.now())
@@ -386,6 +433,10 @@ class Courier:
             await self._review(unclear)
         if all([each.outcome for each in batch]) or self._park():  # noqa: C419  one call in all
             return None
+        if self._visiting:
+            self._count_as_asked(self._index, batch)
+        if self._visiting or (unclear and self._visit_is_due()):
+            return None
         answer = self.backlog.needs_another_relay(batch) if self.relays.several else None
         if answer is not None and not (stays and answer.stored):
             # It answers but does not store. There is a pause once all have been tried.
@@ -394,6 +445,16 @@ class Courier:
                 ClientUnreachableError(reason, where=self.relays.places[self._index])
             )
         return refused[0].retry_after_ms / 1000 if refused else 0.0
+
+    def _stay_here(self) -> None:
+        """Move the client, if the relay that has stored a message was only visited."""
+        if not self._visiting:
+            return
+        reason = f"it refused what another relay stores: {self.trouble}"
+        self.relays.leave(self.relays.current, reason, to=self._relay)
+        self._visiting = False
+        for message in self.backlog.signed:
+            message.asked = frozenset()
 
     # The review.
 
@@ -411,12 +472,22 @@ class Courier:
             self._sender.lanes_were_new = plain and not status.head.latest_seq
         if self.state.first_batch_is_void(status.head):
             backlog.unsign()
+        if seqs := backlog.slots_to_read(refused, status.head, status.holes):
+            backlog.shown(refused, await self.end.signed_headers(relay, min(seqs), max(seqs)))
+        head = await self.end.proven(relay, status.head)
+        # A sender that has stored a message knows the lane, until all relays say otherwise.
+        if (self.is_started and not self._has_stored) or any(
+            x.slot in EXCUSED and not x.vacancy and backlog.is_unanimous(x, self._index)
+            for x in refused
+        ):
+            head = self.end.believed(head)
         self.state.confirmed(relay)
         backlog.signer.policy_hash = self._sender.policy_hash or status.policy_hash
-        self.end.note(status.head)
-        if seqs := [each.seq for each in backlog.doubtful(refused, status.head)]:
-            await self._read_slots(min(seqs), max(seqs))
-        backlog.review(refused, status.head, status.holes, self.timestamps.now_ms(), self._index)
+        twins = backlog.twins
+        backlog.review(refused, head, self.timestamps.now_ms(), self._index)
+        # Two twins and no other sign of a second process: no other relay can disprove them.
+        if 0 < twins < backlog.twins and not backlog.shared:
+            self.relays.leave(relay, "it calls new messages duplicates")
         self._settle()
 
     def _follow_limits(self, limits: Limits, policy_rate: tuple[int, int] | None) -> None:
@@ -431,16 +502,6 @@ class Courier:
                     use = await self._relay.quota(quota.account)
                     fee.follow(quota.account, use.messages_used, use.bytes_used)
         self._sender.quotas_followed = True
-
-    async def _read_slots(self, first: int, last: int) -> None:
-        query = Query(namespace_id=self._lane, after_seq=first - 1, to_seq=last)
-        while True:
-            page = await self._relay.page(query)
-            for stored in page.messages:
-                self.backlog.slot_has(stored.header)
-            if not page.has_more:
-                return
-            query = replace(query, cursor=page.next_cursor)
 
     # Outcomes.
 
@@ -472,6 +533,6 @@ class Courier:
         if ended:
             self.progress_at = self._sender.progress_at = self._runtime.now()
             self._overloaded = None
-            if worked:
+            if worked and not self._visiting:
                 self._attempts.worked(self._relay)
         self._settled(ended)

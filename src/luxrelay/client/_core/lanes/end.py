@@ -2,24 +2,32 @@
 
 There are three sources: the heads of the relays (`HeadPoll`), the *mark* in which this machine
 remembers the last acknowledged sequence, and the record of an earlier run. The highest counts,
-because a sequence must never be signed twice.
+because a sequence must never be signed twice. A head beyond the other two needs a signed header;
+without one it is only a *claim*, which `believed_end` weighs against those of the other relays.
 """
 
 from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from luxrelay.bus import MsgHeader
 from luxrelay.bus.answers import Head
 from luxrelay.client._core.activity import LOG
+from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes import sender as senders
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.head_poll import HeadPoll, heads_needed
+from luxrelay.client._core.lanes.proof import believed_end, has_deleted
 from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._core.ports import LaneRelay
-from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
+from luxrelay.client._core.relay_choice import FAULTS, RelayChoice, may_retry
+from luxrelay.client.calls import Query
+from luxrelay.errors import ClientRefusedError
 
 if TYPE_CHECKING:
     from luxrelay.client._state.recorder import Recorder
@@ -49,16 +57,73 @@ class LaneEnd:
         """The mark before any relay was asked for the head."""
         self._newest_ms = 0
         """The newest timestamp in the heads that relays have given."""
+        self.claims: dict[int, int] = {}
+        """The heads that relays, by index, have given since a message was last stored."""
 
     def read_mark(self) -> None:
         """Read `first_mark`, once the network is known."""
         if self._sender.config.remember:
             self.first_mark = self._recorder.mark(self._core.network).read()
 
-    def note(self, head: Head) -> None:
-        """Take account of a relay's head."""
+    async def signed_headers(
+        self, relay: LaneRelay, first: int, last: int
+    ) -> list[MsgHeader] | None:
+        """Return the key's headers that a relay shows in a range; None if it refuses to be read."""
+        lane, found = self._backlog.signer.namespace_id, dict[bytes, MsgHeader]()
+        while first <= last:
+            query = Query(namespace_id=lane, after_seq=first - 1, to_seq=last)
+            if (page := await self._read(relay, query)) is None:
+                return None
+            headers, has_more = page
+            found |= {each.content_id: each for each in headers}
+            # Not by the relay's cursor, which need never end.
+            highest = max((each.seq for each in headers), default=0)
+            first = highest + 1 if has_more and highest >= first else last + 1
+        return list(found.values())
+
+    async def _read(self, relay: LaneRelay, query: Query) -> tuple[list[MsgHeader], bool] | None:
+        try:
+            page = await patiently(self._core.runtime, partial(relay.page, query))
+        except ClientRefusedError as error:
+            if may_retry(error):
+                raise
+            return None
+        ours = query.namespace_id, self._sender.key.public_field
+        headers = (each.header for each in page.messages)
+        return [x for x in headers if (x.namespace_id, x.sender_pub_key) == ours], page.has_more
+
+    async def proven(self, relay: LaneRelay, head: Head, *, ready: bool = True) -> Head:
+        """Return a relay's head, lowered to what is known here or it can show; note its claim."""
+        index, claimed = self._relays.index(relay), head.latest_seq
+        self.claims[index] = claimed
+        if claimed <= self._known():
+            if not ready:  # one that is refilling contradicts nobody
+                del self.claims[index]
+        else:
+            shown = await self.signed_headers(relay, claimed, claimed)
+            if shown == [] and not has_deleted(head, claimed):
+                # It has no reason to show nothing, so it ends with the newest that it does show.
+                lane = self._backlog.signer.namespace_id
+                page = await self._read(relay, Query(namespace_id=lane, limit=1, descending=True))
+                shown = page and page[0]
+            seq = max((each.seq for each in shown or ()), default=0)
+            self.claims[index] = seq or claimed
+            head = replace(head, latest_seq=max(seq, self._backlog.spent))
         self.last_seq = max(self.last_seq, head.latest_seq)
         self._newest_ms = max(self._newest_ms, head.latest_timestamp)
+        return head
+
+    def believed(self, head: Head) -> Head:
+        """Return a `proven` head, raised to what the relays' claims together support."""
+        known = max(self._known(), head.latest_seq)
+        seq = believed_end(known, self.claims.values())
+        if seq <= known or self._sender.key_is_new:
+            return head
+        self.last_seq = seq
+        return replace(head, latest_seq=seq)
+
+    def _known(self) -> int:
+        return max(self.first_mark, self._backlog.spent, self._backlog.signer.next_seq - 1)
 
     async def find(self, own: LaneRelay, clock_offset_ms: int) -> None:
         """Continue after the highest sequence that the relays have or this machine remembers.
@@ -84,14 +149,19 @@ class LaneEnd:
                 await poll.until_ready([own, *relays.others(own)], needed)
             if len(poll.ready) < needed:
                 self._warn_of_unknown_end(len(poll.ready), needed)
+        if believed_end(self._known(), self.claims.values()) < max(self.claims.values(), default=0):
+            with runtime.timeout(_OTHER_HEADS_S):
+                await poll.ask_once([own])  # its review has not said whether it is ready
+        lane = self._backlog.signer.namespace_id
+        if (head := self.believed(Head(namespace_id=lane, parent_id=lane))).latest_seq:
+            self._backlog.follow(replace(head, latest_timestamp=self._newest_ms))
         # A later mark shows no loss: another process with the key may have published meanwhile.
         if self.first_mark > self.last_seq:
             await self._reconcile_mark(own, clock_offset_ms)
         self.last_seq = max(self.last_seq, self._recorder.remembered())
 
-    def _follow(self, head: Head) -> None:
-        self._backlog.follow(head)
-        self.note(head)
+    async def _follow(self, relay: LaneRelay, head: Head, ready: bool) -> None:
+        self._backlog.follow(await self.proven(relay, head, ready=ready))
 
     def _warn_of_unknown_end(self, heard: int, needed: int) -> None:
         LOG.log(

@@ -7,7 +7,7 @@ that is refilling a new disk has forgotten it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -28,14 +28,14 @@ def heads_needed(relays: int, replicas: int) -> int:
 
 
 class HeadPoll:
-    """Asks relays for the head of a lane, and gives each to ``follow``."""
+    """Asks relays for the head of a lane, and gives each to ``follow`` with its readiness."""
 
     def __init__(
         self,
         core: ClientCore[Any],
         relays: RelayChoice[LaneRelay],
         lane: NamespaceId,
-        follow: Callable[[Head], None],
+        follow: Callable[[LaneRelay, Head, bool], Awaitable[None]],
     ) -> None:
         self._core, self._relays = core, relays
         self._lane = lane
@@ -65,7 +65,7 @@ class HeadPoll:
         with suppress(*FAULTS):
             await self._core.limits(self._relays, relay)  # refuses one of another network
             head, ready = await relay.head_and_readiness(self._lane)
-            self._follow(head)
+            await self._follow(relay, head, ready)
             if ready:
                 self.ready.add(relay)
         self.unanswered.discard(relay)

@@ -20,6 +20,7 @@ from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._core.ports import LaneStatus
 from luxrelay.client.calls import Query
 from luxrelay.client.values import Checks, Page
+from luxrelay.errors import ClientRefusedError
 
 ATTEMPTS_MAX: Final = 4
 """Answers in a row that settle nothing and name no pause, as when another process has the key."""
@@ -117,9 +118,9 @@ class PlainRelay(ABC):
         return (await self.lane_status(lane, lane)).head, True
 
     async def page(self, query: Query) -> Page:
-        """Return nothing, so a message whose answer was lost keeps an unknown outcome."""
+        """Refuse, so the relay is believed like one that the token may not read."""
         del query
-        return Page(messages=(), complete=False, has_more=False, next_cursor="")
+        raise ClientRefusedError("the relay cannot be read")
 
     async def carried_topics(self) -> Sequence[str]:
         """Return nothing."""

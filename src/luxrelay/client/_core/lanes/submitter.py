@@ -101,6 +101,7 @@ class Submitter:
             raise
         except ClientRefusedError as error:
             certain = not may_have_stored(error)
+            self._backlog.refused(batch, self._relays.index(relay))
             over_budget = is_over_budget(error)  # once, it may be for the costs of other lanes
             if not certain or (over_budget and self._was_over_budget):
                 self._halve(batch)

@@ -1,0 +1,148 @@
+// A publisher believes signatures, and goes on where an honest relay has none to show.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { decodeHeader } from "../dist/header.js";
+import { memoryStore } from "../dist/store.js";
+import { a, b, inSequence, keyNumber, Network, openPublisher, openSubscriber } from "./support.js";
+import { put, signed, storedIn, strict } from "./support.js";
+
+const key = keyNumber(7);
+const forbidden = () => Response.json({ code: "gateway.scope" }, { status: 403 });
+const emptyPage = () => new Response("", { headers: { "luxrelay-page": "{}" } });
+const isRead = (url) => /namespaces\/\w+\/messages/.test(url);
+const open = (t, network, relays, more) =>
+  openPublisher(t, { relay: network.connect(relays), key, store: memoryStore(), ...more });
+
+/** Has the next publishes stored, and answered with a code. */
+function deny(network, code, times = 1, stores = true) {
+  const receipt = { verdict: "ignore", stored: code === 1207, code, reason: "no" };
+  const answer = async (forward) => {
+    if (stores) await (await forward()).arrayBuffer();
+    return Response.json({ receipts: [receipt] });
+  };
+  network.onPublish.push(...Array(times).fill(answer));
+}
+
+/** Returns the sequence of each distinct header that has left. */
+function numbers({ published }) {
+  const headers = published.map(({ body }) => decodeHeader(body.subarray(26, 26 + Buffer.from(body).readUInt16BE(20))));
+  return [...new Map(headers.map(({ contentId, seq }) => [contentId, seq])).values()];
+}
+
+/** Changes the heads that a relay gives. */
+function editHeads(network, liar, changes) {
+  const others = network.onRequest;
+  network.onRequest = async (url, relay) => {
+    if (relay !== liar || !/namespaces\/\w+$/.test(url)) return others(url, relay);
+    const head = await (await fetch(url, { headers: { Authorization: `Bearer ${relay.token}` } })).json();
+    return Response.json({ ...head, ...changes });
+  };
+}
+
+for (const code of [1208, 1003]) {
+  test(`a message that is refused with ${code} and shown is stored`, async (t) => {
+    const network = new Network();
+    const publisher = await open(t, network, [a]);
+    deny(network, code, 3);
+    assert.equal((await publisher.publish("order")).seq, 1);
+    assert.deepEqual(numbers(network), [1]);
+  });
+
+  for (const read of [forbidden, emptyPage]) {
+    test(`after ${code} and ${read.name} the same bytes go to the next relay`, async (t) => {
+      const network = new Network();
+      const publisher = await open(t, network, [a, b]);
+      network.onRequest = (url, relay) => (relay === a && isRead(url) ? read() : undefined);
+      deny(network, code);
+      await publisher.publish("order");
+      await publisher.publish("next");
+      assert.deepEqual(numbers(network), [1, 2]);
+      assert.deepEqual(await storedIn(b, publisher.lane), inSequence(["order", "next"]));
+    });
+  }
+}
+
+test("a duplicate at the next relay is ours if the first has got the bytes", async (t) => {
+  const network = new Network();
+  const publisher = await open(t, network, [a, b]);
+  deny(network, 1211);
+  deny(network, 1207);
+  await publisher.publish("order");
+  assert.deepEqual(numbers(network), [1]);
+});
+
+for (const [name, code, read, more, signedAs] of [
+  ["that shows nothing", 1208, emptyPage, {}, [1]],
+  ["that reports duplicates", 1207, emptyPage, {}, [1, 2]],
+  ["and a key that nobody shares", 1208, forbidden, { key: undefined }, [1]],
+]) {
+  test(`a lone liar ${name}`, async (t) => {
+    const network = new Network();
+    const publisher = await open(t, network, [a], more);
+    network.onRequest = (url) => (isRead(url) ? read() : undefined);
+    deny(network, code, 9);
+    await assert.rejects(publisher.publish("order"), /may have been/);
+    assert.deepEqual(numbers(network), signedAs);
+  });
+}
+
+for (const mayRead of [true, false]) {
+  test(`publishers with one key lose nothing, reading ${mayRead}`, async (t) => {
+    const network = new Network();
+    network.onRequest = (url) => (isRead(url) && !mayRead ? forbidden() : undefined);
+    const publisher = await open(t, network, [a, b]);
+    for (const seq of [1, 4]) {
+      const theirs = [seq, seq + 1].map((each) => signed(t, key, each, "theirs"));
+      for (const relay of [a, b]) await put(relay, ...theirs);
+      assert.equal((await publisher.publish("order")).seq, seq + 2);
+    }
+    assert.equal((await storedIn(a, publisher.lane)).length, 6);
+  });
+}
+
+test("a refusal of all relays leaves no gap", async (t) => {
+  const network = new Network();
+  const publisher = await open(t, network, [a, b]);
+  deny(network, 1003, 3, false);
+  await assert.rejects(publisher.publish("order"), { verdictCode: 1003 });
+  await publisher.publish("next");
+  assert.deepEqual(await storedIn(a, publisher.lane), inSequence(["next"]));
+});
+
+for (const [name, relays, changes, seq] of [
+  ["a second relay's head without proof is not followed", [a, b], { latestSeq: 9 }, 3],
+  ["nor is a first relay's", [b, a], { latestSeq: 1e6 }, 3],
+  ["nor a lone relay's that shows an earlier end", [b], { latestSeq: 1e6 }, 3],
+  ["a lone relay whose messages have expired is believed", [b], { latestSeq: 9, floorSeq: 9 }, 10],
+]) {
+  test(name, async (t) => {
+    const earlier = [1, 2].map((each) => signed(t, key, each, "earlier"));
+    for (const relay of [a, b]) await put(relay, ...earlier);
+    const network = new Network();
+    editHeads(network, b, changes);
+    assert.equal((await (await open(t, network, relays)).publish("order")).seq, seq);
+  });
+}
+
+test("a tie on signatures names both sides, for readers too", async (t) => {
+  const message = new RegExp(`not bound at ${a.url}; bound to "closed" at ${strict.url}`);
+  for (const opening of [openPublisher, openSubscriber]) {
+    await assert.rejects(opening(t, { relay: new Network().connect([a, strict]) }), { message });
+  }
+});
+
+test("most relays decide on signatures", async (t) => {
+  const network = new Network();
+  await (await open(t, network, [strict, a, b])).publish("order");
+  assert.deepEqual(
+    network.published.map(({ url }) => new URL(url).origin),
+    [a.url],
+  );
+});
+
+test("the client's own setting decides against its relay", async (t) => {
+  const network = Object.assign(new Network(), { onLimits: (limits) => (limits.signing = "literal") });
+  const publisher = await openPublisher(t, { relay: network.connect([strict], { boundNetwork: "closed" }) });
+  assert.equal((await publisher.publish("order")).seq, 1);
+});
