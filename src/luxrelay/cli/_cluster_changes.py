@@ -15,7 +15,7 @@ from luxrelay.cli._running_relay import status_of
 from luxrelay.cli.arguments import SubParsers, add_command, add_timeout, local_path, whole_number
 from luxrelay.cli.output import print_json, printable
 from luxrelay.client.connection import RELAYS_MAX
-from luxrelay.errors import ConfigError, UsageError
+from luxrelay.errors import ConfigError, LuxRelayError, UsageError
 from luxrelay.node._cluster.certificates import AUTHORITY_KEY_FILE
 from luxrelay.node._cluster.folder import (
     ClusterMember,
@@ -88,7 +88,8 @@ def _register_can_stop(actions: SubParsers) -> None:
     parser = add_command(
         actions,
         "can-stop",
-        "say whether enough ready peers hold a relay's messages; exit 1 if it must not be stopped",
+        "say whether enough ready peers hold a relay's messages and reach each other; exit 1 "
+        "if it must not be stopped",
         "luxrelay cluster can-stop --config relay.toml",
         _can_stop,
     )
@@ -118,8 +119,16 @@ def _can_stop(arguments: argparse.Namespace) -> int:
 
     config = load_config(arguments.config, os.environ)
     deadline = Deadline(arguments.wait_s)
-    while (verdict := can_stop(config, arguments.replicas, arguments.timeout_s)).objections:
-        if len(config.sync_peers) < arguments.replicas or not deadline.pause(_AGAIN_S):
+    while True:
+        try:
+            verdict = can_stop(config, arguments.replicas, arguments.timeout_s)
+        except LuxRelayError:
+            # A busy store may open next time, and a hook that fails stops the relay at once.
+            if deadline.pause(_AGAIN_S):
+                continue
+            raise
+        hopeless = len(config.sync_peers) < arguments.replicas
+        if not verdict.objections or hopeless or not deadline.pause(_AGAIN_S):
             break
     if arguments.json:
         peers = [{"address": x.address, "counts": x.counts, "state": x.text} for x in verdict.peers]

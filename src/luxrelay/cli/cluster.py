@@ -10,9 +10,10 @@ import shutil
 import tempfile
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from luxrelay import __version__
 from luxrelay._model.groups import DEAD_LETTERS, GROUP_NAME, GROUP_NAME_RULE
@@ -23,11 +24,12 @@ from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_nu
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.client.connection import RELAYS_MAX
 from luxrelay.errors import ConfigError, UsageError
-from luxrelay.keyfile import read_or_create
+from luxrelay.keyfile import create_key_file, read_key_file, read_or_create
 from luxrelay.node._cluster.authority import CERTIFICATE_DAYS
 from luxrelay.node._cluster.certificates import Holder, create
 from luxrelay.node._cluster.compose import compose_deployment, compose_relays
 from luxrelay.node._cluster.containers import DATA_DIR, Deployment
+from luxrelay.node._cluster.folder import grown_file
 from luxrelay.node._cluster.kubernetes import kubernetes_deployment, kubernetes_relays
 from luxrelay.node._cluster.plan import (
     APP_TOKEN_FILE,
@@ -41,7 +43,7 @@ from luxrelay.node._cluster.plan import (
     plan_relays,
 )
 from luxrelay.node._config.retention import bounds_text
-from luxrelay.node.config import load_config
+from luxrelay.node.config import NodeConfig, load_config
 from luxrelay.node.folder import IDENTITY_FILE, peer_id_of
 
 _RELAYS: Final = 3
@@ -92,6 +94,14 @@ def _register_init(actions: SubParsers) -> None:
         metavar="TOPIC=GROUP",
         help="topic that is a work queue for a consumer group, with a topic for its dead letters; "
         "both keep messages for a week; repeatable",
+    )
+    init.add_argument(
+        "--from",
+        dest="source",
+        type=local_path,
+        metavar="FILE",
+        help="grow the lone relay of this file: it becomes relay-1, with its data, identity and "
+        "tokens, and all relays get its topics and settings",
     )
     where = init.add_mutually_exclusive_group()
     where.add_argument(
@@ -183,7 +193,8 @@ def _init(arguments: argparse.Namespace) -> int:
     for topic, group in dict.fromkeys(arguments.queue):
         queues.setdefault(topic, []).append(group)
     topics = [*arguments.topic, *(x + end for x in queues for end in ("", DEAD_LETTERS))]
-    if not (topics or arguments.pattern):
+    lone = _lone_relay(arguments, topics)
+    if not (topics or arguments.pattern or lone):
         hint = "give --topic or --queue, or --pattern '**' for every topic"
         raise UsageError("a topic is required", where="--topic", hint=hint)
     in_containers = bool(arguments.compose or arguments.kubernetes)
@@ -199,10 +210,36 @@ def _init(arguments: argparse.Namespace) -> int:
         tls=arguments.tls or not relays[0].is_local,
         in_containers=in_containers,
     )
+    if lone is not None:
+        config = lone.config
+        named = [each.content_topic for each in config.namespaces if each.content_topic]
+        plan = replace(plan, topics=named, patterns=config.patterns)
+        plan = replace(plan, network=config.network, network_id=config.network_id)
     deployment = _deployment(plan, arguments)
-    peer_ids = _write_whole(plan, deployment.files if deployment else {}, arguments.out)
+    peer_ids = _write_whole(plan, deployment.files if deployment else {}, arguments.out, lone)
     _report(plan, deployment, peer_ids, arguments)
     return 0
+
+
+class _LoneRelay(NamedTuple):
+    path: Path
+    config: NodeConfig
+
+
+def _lone_relay(arguments: argparse.Namespace, topics: list[str]) -> _LoneRelay | None:
+    """Return the relay of ``--from``, if that is given."""
+    if arguments.source is None:
+        return None
+    if topics or arguments.pattern or arguments.compose or arguments.kubernetes:
+        what = "a relay that grows keeps its topics, and stays on its machine"
+        raise UsageError(
+            what, where="--from", hint="leave out the options of topics and containers"
+        )
+    config = load_config(arguments.source)
+    if config.gossip_peers or config.sync_peers:
+        hint = "`luxrelay cluster add` adds a relay to a cluster"
+        raise UsageError("the relay has peers already", where=str(arguments.source), hint=hint)
+    return _LoneRelay(arguments.source, config)
 
 
 def _on_hosts(arguments: argparse.Namespace) -> list[PlannedRelay]:
@@ -239,7 +276,9 @@ def _deployment(plan: ClusterPlan, arguments: argparse.Namespace) -> Deployment 
     return compose_deployment(plan, image) if arguments.compose else None
 
 
-def _write_whole(plan: ClusterPlan, files: Mapping[str, str], out: Path) -> dict[str, str]:
+def _write_whole(
+    plan: ClusterPlan, files: Mapping[str, str], out: Path, lone: _LoneRelay | None
+) -> dict[str, str]:
     """Make the folder, complete or not at all; return the peer ids by name."""
     try:
         if out.exists() and any(out.iterdir()):
@@ -252,7 +291,7 @@ def _write_whole(plan: ClusterPlan, files: Mapping[str, str], out: Path) -> dict
         make_folder(parent)
         draft = Path(tempfile.mkdtemp(prefix=".cluster.", dir=parent))
         try:
-            peer_ids = _write(plan, draft)
+            peer_ids = _write(plan, draft, lone)
             for name, text in files.items():
                 write_whole(draft / name, text.encode())
             if out.exists():  # it may be the working directory or a mount point, so it stays
@@ -268,13 +307,21 @@ def _write_whole(plan: ClusterPlan, files: Mapping[str, str], out: Path) -> dict
     return peer_ids
 
 
-def _write(plan: ClusterPlan, out: Path) -> dict[str, str]:
+def _write(plan: ClusterPlan, out: Path, lone: _LoneRelay | None) -> dict[str, str]:
     peer_ids = {}
+    first, *others = (out / relay.name / KEYS_FOLDER for relay in plan.relays)
+    if lone is not None:
+        make_folder(first)
+        create_key_file(
+            first / IDENTITY_FILE, read_key_file(lone.config.tokens_dir / IDENTITY_FILE)
+        )
+        if (kept := lone.config.tokens_dir / TOKENS_FILE).exists():
+            write_whole(first / TOKENS_FILE, kept.read_bytes())
     for relay in plan.relays:
         make_folder(keys := out / relay.name / KEYS_FOLDER)
         peer_ids[relay.name] = peer_id_of(read_or_create(keys / IDENTITY_FILE))
-    first, *others = (out / relay.name / KEYS_FOLDER for relay in plan.relays)
-    token, _ = TokenFile(first, 1).new("app", ("read", "publish"), time.time_ns() // 1_000_000)
+    tokens = TokenFile(first, lone.config.gateway.tokens_max if lone else 1)
+    token, _ = tokens.new("app", ("read", "publish"), time.time_ns() // 1_000_000)
     write_whole(out / APP_TOKEN_FILE, f"{token}\n".encode())
     for keys in () if plan.in_containers else others:  # containers mount the first relay's
         write_whole(keys / TOKENS_FILE, (first / TOKENS_FILE).read_bytes())
@@ -283,7 +330,11 @@ def _write(plan: ClusterPlan, out: Path) -> dict[str, str]:
         create(out, [*holders, Holder.spark(out)], datetime.now(UTC))
     for relay in plan.relays:
         path = out / relay.name / CONFIG_FILE
-        write_whole(path, plan.configuration(relay, peer_ids).encode())
+        text = plan.configuration(relay, peer_ids)
+        if lone is not None:
+            data_dir = lone.config.data_dir if relay is plan.relays[0] else None
+            text = grown_file(lone.path, text, path.parent, data_dir)
+        write_whole(path, text.encode())
         try:
             load_config(path)
         except ConfigError as error:
@@ -325,6 +376,7 @@ def _report(
         start = (
             "Start each relay:" if local else "Copy each relay's folder to its host, and start it:"
         )
+        lines += ["", f"Stop the relay of {arguments.source}."] * bool(arguments.source)
         lines += ["", start, *(f"  luxrelay node run --config {shlex.quote(x[3])}" for x in rows)]
         lines += ["Then, for an application:"]
     else:
@@ -338,7 +390,7 @@ def _report(
     urls, token = ",".join(gateways), str(out / APP_TOKEN_FILE)
     lines += [f"  luxrelay context add cluster {shlex.join((urls, '--token-file', token))}"]
     lines += ["  luxrelay context use cluster"]
-    topic = plan.topics[0] if plan.topics else re.sub(r"\*+", "first", plan.patterns[0])
+    topic = [*plan.topics, *(re.sub(r"\*+", "first", x) for x in plan.patterns), "TOPIC"][0]
     lines += [f"  luxrelay pub {shlex.quote(topic)} hello --replicas 2"]
     if plan.tls:
         lines += _cluster_certificates.spark_lines(spark)

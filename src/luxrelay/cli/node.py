@@ -21,7 +21,6 @@ from luxrelay.node._health.open_paths import open_paths
 from luxrelay.node._parts.certificates import key_file_doubts
 from luxrelay.node.config import NodeConfig, load_config, problems_of, unknown_variables
 from luxrelay.node.folder import IDENTITY_FILE, DataFolder, peer_id_of
-from luxrelay.node.policies import load_registry
 from luxrelay.node.settings import PROFILES
 
 _FILE: Final = "relay.toml"
@@ -35,7 +34,11 @@ def register(commands: SubParsers) -> None:
     actions = node.add_subparsers(dest="action", metavar="ACTION", required=True)
     for name, summary, run in (
         ("run", "run a relay until SIGTERM or Ctrl-C", _run),
-        ("check", "check a configuration file and report all problems", _check),
+        (
+            "check",
+            "check a configuration and the files that a start reads; report all problems",
+            _check,
+        ),
     ):
         parser = add_command(actions, name, summary, f"luxrelay node {name} --config {_FILE}", run)
         parser.add_argument(
@@ -111,9 +114,11 @@ def _id(arguments: argparse.Namespace) -> int:
 
 def _check(arguments: argparse.Namespace) -> int:
     from luxrelay.node._certificates.in_use import Certificates  # noqa: PLC0415  imports libp2p
+    from luxrelay.node._lifecycle.preflight import start_problems  # noqa: PLC0415  as above
 
     problems = problems_of(arguments.config, os.environ)
     config = None if problems else load_config(arguments.config, os.environ)
+    problems += start_problems(config, wall_ms()) if config else ()
     doubts = [*unknown_variables(os.environ), *(config.warnings if config else ())]
     doubts += [*key_file_doubts(config.gateway), *open_paths(config)] if config else ()
     doubts += deletion_warnings(config, wall_ms()) if config else ()
@@ -123,8 +128,6 @@ def _check(arguments: argparse.Namespace) -> int:
         else:
             doubts.append(f"{each.text}; {each.remedy}")
     if arguments.json:
-        if config is not None:
-            load_registry(config)
         shown = [{"where": p.where, "what": p.what, "hint": p.hint} for p in problems]
         print_json({"problems": shown, "doubts": doubts})
         return 1 if problems else 0
@@ -134,7 +137,6 @@ def _check(arguments: argparse.Namespace) -> int:
         for problem in problems:
             print(f"luxrelay: {printable(str(problem))}", file=sys.stderr)
         return 1
-    load_registry(config)
     print(f"{arguments.config}: well-formed; profile {config.profile}, {_carried(config)}")
     return 0
 

@@ -1,4 +1,4 @@
-"""node token new, list, revoke, revoke-user: tokens of a node's gateway.
+"""node token new, list, revoke, revoke-user, bans: tokens of a node's gateway.
 
 The commands change the token file in the node's data folder; a running node knows a new token at
 once and forgets a revoked one within a second.
@@ -7,6 +7,7 @@ once and forgets a revoked one within a second.
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import time
 from contextlib import suppress
@@ -16,7 +17,7 @@ from pathlib import Path
 from luxrelay._os.files import write_whole
 from luxrelay._parsing.text import is_text
 from luxrelay._relay.access.revocations import USER_ID, Revocations, user_id
-from luxrelay._relay.access.tokens import Token, TokenFile
+from luxrelay._relay.access.tokens import TOKENS_FILE, Token, TokenFile
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import print_json, printable, table
 from luxrelay.errors import TokenFileError, UsageError
@@ -129,7 +130,15 @@ def register(actions: SubParsers) -> None:
         help="also refuse the tokens that are issued in the next N days; the command without "
         "this option lifts that",
     )
-    for command in (new, shown, revoke, revoke_user):
+    bans = add_command(
+        commands,
+        "bans",
+        "list the end users that `revoke-user --days` has banned, by the hashes of their names",
+        "luxrelay node token bans --config relay.toml alice",
+        _bans,
+    )
+    bans.add_argument("user", nargs="?", metavar="USER", help="only this user")
+    for command in (new, shown, revoke, revoke_user, bans):
         command.add_argument(
             "--config",
             type=local_path,
@@ -221,37 +230,93 @@ def _revoke(arguments: argparse.Namespace) -> int:
         print_json(token.view())
     else:
         print(f"{token.id} ({token.name}) is revoked")
+    if load_config(arguments.config).gossip_peers:
+        words = f"the relay's peers accept the token until they have this {TOKENS_FILE}"
+        print(f"luxrelay: {words}", file=sys.stderr)
     return 0
 
 
 def _revoke_user(arguments: argparse.Namespace) -> int:
-    name, config = arguments.user, load_config(arguments.config)
-    if not name or not is_text(name):
-        raise UsageError("expected a subject or a token's name", where="USER")
+    name, config = arguments.user, load_config(arguments.config, os.environ)
+    users = _ids_of(name)
     DataFolder(config.data_dir, config.keys_dir).identity()
     gateway, wait_s = config.gateway, config.gateway.token_lock_ms / 1000
     revocations, now_ms = Revocations(config.data_dir, lock_wait_s=wait_s), time.time_ns() // 10**6
-    # A subject may look like a group's owner, so both readings are revoked.
-    kind, _, owner = name.partition(":")
-    for user in [user_id(name), *([owner] if kind == "user" and USER_ID.fullmatch(owner) else [])]:
+    banned_ms = max(_bans_of(revocations, users, now_ms).values(), default=0)
+    for user in users:
         made = revocations.revoke(
             user, now_ms, arguments.days * 86_400_000, gateway.jwt_lifetime_max_ms
         )
     # Also from the token file, which a relay of an earlier release reads too.
     tokens, removed = TokenFile(config.tokens_dir, gateway.tokens_max, lock_wait_s=wait_s), []
-    for token in tokens.list():
-        if token.limit and token.name == name:
-            with suppress(TokenFileError):  # in a container the file is read-only
-                removed.append(tokens.revoke(token.id).id)
-    if arguments.json:
-        print_json({"user": name, "untilMs": made.until_ms, "removedTokens": removed})
-    else:
-        until = datetime.fromtimestamp(made.until_ms // 1000, UTC).isoformat()
-        print(
-            f"the tokens of {printable(name)} that are issued up to {until} are revoked; this "
-            "relay passes that on to its peers while it runs"
+    named = [token for token in tokens.list() if user_id(token.name) in users]
+    limited, spared = [x.id for x in named if x.limit], [x.id for x in named if not x.limit]
+    for token_id in limited:
+        with suppress(TokenFileError):  # in a container the file is read-only
+            removed.append(tokens.revoke(token_id).id)
+    lifted_ms = banned_ms if banned_ms > made.until_ms else None
+    kinds = ["JWTs"] * bool(gateway.jwt_issuer) + ["limited tokens"] * bool(
+        limited or arguments.days
+    )
+    lines = []
+    if kinds:
+        lines.append(
+            f"the {' and '.join(kinds)} of {name} that are issued up to {_time(made.until_ms)} are "
+            "revoked; this relay passes that on to its peers while it runs"
         )
+    if lifted_ms:
+        lines.append(f"the ban of {name} until {_time(lifted_ms)} is lifted")
+    failures = [
+        f"the token {each} has that name and still works, because it is not limited to topics; "
+        f"end it with `luxrelay node token revoke {each}`"
+        for each in spared
+    ]
+    if not lines:
+        failures.append(
+            f"nothing is revoked here: this relay takes no JWTs and has no limited token named "
+            f"{name}; its peers revoke any that they have"
+        )
+    if arguments.json:
+        said = {"user": name, "untilMs": made.until_ms, "removedTokens": removed}
+        print_json(said | {"unlimitedTokens": spared, "liftedBanUntilMs": lifted_ms})
+    else:
+        sys.stdout.writelines(f"{printable(line)}\n" for line in lines)
+    sys.stderr.writelines(f"luxrelay: {printable(line)}\n" for line in failures)
+    return 1 if failures else 0
+
+
+def _bans(arguments: argparse.Namespace) -> int:
+    revocations = Revocations(load_config(arguments.config, os.environ).data_dir)
+    users = None if arguments.user is None else _ids_of(arguments.user)
+    bans = _bans_of(revocations, users, time.time_ns() // 10**6).items()
+    if arguments.json:
+        print_json([{"user": f"user:{user}", "untilMs": until_ms} for user, until_ms in bans])
+    else:
+        print(table(("user", "banned until"), [(f"user:{x}", _time(y)) for x, y in bans]))
     return 0
+
+
+def _ids_of(name: str) -> list[str]:
+    """Return the ids that a name may mean: a subject can look like a group's owner."""
+    if not name or not is_text(name):
+        raise UsageError("expected a subject or a token's name", where="USER")
+    kind, _, owner = name.partition(":")
+    return [user_id(name), *([owner] if kind == "user" and USER_ID.fullmatch(owner) else [])]
+
+
+def _bans_of(revocations: Revocations, users: list[str] | None, now_ms: int) -> dict[str, int]:
+    """Return the ends of the bans in force, of some users or of all."""
+    revocations.check()
+    return {
+        user: each.until_ms
+        for user, each in revocations.current().items()
+        if each.until_ms > max(now_ms, each.made_ms) and (users is None or user in users)
+    }
+
+
+def _time(ms: int) -> str:
+    # A peer may send a time beyond the year 9999.
+    return datetime.fromtimestamp(min(ms // 1000, 253_402_300_799), UTC).isoformat()
 
 
 def _row(token: Token) -> tuple[str, ...]:

@@ -85,13 +85,7 @@ class DataFolder:
         self.restricted: list[str]
         """The paths whose permissions were tightened at opening; the folder itself is ``.``."""
         try:
-            if path.exists() and not path.is_dir():
-                raise NodeError("the data folder is a file", where=str(path), code="store.foreign")
-            names = {entry.name for entry in path.iterdir()} if path.exists() else set()
-            # A first start that was killed leaves the unfinished identity behind, and nothing else.
-            names -= {name for name in names if name.startswith(f".{IDENTITY_FILE}.")}
-            if IDENTITY_FILE not in names and not all(_is_saved_state(path / x) for x in names):
-                raise _without_identity(path, names)
+            _require_ours(path)
             make_folder(path)
             # A folder in the store's place that is none of ours is refused later, and unchanged.
             apart = [self.store] if holds_no_store(self.store) else []
@@ -128,14 +122,7 @@ class DataFolder:
         return key
 
     def _identity_from(self, path: Path) -> SigningKey:
-        if not path.exists():  # a new key would lock the relay out of its peers' lists
-            raise NodeError(
-                f"node.keys_dir has no {IDENTITY_FILE}",
-                where=str(path.parent),
-                hint=f"move the relay's there, or make a new one: luxrelay keys new {path}",
-                code="store.foreign",
-            )
-        key = read_or_create(path)
+        key = _given_identity(path)
         if not os.path.lexists(self.path / IDENTITY_FILE):  # the file marks a data folder as one
             create_key_file(self.path / IDENTITY_FILE, key)
         return key
@@ -168,6 +155,38 @@ class DataFolder:
         if runtime is not None and runtime.pid == os.getpid():
             with suppress(OSError):  # its process id tells a stale file anyway
                 (self.path / RUNTIME_FILE).unlink(missing_ok=True)
+
+
+def _require_ours(path: Path) -> None:
+    """Refuse a folder that is neither empty nor a node's; raises `NodeError` or `OSError`."""
+    if path.exists() and not path.is_dir():
+        raise NodeError("the data folder is a file", where=str(path), code="store.foreign")
+    names = {entry.name for entry in path.iterdir()} if path.exists() else set()
+    # A first start that was killed leaves the unfinished identity behind, and nothing else.
+    names -= {name for name in names if name.startswith(f".{IDENTITY_FILE}.")}
+    if IDENTITY_FILE not in names and not all(_is_saved_state(path / x) for x in names):
+        raise _without_identity(path, names)
+
+
+def _given_identity(path: Path) -> SigningKey:
+    """Return the identity in ``node.keys_dir``."""
+    if not path.exists():  # a new key would lock the relay out of its peers' lists
+        raise NodeError(
+            f"node.keys_dir has no {IDENTITY_FILE}",
+            where=str(path.parent),
+            hint=f"move the relay's there, or make a new one: luxrelay keys new {path}",
+            code="store.foreign",
+        )
+    return read_or_create(path)
+
+
+def _check_folder(path: Path, keys_dir: Path | None) -> None:
+    """Raise what opening a data folder and reading its identity would, and change nothing."""
+    _require_ours(path)
+    if keys_dir is not None:
+        _given_identity(keys_dir / IDENTITY_FILE)
+    elif (path / IDENTITY_FILE).exists():
+        read_or_create(path / IDENTITY_FILE)
 
 
 def peer_id_of(identity: SigningKey) -> str:

@@ -452,7 +452,9 @@ class Node:
             tokens=lambda: self._tokens.fault,
             channels=lambda: {} if self._lent is None else self._lent.totals(),
         )
-        parts.server.report_readiness(lambda: parts.fitness.look().ready, parts.host.peer_id)
+        parts.server.report_readiness(
+            lambda: parts.fitness.look().ready, parts.host.peer_id, parts.peer_fitness.reaches
+        )
         return modules
 
     def _offered(self, parts: Parts) -> list[Service]:

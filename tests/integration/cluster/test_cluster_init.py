@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
+import shutil
 import ssl
 from contextlib import closing
 from pathlib import Path
@@ -11,10 +13,11 @@ from typing import Any
 
 import pytest
 from clusters import Cluster  # in tests/support
+from ports import held_port
 from relay_pages import fill_folder, messages
 from tests.integration.manual.test_docs_commands import blocks, typed
 
-from luxrelay import Publisher, Subscriber, connect
+from luxrelay import Client, Publisher, Subscriber, connect
 from luxrelay.bus import SigningKey
 from luxrelay.cli.main import main
 from luxrelay.node.config import load_config
@@ -76,7 +79,7 @@ def test_the_page(run: Any, tmp_path: Path, capsys: Any, eventually: Any) -> Non
 
 def test_relays_on_several_machines_name_each_other(run: Any) -> None:
     """The page's commands; nothing is started or dialled."""
-    init, *_, grow, shrink = typed(DEPLOY)
+    init, *_, grow, shrink, _ = typed(DEPLOY)
     relays = json.loads(run(f"{init} --json"))["relays"]
     assert relays[2]["gateway"] == "https://relay-3.example.org:9643"
     for relay in relays:
@@ -214,3 +217,91 @@ def test_a_relay_is_replaced_while_the_cluster_runs(run: Any, tmp_path: Path) ->
         run(f"{can_stop} 1", 1)
         run("luxrelay cluster remove relay-1")
     assert len(load_config(Path("cluster/relay-3/relay.toml")).sync_peers) == 1
+
+
+@pytest.mark.slow
+def test_one_relay_with_data_grows_to_three(run: Any, tmp_path: Path) -> None:
+    """The page's command, on loopback; messages, tokens and a group's progress outlast relay-1."""
+    run(f"luxrelay cluster init --topic {TOPIC} --out old")
+    lone = tmp_path / "old/relay-1/relay.toml"
+    lone.write_text(re.sub(r"(?ms)^peers = \[.*?\]\n", "", lone.read_text()))
+    token = Path("old/app.token").read_text().strip()
+    with closing(Cluster(tmp_path / "old")) as old:
+        old.start(1)
+        with Client(connect(old.moved("127.0.0.1:9643"), token)) as client:
+            for text in ("done", "waiting"):
+                client.publish(TOPIC, text)
+            with client.subscribe(TOPIC, group="packers", max_in_flight=1) as jobs:
+                next(jobs).ack()
+        old.stop(1)
+
+    grow = re.sub(r"192\.0\.2\.\d", "127.0.0.1", typed(DEPLOY)[-1])
+    run(grow.replace("relay.toml", str(lone)))
+    files = [f"production/relay-{number}/relay.toml" for number in (1, 2, 3)]
+    assert run(f"luxrelay node id --config {files[0]}") == run(f"luxrelay node id --config {lone}")
+    assert "has peers" in run(f"luxrelay cluster init --from {files[0]}", 1)
+    (tmp_path / "production/relay-1/data").symlink_to(lone.parent / "data")  # where `start` looks
+    with closing(Cluster(tmp_path / "production")) as cluster:
+        cluster.start(1, 2, 3)
+        run(f"luxrelay cluster can-stop --config {files[0]} --wait-s 120")
+        others = [cluster.moved(f"127.0.0.1:{port}") for port in (9663, 9683)]
+        cluster.stop(1)
+        with Client(connect(others, token), replicas=2) as client:
+            assert sorted(each.text for each in client.history(TOPIC)) == ["done", "waiting"]
+            with client.subscribe(TOPIC, group="packers") as jobs:
+                assert next(jobs).text == "waiting"
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_only_way_between_two_relays_must_not_stop(
+    run: Any, capsys: Any, eventually: Any
+) -> None:
+    run(f"luxrelay cluster init --topic {TOPIC}")
+    for number, port in ((1, 9680), (3, 9640)):
+        path = Path(f"cluster/relay-{number}/relay.toml")
+        path.write_text(path.read_text().replace(f"/tcp/{port}/", f"/tcp/{held_port()}/"))
+    can_stop = "luxrelay cluster can-stop --config cluster/relay-{}/relay.toml"
+    with closing(Cluster(Path("cluster").absolute())) as cluster:
+        cluster.start(1, 2, 3)
+        for number in (1, 3):
+            run(f"{can_stop.format(number)} --wait-s 120")
+        for replicas in (1, 2):
+            assert main([*can_stop.format(2).split()[1:], "--replicas", str(replicas)]) == 1
+            assert "has no connection to" in capsys.readouterr().out
+        third = run("luxrelay node id --config cluster/relay-3/relay.toml").strip()
+        log = Path("cluster/relay-1/log")
+        eventually(lambda: f"no connection to {third}" in log.read_text(), every_s=0.5)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_node_check_fails_for_the_files_that_a_start_refuses(run: Any, tmp_path: Path) -> None:
+    """Every file of a relay that has run is emptied, cut short, and given a later version."""
+    run(f"luxrelay cluster init --tls --topic {TOPIC}")
+    home, config = tmp_path / "cluster/relay-1", "cluster/relay-1/relay.toml"
+    with closing(Cluster(home.parent)) as cluster:
+        cluster.start(1)
+        run(f"luxrelay node token revoke-user --config {config} --days 1 bob")
+        cluster.stop(1)
+        for name in ("bans.json", "followed.json"):
+            (home / "data" / name).write_text('{"version": 1}')
+        (home / "log").unlink()
+        intact = shutil.copytree(home, tmp_path / "intact")
+        for path in sorted(each for each in intact.rglob("*") if each.is_file()):
+            data = path.read_bytes()
+            later = re.sub(rb'("version": ?|layout )\d+', rb"\g<1>99", data)
+            if path.name == "relay.toml" or path.name.startswith(("LOG", "OPTIONS")):
+                continue
+            for broken in {b"", data[: len(data) // 2], later} - {data}:
+                shutil.rmtree(home)
+                shutil.copytree(intact, home)
+                (home / path.relative_to(intact)).write_bytes(broken)
+                passes = main(["node", "check", "--config", config]) == 0
+                try:
+                    cluster.start(1)
+                except AssertionError:
+                    assert not passes, (path, broken[:60])
+                else:
+                    cluster.kill(1)
+                    assert passes, (path, broken[:60])

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from luxrelay.cli.main import main
+from luxrelay.errors import StoreError
+from luxrelay.node._cluster import can_stop
 from luxrelay.node.config import load_config
 from luxrelay.node.folder import IDENTITY_FILE
 
@@ -116,3 +119,63 @@ def test_a_token_for_a_gateway_that_is_off(
     path.write_text('[node]\ndata_dir = "data"\n[gateway]\nlisten = "127.0.0.1:0"\n')
     assert main(new) == 0
     assert not capsys.readouterr().err
+
+
+@pytest.fixture
+def lone(tmp_path: Path) -> Path:
+    path = tmp_path / "relay.toml"
+    path.write_text('[node]\ndata_dir = "data"\n[gateway]\nlisten = "127.0.0.1:9643"\n')
+    assert main(["node", "id", "--config", str(path)]) == 0
+    return path
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "code"),
+    [
+        ("revoked-users.json", '{"version": 1,}', 1),
+        ("tokens.json", "", 1),
+        ("identity.pem", "", 1),
+        ("bans.json", '{"version": 99}', 1),
+        ("bans.json", "damaged, which a start sets aside", 0),
+    ],
+)
+def test_check_reads_the_data_folder_and_changes_nothing(lone, name, text, code, capsys):
+    file = lone.parent / "data" / name
+    file.write_text(text)
+    before = sorted(file.parent.iterdir())
+
+    assert main(["node", "check", "--config", str(lone)]) == code
+    assert (name in capsys.readouterr().err) == bool(code)
+    assert sorted(file.parent.iterdir()) == before
+
+
+def test_revoke_user_says_what_it_has_done(lone, capsys):
+    def token(*words):
+        code = main(["node", "token", *words, "--config", str(lone)])
+        return code, *capsys.readouterr()
+
+    token("new", "app", "--scope", "read")
+    token("new", "alice", "--scope", "read", "--topic", "/a")
+
+    code, out, err = token("revoke-user", "app")
+    assert (code, out, "still works" in err) == (1, "", True)
+    code, out, err = token("revoke-user", "alcie")
+    assert (code, out, "nothing is revoked" in err) == (1, "", True)
+    code, out, err = token("revoke-user", "alice", "--days", "3")
+    assert (code, "are revoked" in out, "lifted" in out) == (0, True, False)
+    (ban,) = json.loads(token("bans", "--json")[1])
+    assert ban["user"] in token("bans", "alice")[1]
+    assert token("bans", "bob", "--json")[1].strip() == "[]"
+    code, out, err = token("revoke-user", ban["user"])
+    assert (code, "is lifted" in out) == (0, True)
+    assert token("bans", "--json")[1].strip() == "[]"
+
+
+def test_can_stop_outlasts_an_error_while_it_may_wait(lone, monkeypatch):
+    busy = StoreError("try again", code="store.locked")
+    answers = Mock(side_effect=[busy, busy, can_stop.StopVerdict((), (), ())])
+    monkeypatch.setattr(can_stop, "can_stop", answers)
+    monkeypatch.setattr("luxrelay.cli._cluster_changes._AGAIN_S", 0.01)
+    words = ["cluster", "can-stop", "--config", str(lone)]
+
+    assert (main(words), main([*words, "--wait-s", "60"])) == (1, 0)

@@ -209,12 +209,18 @@ class RelaySyncServer:
         self._pool: ThreadPoolExecutor | None = None
         self._acceptor: GrpcAcceptor | None = None
 
-    def report_readiness(self, ready: Callable[[], bool], peer_id: bytes = b"") -> None:
+    def report_readiness(
+        self,
+        ready: Callable[[], bool],
+        peer_id: bytes = b"",
+        reaches: Callable[[bytes], bool] | None = None,
+    ) -> None:
         """Answer health checks of the service ``luxrelay.ready``; ``ready`` must not block.
 
         By ``peer_id`` the relays that have a link with this one know that they need not poll it.
+        ``reaches`` says whether the relay is connected to the peer of an id.
         """
-        self._health.ready, self._health.peer_id = ready, peer_id
+        self._health.ready, self._health.peer_id, self._health.reaches = ready, peer_id, reaches
 
     def start(self) -> int:
         """Start serving; return the port, which the system chooses if the configured one is 0.

@@ -1,5 +1,6 @@
 """Decides whether a relay can be stopped: enough ready peers must hold what it holds.
 
+They must also reach each other without it.
 The relay's store is read from its folder and the peers are asked at their sync ports, so the answer
 needs no token, and does not depend on whether the relay runs.
 """
@@ -12,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import combinations
 from typing import Final
 
 from luxrelay._relay.clock import wall_ms
@@ -21,6 +23,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus._validity import PolicyHistory, judge
 from luxrelay.bus.seq_ranges import minus, named, union
 from luxrelay.errors import LuxRelayError, StoreError
+from luxrelay.node._catch_up.listed_peers import listed_peers
 from luxrelay.node._parts.certificates import client_tls_of
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig
@@ -30,7 +33,7 @@ from luxrelay.store.durability.folder import MARKER
 from luxrelay.sync import SyncClientConfig
 from luxrelay.sync.heads import SeqRange
 from luxrelay.sync.held import held_spans
-from luxrelay.sync.rpc._readiness import ReadinessClient
+from luxrelay.sync.rpc._readiness import ReadinessClient, is_peer
 
 PAYLOADS_MAX: Final = 64
 """Large payloads of the newest slices that each peer is asked for; they travel after headers."""
@@ -63,6 +66,10 @@ class PeerReadiness:
     text: str
     lacks: Mapping[NamespaceId, int] = field(default_factory=dict)
     """Messages and payloads of this relay that it lacks, by topic."""
+    peer_id: bytes = b""
+    """Empty if it is not among this relay's ``gossip.peers``, or too old to say."""
+    reaches: Mapping[bytes, bool | None] = field(default_factory=dict)
+    """Whether it is connected to each of those; None if it is too old to say."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +107,9 @@ def can_stop(config: NodeConfig, replicas: int, timeout_s: float | None) -> Stop
         if len(peers) < replicas:
             text += f"; in a cluster of {len(peers) + 1}, give --replicas {len(peers)}"
         return StopVerdict([text], peers, notes)
-    topics, objections = topic_names(config.data_dir), []
+    topics, objections = topic_names(config.data_dir), [*_broken_links(ready, replicas)]
+    if any(_linked(*pair) is None for pair in combinations(ready, 2)):
+        notes.append("not all peers can say whether they reach each other; see their /status")
     for parent in held:
         if (holders := sum(parent not in each.lacks for each in ready)) < replicas:
             name = topics.of(parent) or parent.hex()
@@ -108,6 +117,26 @@ def can_stop(config: NodeConfig, replicas: int, timeout_s: float | None) -> Stop
     if (more := len(objections) - _OBJECTIONS_MAX) > 0:
         objections[_OBJECTIONS_MAX:] = [f"the same goes for {more:,} more topics"]
     return StopVerdict(objections, peers, notes)
+
+
+def _linked(one: PeerReadiness, other: PeerReadiness) -> bool | None:
+    """Return whether two peers are connected; None if neither can say."""
+    answers = {one.reaches.get(other.peer_id), other.reaches.get(one.peer_id)} - {None}
+    return any(answers) if answers else None
+
+
+def _broken_links(ready: Sequence[PeerReadiness], replicas: int) -> Iterator[str]:
+    """Yield why the ready peers cannot do without this relay, through which they may talk now."""
+    links = {
+        x.address: {y.address for y in ready if y is x or _linked(x, y) is not False} for x in ready
+    }
+    joined = links[ready[0].address] if ready else set()
+    for _ in ready:
+        joined = joined.union(*(links[each] for each in joined))
+    for address, reached in links.items():
+        # A relay collects receipts only from its own connections.
+        if address not in joined or len(reached) < replicas:
+            yield f"{address} has no connection to {', '.join(sorted(links.keys() - reached))}"
 
 
 def _holdings(config: NodeConfig) -> dict[NamespaceId, _Holdings]:
@@ -157,6 +186,9 @@ def _ask(
         with ReadinessClient(address, config=patience, tls=tls) as client:
             if (ready := client.is_ready()) is False:
                 return PeerReadiness(address, counts=False, text="is not ready; see its /healthz")
+            listed = listed_peers(config)
+            own = next((each for each in listed if is_peer(client, each)), b"")
+            reaches = {each: client.reaches(each) for each in listed - {own}}
             # Two listings in all, where two for each topic would take minutes.
             whole = _listing(client, None) if len(held) > _TOPICS_ASKED_MAX else None
             for parent, ours in held.items():
@@ -166,7 +198,9 @@ def _ask(
     text = "is ready" if ready else "is of a release that does not report readiness"
     if lacks.total():
         text += f", and lacks {lacks.total():,} messages or payloads"
-    return PeerReadiness(address, counts=True, text=text, lacks=+lacks)
+    return PeerReadiness(
+        address, counts=True, text=text, lacks=+lacks, peer_id=own, reaches=reaches
+    )
 
 
 def _listing(client: ReadinessClient, parent: NamespaceId | None) -> _Listing:

@@ -161,6 +161,31 @@ def add_member(
     return added
 
 
+def grown_file(source: Path, planned: str, target: Path, data_dir: Path | None) -> str:
+    """Return the file of a lone relay with the addresses, peers and certificates of a planned one.
+
+    Args:
+        source: The lone relay's file; those that it names beside itself are copied.
+        planned: What `ClusterPlan.configuration` returns.
+        target: The new relay's folder.
+        data_dir: Replaces the planned one, for the relay that keeps its data.
+
+    """
+    title = planned.partition("\n")[0]
+    document: Any = tomlkit.parse(f"{title}\n{read_text(source, FILE_BYTES_MAX)}")
+    for section, keys in _NOT_SHARED.items():
+        table = document.get(section, {})
+        for key in [each for each in table if each in keys or each.startswith("tls_")]:
+            del table[key]
+    for section, values in tomlkit.parse(planned).unwrap().items():
+        if section not in {"store", "namespace"}:
+            document.setdefault(section, tomlkit.table()).update(values)
+    if data_dir is not None:
+        document["node"]["data_dir"] = str(data_dir.absolute())
+    _copy_named_files(document, source.parent, target)
+    return tomlkit.dumps(document)
+
+
 def remove_member(gone: ClusterMember, others: Sequence[ClusterMember]) -> None:
     """Take a relay out of the others' files; its folder stays, without a file to start from.
 

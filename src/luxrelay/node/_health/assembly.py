@@ -45,6 +45,7 @@ def health_parts_of(base: BaseParts) -> HealthParts:
     )
     health = Health(disk.problems, partial(damage_problems, store, has_peers=has_peers))
     peers = PeerFitness(base.host, listed_peers(config), topics_digest(config), base.peer_clocks)
+    health.add(peers.problems)
     fitness = FitnessMonitor(health.problems, peers.offered, has_peers=has_peers)
     return HealthParts(health, disk, peers, fitness)
 

@@ -7,13 +7,15 @@ A relay refuses clients on the word of a peer, so every doubt counts against tha
 known of a peer that is silent, carries other topics, has no gateway, does not name this relay, or
 is of a release that declines the protocol.
 
+It also knows which of them it reaches. Messages go round a broken link, so nothing else shows one.
+
 Source: docs/reference/wire-formats.md.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from hashlib import sha3_256
@@ -23,10 +25,11 @@ import trio
 
 from luxrelay._model.fitness import Service
 from luxrelay._parsing.text import parse_json
-from luxrelay._relay.fitness.assessment import Offers
+from luxrelay._relay.fitness.assessment import Offers, Problem
 from luxrelay.errors import FrameError
 from luxrelay.gossip import PeerId
 from luxrelay.net import RelayHost
+from luxrelay.net.addresses import peer_text
 from luxrelay.net.peer_clocks import PeerClocks
 from luxrelay.net.peer_streams import InboundStreams, OutboundStream
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
@@ -38,6 +41,8 @@ ASK_S: Final = 1.0
 SILENT_S: Final = 4.0
 """A peer that has sent no byte for this long offers nothing. Its answers alone do not count,
 because on a slow link they wait behind the very messages that a refill fetches."""
+UNREACHED_S: Final = 15.0
+"""A peer without a connection for this long is reported; a restart takes less."""
 _ANSWER_S: Final = 120.0
 _TIME_MAX_MS: Final = 2**53
 
@@ -50,7 +55,7 @@ def topics_digest(config: NodeConfig) -> str:
 
 
 class PeerFitness:
-    """Both sides of the exchange; on the loop, but any thread may call `offered`.
+    """Both sides of the exchange; on the loop, but any thread may call the plain methods.
 
     Args:
         host: Connects to the peers.
@@ -67,6 +72,9 @@ class PeerFitness:
         self._listed = [PeerId(each) for each in listed if each != host.peer_id]
         self._offers: dict[PeerId, frozenset[Service]] = {}
         self._offered = Offers()
+        self._reached: frozenset[bytes] = frozenset()
+        self._reached_at: dict[PeerId, float] = {}
+        self._unreached: list[PeerId] = []
         self._answering = InboundStreams()
         self._asking = {
             peer: OutboundStream(host, peer, [FITNESS], self._ask) for peer in self._listed
@@ -75,6 +83,20 @@ class PeerFitness:
     def offered(self) -> Offers:
         """Return the services that some peer can give in full."""
         return self._offered
+
+    def reaches(self, peer_id: bytes) -> bool:
+        """Return whether a peer is configured and connected."""
+        return peer_id in self._reached
+
+    def problems(self) -> Iterator[Problem]:
+        """Warn of the configured peers that have no connection."""
+        if peers := self._unreached:
+            yield Problem(
+                "peer-unreachable",
+                f"no connection to {', '.join(map(peer_text, peers))} of gossip.peers",
+                "start that relay, or check the network and the firewall between the two",
+                failing=False,
+            )
 
     async def run(self, own: Callable[[], Collection[Service]]) -> None:
         """Ask and answer until cancelled; ``own`` returns what this relay offers."""
@@ -98,6 +120,14 @@ class PeerFitness:
         connected = filter(self._host.is_connected, self._listed)
         presumed = (self._offers.get(peer, Service) for peer in connected)
         self._offered = Offers(set[Service]().union(*heard), set[Service]().union(*presumed))
+        # A peer that answers here speaks every second, so its silence shows a link that drops all.
+        silent = {x for x in self._offers if self._host.silent_s(x) >= SILENT_S}
+        self._reached = frozenset(filter(self._host.is_connected, self._listed)) - silent
+        now = trio.current_time()
+        for peer in self._listed:
+            if peer in self._reached or peer not in self._reached_at:
+                self._reached_at[peer] = now
+        self._unreached = [x for x, at in self._reached_at.items() if now - at > UNREACHED_S]
 
     async def _ask(self, stream: RelayStream) -> None:
         peer = stream.peer

@@ -125,6 +125,12 @@ class Folder:
             os.close(self._lock)
 
 
+def is_older(path: Path, layout_version: int) -> bool:
+    """Return whether a store has an older layout, which opening it for writing upgrades."""
+    form = _FORM.fullmatch(read_bounded(path / MARKER, MARKER_BYTES_MAX))
+    return form is not None and int(form[1]) < layout_version
+
+
 def holds_no_store(path: Path) -> bool:
     """Return True for a folder that is neither empty nor a relay store; changes nothing.
 

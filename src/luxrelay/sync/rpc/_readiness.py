@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -17,23 +18,31 @@ READY: Final = "luxrelay.ready"
 """Apart from the port's own services, which an unready relay still serves to its peers."""
 PEER: Final = "luxrelay.peer."
 """Followed by a peer id in hex, it is a service of that relay alone."""
+REACHES: Final = "luxrelay.reaches."
+"""Followed by a peer id in hex, it serves while the relay lists that peer and is connected."""
+_REACHES: Final = re.compile(re.escape(REACHES) + "((?:[0-9a-f]{2}){1,64})")
 _IDENTITY_S: Final = 2.0
 
 
 class ReadinessServicer(HealthServicer):  # type: ignore[misc]  # the library has no types
-    """Answers ``Check`` for `READY` and `PEER` as well, once these are set."""
+    """Answers ``Check`` for `READY`, `PEER` and `REACHES` as well, once these are set."""
 
     ready: Callable[[], bool] | None = None
     peer_id = b""
+    reaches: Callable[[bytes], bool] | None = None
 
     def Check(self, request: Any, context: grpc.ServicerContext) -> Any:  # noqa: N802
         """Return the status of one service."""
         if self.peer_id and request.service == PEER + self.peer_id.hex():
             return HealthCheckResponse(status=HealthCheckResponse.SERVING)
-        if request.service != READY or self.ready is None:
+        if self.reaches is not None and (named := _REACHES.fullmatch(request.service)):
+            passes = self.reaches(bytes.fromhex(named[1]))
+        elif request.service == READY and self.ready is not None:
+            passes = self.ready()
+        else:
             return super().Check(request, context)
         serving, not_serving = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
-        return HealthCheckResponse(status=serving if self.ready() else not_serving)
+        return HealthCheckResponse(status=serving if passes else not_serving)
 
 
 def is_peer(client: RelaySyncClient, peer_id: bytes) -> bool:
@@ -63,3 +72,7 @@ class ReadinessClient(RelaySyncClient):
 
         """
         return self._unary(partial(_check, READY, self.config.call_s))
+
+    def reaches(self, peer_id: bytes) -> bool | None:
+        """Return whether it has a connection to a peer that it lists; otherwise as `is_ready`."""
+        return self._unary(partial(_check, REACHES + peer_id.hex(), self.config.call_s))

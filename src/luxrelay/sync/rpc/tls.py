@@ -9,6 +9,7 @@ Source: decisions P33, P37.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Self
@@ -28,6 +29,7 @@ from luxrelay.errors import SyncArgumentError
 
 PEM_BYTES_MAX: Final = 1024 * 1024
 """Largest file of certificates or keys that is read, bytes."""
+_END: Final = re.compile(rb"-----END [^-\n]+-----")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,11 +168,17 @@ def certificate_subject(pem: bytes) -> bytes:
 
 def _read(path: Path) -> bytes:
     try:
-        return read_utf8(path, PEM_BYTES_MAX)
+        pem = read_utf8(path, PEM_BYTES_MAX)
     except OSError as error:
         raise SyncArgumentError(
             f"cannot read the file: {error.strerror}", where=str(path), hint="give a PEM file"
         ) from error
+    # No authorities would mean that a server admits everybody, and parsers pass over an unfinished
+    # block at the end.
+    if not 0 < pem.count(b"-----BEGIN ") == len(_END.findall(pem)):
+        what = "the file is empty, incomplete or not PEM"
+        raise SyncArgumentError(what, where=str(path), hint="copy it again")
+    return pem
 
 
 def _certificates(pem: bytes, whose: str) -> list[x509.Certificate]:

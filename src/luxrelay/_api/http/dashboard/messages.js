@@ -11,7 +11,7 @@ let paused = false;
 function messageRow(message) {
   const row = make("li", "new");
   const by = make("span", "by");
-  by.append(topicLink(message.topic, message.topicId), ` · ${short(message.sender)} · ${whole.format(message.seq)} · ${message.door === "sync" ? "catch-up" : message.door}`);
+  by.append(topicLink(message.topic, message.topicId), ` · ${short(message.sender)} · ${whole.format(message.seq)} · ${message.door === "sync" ? "replicated" : message.door}`);
   const time = make("time", "", clock.format(message.storedAt));
   time.dateTime = new Date(message.storedAt).toISOString();
   let text = make("p", "text", visible(message.text ?? ""));

@@ -112,7 +112,7 @@ function drawChart(series) {
   svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
   svg.replaceChildren(...parts);
   const now = series.at(-1);
-  if (now) svg.setAttribute("aria-label", `Last second: ${amount(now.gossip)} by gossip, ${amount(now.publish)} published here, ${amount(now.sync)} by catch-up; most in three minutes ${amount(Math.max(...series.map((entry) => entry.all)))}`);
+  if (now) svg.setAttribute("aria-label", `Last second: ${amount(now.gossip)} by gossip, ${amount(now.publish)} published here, ${amount(now.sync)} replicated; most in three minutes ${amount(Math.max(...series.map((entry) => entry.all)))}`);
 }
 
 function showSamples() {
@@ -172,7 +172,7 @@ function showCare(state) {
     ["Catch-up", catchUp.complete == null ? "no sync peers" : (catchUp.complete ? "complete" : (catchUp.runs ? "behind" : "not yet")), catchUp.complete === false && Boolean(catchUp.runs)],
     ["Clock against peers", clockText(state.clock || {}), state.clock && (state.clock.state === "off" || state.clock.state === "wrong")],
     ["Missing messages", whole.format(state.missing), state.missing > 0],
-    ["Fetched by catch-up", whole.format(state.sample.accepted.sync), false],
+    ["Replicated from peers", whole.format(state.sample.accepted.sync), false],
     ["Failed calls", whole.format(catchUp.failures || 0), false],
     ["Deletion cycles", whole.format(gc.cycles) + (gc.running ? ", one runs" : ""), false],
     ["Expired and deleted", whole.format(gc.deleted), false],

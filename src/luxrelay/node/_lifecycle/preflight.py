@@ -1,0 +1,100 @@
+"""Loads what a start loads beyond the configuration, with the start's code, and changes nothing."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from luxrelay._relay.access.revocations import Revocations
+from luxrelay._relay.access.tokens import TokenFile
+from luxrelay._relay.groups.file import (
+    DELETED_FILE,
+    GROUPS_FOLDER,
+    SUFFIX,
+    read_deleted,
+    read_group,
+)
+from luxrelay._relay.topics.hosted import FOLLOWED_FILE
+from luxrelay._relay.topics.policy_store import read_chains
+from luxrelay.bus._saved_chain import CHAINS_FOLDER
+from luxrelay.errors import ConfigError, LuxRelayError, StoreError
+from luxrelay.net.bans import BanList
+from luxrelay.node._lifecycle.repair import REQUEST_FILE
+from luxrelay.node._parts.foundation import BANS_FILE
+from luxrelay.node._parts.store import require_ephemeral, require_same_signing, store_config_of
+from luxrelay.node._parts.tuning import read_places
+from luxrelay.node.config import NodeConfig
+from luxrelay.node.folder import STORE_FOLDER, _check_folder
+from luxrelay.node.policies import CurrentPolicies, hosted_of
+from luxrelay.store import RelayStore
+from luxrelay.store.durability.folder import DATABASE, holds_no_store, is_older
+from luxrelay.store.layout import LAYOUT_VERSION
+
+
+def start_problems(config: NodeConfig, now_ms: int) -> list[ConfigError]:
+    """Return the errors with which a start would refuse the relay's files."""
+    found = []
+    for load in _loaders(config, now_ms):
+        try:
+            load()
+        except LuxRelayError as error:
+            found.append(ConfigError(error.what, where=error.where, hint=error.hint))
+        except OSError as error:
+            what, where = f"cannot be read: {error.strerror}", error.filename or config.data_dir
+            found.append(ConfigError(what, where=str(where), hint="run this as the relay's user"))
+    return found
+
+
+def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:
+    data = config.data_dir
+    yield lambda: require_ephemeral(config, CurrentPolicies(config), now_ms)
+    if (places := config.peering.tuning.places) is not None:
+        yield partial(read_places, places)
+    yield partial(_check_folder, data, config.keys_dir)
+    yield Revocations(data).check
+    yield partial(read_chains, data / CHAINS_FOLDER)
+    yield partial(_on_copy, data / BANS_FILE, lambda path: BanList(1, path).load(0))
+    yield partial(
+        _on_copy, data / FOLLOWED_FILE, lambda x: hosted_of(replace(config, data_dir=x.parent))
+    )
+    yield partial(_open_store, config, now_ms)
+    if config.gateway.listen:
+        yield TokenFile(config.tokens_dir, config.gateway.tokens_max).check
+        yield partial(_read_groups, data / GROUPS_FOLDER)
+
+
+def _on_copy(path: Path, load: Callable[[Path], object]) -> None:
+    """Load a copy of a file whose loader would move a damaged one aside."""
+    if path.exists():
+        with tempfile.TemporaryDirectory() as folder:
+            try:
+                load(shutil.copyfile(path, Path(folder, path.name)))
+            except LuxRelayError as error:
+                raise ConfigError(error.what, where=str(path), hint=error.hint) from error
+
+
+def _read_groups(folder: Path) -> None:
+    for pattern, read in ((f"*{SUFFIX}", read_group), (DELETED_FILE, read_deleted)):
+        for path in folder.glob(pattern):
+            # A start sets a damaged file aside, and a running relay may delete one.
+            with suppress(ValueError, FileNotFoundError):
+                read(path)
+
+
+def _open_store(config: NodeConfig, now_ms: int) -> None:
+    path = config.data_dir / STORE_FOLDER
+    is_new = not (path / DATABASE).exists() and not holds_no_store(path)
+    if is_new or (config.data_dir / REQUEST_FILE).exists():
+        return  # the start makes or repairs it
+    try:
+        with RelayStore.open_read_only(path, store_config_of(config), now_ms=now_ms) as store:
+            require_same_signing(config, store, now_ms)
+    except StoreError as error:
+        busy = error.code == "store.locked"  # the running relay changed it during every attempt
+        if not (busy or (error.code == "store.version" and is_older(path, LAYOUT_VERSION))):
+            raise
