@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from clusters import Cluster  # in tests/support
-from ports import held_port
 from relay_pages import fill_folder, messages
 from tests.integration.manual.test_docs_commands import blocks, typed
 
@@ -260,7 +259,7 @@ def test_the_only_way_between_two_relays_must_not_stop(
     run(f"luxrelay cluster init --topic {TOPIC}")
     for number, port in ((1, 9680), (3, 9640)):
         path = Path(f"cluster/relay-{number}/relay.toml")
-        path.write_text(path.read_text().replace(f"/tcp/{port}/", f"/tcp/{held_port()}/"))
+        path.write_text(re.sub(f".*/tcp/{port}/.*\n", "", path.read_text()))
     can_stop = "luxrelay cluster can-stop --config cluster/relay-{}/relay.toml"
     with closing(Cluster(Path("cluster").absolute())) as cluster:
         cluster.start(1, 2, 3)
@@ -270,7 +269,9 @@ def test_the_only_way_between_two_relays_must_not_stop(
             assert main([*can_stop.format(2).split()[1:], "--replicas", str(replicas)]) == 1
             assert "has no connection to" in capsys.readouterr().out
         third = run("luxrelay node id --config cluster/relay-3/relay.toml").strip()
-        log = Path("cluster/relay-1/log")
+        log = Path("cluster/relay-2/log")
+        assert "peer-unreachable" not in log.read_text()
+        cluster.kill(3)
         eventually(lambda: f"no connection to {third}" in log.read_text(), every_s=0.5)
 
 
@@ -287,6 +288,7 @@ def test_node_check_fails_for_the_files_that_a_start_refuses(run: Any, tmp_path:
         for name in ("bans.json", "followed.json"):
             (home / "data" / name).write_text('{"version": 1}')
         (home / "log").unlink()
+        wrong = []
         intact = shutil.copytree(home, tmp_path / "intact")
         for path in sorted(each for each in intact.rglob("*") if each.is_file()):
             data = path.read_bytes()
@@ -301,7 +303,9 @@ def test_node_check_fails_for_the_files_that_a_start_refuses(run: Any, tmp_path:
                 try:
                     cluster.start(1)
                 except AssertionError:
-                    assert not passes, (path, broken[:60])
+                    starts = False
                 else:
+                    starts = True
                     cluster.kill(1)
-                    assert passes, (path, broken[:60])
+                wrong += [(path.name, len(broken), passes)] * (passes != starts)
+    assert not wrong

@@ -95,6 +95,8 @@ def _open_store(config: NodeConfig, now_ms: int) -> None:
         with RelayStore.open_read_only(path, store_config_of(config), now_ms=now_ms) as store:
             require_same_signing(config, store, now_ms)
     except StoreError as error:
-        busy = error.code == "store.locked"  # the running relay changed it during every attempt
-        if not (busy or (error.code == "store.version" and is_older(path, LAYOUT_VERSION))):
+        # A reader fails on more than a start does: a store in use, or one that lacks a table. That
+        # must not keep systemd from starting the relay, and `deletion_warnings` reports it.
+        unsure = error.code in {"store.locked", "store.io"}
+        if not (unsure or (error.code == "store.version" and is_older(path, LAYOUT_VERSION))):
             raise
