@@ -9,8 +9,9 @@ Source: architecture, rule 8; decisions P9.
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
@@ -40,6 +41,10 @@ BLOOM_BITS_PER_KEY: Final = 10
 """A message is looked for by its id in every slice: where it is not, this spares the read."""
 _CURRENT: Final = "CURRENT"
 """RocksDB's file that names the current manifest."""
+_OF_BINDING: Final = "rocksdict-config.json"
+_LEVEL_0_FILES_MAX: Final = 1 << 20
+"""RocksDB would delay writes from 20 such files on and stop them at 36, which a pause of compaction
+can exceed. A write that waits holds the interpreter lock, so slower reads are the lesser harm."""
 
 
 class RocksTable:
@@ -295,17 +300,18 @@ class Database:
 
     def _open(self, *, read_only: bool) -> Rdict:
         access = AccessType.read_only() if read_only else AccessType.read_write()
-        size = self._write_buffer_bytes
+        size, path = self._write_buffer_bytes, self._path
         try:
             names = dict.fromkeys(self._families)
-            if read_only or (self._path / _CURRENT).exists():
-                names |= dict.fromkeys(Rdict.list_cf(str(self._path), Options(raw_mode=True)))
-            root = Rdict(
-                str(self._path),
-                _database_options(size, self._wal_bytes_max, read_only=read_only),
-                {x: _family_options(self._cache, size, paused=x in self._paused) for x in names},
-                access,
-            )
+            with _linked(path) if read_only else nullcontext(path) as path:
+                if read_only or (path / _CURRENT).exists():
+                    names |= dict.fromkeys(Rdict.list_cf(str(path), Options(raw_mode=True)))
+                root = Rdict(
+                    str(path),
+                    _database_options(size, self._wal_bytes_max, read_only=read_only),
+                    {x: _family_options(self._cache, size, paused=x in self._paused) for x in names},
+                    access,
+                )
             for name, table in self._tables.items():
                 if name in names:
                     table.attach(root)
@@ -313,13 +319,14 @@ class Database:
             self._tables |= {name: RocksTable(root, self._path, name) for name in missing}
             self._tables = {name: self._tables[name] for name in names}
         except Exception as error:
-            if _FILE_GONE in str(error) and self._path.is_dir():
+            text = str(error).strip().replace(str(path), str(self._path))
+            if _FILE_GONE in text and self._path.is_dir():
                 raise StoreError(
-                    f"a file of the database is gone: RocksDB reports: {str(error).strip()}",
+                    f"a file of the database is gone: RocksDB reports: {text}",
                     where=str(self._path),
                     code="store.corrupt",
                 ) from error
-            raise _ours(error, self._path) from error
+            raise _ours(Exception(text), self._path) from error
         return root
 
     def reopen(self) -> None:
@@ -373,6 +380,7 @@ class Database:
 
     def create(self, name: str) -> RocksTable:
         """Return a new, empty table."""
+        self._await_disk()
         try:
             self._root.create_column_family(
                 name, _family_options(self._cache, self._write_buffer_bytes)
@@ -384,11 +392,22 @@ class Database:
 
     def drop(self, name: str) -> None:
         """Drop a table; its files are deleted after its last reader ends."""
+        self._await_disk()
         self._tables.pop(name, None)
         try:
             self._root.drop_column_family(name)
         except Exception as error:
             raise self._write_failed(error) from error
+
+    def _await_disk(self) -> None:
+        """Return once the disk has completed a sync; other threads run meanwhile.
+
+        rocksdict holds the interpreter lock while it creates, drops or configures a table, and
+        RocksDB syncs in each. So a disk that is already stalled must hold up the caller here.
+        """
+        with suppress(OSError), tempfile.TemporaryFile(dir=self._path, buffering=0) as probe:
+            probe.write(b"\x00")
+            os.fsync(probe.fileno())
 
     def get(self, family: str, key: bytes) -> bytes | None:
         """Return the value of ``key``, None without one."""
@@ -471,8 +490,10 @@ class Database:
         before, self._paused = self._paused, names
         for name in () if self.failed else (before ^ names) & self._tables.keys():
             option = {"disable_auto_compactions": str(name in names).lower()}
+            self._await_disk()
             try:
-                self._tables[name].rows.set_options(option)
+                if table := self._tables.get(name):  # unless it was dropped meanwhile
+                    table.rows.set_options(option)
             except Exception as error:
                 raise _ours(error, self._path) from error
 
@@ -530,6 +551,25 @@ def rebuild(path: Path) -> None:
         raise _ours(error, path) from error
 
 
+@contextmanager
+def _linked(path: Path) -> Iterator[Path]:
+    """Yield a temporary folder of links to a database's files, or else the database's own.
+
+    rocksdict writes a file of its own at every opening, which fails on a read-only disk. A reader
+    opens all files at once, so it needs the links no longer than that.
+    """
+    with ExitStack() as stack:
+        try:
+            links = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="luxrelay-")))
+            for file in path.absolute().iterdir():
+                if file.name != _OF_BINDING:
+                    (links / file.name).symlink_to(file)
+            (links / _OF_BINDING).write_bytes(b"{}")  # fails here if that disk is full
+        except OSError:
+            links = path
+        yield links
+
+
 def _below(bound: bytes) -> ReadOptions:
     """Return options for reading below ``bound``, which must live as long as the iterator.
 
@@ -574,6 +614,8 @@ def _family_options(cache: Cache, write_buffer_bytes: int, *, paused: bool = Fal
     options.set_block_based_table_factory(blocks)
     options.set_write_buffer_size(write_buffer_bytes)
     options.set_disable_auto_compactions(paused)
+    options.set_level_zero_slowdown_writes_trigger(_LEVEL_0_FILES_MAX)
+    options.set_level_zero_stop_writes_trigger(_LEVEL_0_FILES_MAX)
     options.set_compression_type(DBCompressionType.lz4())
     return options
 

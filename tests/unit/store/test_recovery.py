@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import product
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -168,3 +170,18 @@ def test_readers_wait_and_do_not_fail(
 
     assert faults == []
     assert store.stats().recovered == 4
+
+
+def test_a_read_only_disk_stays_readable_after_an_expiry(forge, open_store, parent, now, monkeypatch):
+    store = open_store()
+    store.put_many([forge.message(1)], now)
+    refuse(monkeypatch, "write")
+    with pytest.raises(StoreError):
+        store.put_many([forge.message(2)], now)
+    monkeypatch.setattr("os.access", lambda *_: False)
+    monkeypatch.setattr(Database, "_open", Mock(side_effect=StoreError("Read-only file system")))
+
+    with suppress(StoreError):
+        store.expire(now)
+
+    assert len(store.query(NamespaceQuery(namespace_id=parent), now).messages) == 1

@@ -1,6 +1,8 @@
 """The door to RocksDB: batches are atomic, scans are bounded, errors are ours."""
 
 import random
+import re
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -202,3 +204,58 @@ def test_a_table_comes_and_goes(tmp_path: Path) -> None:
     del table
     database.close()
     open_at(tmp_path / "db").close()
+
+
+def put(database, key):
+    batch = database.batch()
+    batch.put("a", key, b"v")
+    database.write(batch)
+
+
+def read_at(path):
+    sizes = {"write_buffer_bytes": 1 << 20, "block_cache_bytes": 1 << 20}
+    return Database.open(path, FAMILIES, **sizes, read_only=True)
+
+
+def test_a_reader_writes_nothing_and_deletes_none_of_the_writers_files(tmp_path):
+    def files():
+        return {each.name: each.stat().st_mtime_ns for each in tmp_path.iterdir() if each.name != "LOG"}
+
+    writer = open_at(tmp_path)
+    put(writer, b"1")
+    writer.table("a").rows.flush(wait=True)
+    put(writer, b"2")
+    before = files()
+    reader = read_at(tmp_path)
+    assert files() == before
+
+    put(writer, b"3")
+    writer.compact(writer.table("a"))
+    assert [*reader.keys("a", b"", b"")] == [b"1", b"2"]
+    reader.close()
+    writer.close()
+    with closing(open_at(tmp_path)) as again:
+        assert [*again.keys("a", b"", b"")] == [b"1", b"2", b"3"]
+
+
+def test_compaction_resumes_without_stopping_writes(tmp_path):
+    with closing(open_at(tmp_path)) as database:
+        database.pause_compaction(frozenset("a"))
+        for number in range(40):
+            put(database, b"%d" % (number % 2))
+            database.table("a").rows.flush(wait=True)
+        database.pause_compaction(frozenset())
+    # RocksDB logs it when it delays or stops writes, whether or not one comes.
+    assert not re.search("St(all|opp)ing writes", (tmp_path / "LOG").read_text())
+
+
+@pytest.mark.parametrize("step", ["create", "drop", "pause_compaction"])
+def test_a_stalled_disk_is_waited_for_outside_the_binding(tmp_path, monkeypatch, step):
+    def manifest_and_options():
+        return {x.name: x.stat().st_size for x in tmp_path.iterdir() if x.name[0] in "MO"}
+
+    with closing(open_at(tmp_path)) as database:
+        before, during = manifest_and_options(), []
+        monkeypatch.setattr("os.fsync", lambda _: during.append(manifest_and_options()))
+        getattr(database, step)({"create": "c", "drop": "a"}.get(step, frozenset("a")))
+        assert during == [before] != [manifest_and_options()]

@@ -2,8 +2,9 @@
 
 After a failed write or sync RocksDB refuses all further writes (its background error), and
 rocksdict cannot resume it. The next call that would write therefore reopens the database: at most
-every `RETRY_S`, only when the folder has space for what opening writes, and exclusively, so that
-readers wait instead of failing. Until then reads work, and writes fail with the disk's error.
+every `RETRY_S`, only when the folder is writable and has space for what opening writes, and
+exclusively, so that readers wait instead of failing. Until then reads work, and writes fail with
+the disk's error.
 
 The state is then read from the database again: a batch whose write failed may have reached the log,
 and one that was not synced may not have. Neither was acknowledged.
@@ -78,10 +79,11 @@ class Recovery:
         self.reopened.notify()
 
     def _is_due(self) -> bool:
-        """Return True if the database is still failed and there is enough free space."""
-        if not self._database.failed:
-            return False
+        """Return True if the database is still failed, and its disk can take what it writes."""
         folder = self._database.path
+        # A database that was closed on a read-only disk may not open again, even for reading.
+        if not self._database.failed or (folder.exists() and not os.access(folder, os.W_OK)):
+            return False
         try:
             log = sum(each.stat().st_size for each in folder.glob("*.log"))
             free = os.statvfs(folder)
