@@ -42,6 +42,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           action: "look at the process and its last log line; nothing that it acknowledged is lost"
+      # A discovered target that vanishes, such as a deleted pod, has no series `up` that could be 0.
+      - alert: RelayVanished
+        expr: |
+          absent(up{job="luxrelay"}) or (
+            count(up{job="luxrelay"}) <= max(luxrelay_peers_configured{job="luxrelay"})
+              and count(up{job="luxrelay"}) < max_over_time(count(up{job="luxrelay"})[7d:5m])
+          )
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "a relay is no longer among the targets of Prometheus"
+          action: "look for a pod that was deleted or cannot be scheduled; take a relay that is gone for good out of gossip.peers"
       - alert: RelayNotReady
         expr: luxrelay_ready == 0
         for: 15m
@@ -78,15 +90,17 @@ groups:
           action: "check the disk, then run luxrelay node repair"
       - alert: CertificateExpiresSoon
         expr: |
-          min by (instance) (luxrelay_certificate_days_left) < 28
-            or min by (instance) (luxrelay_certificate_days_left{setting=~".*_ca"}) < 90
+          min by (instance) (
+            (luxrelay_certificate_days_left < 28 or luxrelay_certificate_days_left{setting=~".*_ca"} < 90)
+              unless luxrelay_certificate_lifetime_left_ratio >= 0.25
+          )
         for: 1h
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} uses a certificate with {{ $value | humanize }} days left"
           action: "luxrelay cluster renew, and copy the files to the relays; see docs/how-to/certificates.md"
       - alert: CertificateAboutToExpire
-        expr: min by (instance) (luxrelay_certificate_days_left >= 0) < 3
+        expr: min by (instance) (luxrelay_certificate_days_left >= 0 unless luxrelay_certificate_lifetime_left_ratio >= 0.1) < 3
         for: 5m
         labels: {severity: page}
         annotations:

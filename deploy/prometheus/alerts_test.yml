@@ -9,9 +9,31 @@ tests:
       - {series: 'luxrelay_certificate_days_left{job="luxrelay", instance="c", setting="sync.tls_client_ca"}', values: "89x90"}
       - {series: 'luxrelay_certificate_days_left{job="luxrelay", instance="d", setting="sync.tls_certificate"}', values: "27x90"}
     promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname=~"Cert.*"})
         eval_time: 80m
         exp_samples: [{labels: '{alertname="CertificateExpiresSoon"}', value: 2}]
+  - name: a certificate of six days is reported only when its renewal is overdue
+    interval: 1m
+    input_series:
+      - {series: 'luxrelay_certificate_days_left{instance="renewing", setting="s"}', values: "2.5x90"}
+      - {series: 'luxrelay_certificate_lifetime_left_ratio{instance="renewing", setting="s"}', values: "0.4x90"}
+      - {series: 'luxrelay_certificate_days_left{instance="overdue", setting="s"}', values: "0.3x90"}
+      - {series: 'luxrelay_certificate_lifetime_left_ratio{instance="overdue", setting="s"}', values: "0.05x90"}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertstate="firing", alertname=~"Cert.*"})
+        eval_time: 80m
+        exp_samples: [{labels: '{instance="overdue"}', value: 2}]
+  - name: a pod that comes back under a new address is no alert, and one that vanishes is
+    interval: 1m
+    input_series:
+      - {series: 'up{job="luxrelay", instance="a"}', values: "1x60 stale"}
+      - {series: 'luxrelay_peers_configured{job="luxrelay", instance="a"}', values: "1x60 stale"}
+      - {series: 'up{job="luxrelay", instance="b"}', values: "1x10 stale"}
+      - {series: 'up{job="luxrelay", instance="b again"}', values: "_x12 1x20 stale"}
+    promql_expr_test:
+      - {eval_time: 30m, expr: 'count(ALERTS{alertname="RelayVanished"})', exp_samples: []}
+      - {eval_time: 50m, expr: 'count(ALERTS{alertname="RelayVanished", alertstate="firing"})', exp_samples: [{labels: "{}", value: 1}]}
+      - {eval_time: 80m, expr: 'count(ALERTS{alertname="RelayVanished", alertstate="firing"})', exp_samples: [{labels: "{}", value: 1}]}
   - name: a healthy relay is silent
     interval: 1m
     input_series:
@@ -63,6 +85,7 @@ tests:
       - {eval_time: 80m, alertname: RelayFewPeers}
       - {eval_time: 80m, alertname: RelayAlone}
       - {eval_time: 80m, alertname: RelayDown}
+      - {eval_time: 80m, alertname: RelayVanished}
       - {eval_time: 80m, alertname: RelayNotReady}
       - {eval_time: 80m, alertname: RelayRefusesService}
       - {eval_time: 80m, alertname: RelayDiskFails}

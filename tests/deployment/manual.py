@@ -36,7 +36,7 @@ class Shell:
         folder.mkdir()
         self.sandbox, self.folder = sandbox, folder
         own = {
-            "SSL_CERT_FILE": "ca.pem",
+            "LUXRELAY_CA_FILE": "ca.pem",
             "XDG_CONFIG_HOME": "../config",
             "XDG_STATE_HOME": "../own",
         }

@@ -56,7 +56,8 @@ def test_every_alert_is_tested_both_ways() -> None:
     alerts = set(re.findall(r"- alert: (\w+)", rules))
     silent = set(re.findall(r"alertname: (\w+)", tests))
     assert alerts == silent
-    assert f"value: {len(alerts)}}}" in tests, "the relay in trouble fires every rule"
+    of_a_relay = alerts - {"RelayVanished"}
+    assert f"value: {len(of_a_relay)}}}" in tests, "the relay in trouble fires every rule"
     assert rules.count("action:") == len(alerts), "every alert says what to do"
 
 

@@ -35,7 +35,7 @@ _NEAR: Final = 0.9
 """Similarity from which a variable counts as a misspelt key."""
 _TOOLS: Final = re.compile(
     r"LUXRELAY_(?:TOKEN|KEY_PASSPHRASE|JARS|FILE_BYTES|KILLS|KILL_ROUNDS|RESTARTS|SCREENSHOTS"
-    r"|COMPAT|SPEEDUPS"
+    r"|COMPAT|SPEEDUPS|CA_FILE"
     r"|TEST_CLOCK|CHANNEL_(?:CHUNKS|KILLS|MESSAGES)|(?:ADVERSARY|API|ARCHIVE|BENCH|CHAOS|DAMAGE|HOSTILE|INTEROP|NET|SIM|SOAK)_[A-Z0-9_]+)"
 )
 """Variables of commands, tests and measurements; none is a key's."""

@@ -386,7 +386,7 @@ def _report(
         where = "on this machine" if deployment.published else "in the Kubernetes cluster"
         lines += [f"Then, for an application {where}:"]
     if plan.tls:
-        lines += [f"  export SSL_CERT_FILE={shlex.quote(str(out.absolute() / AUTHORITY_FILE))}"]
+        lines += [f"  export LUXRELAY_CA_FILE={shlex.quote(str(out.absolute() / AUTHORITY_FILE))}"]
     urls, token = ",".join(gateways), str(out / APP_TOKEN_FILE)
     lines += [f"  luxrelay context add cluster {shlex.join((urls, '--token-file', token))}"]
     lines += ["  luxrelay context use cluster"]

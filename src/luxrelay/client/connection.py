@@ -170,7 +170,8 @@ def connect(
             ``async``, is called before the first request and again when a relay refuses the token
             or its scope. It returns None if the user has logged out.
         context: Name of a context to use instead of the current one.
-        tls: SSL context for https; by default the system's certificates are trusted.
+        tls: SSL context for https; by default the system's authorities and those in the file
+            ``LUXRELAY_CA_FILE`` are trusted.
         token_in_clear: Allow sending the token to another machine without TLS.
         timeout_s: Timeout for connecting and for each response, seconds.
         connect_s: Seconds to keep retrying a relay that has not answered yet.

@@ -60,7 +60,8 @@ class RelayClient:
         timeout_s: Timeout for connecting, and for each response from its last progress; sending
             has one second more for every 8 KiB. A silent stream is pinged after 7 s, and counts as
             lost after a further third of this, but not before 10 s.
-        tls: SSL context for https; by default the system's certificates are trusted.
+        tls: SSL context for https; by default the system's authorities and those in the file
+            ``LUXRELAY_CA_FILE`` are trusted.
         token_in_clear: Allow sending the token to another machine without TLS, over a connection
             that is otherwise protected.
 

@@ -309,7 +309,10 @@ class Database:
                 root = Rdict(
                     str(path),
                     _database_options(size, self._wal_bytes_max, read_only=read_only),
-                    {x: _family_options(self._cache, size, paused=x in self._paused) for x in names},
+                    {
+                        x: _family_options(self._cache, size, paused=x in self._paused)
+                        for x in names
+                    },
                     access,
                 )
             for name, table in self._tables.items():

@@ -19,6 +19,7 @@ from tests.integration.manual.test_docs_commands import blocks, typed
 from luxrelay import Client, Publisher, Subscriber, connect
 from luxrelay.bus import SigningKey
 from luxrelay.cli.main import main
+from luxrelay.errors import ClientFileError
 from luxrelay.node.config import load_config
 
 PAGE = "docs/tutorial/three-relays.md"
@@ -309,3 +310,20 @@ def test_node_check_fails_for_the_files_that_a_start_refuses(run: Any, tmp_path:
                     cluster.kill(1)
                 wrong += [(path.name, len(broken), passes)] * (passes != starts)
     assert not wrong
+
+
+@pytest.mark.slow
+def test_the_printed_advice_adds_the_authority_for_relays_alone(run: Any, monkeypatch: Any) -> None:
+    printed = run(f"luxrelay cluster init --tls --topic {TOPIC}")
+    ((name, path),) = re.findall(r"export (\w+)=(.*)", printed)
+    token, trusted = Path("cluster/app.token").read_text().strip(), ssl.get_default_verify_paths()
+    with closing(Cluster(Path("cluster").absolute())) as cluster:
+        cluster.start(1)
+        relay = connect(cluster.moved("https://127.0.0.1:9643"), token)
+        monkeypatch.setenv(name, "cluster/app.token")
+        with relay.client() as client, pytest.raises(ClientFileError, match=name):
+            client.info()
+        monkeypatch.setenv(name, path)
+        with relay.client() as client:
+            assert client.info()
+    assert ssl.get_default_verify_paths() == trusted

@@ -194,7 +194,7 @@ def test_how_to_deploy(
     first = re.sub(r'peers = \["/ip4.*', "", second).replace("192.0.2.1", "OTHER")
     first = first.replace("192.0.2.2", "192.0.2.1").replace("OTHER", "192.0.2.2")
     _, check, context, publish, read, token, can_stop, *_ = map(local, typed(page))
-    monkeypatch.setenv("SSL_CERT_FILE", str(terminal.folder / "ca.pem"))
+    monkeypatch.setenv("LUXRELAY_CA_FILE", str(terminal.folder / "ca.pem"))
     free = {"LUXRELAY_HTTP_LISTEN": "127.0.0.1:0", "LUXRELAY_GATEWAY_ADMIN_LISTEN": "127.0.0.1:0"}
     peer_id, absent = "", peer_id_of(signing_key(SignatureScheme.ED25519, 3))
     for name, config in (("1", first), ("2", second)):

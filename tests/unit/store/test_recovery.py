@@ -172,7 +172,9 @@ def test_readers_wait_and_do_not_fail(
     assert store.stats().recovered == 4
 
 
-def test_a_read_only_disk_stays_readable_after_an_expiry(forge, open_store, parent, now, monkeypatch):
+def test_a_read_only_disk_stays_readable_after_an_expiry(
+    forge, open_store, parent, now, monkeypatch
+):
     store = open_store()
     store.put_many([forge.message(1)], now)
     refuse(monkeypatch, "write")

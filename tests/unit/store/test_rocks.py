@@ -219,7 +219,9 @@ def read_at(path):
 
 def test_a_reader_writes_nothing_and_deletes_none_of_the_writers_files(tmp_path):
     def files():
-        return {each.name: each.stat().st_mtime_ns for each in tmp_path.iterdir() if each.name != "LOG"}
+        return {
+            each.name: each.stat().st_mtime_ns for each in tmp_path.iterdir() if each.name != "LOG"
+        }
 
     writer = open_at(tmp_path)
     put(writer, b"1")

@@ -14,16 +14,18 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import anyio
 
+from luxrelay._parsing.textfile import read_text
 from luxrelay.client._io.dial import dial, dial_async
 from luxrelay.client._io.forks import keep_from_children
 from luxrelay.client._io.tasks import running_loop
 from luxrelay.client._io.waiting import Patience, StallLimit, addresses_of, is_ip_address
 from luxrelay.client.exchange import Endpoint, Exchanges, Steps
-from luxrelay.errors import ClientUnreachableError
+from luxrelay.errors import ClientFileError, ClientUnreachableError
 
 if TYPE_CHECKING:
     from anyio.abc import ByteStream
@@ -32,6 +34,24 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 _RECEIVE_BYTES: Final = 64 * 1024
+_CA_BYTES_MAX: Final = 1024 * 1024
+
+
+def _default_tls() -> ssl.SSLContext:
+    """Return a context that trusts the system's authorities, and those of ``LUXRELAY_CA_FILE``.
+
+    ``SSL_CERT_FILE`` would replace the system's, also for the program's other connections.
+    """
+    context = ssl.create_default_context()
+    if path := os.environ.get("LUXRELAY_CA_FILE"):
+        try:
+            # Bundles have comments in any script.
+            pem = read_text(Path(path), _CA_BYTES_MAX).encode("ascii", "ignore").decode()
+            context.load_verify_locations(cadata=pem)
+        except (OSError, ValueError) as error:
+            what = f"no authorities can be read from LUXRELAY_CA_FILE: {error}"
+            raise ClientFileError(what, where=path, hint="name a PEM file") from error
+    return context
 
 
 class Line:
@@ -79,7 +99,7 @@ class Line:
                 cls(stream, where, patience).run(Exchanges(endpoint).tunnel())
             if endpoint.tls:
                 patience.begin("the TLS handshake")
-                context = tls or ssl.create_default_context()
+                context = tls or _default_tls()
                 stream.settimeout(patience.waits())
                 stream = context.wrap_socket(stream, server_hostname=endpoint.host)
         except BaseException as error:
@@ -270,7 +290,7 @@ class AsyncLine:
                 await cls(stream, where, patience).run(Exchanges(endpoint).tunnel())
             if endpoint.tls:
                 patience.begin("the TLS handshake")
-                context = tls or ssl.create_default_context()
+                context = tls or _default_tls()
                 with anyio.fail_after(patience.waits()):
                     stream = await TLSStream.wrap(
                         stream,

@@ -21,7 +21,7 @@ from luxrelay._api.tls import GatewayTls, gateway_tls_of
 from luxrelay._metrics import gauge
 from luxrelay._parsing.textfile import read_utf8
 from luxrelay.errors import LuxRelayError
-from luxrelay.node._certificates.validity import CertificateContents, ValidityPeriod
+from luxrelay.node._certificates.validity import CertificateContents, ValidityPeriod, unfitness
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._health.problems import Problem
 from luxrelay.node._lifecycle.rounds import abandoned_on_cancel
@@ -33,6 +33,7 @@ LOOK_S: Final = 1.0
 _RETRY_LOOKS: Final = 10
 """Refused files are tried again after this many checks: they may have become valid."""
 _GATEWAY: Final = "gateway.tls_certificate"
+_SYNC: Final = "sync.tls_certificate"
 _END: Final = re.compile(rb"-----END [^-\n]+-----")
 _RENEW: Final = "run `luxrelay cluster renew`, or replace the file; no restart is needed"
 _T = TypeVar("_T")
@@ -42,10 +43,16 @@ _T = TypeVar("_T")
 class CertificateStats:
     """The certificates in use, which may differ from those on disk."""
 
+    # Prometheus's custom is a timestamp in seconds, but alerts depend on this released name.
     days_left: dict[str, float] = gauge(
         "luxrelay_certificate_days_left",
         "Days until the first certificate that was loaded from the file of a setting expires; "
         "negative afterwards.",
+        labels=("setting",),
+    )
+    share_left: dict[str, float] = gauge(
+        "luxrelay_certificate_lifetime_left_ratio",
+        "The least share of its lifetime that is left of such a certificate.",
         labels=("setting",),
     )
     valid: dict[str, bool] = gauge(
@@ -68,6 +75,8 @@ class _LoadedCredentials:
     sync: ServerTls | None
     peers: ClientTls | None
     gateway: GatewayTls | None
+    unfitness: str
+    """Why clients or peers would refuse the certificate; empty if they would not."""
 
 
 class _CertificateFiles:
@@ -100,8 +109,11 @@ class _CertificateFiles:
             new = self._load(pems)
         except LuxRelayError as error:
             return error.what
-        if objection := self.loaded.contents.objection_to(new.contents, now_ms):
+        dialled = _dialled_host(self._config) if _SYNC in pems else ""
+        if objection := self.loaded.contents.objection_to(new.contents, now_ms, dialled):
             return objection
+        if new.unfitness and not self.loaded.unfitness:
+            return new.unfitness
         if self._read() == pems:  # else the credentials may be of other files than were judged
             changed = [name for name, pem in pems.items() if pem != self.loaded.pems[name]]
             self.loaded = new
@@ -115,9 +127,15 @@ class _CertificateFiles:
 
     def _load(self, pems: Mapping[str, bytes]) -> _LoadedCredentials:
         limits = self._config.sync_limits
+        setting = _SYNC if _SYNC in pems else _GATEWAY
+        # Peers are taken to demand a certificate if this relay does.
+        dials = bool(self._config.sync_peers and limits.tls_client_ca and limits.tls_peer_ca)
+        of_sync = setting == _SYNC
+        unfit = unfitness(pems.get(setting, b""), as_client=of_sync and dials, for_grpc=of_sync)
         return _LoadedCredentials(
             pems=pems,
-            sync=server_tls_of(limits) if "sync.tls_certificate" in pems else None,
+            unfitness=unfit and f"the certificate in {setting} {unfit}",
+            sync=server_tls_of(limits) if of_sync else None,
             peers=client_tls_of(limits) if "sync.tls_peer_ca" in pems else None,
             gateway=gateway_tls_of(self._config.gateway) if _GATEWAY in pems else None,
             contents=CertificateContents.of(
@@ -170,6 +188,7 @@ class Certificates:
         counted = [x for files in self._sets for x in files.loaded.contents.counted(now_ms).items()]
         return CertificateStats(
             days_left={name: min(x.days_left(now_ms) for x in each) for name, each in counted},
+            share_left={name: min(x.share_left(now_ms) for x in each) for name, each in counted},
             valid={name: all(x.holds(now_ms) for x in each) for name, each in counted},
             refused=any(files.refusal for files in self._sets),
         )
@@ -191,6 +210,8 @@ def _problems(files: _CertificateFiles, now_ms: int) -> Iterator[Problem]:
                 # would take all of them out of a load balancer whose clients they can still serve.
                 failing=files.serves_clients and each.is_needed and not each.holds(now_ms),
             )
+    if unfit := files.loaded.unfitness:
+        yield Problem("certificate", unfit, _RENEW, failing=files.serves_clients)
     if refusal := files.refusal:
         yield Problem(
             "certificate-files",
@@ -211,6 +232,12 @@ def _sets_of(config: NodeConfig) -> list[dict[str, Path]]:
     if served and served[_GATEWAY] == limits.tls_certificate:
         return [served | sync]
     return [each for each in (served, sync) if each]
+
+
+def _dialled_host(config: NodeConfig) -> str:
+    """Return the host by which peers reach the relay, as `luxrelay cluster` has them dial it."""
+    addresses = config.peering.announce or config.gossip_listen
+    return addresses[0].split("/")[2].lower() if addresses and config.sync_peers else ""
 
 
 def _pem(path: Path) -> bytes:

@@ -1,7 +1,7 @@
 """Which certificates of a relay's files count, until when, and whether new files are safe. No I/O.
 
-*Decides* by dates, issuers and names. *Does not know* what clients and peers trust, so it assumes
-that they trust what this relay trusts, and dial the names that its certificate has had.
+*Decides* by dates, issuers, names and purposes. *Does not know* what clients and peers trust, so it
+assumes that they trust what this relay trusts, and dial the names that its certificate has had.
 
 A certificate is *needed* if it is the relay's own or has signed that. Others in a file count while
 they are valid, because a peer may depend on them. Once they are not, they are leftovers, as after
@@ -18,15 +18,19 @@ from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from luxrelay._limits.certificates import key_fingerprint
 from luxrelay.gate import is_loopback
 
 DAY_MS: Final = 86_400_000
 WARNING_DAYS: Final = 28
-"""Below the 30 days at which ACME clients renew, so that their routine causes no warning."""
 AUTHORITY_WARNING_DAYS: Final = 90
 """Longer, because every application must be given the new certificate."""
+_WARNING_SHARE: Final = 0.25
+"""Neither is warned of before only this share of its lifetime is left. ACME clients renew at a
+third or earlier, and their routine must cause no warning."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,6 +54,10 @@ class ValidityPeriod:
         """Return the days until it expires; negative afterwards."""
         return (self.ends_ms - now_ms) / DAY_MS
 
+    def share_left(self, now_ms: int) -> float:
+        """Return the share of its lifetime that is left; negative after it."""
+        return (self.ends_ms - now_ms) / max(1, self.ends_ms - self.begins_ms)
+
     def warning(self, now_ms: int) -> str:
         """Return what an operator should know, as the rest of a sentence; empty if nothing."""
         days = self.days_left(now_ms)
@@ -57,7 +65,8 @@ class ValidityPeriod:
             return f"is not valid before {_date(self.begins_ms)}"
         if days < 0:
             return f"expired at {_date(self.ends_ms)}"
-        if days < (AUTHORITY_WARNING_DAYS if self.is_authority else WARNING_DAYS):
+        soon = days < (AUTHORITY_WARNING_DAYS if self.is_authority else WARNING_DAYS)
+        if soon and self.share_left(now_ms) < _WARNING_SHARE:
             return f"expires in {days:.1f} days, at {_date(self.ends_ms)}"
         return ""
 
@@ -98,8 +107,11 @@ class CertificateContents:
         """Return the certificates that count at that time, by setting."""
         return {name: _counted(each, now_ms) for name, each in self.periods.items() if each}
 
-    def objection_to(self, new: CertificateContents, now_ms: int) -> str:
-        """Return why handshakes that succeed with these files would fail with ``new``; or empty."""
+    def objection_to(self, new: CertificateContents, now_ms: int, dialled: str = "") -> str:
+        """Return why handshakes that succeed with these files would fail with ``new``; or empty.
+
+        ``dialled`` is the host by which peers reach the relay, if that is known.
+        """
         broken = self._invalid(now_ms)
         for setting, each in new._invalid(now_ms).items():
             if setting not in broken:
@@ -109,8 +121,9 @@ class CertificateContents:
         for setting in sorted(self.issuer_in - new.issuer_in):
             if self.periods[setting][0].is_authority or not new.issuer_in:
                 return f"{setting} lacks the issuer of the relay's certificate"
-        if self.hosts and not any(_overlap(a, b) for a in self.hosts for b in new.hosts):
-            return f"the certificate is not for {min(self.hosts)}"
+        needed = {dialled} if any(_overlap(dialled, x) for x in self.hosts) else self.hosts
+        if needed and not any(_overlap(a, b) for a in needed for b in new.hosts):
+            return f"the certificate is not for {min(needed)}"
         return ""
 
     def _invalid(self, now_ms: int) -> dict[str, ValidityPeriod]:
@@ -141,6 +154,31 @@ def hosts_of(certificate: x509.Certificate) -> list[str]:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         return [str(x.value).lower() for x in names if isinstance(x, x509.DNSName | x509.IPAddress)]
     return []
+
+
+def unfitness(pem: bytes, *, as_client: bool, for_grpc: bool) -> str:
+    """Return why the other side of a handshake would refuse a relay's certificate; or empty."""
+    for certificate in certificates_in(pem)[:1]:
+        with suppress(ValueError, UnsupportedAlgorithm):
+            if for_grpc and not _grpc_verifies(certificate.public_key()):
+                return "has a key that gRPC does not verify; use RSA, P-256 or P-384"
+        with suppress(ValueError, x509.ExtensionNotFound, x509.DuplicateExtension):
+            purposes = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+            if ExtendedKeyUsageOID.SERVER_AUTH not in purposes:
+                return "lacks the purpose serverAuth"
+            if as_client and ExtendedKeyUsageOID.CLIENT_AUTH not in purposes:
+                return "lacks the purpose clientAuth, which peers demand of a relay that dials them"
+        with suppress(ValueError, x509.ExtensionNotFound, x509.DuplicateExtension):
+            usage = certificate.extensions.get_extension_for_class(x509.KeyUsage).value
+            if as_client and not usage.digital_signature:
+                return "lacks the key usage digitalSignature"
+    return ""
+
+
+def _grpc_verifies(key: object) -> bool:
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
+    return isinstance(key, rsa.RSAPublicKey)
 
 
 def _validity(

@@ -9,12 +9,15 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.x509.oid import ExtendedKeyUsageOID
 from dated_certificates import redate  # in tests/support
 
 from luxrelay.cli.main import main
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._certificates.validity import DAY_MS, certificates_in, hosts_of, is_issuer
-from luxrelay.node._cluster.authority import Authority
+from luxrelay.node._cluster.authority import Authority, Pem
 from luxrelay.node.config import load_config
 
 HOME, KEY = Path("cluster/relay-1"), Path("cluster/ca.key")
@@ -80,10 +83,10 @@ def test_a_warning_comes_before_the_failure():
 @pytest.mark.parametrize(
     ("file", "begins", "ends", "words", "code"),
     [
-        (PEM, -1, 3, "expires in 3.0 days", 0),
+        (PEM, -10, 3, "expires in 3.0 days", 0),
         (PEM, -9, -1, "expired at", 1),
         (PEM, 1, 800, "is not valid before", 1),
-        (CA, -9, 80, "authority's certificate", 0),
+        (CA, -900, 80, "authority's certificate", 0),
         (CA, -9, -1, "sync.tls_peer_ca expired at", 1),
     ],
 )
@@ -120,6 +123,23 @@ def of_another_authority():
     (HOME / "relay.key").write_bytes(issued.key)
 
 
+def issued(hosts=("a.example.org",), key=b""):
+    """Let the cluster's authority sign another certificate for relay-1."""
+    saved = Pem(CA.read_bytes(), KEY.read_bytes())
+    made = Authority("", datetime.now(UTC), saved).issue("relay-1", hosts, key)
+    PEM.write_bytes(made.certificate)
+    (HOME / "relay.key").write_bytes(made.key)
+
+
+def for_servers_only():
+    redate(PEM, KEY, ends_days=90, purposes=[ExtendedKeyUsageOID.SERVER_AUTH])
+
+
+def with_a_p521_key():
+    key = ec.generate_private_key(ec.SECP521R1())
+    issued(key=key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+
+
 def of_relay_2(*names):
     for name in names:
         shutil.copy(f"cluster/relay-2/{name}", HOME)
@@ -132,6 +152,8 @@ HARM = {
     "half a list": (lambda: CA.write_bytes((CA.read_bytes() * 2)[:-90]), "incomplete"),
     "mismatched": (lambda: of_relay_2("relay.pem"), "not the key"),
     "misplaced": (lambda: of_relay_2("relay.pem", "relay.key"), "not for a.example.org"),
+    "for servers only": (for_servers_only, "clientAuth"),
+    "P-521": (with_a_p521_key, "gRPC does not verify"),
     "expired": (lambda: redate(PEM, KEY, ends_days=-1), "expired"),
     "untrusted": (of_another_authority, "lacks the issuer"),
     "other authority": (lambda: shutil.copy("cluster/spark/client.pem", CA), "lacks the issuer"),
@@ -214,3 +236,33 @@ def test_steps_out_of_order_change_nothing(run):
     assert files() == before
     run("cluster add --host c.example.org")
     assert len(certificates_in(Path("cluster/relay-3/ca.pem").read_bytes())) == 2
+
+
+@pytest.mark.parametrize("days", [1, 6, 45, 64, 90])
+def test_a_short_certificate_warns_only_after_its_renewal_was_due(days):
+    for left, warns in ((0.3, False), (0.2, True)):
+        redate(PEM, KEY, begins_days=(left - 1) * days, ends_days=left * days)
+        relay = Relay()
+        assert bool(relay.problems()) == warns
+        assert round(relay.stats().share_left["sync.tls_certificate"], 2) == left
+
+
+def test_a_certificate_must_keep_the_name_that_peers_dial():
+    issued(["a.example.org", "public.example.org"])
+    relay = Relay()
+    issued(["public.example.org"])
+    assert "not for a.example.org" in relay.settle()[0][0]
+    issued(["a.example.org"])
+    assert not relay.settle()
+
+
+@pytest.mark.parametrize("kind", ["empty", "half a list", "for servers only", "P-521"])
+def test_check_refuses_what_a_reload_refuses(run, kind):
+    harm, words = HARM[kind]
+    harm()
+    assert words in run(f"node check --config {CONFIG}", 1)
+
+
+def test_an_empty_list_of_authorities_is_an_error_and_admits_nobody(run):
+    CA.write_bytes(b"")
+    assert "ca.pem" in run(f"node check --config {CONFIG}", 1)
