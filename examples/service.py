@@ -3,8 +3,7 @@
 Ask it with ``luxrelay request /shop/1/prices apples``, or with ``client.request``.
 """
 
-from luxrelay import Client
-from luxrelay.client import Request
+from luxrelay import Client, Request
 from luxrelay.errors import RequestFailedError
 
 PRICES = {"apples": "1.20", "pears": "1.50"}

@@ -1,7 +1,6 @@
 """Handle orders until Ctrl-C: ``python worker.py``. Each order goes to one running copy."""
 
-from luxrelay import Client
-from luxrelay.client import TopicMessage
+from luxrelay import Client, TopicMessage
 
 
 def ship(job: TopicMessage) -> None:

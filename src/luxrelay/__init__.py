@@ -4,6 +4,8 @@ This module exports the names that most programs need. Each is imported on first
 luxrelay`` is fast. The other public names are in the subpackages.
 """
 
+from os.path import isdir as _isdir
+
 TYPE_CHECKING = False  # importing typing would take longer than the rest of this module
 if TYPE_CHECKING:
     from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, lane
@@ -17,19 +19,24 @@ if TYPE_CHECKING:
         AsyncSubscriber,
         Client,
         DeadLetter,
+        Gap,
         Group,
         LaneSigner,
         Last,
+        Missed,
         Publisher,
+        Receipt,
         RelayClient,
+        Request,
         Requester,
         Responder,
         Subscriber,
+        TopicMessage,
         connect,
         request,
         request_async,
     )
-    from luxrelay.errors import LuxRelayError
+    from luxrelay.errors import LuxRelayError, PublishError, RequestFailedError, RequestTimeoutError
     from luxrelay.gossip import GossipRouter
     from luxrelay.store import RelayStore
     from luxrelay.sync import RelaySyncClient
@@ -47,21 +54,29 @@ __all__ = [
     "Channel",
     "Client",
     "DeadLetter",
+    "Gap",
     "GossipRouter",
     "Group",
     "LaneSigner",
     "Last",
     "LuxRelayError",
+    "Missed",
     "MsgHeader",
     "NamespaceId",
+    "PublishError",
     "Publisher",
+    "Receipt",
     "RelayClient",
     "RelayStore",
     "RelaySyncClient",
+    "Request",
+    "RequestFailedError",
+    "RequestTimeoutError",
     "Requester",
     "Responder",
     "SigningKey",
     "Subscriber",
+    "TopicMessage",
     "__version__",
     "connect",
     "create_reliable_channel",
@@ -101,7 +116,19 @@ _HOMES = {
     "SigningKey": "bus",
     "create_reliable_channel": "channel",
     "lane": "bus",
+    "Gap": "client",
+    "Missed": "client",
+    "Receipt": "client",
+    "Request": "client",
+    "TopicMessage": "client",
+    "PublishError": "errors",
+    "RequestFailedError": "errors",
+    "RequestTimeoutError": "errors",
 }
+
+# Without luxrelay-node, ``from luxrelay import *`` must not ask for its names.
+if not TYPE_CHECKING and not _isdir(f"{__path__[0]}/store"):  # noqa: PTH112  pathlib is slow
+    __all__ = [x for x in __all__ if _HOMES.get(x) not in {"gossip", "store", "sync"}]
 
 
 def __getattr__(name: str) -> object:

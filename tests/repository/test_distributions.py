@@ -90,6 +90,12 @@ def test_every_module_of_the_base_imports_without_the_node(base: Path) -> None:
     assert told.endswith("RelayStore needs luxrelay-node, which is not installed\n"), told
 
 
+def test_a_star_import_works_with_the_base_alone(base: Path) -> None:
+    done = python(base, "-c", "from luxrelay import *; Client, TopicMessage, PublishError, Gap")
+
+    assert done.returncode == 0, done.stderr
+
+
 def test_importing_the_client_loads_only_what_single_calls_need() -> None:
     """Its time depends on the machine; this does not."""
     code = "import sys, luxrelay.client; print(*sys.modules)"

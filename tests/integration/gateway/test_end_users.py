@@ -22,6 +22,7 @@ from luxrelay._relay.limits.cpu_account import CpuAccount
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.errors import GatewayError
+from luxrelay.sync import RelaySyncClient
 
 from . import conftest
 from .conftest import PARENT, TOPIC, Stand
@@ -245,3 +246,13 @@ def test_many_users_behind_one_proxy(stand_with: Maker, issuer: Issuer, users: i
         stand.store_line(1)
         got = {json.dumps(each.until("message")[-1]) for each in sockets}
     assert [json.loads(each)["type"] for each in got] == ["message"]
+
+
+@pytest.mark.parametrize("claim_chars", [10, 5_800])
+def test_the_grpc_client_takes_a_jwt(stand_with, issuer, claim_chars):
+    stand = stand_with(grpc_listen="127.0.0.1:0", **issuer.settings)
+    token = issuer.token(note="x" * claim_chars)
+    assert 200 < len(token) <= 8192
+
+    with RelaySyncClient(stand.grpc, token=token) as client:
+        assert all(client.get_head(PARENT).namespace_id == PARENT for _ in range(50))

@@ -178,6 +178,20 @@ def test_a_user_alone_in_a_topic_keeps_its_newest_messages_until_the_share_of_th
     assert "store.max_storage_bytes" in last.reason
 
 
+@pytest.mark.parametrize("photos", [5, 60], ids=["above the budget", "full topic"])
+def test_a_reply_does_not_silence_a_user_who_was_alone(relays, photos):
+    relay = relays(replace(STORE, max_storage_bytes=20 * QUOTA))
+    pia = LaneSigner(SigningKey.generate(), topic_namespace(DEAD))
+    quinn = LaneSigner(SigningKey.generate(), topic_namespace(DEAD))
+    assert all(stored(relay, signed(PART, signer=pia), "pia")[0] for _ in range(photos))
+    assert stored(relay, signed(b"lovely", signer=quinn), "quinn") == [True]
+
+    assert all(stored(relay, signed(*[bytes(3000)] * 20, signer=pia), "pia"))
+    assert stored(relay, signed(b"from a new key", topic=DEAD), "pia") == [True]
+    assert stored(relay, signed(PART, signer=pia), "pia") == [False]
+    assert relay.stand.store.head(quinn.lane).messages == 1
+
+
 def test_a_message_above_the_budget_is_refused_for_good(relay):
     (receipt,) = receipts(relay, signed(bytes(QUOTA // 5)))
 

@@ -395,6 +395,9 @@ class RelaySyncServer:
             ("grpc.so_reuseport", 0),  # a second server on the port is an error, not a partner
             ("grpc.max_concurrent_streams", self.config.connection_streams_max),
             ("grpc.max_receive_message_length", self.config.request_bytes_max),
+            # Above its default of 8 KiB gRPC refuses calls at random, and a JWT may be that long.
+            ("grpc.max_metadata_size", 12 * 1024),
+            ("grpc.absolute_max_metadata_size", 16 * 1024),
             ("grpc.max_send_message_length", FRAME_BYTES_MAX),
             # An evicted connection may stay open in gRPC for a moment.
             ("grpc.max_allowed_incoming_connections", _grpc_connections_max(self.config)),

@@ -6,7 +6,8 @@ repeated message costs nothing, and what a lane has got through other relays cou
 take over another's lane only with room for all of it.
 *The limits* are a share of the quota that a message goes to, the same share of the whole store, and
 a share of its lanes. A user who is alone in a topic with its own quota may fill that quota, because
-this evicts nobody else's messages. In a queue only unfinished jobs count.
+this evicts nobody else's messages. Once another writes there, that user can still send short
+messages, as long as they evict nobody else's either. In a queue only unfinished jobs count.
 *Sizes are cached*, and read again from the store before anything is refused.
 *Bounds*: there is one entry for each lane, and each new one checks two old ones for expiry. No user
 with messages is ever dropped, so nobody gets a new budget by crowding the table.
@@ -18,6 +19,7 @@ import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import sha3_256
 from typing import Final, NamedTuple
 
@@ -28,6 +30,7 @@ from luxrelay.bus import Code, NamespaceId, Verdict
 from luxrelay.bus.seq_ranges import minus
 from luxrelay.bus.verdict import ignore
 from luxrelay.store import RelayStore
+from luxrelay.store._quotas import ROOMY_PERCENT
 from luxrelay.store.config import WhenFull
 from luxrelay.store.layout import INDEX_BYTES
 
@@ -39,6 +42,8 @@ _CHECKED_PER_NEW_LANE: Final = 2
 _LANES_COUNTED_PER_MS: Final = 10
 """A user's lanes are counted again no sooner than this allows, so that refusals stay cheap."""
 _QUEUE_RETRY_MS: Final = 1000
+_SHORT_BYTES: Final = 4096
+"""The stored size up to which a message counts as short."""
 
 
 @dataclass(slots=True)
@@ -216,15 +221,16 @@ class UserBudgets:
     ) -> Verdict | None:
         """Reserve room for a message, or return its refusal."""
         lane = self._measured(name, parent, size_bytes)
-        if self._excess(key, name, parent, lane) is not None:
+        excess_of = partial(self._excess, key, name, parent, lane, short=size_bytes <= _SHORT_BYTES)
+        if excess_of() is not None:
             self._count(key)
-            if (excess := self._excess(key, name, parent, lane)) is not None:
+            if (excess := excess_of()) is not None:
                 return self._refusal(key, excess, name, parent)
         self._charge(key, name, lane)
         return None
 
     def _excess(
-        self, key: bytes, name: NamespaceId, parent: NamespaceId, lane: _ChargedLane
+        self, key: bytes, name: NamespaceId, parent: NamespaceId, lane: _ChargedLane, *, short: bool
     ) -> _Excess | None:
         """Return the limit that a user would exceed if a lane were as given."""
         config, user = self._store.config, self._users.get(key) or _UserCharges()
@@ -239,20 +245,37 @@ class UserBudgets:
         needed = user.by_account[account] + lane.size_bytes
         needed -= before.size_bytes if before.account == account else 0
         most = self._store.quota_of(account) * self._bytes_percent // _ALL
-        if needed > most and not self._is_alone(user, name, parent, account):
+        if needed > most and not (
+            self._evicts_only(account, parent)
+            and (
+                self._is_alone(user, name, account)
+                or (short and self._dominates(user, account, most))
+            )
+        ):
             return _Excess("the topic's quota", most, needed, account)
         needed = user.size_bytes + lane.size_bytes - before.size_bytes
         most = config.max_storage_bytes * self._bytes_percent // _ALL
         return _Excess("store.max_storage_bytes", most, needed) if needed > most else None
 
-    def _is_alone(
-        self, user: _UserCharges, name: NamespaceId, parent: NamespaceId, account: NamespaceId
-    ) -> bool:
-        """Return whether a full quota would evict only this user's messages, and refuse nobody."""
+    def _evicts_only(self, account: NamespaceId, parent: NamespaceId) -> bool:
+        """Return whether a topic has a quota of its own, which refuses nobody when it is full."""
         config = self._store.config
-        if account != parent or account in config.queues or config.when_full is WhenFull.REFUSE:
-            return False
+        refuses = account in config.queues or config.when_full is WhenFull.REFUSE
+        return account == parent and not refuses
+
+    def _is_alone(self, user: _UserCharges, name: NamespaceId, account: NamespaceId) -> bool:
         return all(each == name or each in user.lanes for each in self._store.lanes_of(account))
+
+    def _dominates(self, user: _UserCharges, account: NamespaceId, most: int) -> bool:
+        """Return whether a user is above the budget already, and more would evict no other's."""
+        store, held = self._store, user.by_account[account]
+        size_bytes = store._size_of(account)  # noqa: SLF001
+        if held <= max(most, size_bytes // 2):
+            return False
+        # Eviction takes from the largest lane.
+        return _ALL * size_bytes < ROOMY_PERCENT * store.quota_of(account) or any(
+            2 * x.size_bytes > size_bytes for x in user.lanes.values() if x.account == account
+        )
 
     def _refusal(
         self, key: bytes, excess: _Excess, name: NamespaceId, parent: NamespaceId

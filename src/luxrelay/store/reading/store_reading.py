@@ -521,6 +521,10 @@ class StoreReading:
         """Return the bytes that an account may hold."""
         return self._ledger.quotas.quota(account)
 
+    def _size_of(self, account: NamespaceId) -> int:
+        """Return the bytes that an account holds."""
+        return self._ledger.quotas.size_bytes(account)
+
     def lanes_of(self, account: NamespaceId) -> list[NamespaceId]:
         """Return the namespaces of an account that have messages."""
         with self._ledger.lock:

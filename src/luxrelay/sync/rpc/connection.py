@@ -96,7 +96,8 @@ def with_token(channel: grpc.Channel, token: str) -> grpc.Channel:
 
 
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.%]+\]|[^\s:/\[\]]+):([0-9]{1,5})")
-_TOKEN: Final = re.compile(r"[!-~]{0,200}", re.ASCII)
+_TOKEN: Final = re.compile(r"[!-~]{0,8192}", re.ASCII)
+"""As long as the longest JWT that a gateway takes."""
 _Answer = TypeVar("_Answer")
 _Answer_co = TypeVar("_Answer_co", covariant=True)
 
