@@ -17,7 +17,7 @@ from relay_pages import fill_folder, messages
 from tests.integration.manual.test_docs_commands import blocks, typed
 
 from luxrelay import Client, Publisher, Subscriber, connect
-from luxrelay.bus import SigningKey
+from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.errors import ClientFileError
 from luxrelay.node.config import load_config
@@ -322,8 +322,8 @@ def test_the_printed_advice_adds_the_authority_for_relays_alone(run: Any, monkey
         relay = connect(cluster.moved("https://127.0.0.1:9643"), token)
         monkeypatch.setenv(name, "cluster/app.token")
         with relay.client() as client, pytest.raises(ClientFileError, match=name):
-            client.info()
+            client.head(topic_namespace(TOPIC))
         monkeypatch.setenv(name, path)
         with relay.client() as client:
-            assert client.info()
+            assert client.head(topic_namespace(TOPIC))
     assert ssl.get_default_verify_paths() == trusted

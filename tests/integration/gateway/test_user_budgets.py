@@ -189,7 +189,7 @@ def test_a_reply_does_not_silence_a_user_who_was_alone(relays, photos):
     assert all(stored(relay, signed(*[bytes(3000)] * 20, signer=pia), "pia"))
     assert stored(relay, signed(b"from a new key", topic=DEAD), "pia") == [True]
     assert stored(relay, signed(PART, signer=pia), "pia") == [False]
-    assert relay.stand.store.head(quinn.lane).messages == 1
+    assert relay.stand.store.head(quinn.namespace_id).messages == 1
 
 
 def test_a_message_above_the_budget_is_refused_for_good(relay):

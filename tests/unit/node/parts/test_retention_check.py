@@ -11,6 +11,7 @@ from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import load_config
+from luxrelay.node.folder import DataFolder
 from luxrelay.store import IncomingMessage, RelayStore
 
 DAY_MS = 86_400_000
@@ -51,6 +52,7 @@ OWN_TABLE = '"2h"\n[[namespace]]\ncontent_topic = "/fleet/1"\n'
 )
 def test_check_warns_of_a_change_that_would_delete_messages(tmp_path, capsys, old, new, expected):
     (path := tmp_path / "relay.toml").write_text(BEFORE)
+    DataFolder(tmp_path / "data").identity()
     parent, then = topic_namespace("/fleet/1"), time.time_ns() // 1_000_000 - 40 * DAY_MS
     config, signer = store_config_of(load_config(path)), LaneSigner(SigningKey.generate(), parent)
     with RelayStore.open(tmp_path / "data" / "store", config, now_ms=then, apply_ttl=id) as running:
