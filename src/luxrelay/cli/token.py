@@ -271,8 +271,8 @@ def _revoke_user(arguments: argparse.Namespace) -> int:
         f"end it with `luxrelay node token revoke {each}`"
         for each in spared
     ]
-    if not lines:
-        failures.append(
+    if not lines:  # no failure, because a peer may have such a token
+        lines.append(
             f"nothing is revoked here: this relay takes no JWTs and has no limited token named "
             f"{name}; its peers revoke any that they have"
         )

@@ -158,9 +158,9 @@ def test_revoke_user_says_what_it_has_done(lone, capsys):
     token("new", "alice", "--scope", "read", "--topic", "/a")
 
     code, out, err = token("revoke-user", "app")
-    assert (code, out, "still works" in err) == (1, "", True)
+    assert (code, "are revoked" in out, "still works" in err) == (1, False, True)
     code, out, err = token("revoke-user", "alcie")
-    assert (code, out, "nothing is revoked" in err) == (1, "", True)
+    assert (code, out.startswith("nothing is revoked")) == (0, True)
     code, out, err = token("revoke-user", "alice", "--days", "3")
     assert (code, "are revoked" in out, "lifted" in out) == (0, True, False)
     (ban,) = json.loads(token("bans", "--json")[1])
