@@ -31,6 +31,7 @@ ELSEWHERE = {
         "tests/integration/cluster/test_revocations_spread.py",
         "revoke-user",
     ),
+    "node token bans": ("tests/unit/cli/test_node.py", 'token("bans"'),
     "node repair": ("docs/how-to/backup.md", "luxrelay node repair"),  # that page is typed
     "demo": ("tests/integration/cli/test_demo.py", '"demo"'),
     "archive": ("tests/integration/archive/test_archive_upkeep.py", '"archive"'),
