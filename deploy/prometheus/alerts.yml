@@ -216,7 +216,7 @@ groups:
           summary: "{{ $labels.instance }} has evicted dead letters of the group {{ $labels.group }}, which cannot be put back"
           action: "put the others back with luxrelay group retry, and raise their topic's quota_bytes"
       - alert: GroupHasNoMembers
-        expr: luxrelay_group_lag > 0 and luxrelay_group_members == 0 and luxrelay_group_peer_members == 0
+        expr: luxrelay_group_due > 0 and luxrelay_group_members == 0 and luxrelay_group_peer_members == 0
         for: 2m
         labels: {severity: ticket}
         annotations:
@@ -242,7 +242,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the oldest job of the group {{ $labels.group }} at {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
-          action: "luxrelay group list; add workers before the jobs expire, or find out why that job keeps failing"
+          action: "luxrelay group list; add workers before the jobs expire"
       - alert: ArchiveFallsBehind
         expr: increase(luxrelay_store_unread_evicted_total[15m]) > 0
         labels: {severity: page}

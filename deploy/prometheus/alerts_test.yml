@@ -152,7 +152,7 @@ tests:
       - {series: 'luxrelay_catch_up_failures_total{job="luxrelay", instance="b"}', values: "0+1x90"}
       - {series: 'luxrelay_group_expired_total{job="luxrelay", instance="b", topic="/t", group="g"}', values: "0+1x90"}
       - {series: 'luxrelay_group_dead_letters_evicted_total{job="luxrelay", instance="b", topic="/t", group="g"}', values: "0+1x90"}
-      - {series: 'luxrelay_group_lag{job="luxrelay", instance="b", topic="/t", group="g"}', values: "5x90"}
+      - {series: 'luxrelay_group_due{job="luxrelay", instance="b", topic="/t", group="g"}', values: "5x90"}
       - {series: 'luxrelay_group_members{job="luxrelay", instance="b", topic="/t", group="g"}', values: "0x90"}
       - {series: 'luxrelay_group_peer_members{job="luxrelay", instance="b", topic="/t", group="g"}', values: "0x90"}
       - {series: 'luxrelay_group_blocked{job="luxrelay", instance="b", topic="/t", group="g"}', values: "1x90"}

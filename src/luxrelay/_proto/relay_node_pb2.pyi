@@ -1164,6 +1164,8 @@ class GroupState(_message.Message):
     REDELIVERED_FIELD_NUMBER: _builtins.int
     DEAD_LETTERED_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    ATTENDED_MS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1184,6 +1186,10 @@ class GroupState(_message.Message):
     """at all relays, as far as the sender knows; the greater counts"""
     dead_lettered: _builtins.int
     """likewise"""
+    running: _builtins.int
+    """jobs that its `members` have"""
+    attended_ms: _builtins.int
+    """when it last had a member, at whichever relay"""
     @_builtins.property
     def lanes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLane]: ...
     @_builtins.property
@@ -1212,10 +1218,12 @@ class GroupState(_message.Message):
         redelivered: _builtins.int = ...,
         dead_lettered: _builtins.int = ...,
         failures: _abc.Iterable[Global___GroupFailure] | None = ...,
+        running: _builtins.int = ...,
+        attended_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "redelivered", b"redelivered", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "redelivered", b"redelivered", "running", b"running", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

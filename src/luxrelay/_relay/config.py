@@ -312,7 +312,7 @@ class GatewayConfig:
     continues."""
     groups_max: int = setting(256, key="gateway.groups_max", unit="groups", high=65_536)
     """Maximum consumer groups; tokens that are read-only or limited to topics may create half of
-    them. 0 allows none."""
+    them. JWTs may create half as many besides. 0 allows none."""
     user_groups_max: int = setting(8, key="gateway.user_groups_max", unit="groups", high=65_536)
     """Maximum consumer groups of one token name or JWT subject that is read-only or limited to
     topics."""

@@ -19,12 +19,14 @@ from luxrelay.errors import ClientRefusedError, LuxRelayError, UsageError
 _COUNTS: Final = {
     "members": "members",
     "lag": "lag",
-    "unacknowledged": "unacknowledged",
+    "due": "due",
+    "delayed": "delayed",
+    "running": "running",
     "redelivered": "redelivered",
     "deadLettered": "dead letters",
     "expired": "expired",
 }
-"""The numbers of a group, with their headings."""
+"""The numbers of a group, with their headings; a relay before 0.4.0 does not divide its lag."""
 
 
 def register(commands: SubParsers) -> None:
@@ -115,7 +117,7 @@ def _counts(row: dict[str, Any]) -> list[object]:
     """Return the numbers; members at other relays belong to the same group."""
     if elsewhere := int(row.get("peerMembers", 0)):
         row = row | {"members": f"{row['members']} of {row['members'] + elsewhere}"}
-    return [row[name] for name in _COUNTS]
+    return [row.get(name, "-") for name in _COUNTS]
 
 
 def _oldest(row: dict[str, Any]) -> tuple[str, str]:
@@ -134,7 +136,12 @@ def _duration(duration_ms: int) -> str:
 
 def _read(answer: GatewayResponse) -> list[dict[str, Any]]:
     return [
-        {**each, "topic": str(each["topic"]), **{name: int(each[name]) for name in _COUNTS}}
+        {
+            **each,
+            "topic": str(each["topic"]),
+            **{x: int(each[x]) for x in _COUNTS if x in each},
+            "members": int(each["members"]),
+        }
         for each in json.loads(answer.body)["groups"]
     ]
 

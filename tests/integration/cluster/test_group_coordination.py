@@ -131,6 +131,7 @@ def test_members_that_join_at_three_relays_at_once_share_the_jobs(jobs, eventual
         eventually(lambda site=site: jobs.status(site).get("unacknowledged") == 30)
         status = jobs.status(site)
         assert (status["members"], status["peerMembers"]) == (1, 2)
+        eventually(lambda site=site: jobs.status(site)["running"] == 30)
         assert status["oldest"]["holder"] == holder
     assert len({jobs.status(site)["coordinator"] for site in range(3)}) == 1
 

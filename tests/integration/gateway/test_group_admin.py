@@ -151,7 +151,10 @@ def test_who_may_call(relay: Relay) -> None:
     relay.member(user).close()
     assert stand.fetch("/v1/groups", authorization=f"Bearer {user}").status == 403
     (seen,) = stand.fetch("/v1/groups", authorization=f"Bearer {relay.token}").json["groups"]
-    assert "owner" not in seen
+    (kind,) = stand.fetch("/v1/groups", authorization=f"Bearer {stand.token('read')}").json[
+        "groups"
+    ]
+    assert (seen["owner"], kind["owner"]) == ("token:tester", "token")
     (whole,) = stand.fetch("/admin/v1/groups", admin=True, authorization=f"Bearer {admin}").json[
         "groups"
     ]
@@ -260,13 +263,13 @@ def test_a_group_without_members_counts_its_losses_and_warns(
 def test_a_hung_job_shows_with_its_worker(
     relay: Relay, command: Command, eventually: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also behind an older job that waits for its retry, and whatever progress it reports."""
+    """Whatever progress it reports; an older job that waits for its retry is not due."""
     relay.publish(b"fails", b"hangs")
     problems = partial(group_problems, relay.stand.relay.groups, now_ms)
     member = relay.subscriber(group="billing", ack="explicit")
     one(member).nak(3600)
     job = one(member)
-    eventually(lambda: relay.status().oldest.attempts == 1)
+    eventually(lambda: relay.status().delayed == 1)
     assert (relay.status().overdue, list(problems())) == (None, [])
 
     monkeypatch.setattr(oldest, "OVERDUE_S_MIN", 0.2)
@@ -275,7 +278,7 @@ def test_a_hung_job_shows_with_its_worker(
 
     (row,) = json.loads(command("list", "--json")[1])
     holder = row["overdue"]["holder"]
-    assert (row["oldest"]["seq"], row["oldest"]["holder"]) == (1, None)
+    assert (row["oldest"]["seq"], row["oldest"]["holder"]) == (2, holder)
     assert (row["overdue"]["cursor"], f".{os.getpid()}." in holder) == (job.cursor, True)
     assert row["oldest"]["ageMs"] >= row["overdue"]["ageMs"] > 0
     assert f"may hang: {holder} has held message 2" in command("list")[1]

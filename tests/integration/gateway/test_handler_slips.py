@@ -55,7 +55,9 @@ def test_a_blocking_handler_may_return_what_ack_returns(relay):
     relay.publish(b"job")
     stop = threading.Event()
     with Client(relay.stand.address, relay.token) as client:
-        client.work(TOPIC, lambda job: stop.set() or job.ack(), group="billing", stop=stop)
+        client.work(
+            TOPIC, lambda job: job.ack() or stop.set() or job.ack(), group="billing", stop=stop
+        )
     assert relay.status().lag == 0
 
 

@@ -141,8 +141,9 @@ def test_the_oldest_job_shows_also_on_disk(relay: Works) -> None:
     fail(relay, 1, HOUR_MS)
     relay.send(signer, *map(job, range(8)))
     fail(relay, 8)
-    relay.socket(1)
-    assert (in_memory(relay) <= 4, relay.status().oldest.header.seq) == (True, 1)
+    assert (in_memory(relay) <= 4, relay.status().delayed, relay.status().oldest) == (True, 9, None)
+    relay.clock[0] += HOUR_MS + 1000
+    assert relay.status().oldest.header.seq == 1
 
 
 def test_without_its_table_a_group_repeats_and_skips_nothing(relay: Works) -> None:

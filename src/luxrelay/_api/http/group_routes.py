@@ -23,6 +23,7 @@ from luxrelay._api.http.schemas import ref
 from luxrelay._model.history import cursor_of
 from luxrelay._parsing.wire import to_hex
 from luxrelay._relay.access.auth import Scope
+from luxrelay._relay.groups.access import owner_of
 from luxrelay._relay.groups.values import GroupStatus, JobStatus
 from luxrelay._relay.relay import Relay
 
@@ -35,7 +36,11 @@ def group_json(status: GroupStatus) -> dict[str, Any]:
         "topic": status.topic,
         "group": status.name,
         "members": status.members,
+        "owner": status.owner.partition(":")[0],
         "lag": status.lag,
+        "due": status.due,
+        "delayed": status.delayed,
+        "running": status.running,
         "unacknowledged": status.unacknowledged,
         "redelivered": status.totals.redelivered,
         "deadLettered": status.totals.dead_lettered,
@@ -75,7 +80,10 @@ class GroupRoutes:
 
     def public(self) -> list[Route]:
         """Return the routes of the public listener."""
-        sentence = "With the scope admin, each names its owner."
+        sentence = (
+            "An owner is empty for the operator's own groups, and otherwise user or token. A token "
+            "that may publish to all topics, or has the scope admin, gets the name behind a colon."
+        )
         return [
             read("/v1/groups", self._list, "Every consumer group", "Groups", sentence=sentence),
             read(
@@ -132,7 +140,7 @@ class GroupRoutes:
     async def _list(self, request: HttpRequest) -> Response:
         statuses = await self._relay.list_groups(request.caller)
         # An owner is the name of a token or of an end user.
-        named = Scope.ADMIN in request.caller.scopes
+        named = Scope.ADMIN in request.caller.scopes or not owner_of(request.caller)
         groups = [
             group_json(x)
             | {"blockedBy": list(map(blocked_json, x.blocked[:_BLOCKED_SHOWN]))}

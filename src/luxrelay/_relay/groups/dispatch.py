@@ -93,7 +93,7 @@ class Dispatcher:
         """Gaps that were found while there was no member."""
         self._restart_until: float | None = None
         self._claims: dict[ContentId, MemberRecord] = {}
-        self._failed_unread: dict[ContentId, tuple[float | None, str]] = {}
+        self._failed_unread = OrderedDict[ContentId, tuple[float | None, str]]()
         """Claims that have failed before they were read: the end of each wait, and the error."""
         self.failed: list[GroupJob] = []
         """The jobs that have had a failed attempt here; the driver empties it."""
@@ -330,7 +330,7 @@ class Dispatcher:
         """Do as `nak` does once a claimed job is read; a rejection has no ``due``."""
         self._failed_unread[content_id] = due, error
         if len(self._failed_unread) > _FAILED_UNREAD_MAX:
-            del self._failed_unread[next(iter(self._failed_unread))]
+            self._failed_unread.popitem(last=False)
 
     def release(self, job: GroupJob, delay_s: float, now: float) -> None:
         """Put a job back without counting an attempt."""

@@ -81,6 +81,9 @@ class GroupOffer(NamedTuple):
     totals: Totals = Totals()
     failures: Sequence[JobFailure] = ()
     """In an answer, those whose message has not arrived."""
+    running: int = 0
+    attended_ms: int = 0
+    """0 from a relay before 0.4.0."""
 
 
 class Frame(NamedTuple):
@@ -130,6 +133,8 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         latest=record.latest,
         configured_ms=record.configured_ms,
         members=offer.members,
+        running=offer.running,
+        attended_ms=offer.attended_ms,
         lanes=lanes,
         failures=(_from_failure(each, now_ms) for each in offer.failures),
         **asdict(record.settings),
@@ -180,7 +185,8 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         and ACK_WAIT_MS_MIN <= state.ack_wait_ms <= WAIT_MS_MAX
         and state.max_attempts <= ATTEMPTS_MAX
         and len(state.failures) <= FAILURES_MAX
-        and max(state.generation, state.created_ms, state.configured_ms) <= _NUMBER_MAX
+        and max(state.generation, state.created_ms, state.configured_ms, state.attended_ms)
+        <= _NUMBER_MAX
         and max(totals := Totals(state.redelivered, state.dead_lettered)) <= _NUMBER_MAX
     ):
         raise _malformed()
@@ -202,7 +208,16 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
     )
     lanes = list(map(_to_lane, state.lanes))
     failures = [_to_failure(each, now_ms) for each in state.failures]
-    return GroupOffer(record, lanes, state.members, state.deleted, totals, failures or ())
+    return GroupOffer(
+        record,
+        lanes,
+        state.members,
+        state.deleted,
+        totals,
+        failures or (),
+        state.running,
+        state.attended_ms,
+    )
 
 
 def _to_failure(sent: pb.GroupFailure, now_ms: int) -> JobFailure:

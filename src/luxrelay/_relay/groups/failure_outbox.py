@@ -58,16 +58,18 @@ class FailureOutbox:
             for at in range(0, len(own), FAILURES_MAX):
                 if (runner := runners.get(key)) and runner.record.generation == generation:
                     some = runner.failures.unfinished(own[at : at + FAILURES_MAX])
-                    await self._offer(call, runner.record, some)
+                    await self._offer(call, runner.offer(), some)
         for runner in list(runners.values()) if whole else ():
             after: Slot | None = NamespaceId(b""), 0
             while after is not None:
-                record = runner.record  # first: a reset during the read makes the page void
+                group = runner.offer()  # first: a reset during the read makes the page void
                 some, after = await runner.failures.page(after, FAILURES_MAX)
-                await self._offer(call, record, some)
+                await self._offer(call, group, some)
 
-    async def _offer(self, call: _Call, record: GroupRecord, some: Sequence[JobFailure]) -> None:
+    async def _offer(self, call: _Call, group: GroupOffer, some: Sequence[JobFailure]) -> None:
         if some:
-            answers = await call(GroupOffer(record, failures=some))
-            early = {each.content_id for group in answers for each in group.failures}
-            self._put(self._early, record, (each for each in some if each.content_id in early))
+            answers = await call(group._replace(failures=some))
+            early = {each.content_id for answer in answers for each in answer.failures}
+            self._put(
+                self._early, group.record, (each for each in some if each.content_id in early)
+            )

@@ -70,6 +70,8 @@ class SavedGroup:
     forgotten: Forgotten = Forgotten()  # noqa: RUF009  immutable
     table: TableVersion | None = None
     """The state of the table of waiting jobs that goes with these lanes, if it has a table."""
+    attended_ms: int = 0
+    """When it last had a member at any relay; 0 in the file of a release before 0.4.0."""
 
 
 class GroupFile:
@@ -155,6 +157,7 @@ def read_group(path: Path) -> SavedGroup:
             lanes={_name(k): _lane(*v) for k, v in lanes.items()},
             forgotten=Forgotten(*map(int, last.get("forgotten", ()))),
             table=TableVersion(*map(int, last["table"])) if "table" in last else None,
+            attended_ms=int(last.get("attended_ms", 0)),
         )
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
@@ -238,6 +241,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
     given = {
         "details": details,
         "table": saved.table,
+        "attended_ms": saved.attended_ms,
         "counted_elsewhere": any(elsewhere) and elsewhere,
     }
     return value | {key: each for key, each in given.items() if each}

@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from luxrelay._model.groups import Blocked
-from luxrelay._relay.groups.oldest import oldest_job, overdue_job
+from luxrelay._relay.groups.oldest import overdue_job
 from luxrelay._relay.groups.ports import GroupRole, Peers
 from luxrelay._relay.groups.reading import heads_of
 from luxrelay._relay.groups.state import GroupMachine
@@ -74,9 +74,21 @@ class GroupOverview:
             totals=state.counts.totals,
             duplicates=state.jobs.ids.duplicates,
             blocked=self.blocked()[:_BLOCKED_SENT_MAX],
-            oldest=oldest_job(state, self._parts.store, (), now, now_ms, table=self._waiting.table),
+            oldest=self._waiting.census.oldest_read(now, now_ms),
             overdue=overdue_job(state, now, now_ms),
         )
+
+    def _running(self, shared: GroupActivity | None) -> int:
+        if self._peers.members(self._key):
+            return self._peers.running(self._key)
+        if shared:  # a coordinator that is no peer of this relay does not count them apart
+            return max(0, shared.unacknowledged - self._state.unacknowledged)
+        return sum(job.holder is not None for job in list(self._state.jobs.values()))
+
+    def has_due_jobs(self, now: float) -> bool:
+        """Return whether a job waits for a member; blocks."""
+        heads = heads_of(self._parts.store, topic_namespace(self._key[0]))
+        return self._waiting.census.count(heads, now, self._parts.clock_ms()).oldest is not None
 
     def status(self, record: GroupRecord, dead_letters_evicted: int) -> GroupStatus:
         """Return its numbers; blocks."""
@@ -84,12 +96,16 @@ class GroupOverview:
         heads, shared = heads_of(store, topic_namespace(record.topic)), self._at_coordinator()
         now, now_ms = self._clock.current_time(), self._parts.clock_ms()
         clients = self._role.clients(record.key) if self._role else members
+        lag, figures = state.lag(heads), self._waiting.census.count(heads, now, now_ms)
+        running = min(lag, self._running(shared))
         return GroupStatus(
             topic=record.topic,
             name=record.name,
             owner=record.owner,
             members=clients,
-            lag=state.lag(heads),
+            lag=lag,
+            delayed=min(figures.delayed, lag - running),
+            running=running,
             unacknowledged=(shared or state).unacknowledged,
             redelivered=state.counts.redelivered,
             dead_lettered=state.counts.dead_lettered,
@@ -99,8 +115,7 @@ class GroupOverview:
             duplicates=state.jobs.ids.duplicates,
             peer_members=max(0, members + self.members_elsewhere() - clients),
             blocked=self.blocked(),
-            oldest=(shared and shared.oldest)
-            or oldest_job(state, store, heads, now, now_ms, table=self._waiting.table),
+            oldest=(shared and shared.oldest) or figures.oldest,
             # The same reading of the clock, or the overdue job could seem older than the oldest.
             overdue=shared.overdue if shared else overdue_job(state, now, now_ms),
             coordinator=self._role.coordinator(record.key) if self._role else "",

@@ -32,6 +32,9 @@ class Peers(Protocol):
     def members(self, key: GroupKey) -> int:
         """Return how many members a group has there."""
 
+    def running(self, key: GroupKey) -> int:
+        """Return how many jobs those members have."""
+
     def connected(self) -> tuple[int, int]:
         """Return how many are connected, and how many are configured."""
 

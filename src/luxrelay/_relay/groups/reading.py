@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from hashlib import sha3_256
 
@@ -79,6 +79,23 @@ def contents(
             ids = found.setdefault(entry.seq, [])
             ids += [entry.content_id] * (entry.content_id not in ids)
     return dict(sorted(found.items()))
+
+
+def messages_in(
+    store: RelayStore, name: NamespaceId, ranges: SeqRanges, now_ms: int, *, page: int = 1024
+) -> Iterator[StoredMessage]:
+    """Yield the messages in ranges of a lane that have not expired, reading ``page`` at a time."""
+    for first, last in ranges:
+        start: LaneFrom | None = LaneFrom(0, name, first - 1, to=last)
+        while start is not None:
+            merged = store.merge([start], None, page, READ_BYTES, now_ms)
+            yield from merged.messages
+            end = merged.ends.get(name)
+            after = max([start.after, *(each.seq for each in merged.messages[-1:])])
+            if end is None or end.next_ms is None or (after, end.cursor) == start[2:4]:
+                start = None
+            else:
+                start = start._replace(after=after, cursor=end.cursor)
 
 
 def stored_slots(

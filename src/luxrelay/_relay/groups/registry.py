@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial, reduce
 from pathlib import Path
@@ -43,6 +43,7 @@ from luxrelay._relay.groups.values import (
     GroupSettings,
     GroupStatus,
     RetriedRun,
+    is_visitor,
 )
 from luxrelay._relay.limits.refusals import busy_refusal
 from luxrelay._relay.limits.work import WorkerPool
@@ -60,6 +61,7 @@ log = field_log(_LOGGER)
 
 DELETED_MAX: Final = 1024
 """Deleted groups that are remembered, so that a peer that was away does not bring them back."""
+ABANDONED_CHECK_S: Final = 5.0
 _JOIN_WAIT_S: Final = 3.0
 """How long a join waits for the refill before it is refused."""
 _ALONE_S: Final = 5.0
@@ -124,6 +126,7 @@ class Groups:
             parts.store.queues.released = self.released
             parts.store.queues.is_other = self._is_other
             self._nursery.start_soon(self._replication.run, self._faults)
+            self._nursery.start_soon(self._faults.keep, "group", self._drop_abandoned)
             if self._coordination is not None:
                 self._nursery.start_soon(self._coordination.run, self._faults)
             task_status.started(None)
@@ -275,14 +278,45 @@ class Groups:
         return runner
 
     def _require_room(self, owner: str) -> None:
-        config, owners = self._parts.config, [each.record.owner for each in self.runners.values()]
+        config, owners = self._parts.config, self._owners_beside(owner)
         hint = "delete a group that is no longer used, or raise that limit"
-        if len(owners) >= config.groups_max:
-            raise busy_refusal("groups_max", f"the relay has {len(owners)} groups", hint)
+        if len(owners) >= self._room_for(owner):
+            whose = "end users have" if is_visitor(owner) else "the relay has"
+            raise busy_refusal("groups_max", f"{whose} {len(owners)} groups", hint)
         if owner and (count := owners.count(owner)) >= config.user_groups_max:
             raise busy_refusal("user_groups_max", f"the token has {count} groups", hint)
         if owner and 2 * (count := len(owners) - owners.count("")) >= config.groups_max:
             raise busy_refusal("groups_max", f"restricted tokens have {count} groups", hint)
+
+    def _owners_beside(self, owner: str) -> list[str]:
+        """Return the owners of the groups that share a limit; visitors have one of their own."""
+        owners = (each.record.owner for each in self.runners.values())
+        return [each for each in owners if is_visitor(each) == is_visitor(owner)]
+
+    def _room_for(self, owner: str) -> int:
+        most = self._parts.config.groups_max
+        return (most + 1) // 2 if is_visitor(owner) else most
+
+    def _is_abandoned(self, record: GroupRecord, attended_ms: int) -> bool:
+        """Return whether a visitor's group has had no member since before its topic's horizon."""
+        horizon_ms = self._parts.store.horizon_ms(
+            topic_namespace(record.topic), self._parts.clock_ms()
+        )
+        return is_visitor(record.owner) and 0 < attended_ms <= horizon_ms
+
+    async def _drop_abandoned(self) -> None:
+        """Each relay decides for itself, and leaves no deletion that could undo a later join."""
+        while True:
+            await trio.sleep(ABANDONED_CHECK_S)
+            if REFILL in self._parts.fitness.current.troubles:  # a peer may know of members
+                continue
+            async with self._changing:
+                for runner in list(self.runners.values()):
+                    is_idle = not (runner.members or runner.overview.members_elsewhere())
+                    if is_idle and self._is_abandoned(runner.record, runner.attended_ms):
+                        with suppress(GatewayError):  # it is logged, and tried again
+                            await runner.saver.delete()
+                            self._stop(runner)
 
     def _new_record(self, key: GroupKey) -> GroupRecord:
         """Return a group that nobody has joined."""
@@ -323,7 +357,7 @@ class Groups:
     def offer(self, key: GroupKey) -> GroupOffer | None:
         """Return a group without its lanes, as it is sent to peers; None for an unknown one."""
         if (runner := self.runners.get(key)) is not None:
-            return GroupOffer(runner.record, members=runner.members, totals=runner.totals)
+            return runner.offer()
         if key in self.deleted:
             record = replace(self._new_record(key), generation=self.deleted[key])
             return GroupOffer(record, deleted=True)
@@ -350,14 +384,15 @@ class Groups:
                     await self._remove(theirs.key, theirs.generation)
                 return None
             if runner is None:
-                if not is_newer or len(self.runners) >= self._parts.config.groups_max:
+                is_full = len(self._owners_beside(theirs.owner)) >= self._room_for(theirs.owner)
+                if not is_newer or is_full or self._is_abandoned(theirs, offer.attended_ms):
                     return None
                 runner = await self._create(theirs, of_peer=True)
             elif is_newer:
                 await runner.reset(theirs, latest=False)
             elif theirs.generation != known or not await _reconcile(runner, theirs):
                 return None
-            runner.hear(offer.totals)
+            runner.hear(offer)
             wanted = await runner.progress.merge(offer.lanes) if offer.lanes else ()
             news, early = await runner.failures.merge(offer.failures)
             # Their relay may be lost before it has told every other.

@@ -3,8 +3,8 @@
 Each relay pushes to each peer on one stream, in rounds. A round first names the messages that were
 finished since the last, from a journal in memory. Then, for lanes of which the peer may have missed
 something, it sends the finished ranges; the peer answers with those that it lacks, and gets their
-content ids from the store. The attempts that have failed follow, and those whose message the peer
-still lacks are sent again. A round's last frame says how many members each changed group has.
+content ids from the store. The attempts that have failed follow, and the dead letters that were put
+back. A round's last frame says how many members each group has, and how many jobs they have.
 
 A peer finishes only contents that are named to it. What a relay has finished and deleted it cannot
 name, and may have dropped from its groups. It says so in its answer when a peer offers such a lane,
@@ -131,7 +131,8 @@ class _ReplicationPeer:
     """Our last such request that it has served."""
     offered: int = 0
     """Our last such request since which it has answered an offer of everything."""
-    members: dict[GroupKey, int] = field(default_factory=dict)
+    members: dict[GroupKey, tuple[int, int]] = field(default_factory=dict)
+    """Its members of each group, and their jobs."""
     heard_at: float = -math.inf
     answered_at: float = -math.inf
 
@@ -195,14 +196,18 @@ class Replication:
 
     def members(self, key: GroupKey) -> int:
         """Return how many members of a group the peers that are up serve."""
-        return sum(self._members(key))
+        return sum(members for members, _ in self._members(key))
+
+    def running(self, key: GroupKey) -> int:
+        """Return how many jobs those members have."""
+        return sum(jobs for _, jobs in self._members(key))
 
     def relays_serving(self, key: GroupKey) -> int:
         """Return how many of those peers serve members of a group."""
         return len(self._members(key))
 
-    def _members(self, key: GroupKey) -> list[int]:
-        counts = [(x.members.get(key, 0), x.heard_at) for x in self._links.values()]
+    def _members(self, key: GroupKey) -> list[tuple[int, int]]:
+        counts = [(x.members.get(key), x.heard_at) for x in self._links.values()]
         return [count for count, at in counts if count and self._now() - at < SILENT_S]
 
     def connected(self) -> tuple[int, int]:
@@ -325,9 +330,8 @@ class Replication:
             lanes, link.unsettled = sorted(link.unsettled), set()
             link.failures.repeat()
         # Counted first: whoever has left by now has all its acknowledgements in the journal.
-        heads = list(
-            filter(None, map(self._groups.offer, changed | set(runners if leaving else ())))
-        )
+        changed |= {key for key, runner in runners.items() if leaving or runner.members}
+        heads = list(filter(None, map(self._groups.offer, changed)))
         await self._send_journal(link, stream)
         for at in range(0, len(lanes), exchange.LANES_MAX):
             await self._settle(link, stream, lanes[at : at + exchange.LANES_MAX])
@@ -437,7 +441,7 @@ class Replication:
                 groups.setdefault(key, []).append(runner.progress.offer(name, contents))
         # The totals go with the finished messages, or a kill between the two would lose some.
         runners = ((self._groups.runners[key], each) for key, each in groups.items())
-        offers = [GroupOffer(x.record, each, totals=x.totals) for x, each in runners]
+        offers = [x.offer()._replace(lanes=each) for x, each in runners]
         answer = await self._call(link, stream, Frame(offers)) if offers else Frame()
         for group in answer.groups:
             key = group.record.key
@@ -488,7 +492,7 @@ class Replication:
             if answer is not None and (answer.lanes or answer.failures):
                 answers.append(answer)
             if frame.last and answer is not None and offer.members:
-                link.members[key] = offer.members
+                link.members[key] = offer.members, offer.running
                 self._groups.runners[key].expect(offer.members)
             elif frame.last:
                 link.members.pop(key, None)

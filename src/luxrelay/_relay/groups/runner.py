@@ -16,6 +16,7 @@ from luxrelay._relay.feed import PENDING_MAX, CommitNotice
 from luxrelay._relay.groups import comparison, reading
 from luxrelay._relay.groups.dead_letters import DeadLetters
 from luxrelay._relay.groups.dispatch import MemberRecord
+from luxrelay._relay.groups.exchange import GroupOffer
 from luxrelay._relay.groups.expiry import Expiry
 from luxrelay._relay.groups.file import TABLE_SUFFIX, GroupFile, SavedGroup
 from luxrelay._relay.groups.group_letters import GroupLetters
@@ -35,7 +36,7 @@ from luxrelay._relay.groups.values import (
     GroupRecord,
     GroupStatus,
     LaneChange,
-    Totals,
+    is_visitor,
 )
 from luxrelay._relay.groups.waiting.driver import WaitingDriver
 from luxrelay._relay.groups.warnings import GroupWarnings
@@ -52,6 +53,7 @@ from luxrelay.store._queues import Releasable
 
 EXPIRY_CHECK_S: Final = 5.0
 _FAILED_S: Final = 60.0
+_ATTENDED_SAVE_MS: Final = 30_000
 HANDOVER_S: Final = 8.0
 """How long the first members wait for those that a peer still serves to follow them."""
 _HANDOVER_POLL_S: Final = 0.05
@@ -95,7 +97,7 @@ class GroupRunner:
         self._topic = topic_namespace(saved.record.topic)
         config, now = parts.config, trio.current_time()
         self._state = _machine(parts, saved, now)
-        self.warnings = GroupWarnings(self.record.key, self._state.counts, parts.clock_ms)
+        self.warnings = GroupWarnings(lambda: self.record, self._state.counts, parts.clock_ms)
         self.letters = GroupLetters(parts, work, letters, self._state, self.warnings)
         self._payloads = PayloadFetcher(parts, self._state.dispatcher, self._supply)
         table = file.path.with_suffix(TABLE_SUFFIX)
@@ -152,7 +154,10 @@ class GroupRunner:
             role=role,
         )
         self.unattended_since_ms = 0
-        """Since when it has a backlog and no member anywhere."""
+        """Since when it has a due job and no member anywhere."""
+        self.attended_ms = saved.attended_ms or parts.clock_ms()
+        """When it last had a member at any relay."""
+        self._attended_saved_ms = saved.attended_ms
         self._work_due = trio.Event()
         self._timer = trio.CancelScope()
         self._expiry_at = now + EXPIRY_CHECK_S
@@ -168,10 +173,15 @@ class GroupRunner:
         """How many it serves, including those that peers pass on."""
         return len(self._members)
 
-    @property
-    def totals(self) -> Totals:
-        """What the group has done at all relays, as far as this one knows."""
-        return self._state.counts.totals
+    def offer(self) -> GroupOffer:
+        """Return the group without its lanes, as it is sent to peers."""
+        return GroupOffer(
+            self.record,
+            members=self.members,
+            totals=self._state.counts.totals,
+            running=sum(len(member.jobs) for member in self._members),
+            attended_ms=self.attended_ms,
+        )
 
     def status(self) -> GroupStatus:
         """Return its numbers; blocks."""
@@ -207,6 +217,7 @@ class GroupRunner:
         now, member = trio.current_time(), MemberRecord(request.member, request.job_timers)
         if not self._members:
             self._search, self._handover_until = True, now + HANDOVER_S
+            self._attended(self._parts.clock_ms())
         self._members[member], self.unattended_since_ms = wake, 0
         self._state.join(member, request.holding, now)
         self._peers.changed(self.record, (), ())
@@ -216,6 +227,7 @@ class GroupRunner:
     def leave(self, member: MemberRecord) -> None:
         """Remove a member."""
         del self._members[member], self.letters.callers[member]
+        self._attended(self._parts.clock_ms())
         self._peers.changed(self.record, (), ())
         # Its jobs may fail in the timer's task, which no longer runs if it is the relay that stops.
         member.window = 0
@@ -445,9 +457,22 @@ class GroupRunner:
         now = trio.current_time()
         if (shrinks := self._dropped > len(state.lanes)) or state.lanes.extended:
             self.saver.request(whole=shrinks)
-        unattended = lag and not (self._members or self.overview.members_elsewhere())
-        self.unattended_since_ms = (self.unattended_since_ms or now_ms) if unattended else 0
         self._expiry_at = max(self._expiry_at, now + _EXPIRY_PAUSE_FACTOR * (now - began))
+        await self._check_attendance(lag, now_ms)
+
+    async def _check_attendance(self, lag: int, now_ms: int) -> None:
+        attended = self._members or self.overview.members_elsewhere()
+        self._attended(now_ms if attended else 0)
+        has_due_jobs = partial(self.overview.has_due_jobs, trio.current_time())
+        matters = lag and not attended and not is_visitor(self.record.owner)
+        waits = matters and await self._work.wait_and_run(has_due_jobs) and not self._members
+        self.unattended_since_ms = (self.unattended_since_ms or now_ms) if waits else 0
+
+    def _attended(self, time_ms: int) -> None:
+        self.attended_ms = max(self.attended_ms, time_ms)
+        is_stale = self.attended_ms - self._attended_saved_ms >= _ATTENDED_SAVE_MS
+        if is_stale and is_visitor(self.record.owner):  # only such a group goes by itself
+            self.saver.request()
 
     def _drop(self, heads: Sequence[NamespaceHead]) -> None:
         names = self._state.drop(heads)
@@ -469,9 +494,10 @@ class GroupRunner:
 
     # Peers.
 
-    def hear(self, totals: Totals) -> None:
-        """Learn a peer's totals."""
-        if self._state.counts.hear(totals):
+    def hear(self, offer: GroupOffer) -> None:
+        """Learn a peer's totals, and when it last knew of a member."""
+        self._attended(min(offer.attended_ms, self._parts.clock_ms()))
+        if self._state.counts.hear(offer.totals):
             self.saver.request()
 
     def _ask(self, lanes: Collection[NamespaceId]) -> bool:
@@ -534,5 +560,7 @@ class GroupRunner:
             counts=replace(state.counts),
             lanes=self._saved.copy() if whole else changed,
             forgotten=lanes.forgotten,
+            attended_ms=self.attended_ms,
         )
+        self._attended_saved_ms = self.attended_ms
         return self._saving

@@ -41,6 +41,11 @@ LaneKey = tuple[int, NamespaceId]
 """A timestamp and a lane: where that lane stands in the order of history."""
 
 
+def is_visitor(owner: str) -> bool:
+    """Return whether a group's owner is a JWT's subject, whose troubles are not the operator's."""
+    return owner.startswith("user:")
+
+
 class Generation(NamedTuple):
     """Rises with each reset and deletion; only progress of the same generation merges."""
 
@@ -177,13 +182,22 @@ class GroupStatus:
     """Members at the configured peers."""
     blocked: Sequence[Blocked] = ()
     oldest: JobStatus | None = None
-    """The oldest unfinished job."""
+    """The oldest job that is due or running."""
     overdue: JobStatus | None = None
     """The job that a member has held longest, if that is so long that its handler may hang."""
     coordinator: str = ""
     """The id of the relay that hands out its jobs; empty while none does, and at a lone relay."""
     at_coordinator: GroupActivity | None = None
     """If that is another relay. The counters are this relay's, so that metrics can be summed."""
+    delayed: int = 0
+    """The part of ``lag`` that waits for a delay, a retry or another job; see `JobCensus`."""
+    running: int = 0
+    """The part that members have."""
+
+    @property
+    def due(self) -> int:
+        """The part of ``lag`` that waits only for a member."""
+        return self.lag - self.delayed - self.running
 
 
 class Checkpoint(NamedTuple):

@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from luxrelay._relay.groups.values import Counts, GroupKey
+from luxrelay._relay.groups.values import Counts, GroupRecord, is_visitor
 from luxrelay._relay.log import field_log
 from luxrelay.bus.answers import Gap
 
@@ -21,8 +21,10 @@ _LOG_S: Final = 60.0
 class GroupWarnings:
     """On the loop."""
 
-    def __init__(self, key: GroupKey, counts: Counts, clock_ms: Callable[[], int]) -> None:
-        self._key, self._counts, self._clock_ms = key, counts, clock_ms
+    def __init__(
+        self, record: Callable[[], GroupRecord], counts: Counts, clock_ms: Callable[[], int]
+    ) -> None:
+        self._record, self._counts, self._clock_ms = record, counts, clock_ms
         self._logged_at: dict[str, float] = {}
         self.expired_at_ms = 0
         """When a message last expired unhandled."""
@@ -31,7 +33,9 @@ class GroupWarnings:
         """Log an event, unless it was logged lately."""
         if (now := trio.current_time()) >= self._logged_at.get(event, -math.inf) + _LOG_S:
             self._logged_at[event] = now
-            log(logging.WARNING, event, topic=self._key[0], group=self._key[1], **fields)
+            record = self._record()
+            level = logging.DEBUG if is_visitor(record.owner) else logging.WARNING
+            log(level, event, topic=record.topic, group=record.name, **fields)
 
     def gaps(self, gaps: Sequence[Gap]) -> None:
         """Warn if some of these gaps are losses."""

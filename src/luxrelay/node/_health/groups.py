@@ -7,6 +7,7 @@ from typing import Final
 
 from luxrelay._relay.groups.registry import Groups
 from luxrelay._relay.groups.runner import GroupRunner
+from luxrelay._relay.groups.values import is_visitor
 from luxrelay.node._health.problems import Problem
 
 UNATTENDED_MS: Final = 30_000
@@ -21,7 +22,8 @@ _REMEDIES: Final = {
 
 def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Problem]:
     """Yield one warning of each kind, which names the first group and counts the others."""
-    runners, now_ms = [x for _, x in sorted(groups.runners.copy().items())], clock_ms()
+    every, now_ms = (x for _, x in sorted(groups.runners.copy().items())), clock_ms()
+    runners = [each for each in every if not is_visitor(each.record.owner)]
     if blocked := [(x, found[0]) for x in runners if (found := x.overview.blocked())]:
         first = blocked[0][1]
         text = (

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from luxrelay._relay.groups.values import GroupStatus
+from luxrelay._relay.groups.values import GroupStatus, is_visitor
 from luxrelay.node._metrics.families import Families, counter_family, gauge_family
 
 _METRICS: Final = (
     (gauge_family, "lag", "Stored messages that a consumer group has not acknowledged yet."),
-    (gauge_family, "unacknowledged", "Those of them that members have, or that await a retry."),
+    (gauge_family, "due", "Jobs of a group that wait only for a member."),
+    (gauge_family, "delayed", "Jobs of a group that wait for a delay, a retry or such a job."),
+    (gauge_family, "running", "Jobs that a group's members have."),
+    (gauge_family, "unacknowledged", "Jobs that members have, or that await a retry."),
     (gauge_family, "members", "Connected members of a consumer group."),
     (gauge_family, "peer_members", "Its members at the configured peers."),
     (counter_family, "redelivered", "Deliveries of a consumer group after a message's first."),
@@ -22,7 +25,8 @@ _METRICS: Final = (
 
 
 def group_metrics(statuses: Sequence[GroupStatus]) -> Families:
-    """Yield the current value of each."""
+    """Yield the current value of each, except for visitors' groups, which must raise no alert."""
+    statuses = [each for each in statuses if not is_visitor(each.owner)]
     for family, name, description in _METRICS:
         values = {(each.topic, each.name): getattr(each, name) for each in statuses}
         yield family(f"luxrelay_group_{name}", description, values, "topic", "group")
@@ -30,7 +34,7 @@ def group_metrics(statuses: Sequence[GroupStatus]) -> Families:
     description = "Messages that a group can neither deliver nor make dead letters."
     yield gauge_family("luxrelay_group_blocked", description, blocked, "topic", "group")
     ages = {(x.topic, x.name): x.oldest.age_ms / 1000 if x.oldest else 0 for x in statuses}
-    description = "Age of a group's oldest unfinished message; 0 without one."
+    description = "Age of a group's oldest job that is due or running; 0 without one."
     yield gauge_family("luxrelay_group_oldest_age_seconds", description, ages, "topic", "group")
     # Members' names change with every start, so only one that needs attention becomes a label.
     overdue = {

@@ -80,7 +80,7 @@ for number in range(1, 101):
     if number == 5:
         early = peak()
 rows, _ = table.take(table.due(10**7, 256), 101)
-print(peak() - early, len(rows), table.oldest().due_ms > max(x.due_ms for x in rows))
+print(peak() - early, len(rows), table.oldest_due(2**53).due_ms > max(x.due_ms for x in rows))
 """
 
 

@@ -4,11 +4,12 @@ import { at, counted, make, numberCell, say, span, topicLink, update, whole } fr
 
 /** Returns how a group is doing, and whether that is good, doubtful or bad. */
 function condition(group) {
+  if (group.owner === "user") return ["An end user's", "idle"];
   if (group.overdue) return ["Job may hang", "bad"];
   if (group.blocked) return ["Blocked", "bad"];
   if (!group.members && group.peerMembers) return ["At a peer", "good"];
-  if (!group.members) return ["No members", group.lag ? "waiting" : "idle"];
-  return [group.lag ? "Working" : "Up to date", "good"];
+  if (!group.members) return ["No members", group.due ? "waiting" : "idle"];
+  return [group.lag > group.delayed ? "Working" : "Up to date", "good"];
 }
 
 function whereabouts(job, group) {
@@ -19,7 +20,7 @@ function whereabouts(job, group) {
 
 function jobCell(group) {
   const { oldest, overdue } = group, cell = make("td", "job");
-  // The job that hangs need not be the oldest: an older one may wait for its retry.
+  // The job that hangs need not be the oldest: an older one may wait for a member.
   for (const job of overdue && overdue.contentId !== oldest?.contentId ? [oldest, overdue] : [oldest]) {
     if (!job) continue;
     const link = topicLink(group.topic, group.topicId, `${span(job.ageMs / 1000)} old`, job.cursor);

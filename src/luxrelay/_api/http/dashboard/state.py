@@ -24,7 +24,7 @@ from luxrelay._api.http.group_routes import group_json
 from luxrelay._parsing.wire import to_hex
 from luxrelay._relay.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.feed import PREVIEW_BYTES, Preview
-from luxrelay._relay.groups.values import GroupStatus
+from luxrelay._relay.groups.values import GroupStatus, is_visitor
 from luxrelay._relay.mesh.latency import LatencyHistogram
 from luxrelay._relay.reports import peer_rows
 from luxrelay._relay.topics.hosted import HostedNamespace
@@ -183,8 +183,9 @@ def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:
 def groups_state(statuses: Sequence[GroupStatus]) -> dict[str, Any]:
     """Return the consumer groups; of many, those in trouble and those furthest behind."""
 
-    def urgency(group: GroupStatus) -> tuple[bool, int]:
-        return bool(group.overdue or group.blocked), group.oldest.age_ms if group.oldest else 0
+    def urgency(group: GroupStatus) -> tuple[bool, bool, int]:
+        age_ms = group.oldest.age_ms if group.oldest else 0
+        return not is_visitor(group.owner), bool(group.overdue or group.blocked), age_ms
 
     groups = [
         group_json(each)

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 import trio
 
 from luxrelay._relay.groups import reading
+from luxrelay._relay.groups.census import JobCensus
 from luxrelay._relay.groups.lane_table import gone_up_to
-from luxrelay._relay.groups.oldest import oldest_job
 from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.state import READ_MAX, GroupMachine
 from luxrelay._relay.groups.values import (
@@ -29,7 +29,8 @@ from luxrelay._relay.groups.values import (
     WaitingRow,
 )
 from luxrelay._relay.groups.waiting.finished_slots import FinishedSlots
-from luxrelay._relay.groups.waiting.ids import marks_of
+from luxrelay._relay.groups.waiting.ids import marks_of, since_ms
+from luxrelay._relay.groups.waiting.jobs import by_lane
 from luxrelay._relay.groups.waiting.table import WaitingTable
 from luxrelay._relay.limits.threads import in_thread
 from luxrelay._relay.limits.work import WorkerPool
@@ -38,6 +39,7 @@ from luxrelay._relay.subscriptions.reading import READ_BYTES
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import SeqRanges, of_seqs, within
+from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceHead, StoredMessage
 
 TAKEN_MAX: Final = 2048
@@ -99,6 +101,7 @@ class WaitingDriver:
         self._saved_table: WaitingTable | None = self.table
         """The table that the group's file names; None between a new one and the next save."""
         self._retry_at = 0.0
+        self.census = JobCensus(state, parts.store, lambda: self.table)
         self.finished = FinishedSlots(lambda: self.table, parts.clock_ms())
         """Stays empty unless the topic is a queue for this group, and the relay has peers."""
 
@@ -135,7 +138,7 @@ class WaitingDriver:
         waiting, number = self._state.waiting, self._version.number + 1
 
         def add() -> bool:
-            self.table.add(rows, number)
+            self.table.add(self._dated(rows), number)
             return True
 
         if rows := waiting.surplus(trio.current_time()):
@@ -145,6 +148,15 @@ class WaitingDriver:
             else:
                 waiting.not_moved(rows, trio.current_time())
         return ()
+
+    def _dated(self, rows: Sequence[WaitingRow]) -> list[WaitingRow]:
+        """Give the rows of unread slots their age, which shows whether they are delayed; blocks."""
+        store, now_ms, times = self._parts.store, self._parts.clock_ms(), dict[Slot, int]()
+        for name, own in by_lane(row for row in rows if not row.content_id).items():
+            messages = reading.messages_in(store, name, of_seqs(x.slot[1] for x in own), now_ms)
+            with suppress(StoreError):  # a read of the jobs will report it
+                times |= {(name, each.seq): since_ms(each, now_ms) for each in messages}
+        return [x if x.content_id else x._replace(since_ms=times.get(x.slot, 0)) for x in rows]
 
     async def _bring_back(self) -> Sequence[Gap]:
         state, now_ms = self._state, self._parts.clock_ms()
@@ -342,8 +354,12 @@ class WaitingDriver:
         before_ms = now_ms - 2 * state.jobs.ids.window_ms
         if (oldest_ms := self.table.oldest_id_ms()) is None or oldest_ms >= before_ms:
             return
-        heads = reading.heads_of(store, self._topic)
-        if oldest := oldest_job(state, store, heads, 0.0, now_ms, table=self.table):
+        now = state.jobs.time_of(now_ms)
+        oldest = self.census.oldest_read(now, now_ms)
+        # A group reads the oldest messages first, but only while it has members.
+        if oldest is None or not state.dispatcher.members:
+            oldest = self.census.count(reading.heads_of(store, self._topic), now, now_ms).oldest
+        if oldest is not None:
             before_ms -= max(0, now_ms - oldest.header.timestamp)
         while self.table.forget_ids(before_ms, FORGOTTEN_MAX) == FORGOTTEN_MAX:
             pass

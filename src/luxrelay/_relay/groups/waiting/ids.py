@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
-from luxrelay._relay.groups.records import GroupJob
+from luxrelay._relay.groups.records import GroupJob, sent_ms
 from luxrelay._relay.groups.values import ID_KEY_BYTES, TIME_MS_MAX, JobId, JobMarks
 from luxrelay.bus import ContentId
 from luxrelay.bus._envelope import MARKER, read_envelope
@@ -33,15 +33,21 @@ def marks_of(message: StoredMessage, *, per_sender: bool, group: str = "") -> Jo
     header = message.header
     if (found := read_envelope(blob[: header.blob_len])) is None:  # KZG proofs may follow
         return None
-    envelope, sent_ms, job_id = found[0], min(header.timestamp, TIME_MS_MAX), None
+    envelope, time_ms, job_id = found[0], min(header.timestamp, TIME_MS_MAX), None
     if envelope.groups and group not in envelope.groups:
         return JobMarks(None, is_foreign=True)
     if envelope.id is not None and not envelope.retry:
         scope = header.sender_address if per_sender else b""
         digest = blake2b(envelope.id.encode(), digest_size=ID_KEY_BYTES, key=scope)
-        job_id = JobId(digest.digest(), sent_ms)
-    not_before_ms = sent_ms + envelope.delay_ms if envelope.delay_ms else 0
+        job_id = JobId(digest.digest(), time_ms)
+    not_before_ms = time_ms + envelope.delay_ms if envelope.delay_ms else 0
     return JobMarks(job_id, not_before_ms) if job_id or not_before_ms else None
+
+
+def since_ms(message: StoredMessage, now_ms: int) -> int:
+    """Return from when a message's age counts; that is after ``now_ms`` only for a delay."""
+    marks = marks_of(message, per_sender=False)
+    return max(min(sent_ms(message), now_ms), marks.not_before_ms if marks else 0)
 
 
 class JobIds:

@@ -149,10 +149,18 @@ class WaitingTable:
             (_row(x).attempts for x in self._select(_ROWS + "slot = ?", _key(slot))), default=0
         )
 
-    def oldest(self) -> WaitingRow | None:
-        """Return the row with the lowest ``since_ms``."""
-        found = self._select(_ROWS + "since_ms > 0 ORDER BY since_ms LIMIT 1")
+    def oldest_due(self, now_ms: int) -> WaitingRow | None:
+        """Return the row with the lowest ``since_ms`` among those that are due."""
+        if self.next_due_ms is None or self.next_due_ms > now_ms:
+            return None
+        query = "since_ms > 0 AND since_ms <= ?1 AND +due_ms <= ?1 ORDER BY since_ms LIMIT 1"
+        found = self._select(_ROWS + query, now_ms)
         return _row(found[0]) if found else None
+
+    def count_delayed(self, now_ms: int) -> int:
+        """Return how many rows are not due; one never read has its delay in ``since_ms``."""
+        query = "SELECT count(*) FROM jobs WHERE taken = 0 AND max(due_ms, since_ms) > ?"
+        return sum(count for (count,) in self._select(query + " AND reason = ''", now_ms))
 
     # Ids.
 

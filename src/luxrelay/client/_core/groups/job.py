@@ -35,6 +35,9 @@ class _Done:
     def __await__(self) -> Generator[Any, None, None]:
         yield from ()
 
+    def __bool__(self) -> bool:
+        return False  # as the None of earlier releases
+
 
 DONE: Final = _Done()
 
