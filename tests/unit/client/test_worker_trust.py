@@ -10,9 +10,9 @@ import trio
 from luxrelay.client._wire.groups import JobDelivered
 from luxrelay.errors import ClientRefusedError, ClientRemoteError
 
-from .test_core import take, virtual
+from .test_core import TOPIC, reading, take, virtual
 from .test_moving import FAILOVER_S, at, count, members, message, put
-from .virtual import MemoryRelay
+from .virtual import MemoryRelay, opened
 
 
 @dataclass(eq=False)
@@ -89,7 +89,7 @@ async def test_false_heads_neither_draw_a_member_in_nor_keep_it_busy():
     await members(relays, 1)
     await trio.sleep(10 * FAILOVER_S)
     assert at(relays, "join") == [0]
-    assert 0 < count(relays[1], "page") <= 40
+    assert 0 < count(relays[1], "page") <= 8
 
 
 @virtual
@@ -104,3 +104,16 @@ async def test_false_heads_neither_hold_a_member_nor_bring_it_back():
     liar.claimed.append(job)
     await trio.sleep(6 * FAILOVER_S)
     assert at(relays, "join") == [0, 1]
+
+
+@virtual
+async def test_idle_members_share_the_clients_witness_and_ask_for_no_heads():
+    own, witness = relays = [MemoryRelay(pushes_heads=True) for _ in range(2)]
+    core, _ = await opened(*relays)
+    members = [await reading(core, TOPIC, group=name) for name in ("billing", "shipping")]
+    await trio.sleep(10 * FAILOVER_S)
+    asked = {name for relay in relays for name, _ in relay.calls}
+    assert asked <= {"limits", "impairments", "join", "watch"}
+    put([witness], message(b"job"))
+    assert (await take(members[0], 4 * FAILOVER_S)).payload == b"job"
+    assert count(own, "head") > 0

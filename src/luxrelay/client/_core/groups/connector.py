@@ -1,25 +1,16 @@
-"""`GroupConnector`: finds the relay at which a member joins its group.
+"""`GroupConnector`: joins a member's group at one relay after another.
 
-Relays pass their members on to one of them, unless they cannot reach each other or are of an
-earlier release. For those cases all members follow one rule, whatever each has met before: use the
-first relay of the list that is neither impaired nor behind. Of two that each lack messages of the
-other, neither is behind.
-
-Unlike other clients, a member therefore returns to an earlier relay, and waits ``failover_s`` for
-its own before it tries a later one. It leaves a relay that answers only once it has joined another,
-and one that is silent only after a new connection has failed too.
-
-Heads are only claims: a relay is behind if another shows a verified message that it lacks, and has
-caught up when it shows that message itself. One that has forged a job is tried last for a while.
+So that members meet, one waits ``failover_s`` for its own relay before it tries a later one. It
+leaves a relay that answers only once it has joined where `Placement` says, and one that is silent
+only after a new connection has failed too. A relay that has forged a job is tried last for a while.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import cycle
 from typing import Final
 
 from luxrelay._model.fitness import Service
@@ -28,26 +19,21 @@ from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import opening_s, patiently
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.comparison import Lag, LagComparison, Lanes
-from luxrelay.client._core.moving import impairment
+from luxrelay.client._core.groups.placement import Placement
 from luxrelay.client._core.ports import ReadRelay, Stream
 from luxrelay.client._core.relay_choice import FAULTS, Fault, may_retry
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import StreamEvent
 from luxrelay.client._wire.groups import Joined, NoGroupsError, join_frame
-from luxrelay.client.calls import Query
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 
 _LIMITS: Final = {"gateway.groups_max", "gateway.user_groups_max", "gateway.group_members_max"}
-_RECENT_PERIODS: Final = 12
-"""For so many ``failover_s`` a relay is behind for lack of a job; after that the job is taken to be
-finished, or the relay would never get its members back."""
+_REFUSED_PERIODS: Final = 3
+"""How long a relay that has not taken the member is no destination, so that the next is tried."""
 _REJOIN_PERIODS: Final = 0.2
 """A fraction of ``failover_s``: enough to reconnect, and little delay if the relay is frozen."""
 _DISTRUST_S: Final = 300.0
 """How long a relay that has forged a job is avoided; the cause may have been a proxy's fault."""
-_PROOFS_MAX: Final = 4
-"""Messages that one comparison asks a relay to show, however many its heads claim."""
 _NEWER_FIELDS: Final = {"join.member", "join.holding", "join.timers"}
 
 
@@ -75,12 +61,10 @@ class GroupConnector:
     ) -> None:
         self._core, self._runtime = core, core.runtime
         self._relays = core.relays_for([request.topic], Service.GROUPS)
-        self._topics = Topics(request.topic)
-        self._scopes = self._topics.scopes
+        self.placement = Placement(core, self._relays, Topics(request.topic), holding)
+        """Whoever opens the member runs it."""
         self._forged: dict[int, tuple[float, str]] = {}
         """By a relay's index, until when it is avoided, and why."""
-        self._lags: dict[ReadRelay, Lag] = {}
-        """What each probe was last found to lack."""
         self._request, self._holding = request, holding
         self._last = self._relays.clients[0]
         self._opened = False
@@ -126,6 +110,7 @@ class GroupConnector:
             raise error
         again = self._avoided_s(link.relay)  # so no other relay serves the member now
         self._forged[relays.index(link.relay)] = self._runtime.now() + _DISTRUST_S, error.what
+        self.placement.avoid(link.relay, _DISTRUST_S)
         if again:
             self._core.report_outage(error)
             await self._runtime.sleep(relays.failover_s)
@@ -186,121 +171,19 @@ class GroupConnector:
         """Before an impaired relay is passed over, ask up to the first that is not."""
         relays = self._relays
         for probe in relays.probes if any(map(relays.impairment, relays.probes)) else ():
-            if not relays.is_silent(probe) and await self._is_healthy(probe):
+            if not relays.is_silent(probe) and await self.placement.is_healthy(relays.index(probe)):
                 return
 
     def _may_pass(self, fault: Fault) -> bool:
         return may_retry(fault, known=self._opened) and (self._opened or fault.where not in _LIMITS)
 
-    async def better(self, link: JoinedStream) -> JoinedStream:
+    async def better(self) -> JoinedStream:
         """Return a link to a better relay, once there is one."""
-        relays = self._relays
-        if not relays.several:
-            await self._runtime.flag().wait()
-        index, comparison = relays.index(link.relay), LagComparison(self._scopes)
-        own, earlier = relays.probes[index], relays.probes[:index]
-        # Whether an earlier relay is ahead does not matter: the member goes there if it can.
-        witnesses = cycle(relays.probes[index + 1 :])
         while True:
-            if why := await impairment(relays, link.relay) or "":
-                others = sorted((x for x in relays.probes if x is not own), key=relays.is_silent)
-                if found := await self._join_first(others, self._is_healthy, why):
-                    return found
-            witness = next(witnesses, None)
-            since_ms = self._recent_ms()
-            sample = await comparison.sample(witness, since_ms) if witness else {}
-            await self._runtime.sleep(relays.failover_s)
-            if found := await self._join_first(earlier, partial(self._is_as_good, own), ""):
-                return found
+            relay, why = await self.placement.destination()
             with suppress(*FAULTS):
-                if lag := await self._proven_lag(comparison, own, witness or own, sample, since_ms):
-                    self._lags[own], later = lag, relays.probes[index + 1 :]
-                    if found := await self._join_first(
-                        later, partial(self._is_ahead, own), str(lag)
-                    ):
-                        return found
-
-    async def _join_first(
-        self, probes: Sequence[ReadRelay], suits: Callable[[ReadRelay], Awaitable[bool]], why: str
-    ) -> JoinedStream | None:
-        relays = self._relays
-        for probe in probes:
-            with suppress(*FAULTS):
-                if not self._avoided_s(probe) and await suits(probe):
-                    return self._use(await self._join(relays.clients[relays.index(probe)]), why)
-        return None
-
-    async def _is_healthy(self, probe: ReadRelay) -> bool:
-        return await impairment(self._relays, probe) == ""
-
-    async def _is_no_worse(self, own: ReadRelay, probe: ReadRelay) -> bool:
-        """Accept the impairment of ``own`` too, so that members meet if all relays have it."""
-        return await impairment(self._relays, probe) in {"", self._relays.impairment(own)}
-
-    async def _is_ahead(self, own: ReadRelay, probe: ReadRelay) -> bool:
-        """Return whether a relay has what ``own`` was found to lack, and all that it has."""
-        lag = self._lags[own]
-        return (
-            await self._is_no_worse(own, probe)
-            and await self._shows(probe, lag)
-            and not await self._lacks(probe, own, self._recent_ms())
-        )
-
-    async def _is_as_good(self, own: ReadRelay, probe: ReadRelay) -> bool:
-        if not await self._is_no_worse(own, probe):
-            return False
-        # While the member has jobs, older ones may wait behind them.
-        lacks = await self._lacks(probe, own, 0 if self._holding() else self._recent_ms())
-        return not lacks or await self._lacks(own, probe, self._recent_ms())
-
-    def _recent_ms(self) -> int:
-        return self._core.relay_time_ms() - round(1000 * _RECENT_PERIODS * self._relays.failover_s)
-
-    async def _lacks(self, probe: ReadRelay, of: ReadRelay, since_ms: int) -> bool:
-        """Return whether a relay lacks one of another's messages since a time."""
-        comparison = LagComparison(self._scopes)
-        if known := self._lags.get(probe):
-            head = await of.head(known.lane)
-            has_it = head.messages and head.latest_seq >= known.latest
-            is_recent = has_it and head.latest_timestamp >= since_ms
-            if is_recent and not await self._shows(probe, known) and await self._shows(of, known):
-                return True
-        sample = await comparison.sample(of, since_ms)
-        if not await comparison.lag(probe, sample):
-            return False
-        await self._runtime.sleep(self._relays.failover_s)  # they may be on their way
-        if lag := await self._proven_lag(comparison, probe, of, sample, since_ms):
-            self._lags[probe] = lag
-        return lag is not None
-
-    async def _proven_lag(
-        self,
-        comparison: LagComparison,
-        probe: ReadRelay,
-        of: ReadRelay,
-        sample: Lanes,
-        since_ms: int,
-    ) -> Lag | None:
-        """Return what a relay lacks of another's sample, if the other shows that message."""
-        for _ in range(_PROOFS_MAX):
-            lag = await comparison.lag(probe, sample)
-            if lag is None or await self._shows(of, lag, since_ms):
-                return lag
-            del sample[lag.lane]
-        return None
-
-    async def _shows(self, probe: ReadRelay, lag: Lag, since_ms: int = 0) -> bool:
-        """Return whether a relay gives a verified message that reaches the end of a lag."""
-        with suppress(*FAULTS):
-            page = await probe.page(Query(namespace_id=lag.lane, after_seq=lag.latest - 1, limit=1))
-            return any(
-                each.header.namespace_id == lag.lane
-                and each.header.seq >= lag.latest
-                and each.header.timestamp >= since_ms
-                and self._topics.find(each)
-                for each in page.messages
-            )
-        return False
+                return self._use(await self._join(relay), why)
+            self.placement.avoid(relay, _REFUSED_PERIODS * self._relays.failover_s)
 
     def _use(self, link: JoinedStream, why: str) -> JoinedStream:
         request, joined = self._request, link.joined
@@ -325,6 +208,7 @@ class GroupConnector:
         since_ms = request.member_since_ms or joined.created_ms
         self._request = replace(request, latest=False, member_since_ms=since_ms)
         self._last, self._opened = link.relay, True
+        self.placement.joined(link.relay)
         return link
 
     async def _join(self, relay: ReadRelay) -> JoinedStream:

@@ -128,6 +128,7 @@ class GroupMember(Activity):
         self._connector.needs_dead_letters = not jobs_expire
         self._wake_from_thread = self._runtime.from_any_thread(self._wake)
         self._spawn(self._run)
+        self._spawn(self._connector.placement.run)
         self._spawn(partial(summarize, self._on_event, self._runtime))
         while self._link is None:
             await self._change()
@@ -363,9 +364,9 @@ class GroupMember(Activity):
         """Use a link until it is lost, or until there is a better one, which is returned."""
         self._link, self.ack_wait_s = link, link.joined.ack_wait_s
         self._changes.notify()
-        jobs = self._read, self._write, self._fetch, self._connector.better
+        jobs = [partial(job, link) for job in (self._read, self._write, self._fetch)]
         try:
-            return await self._runtime.race([partial(job, link) for job in jobs])
+            return await self._runtime.race([*jobs, self._connector.better])
         except (ClientUnreachableError, ClientRefusedError):
             return None
         finally:
