@@ -24,8 +24,20 @@ export function isDeleted({ reason }: Gap): boolean {
   return reason === "expired" || reason === "evicted";
 }
 
+/** `relay` has not delivered these messages in time. `witness` had them, and the subscriber continues there. */
+export interface Withheld {
+  readonly type: "withheld";
+  readonly relay: string;
+  readonly witness: string;
+  readonly lane: string;
+  readonly first: number;
+  readonly last: number;
+  readonly topic: string;
+}
+
 export type SubscriberEvent =
   | Gap
+  | Withheld
   /** All stored messages have been delivered. It comes again after a reconnect. */
   | { readonly type: "live" }
   /** The subscriber was away for so long that messages since this time may have gone without a known gap. */

@@ -132,7 +132,7 @@ export class Failover {
   async impairment({ http }: Gateway, also = this.service): Promise<string | undefined> {
     const { probe } = http.state;
     const recent = !probe.failing && performance.now() - (probe.last?.askedAt ?? -Infinity) < this.failoverMs / 2;
-    if (!recent && !(await orNothing(probeRelay(http, true)))) return undefined;
+    if (!recent && !probe.pushed && !(await orNothing(probeRelay(http, true)))) return undefined;
     return probe.impairment(this.service) || probe.impairment(also);
   }
 
@@ -148,11 +148,12 @@ export class Failover {
     return undefined;
   }
 
-  /** Asks once in each timeout, until there is a better relay. */
+  /** Looks once in each timeout, until there is a better relay. */
   async untilBetter(signal: AbortSignal): Promise<Move> {
     for (;;) {
       await sleep(this.failoverMs, signal);
-      const move = await this.better();
+      // Relays without `positionsMax` are too old to report an impairment.
+      const move = this.#limits.get(this.current)?.positionsMax === 0 ? undefined : await this.better();
       if (move && !signal.aborted) return move;
     }
   }

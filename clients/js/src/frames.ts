@@ -42,7 +42,13 @@ export interface Named {
   readonly name: unknown;
 }
 
-export type StreamEvent = SubscriberEvent | Subscribed | MoreStarts | Progress | Named;
+/** All stored messages have been sent, and the lanes end here. */
+export interface Live extends Pick<Subscribed, "lanes"> {
+  readonly type: "live";
+}
+
+export type StreamEvent =
+  Exclude<SubscriberEvent, { type: "live" }> | Live | Subscribed | MoreStarts | Progress | Named;
 
 function positionsOf(position: Position, lanes: readonly string[]): JsonObject {
   const dated = lanes.map((name) => [name, position.of(name).timestamp] as const).filter(([, timestamp]) => timestamp);
@@ -115,7 +121,7 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
     case "topic":
       return { type, name: frame["topic"] };
     case "live":
-      if (!array(frame["notCarried"] ?? []).length) return { type };
+      if (!array(frame["notCarried"] ?? []).length) return { type, ...startsOf({ positions: {}, ...frame }) };
       throw refusal(url, 404, {
         code: "gateway.absent",
         detail: "the relay does not carry this topic",

@@ -1,58 +1,89 @@
 /**
  * Asks the other relays for a gap before it is reported to the application.
  *
- * What they have is delivered in order, so the stream waits meanwhile. What none has is reported,
- * and counts as expired only if it has expired at each; otherwise `Refill` goes on asking.
+ * What they have is delivered in order, so the stream waits meanwhile. What none has is reported, and counts as
+ * deleted only if each that answers says so; otherwise `Refill` goes on asking.
  */
 
-import { type Gap, isDeleted } from "./events.js";
-import { type Failover, isRelayError } from "./failover.js";
+import { isDeleted } from "./events.js";
+import { type Failover, isRelayError, orNothing } from "./failover.js";
 import type { Gateway } from "./gateway.js";
 import { isUnverifiable } from "./header.js";
+import type { JudgedGap } from "./position.js";
 import type { MessageRecord } from "./records.js";
-import { RelayHeads } from "./relay-heads.js";
+import type { RelayHeads } from "./relay-heads.js";
 
-/** The reasons of gaps that another relay may not have. */
-const RELAY_SPECIFIC = ["expired", "evicted", "unanswered", "missing", "coming"];
+/** What a relay says of sequences that it does not give. */
+type Answer = "deleted" | "lacking" | "silent";
 
-type Findings = AsyncGenerator<MessageRecord | Gap, undefined, undefined>;
+interface Remainder {
+  readonly type: "remainder";
+  readonly first: number;
+  readonly last: number;
+  readonly answer: Answer;
+}
 
-/** Returns a part of a gap, which counts as deleted only if another relay's floor agrees. */
-function part(gap: Gap, first: number, last: number, floor: number): Gap {
-  const disputed = isDeleted(gap) && floor < last && { reason: "unanswered", evicted: gap.reason === "evicted" };
-  return { ...gap, first, last, ...disputed };
+type Found = MessageRecord & { readonly source: Gateway };
+
+/** Returns a gap as it stands after the other relays' answers. */
+export function judged(gap: JudgedGap, answers: readonly Answer[]): JudgedGap {
+  if (!isDeleted(gap)) return gap;
+  if (answers.includes("deleted") && !answers.includes("lacking")) {
+    return { ...gap, unconfirmed: answers.includes("silent") };
+  }
+  return { ...gap, reason: "unanswered", evicted: gap.reason === "evicted", unconfirmed: true };
 }
 
 export class GapSearch {
-  readonly #heads: RelayHeads;
+  constructor(
+    private readonly relays: Failover,
+    private readonly heads: RelayHeads,
+  ) {}
 
-  constructor(private readonly relays: Failover) {
-    this.#heads = new RelayHeads(relays);
-  }
-
-  /** Yields the messages of a gap and what remains of it. The lane was read up to `passed`. */
-  async *search(gap: Gap, source: Gateway, passed: number): Findings {
-    const others = this.relays.all.filter((each) => each !== source);
-    if (!others.length || !RELAY_SPECIFIC.includes(gap.reason)) return yield gap;
-    if (gap.first <= passed) yield part(gap, gap.first, Math.min(gap.last, passed), 0);
-    if (gap.last > passed) yield* this.#search({ ...gap, first: Math.max(gap.first, passed + 1) }, others);
-  }
-
-  /** Asks the first relay, and the following ones for what it lacks. */
-  async *#search(gap: Gap, [gateway, ...rest]: Gateway[]): Findings {
-    if (!gateway) return yield gap;
-    for await (const found of this.#read(gap, gateway)) {
-      if (found.type === "gap") yield* this.#search(found, rest);
-      else yield found;
+  /** Yields the messages of a gap and what remains of it. Each relay is asked for what those before it lack. */
+  async *search(
+    gap: JudgedGap,
+    [source, ...rest]: readonly Gateway[],
+    answers: readonly Answer[] = [],
+  ): AsyncGenerator<Found | JudgedGap, undefined, undefined> {
+    if (!source) return yield judged(gap, answers);
+    for await (const found of this.#read(gap, source)) {
+      if (found.type === "record") yield { ...found, source };
+      else yield* this.search({ ...gap, first: found.first, last: found.last }, rest, [...answers, found.answer]);
     }
   }
 
-  async *#read(gap: Gap, gateway: Gateway): Findings {
-    let [next, floor] = [gap.first, 0];
+  /** Returns the newest message of a lane at the first relay that has one. */
+  async newest(lane: string): Promise<MessageRecord | undefined> {
+    for (const gateway of [this.relays.current, ...this.relays.others(this.relays.current)]) {
+      const { floorSeq = 0, latestSeq = 0 } = (await orNothing(this.heads.head(gateway, lane))) ?? {};
+      const found = latestSeq > floorSeq && (await orNothing(this.message(gateway, lane, latestSeq)));
+      if (found) return found;
+    }
+    return undefined;
+  }
+
+  /** Returns a verified message of a sequence, and with that timestamp if one is given. */
+  async message(gateway: Gateway, lane: string, seq: number, dateMs?: number): Promise<MessageRecord | undefined> {
+    const { boundNetwork } = await this.relays.knownLimits(gateway);
+    for (const record of (await gateway.page(lane, [seq, seq], "", boundNetwork)).records) {
+      const { header } = record;
+      if (header.namespaceId !== lane || header.seq !== seq) break;
+      if (header.timestamp === (dateMs ?? header.timestamp)) return { ...record, late: false, contested: false };
+    }
+    return undefined;
+  }
+
+  async *#read(gap: JudgedGap, gateway: Gateway): AsyncGenerator<MessageRecord | Remainder> {
+    let [next, floor, silent] = [gap.first, 0, gateway.http.state.silent];
+    const upTo = (last: number): Remainder => {
+      const answer = silent ? "silent" : floor < last ? "lacking" : "deleted";
+      return { type: "remainder", first: next, last, answer };
+    };
     try {
-      if (!gateway.http.state.silent) {
+      if (!silent) {
         const { boundNetwork, hasArchive } = await this.relays.knownLimits(gateway);
-        const { floorSeq = 0, contiguousSeq = 0, latestSeq = 0 } = (await this.#heads.head(gateway, gap.lane)) ?? {};
+        const { floorSeq = 0, contiguousSeq = 0, latestSeq = 0 } = (await this.heads.head(gateway, gap.lane)) ?? {};
         // A queue deletes above the floor, and expects nothing below its head again.
         floor = gap.reason === "evicted" ? Math.max(floorSeq, contiguousSeq) : floorSeq;
         for (let more = hasArchive || (floorSeq < gap.last && next <= latestSeq); more;) {
@@ -66,7 +97,7 @@ export class GapSearch {
               floor = 0;
               continue;
             }
-            if (seq > next) yield part(gap, next, seq - 1, floor);
+            if (seq > next) yield upTo(seq - 1);
             next = seq + 1;
             yield { ...record, late: false, contested: false };
           }
@@ -75,8 +106,8 @@ export class GapSearch {
       }
     } catch (error) {
       if (!isRelayError(error)) throw error;
-      floor = 0;
+      silent = true;
     }
-    if (next <= gap.last) yield part(gap, next, gap.last, floor);
+    if (next <= gap.last) yield upTo(gap.last);
   }
 }

@@ -50,6 +50,8 @@ export interface Head extends LaneEnd {
   readonly contiguousSeq: number;
   /** Everything up to here has expired. */
   readonly floorSeq: number;
+  /** How many messages are stored; 0 if the relay does not say. */
+  readonly messages: number;
   /** Older messages have expired; 0 if the relay does not say. */
   readonly windowStartMs: number;
   /** False while the relay may still be refilling its store. */
@@ -79,7 +81,7 @@ export interface Page {
   readonly impaired: string;
 }
 
-function endOf(value: JsonObject): LaneEnd {
+export function endOf(value: JsonObject): LaneEnd {
   return {
     lane: hex(value["namespaceId"], 20),
     latestSeq: integer(value["latestSeq"]),
@@ -93,6 +95,7 @@ function headOf(value: JsonObject): Head {
     earliestSeq: integer(value["earliestSeq"] ?? 0),
     contiguousSeq: integer(value["contiguousSeq"]),
     floorSeq: integer(value["floorSeq"] ?? 0),
+    messages: integer(value["messages"] ?? 0),
     windowStartMs: integer(value["windowStartMs"] ?? 0),
     ready: value["ready"] !== false,
   };
@@ -101,6 +104,11 @@ function headOf(value: JsonObject): Head {
 /** Returns a page of heads, and the next cursor. */
 export function headsOf(value: JsonObject): [Head[], string] {
   return [array(value["heads"]).map(object).map(headOf), string(value["nextCursor"])];
+}
+
+/** Returns changed lanes, the next cursor, and whether they are all. */
+export function changesOf(value: JsonObject): [LaneEnd[], string, boolean] {
+  return [array(value["lanes"]).map(object).map(endOf), string(value["nextCursor"]), value["complete"] === true];
 }
 
 function verdictOf(value: JsonObject, storedBy: string[]): Verdict {
@@ -193,11 +201,7 @@ export class Gateway {
 
   /** Returns the lanes of a scope that have changed after a cursor, the next cursor, and whether they are all. */
   changes(scope: string, cursor = ""): Promise<[LaneEnd[], string, boolean]> {
-    return this.json(`/v1/changes?${scope}&limit=1000&cursor=${encodeURIComponent(cursor)}`, (value) => [
-      array(value["lanes"]).map(object).map(endOf),
-      string(value["nextCursor"]),
-      value["complete"] === true,
-    ]);
+    return this.json(`/v1/changes?${scope}&limit=1000&cursor=${encodeURIComponent(cursor)}`, changesOf);
   }
 
   /** Returns the sequences below a head that the relay lacks. */

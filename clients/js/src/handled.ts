@@ -36,8 +36,9 @@ export class RecentIds {
     return this.#ids.has(contentId.slice(0, DIGITS));
   }
 
-  clear(): void {
-    this.#ids.clear();
+  /** Whether an id may have been forgotten. */
+  get isFull(): boolean {
+    return this.#ids.size >= this.countMax;
   }
 
   last(count: number): string[] {

@@ -2,11 +2,14 @@
 
 import type { Connection } from "./connection.js";
 import { ArgumentError, logWarning, RemoteError } from "./errors.js";
+import type { Gap } from "./events.js";
 import { Failover, orNothing } from "./failover.js";
 import type { Page } from "./gateway.js";
 import { type Header, isUnverifiable } from "./header.js";
+import { HoleSearch } from "./history-holes.js";
 import { cursorOf, Message } from "./message.js";
 import type { MessageRecord } from "./records.js";
+import { Senders } from "./senders.js";
 import { requireCount } from "./start.js";
 import { opening } from "./wait.js";
 
@@ -15,6 +18,9 @@ const CURSOR = /^[0-9a-f]{136}$/;
 const EMPTY_PAGES_MAX = 8;
 /** Verifying more at once would freeze a page. */
 const AT_ONCE = 100;
+/** With `senders`, a call ends once it has passed over so many messages of other keys. */
+const PASSED_MAX = 10_000;
+const HAS_HOLES = "no relay has some messages between two of one sender";
 
 export interface HistoryOptions {
   /** How many messages: 50, and 10,000 at most. */
@@ -22,6 +28,8 @@ export interface HistoryOptions {
   /** Only older messages: the `cursor` of a page or of a message. */
   before?: string | undefined;
   signal?: AbortSignal;
+  /** Only the messages of these addresses or public key fields. */
+  senders?: readonly string[];
 }
 
 export interface HistoryPage {
@@ -31,8 +39,10 @@ export interface HistoryPage {
   readonly cursor: string | undefined;
   /** What is left out because no relay has its payload yet, or it cannot be verified. */
   readonly unavailable: Header[];
-  /** Why messages may be missing: the relay is impaired, as while it refills, and no other could do better. */
+  /** Why messages may be missing: a gap is `missing`, or the relay is impaired and no other could do better. */
   readonly incomplete?: string;
+  /** What no relay has between two messages of one lane: `missing`, or `expired` or `evicted` if all have deleted it. */
+  readonly gaps: Gap[];
 }
 
 export async function readHistory(relay: Connection, topic: string, options: HistoryOptions): Promise<HistoryPage> {
@@ -40,11 +50,12 @@ export async function readHistory(relay: Connection, topic: string, options: His
   let cursor = options.before;
   requireCount("limit", limit);
   if (cursor !== undefined && !CURSOR.test(cursor)) throw new ArgumentError("before must be a cursor");
+  const senders = new Senders(options.senders);
   const stop = new AbortController();
   const relays = new Failover(relay, topic, stop.signal, "history");
   const messages: Message[] = [];
   const unavailable: Header[] = [];
-  let incomplete = "";
+  let [impairment, gaps] = ["", [] as Gap[]];
   const read = (count: number): Promise<[MessageRecord[], string | undefined, string]> =>
     relays.retrying(async () => {
       await relays.knownLimits(relays.current);
@@ -54,33 +65,41 @@ export async function readHistory(relay: Connection, topic: string, options: His
       return [...checked(page, count, cursor), page.impaired];
     });
   await opening(stop, options.signal, async () => {
-    for (let left = limit, empty = 0; left && empty < EMPTY_PAGES_MAX;) {
-      const count = Math.min(left, AT_ONCE);
+    let page: MessageRecord[] = [];
+    for (let empty = 0, passed = 0; page.length < limit && empty < EMPTY_PAGES_MAX && passed < PASSED_MAX;) {
+      const count = Math.min(passed ? AT_ONCE : limit - page.length, AT_ONCE);
       let [records, next, impaired] = await read(count);
       if (impaired && relays.move(await relays.better("history", impaired)))
         [records, next, impaired] = await read(count);
-      incomplete ||= impaired;
-      for (const record of records.reverse()) {
-        const payload = record.payload ?? (await payloadOf(relays, record.header));
-        if (payload) messages.push(new Message(record.header, payload, false, topic));
-        else unavailable.push(record.header);
-      }
-      left -= records.length;
+      impairment ||= impaired;
+      const accepted = records.filter((record) => senders.accepts(record));
+      page.unshift(...accepted);
+      passed += records.length - accepted.length;
       if (!records.length) empty++;
       if (!(cursor = next)) break;
     }
+    const holes = new HoleSearch(relays, limit);
+    const found = (await holes.fill(page)).filter((record) => {
+      const place = cursorOf(record.header);
+      return place >= (cursor ?? "") && place < (options.before ?? "g") && senders.accepts(record);
+    });
+    if (found.length) page = [...page, ...found].sort((x, y) => (cursorOf(x.header) < cursorOf(y.header) ? -1 : 1));
+    const oldest = page.length > limit && page.at(-limit);
+    if (oldest) [page, cursor] = [page.slice(-limit), cursorOf(oldest.header)];
+    gaps = holes.gaps(page, topic);
+    for (const record of page) {
+      const payload = record.payload ?? (await payloadOf(relays, record.header));
+      if (payload) messages.push(new Message(record.header, payload, false, topic));
+      else unavailable.push(record.header);
+    }
   });
-  if (incomplete) {
-    cursor ??= messages.at(-1)?.cursor; // older ones may yet come
-    const { url, state } = relays.current.http;
-    if (state.probe.needsWarning(incomplete)) logWarning(new Error(`${url}: history may lack messages: ${incomplete}`));
+  if (impairment) cursor ??= messages[0]?.cursor; // older ones may yet come
+  const incomplete = impairment || (gaps.some(({ reason }) => reason === "missing") ? HAS_HOLES : "");
+  const { url, state } = relays.current.http;
+  if (incomplete && state.probe.needsWarning(incomplete)) {
+    logWarning(new Error(`${url}: history may lack messages: ${incomplete}`));
   }
-  return {
-    messages: messages.reverse(),
-    cursor,
-    unavailable: unavailable.reverse(),
-    ...(incomplete && { incomplete }),
-  };
+  return { messages, cursor, unavailable, ...(incomplete && { incomplete }), gaps };
 }
 
 /** Returns records and cursor of a page that is in order and leads further back. */

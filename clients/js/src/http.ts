@@ -114,11 +114,12 @@ export class Http {
     return refusal(this.url, answer.status, jsonOf(answer), Number(answer.headers.get("retry-after")));
   }
 
-  openSocket(token: string): WebSocket {
+  openSocket(token: string, isWitness = false): WebSocket {
     const { state, connection } = this;
     state.offersMultiplexing ||= connection.webSocket === openWebSocket;
     // Browsers cannot set the headers of a WebSocket.
     const protocols = state.offersMultiplexing ? [MULTIPLEXED, "luxrelay.v1", PARTS] : ["luxrelay.v1"];
+    if (isWitness) protocols.push("luxrelay.witness"); // it displaces no subscriber
     if (token) protocols.push(`luxrelay.token.${token}`);
     if (this.namesTopic) {
       const base64 = btoa(String.fromCharCode(...utf8(this.topic)));

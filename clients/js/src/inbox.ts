@@ -5,7 +5,7 @@ import type { SubscriberEvent } from "./events.js";
 import { isRelayError } from "./failover.js";
 import type { Gateway } from "./gateway.js";
 import { isUnverifiable } from "./header.js";
-import type { Progress } from "./position.js";
+import type { JudgedGap, Progress } from "./position.js";
 import type { MessageRecord } from "./records.js";
 import { Condition, nextTask } from "./wait.js";
 
@@ -14,7 +14,7 @@ const BYTES_MAX = 8 * 1024 * 1024;
 /** Verifying a long history would otherwise freeze a page. */
 const BUSY_MS_MAX = 10;
 
-export type Item = MessageRecord | Progress | SubscriberEvent;
+export type Item = MessageRecord | Progress | JudgedGap | SubscriberEvent;
 
 function sizeOf(item: Item | undefined): number {
   return item?.type === "record" ? (item.payload?.length ?? 0) : 0;
@@ -28,9 +28,25 @@ export class Inbox {
 
   constructor(private readonly signal: AbortSignal) {}
 
+  get isFull(): boolean {
+    return this.#items.length >= ITEMS_MAX || this.#bytes >= BYTES_MAX;
+  }
+
+  /** Returns the highest sequence of a lane that waits here as a message or a gap. */
+  reached(lane: string): number {
+    let seq = 0;
+    for (const item of this.#items) {
+      if (item.type === "gap" && item.lane === lane && item.reason !== "displaced") seq = Math.max(seq, item.last);
+      if (item.type === "record" && item.header.namespaceId === lane && !item.contested) {
+        seq = Math.max(seq, item.header.seq);
+      }
+    }
+    return seq;
+  }
+
   /** Waits while the inbox is full. */
   async put(item: Item): Promise<void> {
-    await this.changed.until(() => this.#items.length < ITEMS_MAX && this.#bytes < BYTES_MAX, this.signal);
+    await this.changed.until(() => !this.isFull, this.signal);
     this.#items.push(item);
     this.#bytes += sizeOf(item);
     this.changed.notify();

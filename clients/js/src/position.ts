@@ -22,6 +22,8 @@ const LANES_KEPT_SHARE = 0.99;
 const GAPS_MAX = 1024;
 export const IDS_MAX = 65_536;
 const CANDIDATES_MAX = 16;
+/** How far a message's date may be from a relay's clock: its sender's clock may differ, and so may another relay's. */
+export const CLOCKS_APART_MS = 60_000;
 
 /** The last message of a lane that a subscription's start skips. */
 export interface LaneStart {
@@ -35,6 +37,10 @@ export interface LanePosition {
   /** The newest timestamp up to `seq`, by which a relay notices sequences that were signed again. */
   readonly timestamp: number;
   readonly gaps: readonly Range[];
+  /** The parts of `gaps` that are asked for only for a while, and are not reported (again). */
+  readonly quiet: readonly Range[];
+  /** The highest sequence that came as a message. It is not saved. */
+  readonly takenSeq: number;
   /** The content ids delivered at `seq`, in the topic's own namespace, where several keys write. */
   readonly candidates: readonly string[];
   /** Up to where the start has skipped the lane. */
@@ -47,6 +53,18 @@ export interface LanePosition {
   readonly evicted?: boolean;
 }
 
+/** A gap, with what the search at the other relays has found. */
+export interface JudgedGap extends Gap {
+  /** A relay has called it evicted. */
+  readonly evicted?: boolean;
+  /** It is not reported. */
+  readonly silent?: boolean;
+  /** Not every relay has confirmed it, so it stays open quietly where it would end. */
+  readonly unconfirmed?: boolean;
+  /** Its `newestMs` lies in the future. As the lane's timestamp, it would hide newer messages of these sequences. */
+  readonly undated?: boolean;
+}
+
 /** All that the relay had stored by `completeMs` came before this. Times are the relay's. */
 export interface Progress {
   readonly type: "progress";
@@ -55,7 +73,7 @@ export interface Progress {
   readonly horizonMs: number;
 }
 
-const UNREAD: LanePosition = { seq: 0, timestamp: 0, gaps: [], candidates: [] };
+const UNREAD: LanePosition = { seq: 0, timestamp: 0, gaps: [], quiet: [], takenSeq: 0, candidates: [] };
 
 export class Position {
   /** The lane that moved last is last. */
@@ -78,11 +96,35 @@ export class Position {
   beganMs = 0;
   /** What is dated up to here had expired before the reader first came. */
   passedMs = 0;
+  /** After a start other than "earliest", what is dated up to here is not owed in a lane that the start did not name. */
+  startMs = 0;
   /** A hash of the patterns that `horizonMs` applies to. */
   scope = 0;
   /** Counts the lanes that were dropped. */
   dropped = 0;
   #lanesMax = LANES_LIMIT_MAX;
+  /** Up to here, messages may have been passed whose ids are not in `handled`: by an earlier run, or by the start. */
+  #unlistedMs = 0;
+  /** The newest timestamp of the lanes that were dropped for lack of room. */
+  #trimmedMs = 0;
+
+  /** In a lane that is not here, a message that is dated later and is not in `handled` is certainly unread. */
+  get skippedMs(): number {
+    return Math.max(this.#forgottenMs, this.#trimmedMs, this.startMs, this.since - 1);
+  }
+
+  /** The horizon is a relay's word, so it counts only for the times of which the ids cannot say what was read. */
+  get #forgottenMs(): number {
+    return Math.min(this.horizonMs, this.handled.isFull ? Infinity : this.#unlistedMs);
+  }
+
+  /**
+   * Whether a lane that is not here begins with the first that the relay sends. An earlier relay lists only so many
+   * lanes when it starts, and a stream may still have its place in a lane that was dropped here.
+   */
+  get startsAfresh(): boolean {
+    return this.since > 0 || this.dropped > 0;
+  }
 
   of(lane: string): LanePosition {
     return this.lanes.get(lane) ?? UNREAD;
@@ -97,8 +139,10 @@ export class Position {
   update(name: string, changes: Partial<LanePosition>): void {
     const lane = { ...this.of(name), noticedMs: 0, ...changes };
     if (!lane.gaps.length) [lane.topic, lane.evicted] = [undefined, false];
+    if (lane.gaps.length > GAPS_MAX) lane.gaps = lane.gaps.slice(-GAPS_MAX);
+    if (lane.quiet.length) lane.quiet = lane.quiet.flatMap((each) => intersect(lane.gaps, ...each)).slice(-GAPS_MAX);
     this.#forget(name);
-    this.lanes.set(name, lane.gaps.length > GAPS_MAX ? { ...lane, gaps: lane.gaps.slice(-GAPS_MAX) } : lane);
+    this.lanes.set(name, lane);
     this.changed.add(name);
     if (lane.gaps.length) this.incomplete.add(name);
     this.#trim();
@@ -131,7 +175,6 @@ export class Position {
         else this.#drop(name);
       }
     }
-    if (!this.lanes.size) this.handled.clear();
     return open;
   }
 
@@ -142,9 +185,14 @@ export class Position {
     return dateMs > 0 && dateMs <= horizonMs;
   }
 
-  /** Returns whether a deleted range lies behind the horizon, so that it was read or reported before. */
+  /** Returns whether a deleted range may be of a lane that was read and dropped. */
   hasPassed({ newestMs = 0 }: Gap): boolean {
-    return newestMs > 0 && newestMs <= this.horizonMs;
+    return newestMs > 0 && newestMs <= (this.dropped ? this.horizonMs : this.#forgottenMs);
+  }
+
+  /** Returns whether a deleted range is too old to report. A relay's dates do not overrule a delivered message. */
+  isOld({ lane, newestMs = 0 }: Gap): boolean {
+    return !this.of(lane).takenSeq && newestMs > 0 && newestMs <= Math.max(this.horizonMs, this.passedMs);
   }
 
   /** The newest timestamp of any lane. */
@@ -160,6 +208,11 @@ export class Position {
     if (seq > this.of(name).seq) this.update(name, { seq, timestamp, start });
   }
 
+  /** Notes that the lanes here were passed without remembering the ids of all their messages. */
+  noteUnlisted(): void {
+    this.#unlistedMs = Math.max(this.#unlistedMs, this.horizonMs, this.newestMs);
+  }
+
   /** Returns whether a content of a slot that was signed twice is to be delivered. No lane moves. */
   takeContested({ header, payload }: MessageRecord): boolean {
     const { seq = 0, timestamp = 0 } = this.of(header.namespaceId).start ?? {};
@@ -172,15 +225,15 @@ export class Position {
   approach(record: MessageRecord): Gap[] {
     const { header, late } = record;
     const { namespaceId: lane, seq } = header;
+    this.#enter(lane, seq, header.timestamp);
     if (!late) {
-      this.#enter(lane, seq, header.timestamp);
       const { seq: reached, timestamp, candidates } = this.of(lane);
       // Time does not run backwards in a lane, so it has begun again.
       const rival = seq === reached && candidates.length > 0;
       if (timestamp && header.timestamp > timestamp && !rival) this.rewind(lane, seq - 1);
     }
     const from = this.of(lane).seq + 1;
-    return late || seq <= from ? [] : this.pass({ ...gapAt(record, "missing"), first: from, last: seq - 1 });
+    return seq <= from ? [] : this.pass({ ...gapAt(record, "missing"), first: from, last: seq - 1 });
   }
 
   /** Moves past a message that has its payload; returns false for a repeat. */
@@ -195,16 +248,17 @@ export class Position {
     const shared = namespaceId === topic.namespace && (next || candidate);
     const earlier = next ? [] : lane.candidates;
     this.update(namespaceId, {
-      // A late message above the position must not skip what lies between.
-      seq: next ? seq : lane.seq,
-      timestamp: seq <= lane.seq + 1 ? newest(lane, header) : lane.timestamp,
+      seq: Math.max(seq, lane.seq),
+      takenSeq: Math.max(seq, lane.takenSeq),
+      timestamp: newest(lane, header),
       gaps: subtract(lane.gaps, seq),
       candidates: shared ? [...earlier, contentId].slice(-CANDIDATES_MAX) : earlier,
     });
     // A relay's archive sends a dropped lane again. A stored message has not expired so early.
     // The last progress may be of a relay whose clock was ahead, so that alone does not decide.
     const archived = expiresMs <= Math.min(this.completeMs, this.beganMs);
-    if (!late && header.timestamp <= this.horizonMs && archived) return false;
+    if (!late && header.timestamp <= this.#forgottenMs && archived) return false;
+    if (covers(lane.quiet, seq) && header.timestamp <= this.skippedMs) return false;
     return this.handled.add(header) && !this.contested.has(header);
   }
 
@@ -225,26 +279,29 @@ export class Position {
   }
 
   /** Moves past a gap; returns the parts of it that have not been delivered. */
-  pass({ evicted, ...gap }: Gap & Pick<LanePosition, "evicted">): Gap[] {
+  pass({ evicted, silent, unconfirmed, undated, ...gap }: JudgedGap): Gap[] {
     if (gap.reason === "displaced") return [gap];
     const { newestMs = 0 } = gap;
-    const silent = this.hasPassed(gap) || (newestMs > 0 && newestMs <= this.passedMs);
+    const unreported = !!silent || this.isOld(gap);
     this.#enter(gap.lane, gap.first, 0);
     const lane = this.of(gap.lane);
     const ahead = gap.last > lane.seq;
     const gaps = ahead ? add(lane.gaps, lane.seq + 1, gap.last) : lane.gaps;
-    const expired = silent || isDeleted(gap);
+    const final = unreported || isDeleted(gap);
     const topic = gap.topic ?? lane.topic;
     this.update(gap.lane, {
       topic,
       evicted: !!evicted || !!lane.evicted,
       seq: Math.max(lane.seq, gap.last),
-      timestamp: Math.max(lane.timestamp, ahead ? newestMs : 0),
-      gaps: expired ? subtract(gaps, gap.first, gap.last) : gaps,
+      timestamp: Math.max(lane.timestamp, ahead && !undated ? newestMs : 0),
+      gaps: final && !unconfirmed ? subtract(gaps, gap.first, gap.last) : gaps,
+      quiet: final && unconfirmed ? add(lane.quiet, gap.first, gap.last) : lane.quiet,
       candidates: ahead ? [] : lane.candidates,
     });
-    const from = ahead && !expired ? Math.min(gap.first, lane.seq + 1) : gap.first;
-    return silent ? [] : intersect(gaps, from, gap.last).map(([first, last]) => ({ ...gap, first, last, topic }));
+    if (unreported) return [];
+    const from = ahead && !final ? Math.min(gap.first, lane.seq + 1) : gap.first;
+    const parts = lane.quiet.reduce<Range[]>((rest, each) => subtract(rest, ...each), intersect(gaps, from, gap.last));
+    return parts.map(([first, last]) => ({ ...gap, first, last, topic }));
   }
 
   /** Forgets what lies above a sequence, because it was signed again. */
@@ -255,15 +312,15 @@ export class Position {
 
   /** Returns a lane as JSON. */
   row(name: string): unknown[] {
-    const { seq, timestamp, gaps, candidates, start, noticedMs = 0, topic = "" } = this.of(name);
-    const rest = [start?.seq ?? 0, start?.timestamp ?? 0, noticedMs, topic];
+    const { seq, timestamp, gaps, quiet, candidates, start, noticedMs = 0, topic = "" } = this.of(name);
+    const rest = [start?.seq ?? 0, start?.timestamp ?? 0, noticedMs, topic, ...(quiet.length ? [quiet] : [])];
     return [name, seq, timestamp, gaps, candidates, ...(rest.some(Boolean) ? rest : [])];
   }
 
   /** Returns what belongs to no lane as JSON. */
   get times(): Record<string, number> {
-    const { since, completeMs, horizonMs, passedMs, scope } = this;
-    return { since, completeMs, horizonMs, passedMs, scope };
+    const { since, completeMs, horizonMs, passedMs, startMs, scope } = this;
+    return { since, completeMs, horizonMs, passedMs, startMs, scope };
   }
 
   restoreTimes(saved: JsonObject): void {
@@ -271,13 +328,16 @@ export class Position {
   }
 
   restore(row: unknown): void {
-    const [name, seq, timestamp, gaps, candidates, startSeq = 0, startMs = 0, noticedMs = 0, topic = ""] = array(row);
+    const [name, seq, timestamp, gaps, candidates, ...rest] = array(row);
+    const [startSeq = 0, startMs = 0, noticedMs = 0, topic = "", quiet = []] = rest;
+    // A lane that only the start or an old gap has moved is dated before the reader came.
+    const wasRead = integer(seq) > integer(startSeq) && integer(timestamp) > this.passedMs;
     this.update(hex(name, 20), {
       seq: integer(seq),
+      takenSeq: wasRead ? integer(seq) : 0,
       timestamp: integer(timestamp),
-      gaps: array(gaps)
-        .map(array)
-        .map(([first, last]) => [integer(first), integer(last)]),
+      gaps: rangesOf(gaps),
+      quiet: rangesOf(quiet),
       candidates: array(candidates).map((id) => hex(id, 32)),
       ...(startSeq !== 0 && { start: { seq: integer(startSeq), timestamp: integer(startMs) } }),
       noticedMs: integer(noticedMs),
@@ -285,18 +345,15 @@ export class Position {
     });
   }
 
-  /**
-   * An earlier relay lists only so many lanes when it starts, and a stream may still have its place in a lane that was
-   * dropped here. Such a lane begins with the first that the relay sends.
-   */
   #enter(name: string, first: number, timestamp: number): void {
-    if ((this.since || this.dropped) && !this.lanes.has(name)) this.begin(name, { seq: first - 1, timestamp });
+    if (this.startsAfresh && !this.lanes.has(name)) this.begin(name, { seq: first - 1, timestamp });
   }
 
   #trim(): void {
     if (this.lanes.size <= this.#lanesMax) return;
     for (const name of this.lanes.keys()) {
       if (this.lanes.size <= LANES_KEPT_SHARE * this.#lanesMax) return;
+      this.#trimmedMs = Math.max(this.#trimmedMs, this.of(name).timestamp);
       this.#drop(name);
     }
   }
@@ -311,6 +368,12 @@ export class Position {
     this.incomplete.delete(name);
     this.changed.delete(name);
   }
+}
+
+function rangesOf(value: unknown): Range[] {
+  return array(value)
+    .map(array)
+    .map(([first, last]) => [integer(first), integer(last)]);
 }
 
 function gapAt({ header: { namespaceId, seq }, topic }: MessageRecord, reason: string): Gap {

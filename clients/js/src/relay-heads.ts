@@ -5,10 +5,12 @@
 
 import { type Failover, orNothing } from "./failover.js";
 import type { Gateway, Head } from "./gateway.js";
-import { LANES_LIMIT_MAX, type LaneStart } from "./position.js";
+import { CLOCKS_APART_MS, LANES_LIMIT_MAX, type LaneStart } from "./position.js";
 
 /** Single heads asked of one relay within a timeout; for more, all heads are listed once. */
 const LOOKUPS_MAX = 16;
+/** A page of heads costs a relay about as much as ten single ones. */
+const LANES_FOR_A_LOOKUP = 100;
 /** Pages of heads that are read at least; more if the relay's limit on positions needs them. */
 const PAGES_MAX = 128;
 const HEADS_OF_A_PAGE = 1000;
@@ -33,7 +35,11 @@ async function listHeads(relays: Failover, gateway: Gateway): Promise<Heads> {
 export class RelayHeads {
   readonly #periods = new Map<Gateway, { until: number; lookups: number; listed?: Promise<Heads> }>();
 
-  constructor(private readonly relays: Failover) {}
+  constructor(
+    private readonly relays: Failover,
+    /** The reader's lanes, by which it estimates the cost of a listing. */
+    private readonly lanes: { readonly size: number } = { size: 0 },
+  ) {}
 
   /** Returns undefined if the relay does not know the lane. */
   async head(gateway: Gateway, lane: string): Promise<Head | undefined> {
@@ -42,9 +48,20 @@ export class RelayHeads {
       period = { until: performance.now() + this.relays.failoverMs, lookups: 0 };
       this.#periods.set(gateway, period);
     }
-    if (period.lookups++ < LOOKUPS_MAX) return gateway.head(lane);
+    if (period.lookups++ < Math.max(LOOKUPS_MAX, this.lanes.size / LANES_FOR_A_LOOKUP)) return gateway.head(lane);
     return (await (period.listed ??= listHeads(this.relays, gateway))).get(lane);
   }
+}
+
+/**
+ * Returns the latest date that a start can have, or undefined if no other relay tells the time. A start that a relay
+ * dated tomorrow would hide the messages until then. This clock may be behind, so it alone refutes nothing.
+ */
+export async function latestDate(relays: Failover, claimedMs: number): Promise<number | undefined> {
+  if (claimedMs <= Date.now() + CLOCKS_APART_MS) return Date.now() + CLOCKS_APART_MS;
+  await relays.askOthers((gateway) => gateway.limits(Date.now));
+  const times = relays.others(relays.current).flatMap(({ timeMs }) => timeMs || []);
+  return times.length ? Math.max(Date.now(), Math.min(...times)) + CLOCKS_APART_MS : undefined;
 }
 
 /**

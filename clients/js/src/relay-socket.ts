@@ -1,7 +1,7 @@
 /**
  * One WebSocket to a relay. With `luxrelay.v2` it carries all streams of a `connect`, and its
  * small publishes while it has a stream. A relay of an earlier release selects `luxrelay.v1`, and
- * then each stream has a socket of its own.
+ * then each stream has a socket of its own. A witness's socket carries only streams of heads.
  */
 
 import { concat, utf8, viewOf } from "./bytes.js";
@@ -66,6 +66,8 @@ export async function openStream(
 }
 
 export class RelaySocket implements Carrier {
+  /** Whether the relay has shown that it is of a release that does not push heads. */
+  lacksHeads = false;
   readonly #streams = new Map<number, SocketStream>();
   /** By id, what takes the answer to a publish or a renewal. */
   readonly #unanswered = new Map<number, (answer: JsonObject | Error) => void>();
@@ -73,6 +75,8 @@ export class RelaySocket implements Carrier {
   #lastId = 0;
   /** Unanswered `refresh` frames; until there are none, the socket may still have an earlier token. */
   #refreshes = 0;
+  /** The id of the request after which the relay pushes its impairments. */
+  #watchId: number | undefined;
   /** Undefined until the socket is open. */
   #multiplexed: boolean | undefined;
   /** The stream that the frames belong to. */
@@ -92,6 +96,7 @@ export class RelaySocket implements Carrier {
     private readonly socket: WebSocket,
     private readonly http: Http,
     private token: string,
+    private readonly isWitness = false,
   ) {
     this.#stopWatching = this.#expectAnswer(http.connectTimeoutMs);
     http.tokenSource.sockets.add(this.#close);
@@ -102,6 +107,7 @@ export class RelaySocket implements Carrier {
     socket.onmessage = ({ data }: MessageEvent<string | ArrayBuffer>) => {
       if (this.#closed) return;
       this.#heard();
+      if (!isWitness) http.state.receivedBytes += typeof data === "string" ? data.length : data.byteLength;
       try {
         this.#route(typeof data === "string" ? data : new Uint8Array(data));
       } catch (error) {
@@ -115,11 +121,15 @@ export class RelaySocket implements Carrier {
     };
   }
 
+  get isOpen(): boolean {
+    return !this.#closed;
+  }
+
   /** A browser hides why a handshake has failed, but each follows a request for the relay's limits. */
   #whyEnded(how: string): Error {
     const { url, state } = this.http;
     const ended = `${url}: the stream ended (${how})`;
-    if (this.#multiplexed !== undefined || state.probe.failing) return new UnreachableError(ended);
+    if (this.#multiplexed !== undefined || state.probe.failing || this.isWitness) return new UnreachableError(ended);
     const error = new UnreachableError(`${ended}: ${NO_UPGRADE}`);
     // Where a socket has worked before, readers wait without a limit and never throw this error.
     if (++state.failedUpgrades === FAILED_UPGRADES_TO_WARN && state.hasStreamed) logWarning(error);
@@ -213,7 +223,8 @@ export class RelaySocket implements Carrier {
     const { state } = this.http;
     [state.hasStreamed, state.failedUpgrades] = [true, 0];
     this.#multiplexed = this.socket.protocol === MULTIPLEXED;
-    if (this.#multiplexed) {
+    if (this.isWitness) this.#expectHeads(this.#multiplexed);
+    else if (this.#multiplexed) {
       state.multiplexes = true;
       if (!shared.has(state)) shared.set(state, this);
     } else if (this.#stopSharing()) state.multiplexes = false;
@@ -225,6 +236,21 @@ export class RelaySocket implements Carrier {
         this.#receiver = stream;
         for (const frame of [{ type: stream.kind, ...stream.request }, ...stream.rest]) this.#send(frame);
       }
+    }
+  }
+
+  #expectHeads(offered: boolean): void {
+    this.lacksHeads = !offered;
+    if (!offered) this.#close(new UnreachableError(`${this.http.url} does not push heads`));
+  }
+
+  #greeted(features: readonly unknown[]): void {
+    const { state, connection } = this.http;
+    this.#paced = features.includes("pacing");
+    this.#proves = features.includes("proof");
+    if (this.isWitness) this.#expectHeads(features.includes("heads"));
+    else if (features.includes("fitness") && connection.urls.length > 1 && shared.get(state) === this) {
+      this.#send({ type: "watch", id: (this.#watchId = ++this.#lastId) });
     }
   }
 
@@ -287,10 +313,11 @@ export class RelaySocket implements Carrier {
       const { type, id, cost, problem } = value;
       const stream = this.#streams.get(value["stream"] as number);
       const refused = (): Error => refusal(url, integer(object(problem)["status"]), object(problem));
-      if (type === "hello") {
-        const features = array(value["features"] ?? []);
-        this.#paced = features.includes("pacing");
-        this.#proves = features.includes("proof");
+      if (type === "hello") this.#greeted(array(value["features"] ?? []));
+      if (this.#closed) return;
+      if (this.#watchId && (type === "fitness" || (type === "result" && id === this.#watchId))) {
+        this.http.state.probe.push(value);
+        return;
       }
       if (type === "pong") this.#pongs.get(id as number)?.(value);
       if (value["receiving"]) this.#moved();
@@ -331,7 +358,7 @@ export class RelaySocket implements Carrier {
     if (this.#closed) return;
     this.#closed = true;
     this.http.tokenSource.sockets.delete(this.#close);
-    this.#stopSharing();
+    if (this.#stopSharing()) this.http.state.probe.pushed = undefined;
     this.#stopWatching();
     this.#stopRenewing?.();
     this.socket.close();
@@ -356,7 +383,7 @@ export class RelaySocket implements Carrier {
 
   /** A page cannot see the relay's pings, so a socket that is quiet for half the timeout sends its own. */
   #watch(): void {
-    const leftMs = this.#heardAt + this.#timeoutMs / 2 - performance.now();
+    const leftMs = this.#heardAt + this.#timeoutMs / (this.isWitness ? 1 : 2) - performance.now();
     if (leftMs > 0)
       this.#stopWatching = after(leftMs, () => {
         this.#watch();

@@ -36,6 +36,8 @@ export class ProbeState {
   outdated = false;
   /** The request that is under way. */
   running: { result: Promise<Probed>; stop: AbortController; waiters: number } | undefined;
+  /** What the relay has last pushed of its impairments, while the socket that watches them is open. */
+  pushed: JsonObject | undefined;
   /** The last impairment that the application was warned of since the relay was healthy. */
   #warnedOf = "";
 
@@ -45,9 +47,14 @@ export class ProbeState {
     return (this.last = probed);
   }
 
+  push(fitness: JsonObject): void {
+    if (!fitness["impaired"]) this.#warnedOf = "";
+    this.pushed = fitness;
+  }
+
   /** Returns why the relay has last called a service impaired; empty if it has not. */
   impairment(service: string): string {
-    return impairmentOf(this.last?.limits ?? {}, service);
+    return impairmentOf(this.pushed ?? this.last?.limits ?? {}, service);
   }
 
   /** Returns whether the application has yet to be warned of an impairment, and notes that it will be. */
@@ -73,6 +80,8 @@ export class RelayState {
   hasStreamed = false;
   /** How many sockets in a row have not opened although the relay answered by HTTP. */
   failedUpgrades = 0;
+  /** Counts what has arrived for subscriptions and members. */
+  receivedBytes = 0;
   #slowdown = 1;
   #stalledAt = -Infinity;
   #answered = true;

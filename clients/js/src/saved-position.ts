@@ -8,7 +8,7 @@
  */
 
 import { array, integer, type JsonObject, object } from "./json.js";
-import { IDS_MAX, type Position } from "./position.js";
+import { CLOCKS_APART_MS, IDS_MAX, type Position } from "./position.js";
 import { KEEP_MS_UNKNOWN, lockSoon, type Release, type Store, storing } from "./store.js";
 
 /** A segment of the log is full beyond so many lanes, or ids. */
@@ -18,8 +18,6 @@ const RECENT_IDS_MAX = 256;
 const HANDLED_MAX = 16_384;
 /** Retired positions in each of sixteen values. The oldest is forgotten beyond this, and its reader starts again. */
 const RETIRED_MAX = 1024;
-/** How old a message may look when it arrives: its sender's clock may be behind, and so may another relay's. */
-const CLOCKS_APART_MS = 60_000;
 
 export class SavedPosition {
   /** Counts snapshots; 0 before the first. A segment applies only to the snapshot that it names. */
@@ -148,7 +146,13 @@ export class SavedPosition {
     // A snapshot that was deleted may have left its log, which a count from 1 would match.
     this.#generation = Math.max(this.#generation + 1, Date.now());
     this.#beginSegment(0);
-    return this.#write(this.name, [...lanes.keys()], handled.last(HANDLED_MAX), contested.last(IDS_MAX));
+    // Without lanes, the horizon says what was read.
+    return this.#write(
+      this.name,
+      [...lanes.keys()],
+      lanes.size ? handled.last(HANDLED_MAX) : [],
+      contested.last(IDS_MAX),
+    );
   }
 
   /** From the end, so that what a crash leaves is found again. */
@@ -192,8 +196,8 @@ export class SavedPosition {
   }
 
   #restore(saved: JsonObject): void {
-    for (const row of array(saved["lanes"])) this.position.restore(row);
     this.position.restoreTimes(saved);
+    for (const row of array(saved["lanes"])) this.position.restore(row);
     this.#savedTimes = this.#times;
     this.position.handled.restore(saved["handled"]);
     this.position.contested.restore(saved["contested"]);

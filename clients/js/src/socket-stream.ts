@@ -30,7 +30,7 @@ export class SocketStream {
     readonly id: number,
     readonly http: Http,
     readonly token: string,
-    readonly kind: "subscribe" | "join",
+    readonly kind: "subscribe" | "join" | "heads",
     readonly request: JsonObject,
     /** The frames that continue the request. */
     readonly rest: readonly JsonObject[],

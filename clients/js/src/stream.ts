@@ -2,18 +2,31 @@
 
 import type { SocketStream } from "./socket-stream.js";
 import { logWarning, RefusedError, RemoteError } from "./errors.js";
-import type { SubscriberEvent } from "./events.js";
 import { type Failover, isRelayError, type Move } from "./failover.js";
-import { OPTIONAL_MEMBERS, parseFrame, type StreamEvent, type Subscribed, subscribeFrames } from "./frames.js";
-import { GapSearch } from "./gap-search.js";
+import {
+  type MoreStarts,
+  type Named,
+  OPTIONAL_MEMBERS,
+  parseFrame,
+  type StreamEvent,
+  type Subscribed,
+  subscribeFrames,
+} from "./frames.js";
 import type { Gateway } from "./gateway.js";
 import { olderRelay } from "./responses.js";
 import type { Inbox } from "./inbox.js";
+import type { Fetched, Intake } from "./intake.js";
 import { openStream } from "./relay-socket.js";
-import { LANES_LIMIT_MAX, type Position, type Progress } from "./position.js";
+import { CLOCKS_APART_MS, LANES_LIMIT_MAX, type LaneStart, type Position } from "./position.js";
 import { verifiedRecords } from "./records.js";
-import { latestStarts } from "./relay-heads.js";
+import { latestDate, latestStarts } from "./relay-heads.js";
 import type { StartMembers } from "./start.js";
+import type { Witnesses } from "./witnesses.js";
+
+/** Whatever horizon a relay names, a lane is kept for so many timeouts by this clock, up to ten minutes. */
+const KEPT_TIMEOUTS = 120;
+const KEPT_MS_MAX = 600_000;
+const WAITING_MAX = 4096;
 
 /** Merges the frames that list the lanes' starts. They apply only together, since a lane without one is read from 0. */
 function withStarts(head: Subscribed | undefined, event: StreamEvent | undefined, url: string): Subscribed {
@@ -28,20 +41,40 @@ function withStarts(head: Subscribed | undefined, event: StreamEvent | undefined
 export class Stream {
   /** The horizon of the current relay when it took the subscription. */
   horizonMs = 0;
+  /** Whether a frame is being handled, so that others may wait behind it. */
+  isHandling = false;
+  /** Of the last progress that the current relay has sent. */
+  completeMs = 0;
+  /** The current relay's clock minus `performance.now`; 0 if it does not say. */
+  #clockMs = 0;
+  #handledBytes = 0;
+  /** What the current relay has declared that it will not send: by date, by lane, or in lanes that it cannot follow. */
+  #expiredMs = 0;
+  readonly #waiting = new Map<string, number>();
+  #dropsLanes = false;
   #stream: SocketStream | undefined;
   #outage = false;
   readonly #omitted = new Set<string>();
-  readonly #gaps: GapSearch;
 
   constructor(
     private readonly relays: Failover,
     private readonly position: Position,
     private readonly inbox: Inbox,
+    private readonly intake: Intake,
+    private readonly witnesses: Witnesses,
     /** Where a new position starts; undefined once it has begun, since nothing may be skipped then. */
     private start: StartMembers | undefined,
     private readonly onSubscribed: () => void,
-  ) {
-    this.#gaps = new GapSearch(relays);
+  ) {}
+
+  /** Grows while the relay's socket is in use, or this stream works through what has arrived. */
+  get bytes(): number {
+    return this.relays.current.http.state.receivedBytes + this.#handledBytes;
+  }
+
+  /** The current relay's time; 0 if it does not say. */
+  get relayMs(): number {
+    return this.#clockMs && this.#clockMs + performance.now();
   }
 
   /** Runs until the subscriber closes, or no relay can serve it. */
@@ -63,6 +96,23 @@ export class Stream {
     this.relays.current = gateway;
     this.#outage = true;
     this.#stream?.close();
+  }
+
+  /** Names a relay for messages that another had, and leaves it, unless it has declared that it lacks them. */
+  async blame(from: Gateway, { witness, newestMs, ...range }: Fetched): Promise<void> {
+    if (newestMs <= this.#expiredMs || this.#dropsLanes || range.last <= (this.#waiting.get(range.lane) ?? 0)) return;
+    if (!(await this.leave(from, witness))) return;
+    await this.inbox.put({ type: "withheld", relay: from.http.url, witness: witness.http.url, ...range });
+  }
+
+  /** Moves the client's subscribers to a witness that is ahead; returns whether it has. */
+  async leave(from: Gateway, witness: Gateway): Promise<boolean> {
+    const { relays } = this;
+    // An impaired relay may be ahead in what only it was given; the subscriber would come back.
+    const worse = (await relays.impairment(witness)) && (await relays.impairment(from)) === "";
+    if (worse || from !== relays.current) return false;
+    this.witnesses.move(from, witness);
+    return true;
   }
 
   /** Leaves each relay that becomes impaired for a better one. */
@@ -99,41 +149,103 @@ export class Stream {
       let subscribed: Subscribed | undefined;
       let topic = patterns ? undefined : gateway.topic;
       for await (const frame of stream.frames()) {
+        if (gateway !== this.relays.current) return;
+        this.isHandling = true;
         const event = typeof frame === "string" ? parseFrame(http.url, frame) : undefined;
         if (!subscribed || subscribed.more) {
           subscribed = withStarts(subscribed, event, http.url);
           if (!subscribed.more) await this.#subscribed(subscribed, gateway);
         } else if (event?.type === "topic") topic = patterns?.learn(event.name) ?? topic;
         else if (event && event.type !== "subscribed" && event.type !== "positions") await this.#handle(event, gateway);
-        if (typeof frame === "string") continue;
-        if (!topic) throw new RemoteError(`${http.url}: a message came before the name of its topic`);
-        for (const record of verifiedRecords(frame, topic, boundNetwork)) await this.inbox.putRecord(record, gateway);
+        if (typeof frame !== "string") {
+          if (!topic) throw new RemoteError(`${http.url}: a message came before the name of its topic`);
+          for (const record of verifiedRecords(frame, topic, boundNetwork)) {
+            await this.#blameFor(gateway, await this.intake.message(record, gateway));
+          }
+        }
+        this.isHandling = false;
+        this.#handledBytes += frame.length;
       }
     } finally {
+      this.isHandling = false;
       stream.close();
     }
+  }
+
+  async #blameFor(gateway: Gateway, fetched: Fetched | undefined): Promise<void> {
+    if (fetched) await this.blame(gateway, fetched);
   }
 
   get #startsAtLatest(): boolean {
     return !!this.start && "after" in this.start && this.start.after === "latest";
   }
 
-  async #handle(event: SubscriberEvent | Progress, gateway: Gateway): Promise<void> {
-    if (event.type === "live") this.relays.succeeded();
-    if (event.type !== "gap") return this.inbox.put(event);
-    const { patterns } = this.relays;
-    const gap = { ...event, topic: patterns ? event.topic && patterns.learn(event.topic).name : gateway.topic.name };
-    if (this.position.hasPassed(gap)) return this.inbox.put(gap);
-    for await (const found of this.#gaps.search(gap, gateway, this.position.of(gap.lane).seq)) {
-      await this.inbox.put(found);
+  async #handle(event: Exclude<StreamEvent, Subscribed | MoreStarts | Named>, gateway: Gateway): Promise<void> {
+    const { relays, position, inbox, intake } = this;
+    const { patterns } = relays;
+    switch (event.type) {
+      case "gap": {
+        const topic = patterns ? event.topic && patterns.learn(event.topic).name : gateway.topic.name;
+        const undated = (event.newestMs ?? 0) > Date.now() + CLOCKS_APART_MS;
+        return this.#blameFor(gateway, await intake.gap({ ...event, topic, undated }, gateway));
+      }
+      case "live":
+        relays.succeeded();
+        for (const [lane, { seq }] of event.lanes) {
+          if (position.startsAfresh && !intake.reached(lane)) continue;
+          await this.#blameFor(gateway, await intake.passTo(lane, seq, gateway.topic.name || undefined, gateway));
+          if (gateway !== relays.current) return;
+        }
+        return inbox.put({ type: "live" });
+      case "progress": {
+        const keptMs = Math.min(KEPT_TIMEOUTS * relays.failoverMs, KEPT_MS_MAX);
+        this.completeMs = event.completeMs;
+        return inbox.put({
+          ...event,
+          horizonMs: Math.min(event.horizonMs, Math.floor(Math.max(0, Date.now() - keptMs))),
+        });
+      }
+      case "waiting":
+        if (this.#waiting.size >= WAITING_MAX) this.#waiting.clear();
+        this.#waiting.set(event.lane, event.last);
+        break;
+      case "dropped":
+        this.#dropsLanes ||= event.lanes > 0;
     }
+    return inbox.put(event);
+  }
+
+  /** Takes the relay's word for where lanes start. Only a reader that has asked for such a start does. */
+  async #begin({ lanes, since, expiredMs, nowMs }: Subscribed): Promise<void> {
+    const { relays, position, start } = this;
+    const askedMs = start && "since" in start ? start.since : 0;
+    // A lane without a date would never be compared. Only earlier relays, which give no time, omit that of a recent one.
+    const earlyMs = Math.min(nowMs || Infinity, Date.now()) - CLOCKS_APART_MS;
+    const dateOf = ({ seq, timestamp }: LaneStart): number => seq && (timestamp || (nowMs ? earlyMs : Infinity));
+    const claimedMs = lanes.reduce((most, [, each]) => Math.max(most, dateOf(each)), since);
+    const latestMs = relays.all.length > 1 ? await latestDate(relays, claimedMs) : undefined;
+    for (const [name, each] of lanes.filter(([name]) => start ?? !position.lanes.has(name))) {
+      position.begin(
+        name,
+        latestMs ? { ...each, timestamp: Math.max(0, Math.min(dateOf(each), latestMs)) } : each,
+        since,
+      );
+    }
+    position.noteUnlisted();
+    if (!start) return;
+    if (!relays.patterns) position.since = Math.min(since, Math.max(latestMs ?? since, askedMs));
+    const skippedMs = "last" in start ? expiredMs : askedMs ? askedMs - 1 : Infinity;
+    position.startMs = Math.max(0, Math.min(skippedMs, earlyMs));
   }
 
   async #subscribed(subscribed: Subscribed, gateway: Gateway): Promise<void> {
-    const { lanes, since, nowMs, expiredMs, horizonMs, forgottenMs } = subscribed;
+    const { nowMs, expiredMs, horizonMs, forgottenMs } = subscribed;
     const { position, start } = this;
-    if (start ?? since) for (const [name, each] of lanes) position.begin(name, each, since);
-    if (!this.relays.patterns) position.since ||= since;
+    this.#clockMs = nowMs && nowMs - performance.now();
+    [this.completeMs, this.#expiredMs, this.#dropsLanes] = [0, Math.min(expiredMs, Date.now()), false];
+    this.#waiting.clear();
+    if (start ? !("after" in start && start.after === 0) : position.since && subscribed.since)
+      await this.#begin(subscribed);
     if (start && nowMs) {
       position.passedMs = expiredMs;
       position.completeMs = this.#startsAtLatest ? nowMs : Math.max(forgottenMs, expiredMs, 1);

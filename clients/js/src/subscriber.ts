@@ -5,23 +5,29 @@
  * So the saved position never includes a message that the application has not handled.
  */
 
+import { Audit } from "./audit.js";
 import { connect, type Connection } from "./connection.js";
 import { ArgumentError, requirePositive, StoreError } from "./errors.js";
 import { isDeleted, logEvent, type SubscriberEvent } from "./events.js";
 import { Failover } from "./failover.js";
+import { GapSearch } from "./gap-search.js";
 import { isUnverifiable } from "./header.js";
 import { Inbox, type Item } from "./inbox.js";
-import { checkLag } from "./lag-check.js";
+import { Intake } from "./intake.js";
 import { Message } from "./message.js";
 import { type ByPattern, Patterns, warnOfWildcards } from "./patterns.js";
 import { Position } from "./position.js";
+import { covers } from "./ranges.js";
 import { Refill } from "./refill.js";
+import { RelayHeads } from "./relay-heads.js";
 import { SavedPosition } from "./saved-position.js";
+import { Senders } from "./senders.js";
 import { type Last, type StartMembers, startMembers } from "./start.js";
 import { type Store, valueName } from "./store.js";
 import { Stream } from "./stream.js";
 import { sweep } from "./sweep.js";
 import { opening } from "./wait.js";
+import { Witnesses } from "./witnesses.js";
 
 /** The pause between attempts to save, while the store fails. */
 const SAVE_PAUSE_MS = 1000;
@@ -45,6 +51,8 @@ export interface SubscriberOptions {
   refillMs?: number;
   /** Aborts `open`; it has no effect afterwards. */
   signal?: AbortSignal;
+  /** Delivers only the messages of these addresses or public key fields; those of other keys count as handled. */
+  senders?: readonly string[];
 }
 
 /** Follows all lanes of a topic or of patterns, and reconnects for as long as it is open. */
@@ -55,6 +63,8 @@ export class Subscriber implements AsyncIterable<Message> {
   readonly #inbox = new Inbox(this.#stop.signal);
   readonly #relays: Failover;
   readonly #position = new Position();
+  readonly #senders: Senders;
+  readonly #heads: RelayHeads;
   readonly #refill: Refill;
   readonly #onEvent: (event: SubscriberEvent) => void;
   #stream: Stream | undefined;
@@ -77,11 +87,12 @@ export class Subscriber implements AsyncIterable<Message> {
       relay,
       refillMs,
       onEvent,
+      new Senders(options.senders),
     );
     try {
       await opening(subscriber.#stop, options.signal, async () => {
         const resumed = options.store && (await subscriber.#restore(options.store, options.name ?? ""));
-        await subscriber.#subscribe(resumed ? undefined : members, relay.timeoutMs);
+        await subscriber.#subscribe(resumed ? undefined : members, Witnesses.of(relay));
         subscriber.#sweeping = options.store && sweep(options.store, Date.now, subscriber.#stop.signal);
       });
     } catch (error) {
@@ -96,12 +107,15 @@ export class Subscriber implements AsyncIterable<Message> {
     relay: Connection,
     refillMs: number,
     onEvent: (event: SubscriberEvent) => void,
+    senders: Senders,
   ) {
     this.#relays = new Failover(relay, topic, this.#stop.signal);
     this.#relays.patient = true;
     this.topic = typeof topic === "string" ? topic : (topic.texts[0] ?? "");
     if (typeof topic === "string") warnOfWildcards(topic);
-    this.#refill = new Refill(this.#relays, this.#position, this.#inbox, refillMs);
+    this.#senders = senders;
+    this.#heads = new RelayHeads(this.#relays, this.#position.lanes);
+    this.#refill = new Refill(this.#relays, this.#position, this.#inbox, this.#heads, refillMs);
     this.#onEvent = onEvent;
   }
 
@@ -147,12 +161,15 @@ export class Subscriber implements AsyncIterable<Message> {
     const resumed = await this.#saved.load();
     const texts = this.#relays.patterns?.texts;
     if (texts) this.#position.setScope(parseInt(valueName("", ...texts).slice(-12), 16));
+    this.#position.noteUnlisted();
     return resumed;
   }
 
-  async #subscribe(start: StartMembers | undefined, lagCheckMs: number): Promise<void> {
-    const relays = this.#relays;
-    const stream = new Stream(relays, this.#position, this.#inbox, start, () => {
+  async #subscribe(start: StartMembers | undefined, witnesses: Witnesses): Promise<void> {
+    const [relays, position, inbox, senders] = [this.#relays, this.#position, this.#inbox, this.#senders];
+    const search = new GapSearch(relays, this.#heads);
+    const intake = new Intake(relays, position, inbox, search, senders);
+    const stream = new Stream(relays, position, inbox, intake, witnesses, start, () => {
       this.#refill.hurry();
       this.#inbox.changed.notify();
     });
@@ -162,11 +179,15 @@ export class Subscriber implements AsyncIterable<Message> {
       if (this.#failure) throw this.#failure.error;
       await this.#inbox.changed.wait();
     }
+    if (relays.all.length > 1) {
+      const refill = this.#refill.hurry.bind(this.#refill);
+      this.#background(
+        new Audit({ relays, position, inbox, intake, search, senders, stream, witnesses, refill }).run(),
+      );
+      this.#background(stream.watch());
+    }
     await this.#saved?.save(this.#stop.signal);
     this.#background(this.#refill.run());
-    if (relays.all.length < 2) return;
-    this.#background(checkLag(relays, this.#position, lagCheckMs, stream.moveTo.bind(stream)));
-    this.#background(stream.watch());
   }
 
   #background(task: Promise<never>): void {
@@ -224,7 +245,7 @@ export class Subscriber implements AsyncIterable<Message> {
     }
     if (item.type === "record" && item.contested) {
       this.#inbox.shift();
-      return position.takeContested(item) && item.payload
+      return this.#senders.accepts(item) && position.takeContested(item) && item.payload
         ? new Message(item.header, item.payload, true, item.topic.name)
         : undefined;
     }
@@ -234,10 +255,13 @@ export class Subscriber implements AsyncIterable<Message> {
       this.#inbox.shift();
       if (item.type === "beyond") {
         const forgotten = position.isBehind(item.lane, this.#stream?.horizonMs);
+        // What fills a gap at a lane's end looks to the relay as if it had been signed again.
+        const fills = item.anew && covers(position.of(item.lane).gaps, item.held + 1, item.position);
         if (item.anew) position.rewind(item.lane, item.held);
-        if (forgotten) return undefined;
+        if (forgotten || fills) return undefined;
       }
       if (item.type !== "record") events = item.type === "gap" ? position.pass(item) : [item];
+      else if (!this.#senders.accepts(item)) position.take(item);
       else if (isUnverifiable(item.header)) events = position.skip(item);
       else if (!item.payload) events = position.postpone(item);
       else {
@@ -245,8 +269,10 @@ export class Subscriber implements AsyncIterable<Message> {
         return position.take(item) ? new Message(item.header, item.payload, late, item.topic.name) : undefined;
       }
     }
-    if (events.some((event) => event.type === "gap" && !isDeleted(event))) this.#refill.hurry();
-    for (const event of events) this.#onEvent(event);
+    const isOpen = events.some((event) => event.type === "gap" && !isDeleted(event));
+    if (isOpen || ("unconfirmed" in item && item.unconfirmed)) this.#refill.hurry();
+    for (const event of events)
+      if (!("lane" in event) || this.#senders.owns(event.lane) !== false) this.#onEvent(event);
     return undefined;
   }
 }

@@ -6,7 +6,7 @@ import { Client, logEvent, memoryStore, Publisher } from "../dist/index.js";
 import { Position } from "../dist/position.js";
 import { SavedPosition } from "../dist/saved-position.js";
 import { sweep } from "../dist/sweep.js";
-import { a, b, direct, eventually, frameOf, isLive, keyNumber, Network, numbered } from "./support.js";
+import { a, anHourLater, b, direct, eventually, frameOf, isLive, keyNumber, Network, numbered } from "./support.js";
 import { openPublisher, openSubscriber, put, signed, take, topicOf, untilEvent } from "./support.js";
 
 const [alice, bob] = [keyNumber(1), keyNumber(2)];
@@ -87,6 +87,7 @@ test("a dropped lane is read from its oldest message whatever the start was, and
   const [store, old] = [memoryStore(), signed(t, alice, 1, "before the start")];
   await put(a, old);
   const { timestamp } = old.header;
+  anHourLater(t);
   const dropping = telling({}, progress(timestamp + 2, timestamp + 1));
   const first = await openSubscriber(t, { store, start: "latest", relay: dropping.connect([a]) });
   await untilEvent(first, "live");
@@ -137,13 +138,14 @@ test("a relay whose clock was ahead makes no stored message look archived", asyn
 });
 
 test("a lane that goes on after the position has dropped it has no gap", async (t) => {
-  const old = signed(t, alice, 1, "one");
+  const [old, next] = [signed(t, alice, 1, "one"), signed(t, alice, 2, "two", { timestamp: Date.now() + 5 })];
   await put(a, old);
+  anHourLater(t);
   const relay = telling({}, progress(old.header.timestamp + 2, old.header.timestamp + 1)).connect([a]);
   const subscriber = await openSubscriber(t, { relay });
   await take(subscriber, 1);
   await untilEvent(subscriber, "live");
-  await put(a, signed(t, alice, 2, "two"));
+  await put(a, next);
 
   assert.deepEqual([await take(subscriber, 1), spans(subscriber)], [["two"], []]);
 });
@@ -194,14 +196,18 @@ test("gaps that follow each other share their writes", async (t) => {
   assert.ok(set.mock.callCount() < 320, `${set.mock.callCount()} writes`);
 });
 
-test("what one relay has evicted and another never had ends as evicted", async (t) => {
+test("what one relay has evicted ends as evicted only once the other has deleted it too", async (t) => {
   const { namespaceId } = signed(t, alice, 1, "").header;
   const network = telling({}, deleted(namespaceId, 2, { newestMs: Date.now(), evicted: true }));
   const head = { namespaceId, latestSeq: 2, contiguousSeq: 2, floorSeq: 2, latestTimestamp: 0 };
-  network.onRequest = (url, relay) => (relay === a && url.endsWith(namespaceId) ? Response.json(head) : undefined);
+  const deleting = new Set([a]);
+  network.onRequest = (url, at) => (deleting.has(at) && url.endsWith(namespaceId) ? Response.json(head) : undefined);
   const subscriber = await openSubscriber(t, { relay: network.connect([a, b], { timeoutMs: 250 }) });
-  await eventually(async () => (await subscriber.receive(0), spans(subscriber).at(-1)?.[2] === "evicted"));
-  assert.deepEqual(spans(subscriber)[0], [1, 2, "unanswered"]);
+  const until = performance.now() + 13 * 250;
+  await eventually(async () => (await subscriber.receive(0), performance.now() > until && spans(subscriber).length));
+  assert.ok(spans(subscriber).every(([, , reason]) => reason === "unanswered"));
+  deleting.add(b);
+  await eventually(async () => (await subscriber.receive(0), spans(subscriber).at(-1)[2] === "evicted"));
 });
 
 test("a reader that was away for longer than the relay remembers is told so once", async (t) => {
@@ -224,6 +230,7 @@ test("an open gap ends when its lane is behind the horizon", async (t) => {
   const continued = signed(t, alice, 8, "continued");
   await put(a, continued);
   const { timestamp } = continued.header;
+  anHourLater(t);
   const relay = telling({}, progress(timestamp + 2, timestamp + 1)).connect([a]);
   const subscriber = await openSubscriber(t, { relay });
   await take(subscriber, 1);

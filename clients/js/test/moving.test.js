@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Comparison } from "../dist/comparison.js";
+import { Comparison } from "../dist/server/comparison.js";
 import { Failover } from "../dist/failover.js";
 import { readHistory } from "../dist/history.js";
 import { Member } from "../dist/server/member.js";
@@ -30,15 +30,15 @@ for (const older of [false, true]) {
     network.onRequest = (url) => (older && url.includes("/v1/changes") ? absent() : undefined);
     const relays = new Failover(network.connect([a, b]), topicOf(t), t.signal);
     const [own, other] = relays.all;
-    const delivered = new Set(idle.map(({ header }) => header.namespaceId));
-    const comparison = new Comparison(relays, (lane) => Number(delivered.has(lane)));
-    assert.equal(await comparison.lag(own, await comparison.sample(other)), undefined);
+    const comparison = new Comparison(relays);
+    await comparison.sample(other);
 
     const fresh = signed(t, keyNumber(1), 1, "new");
     await put(b, fresh);
     const sample = await comparison.sample(other);
+    const isFresh = ({ lane }) => lane === fresh.header.namespaceId;
     assert.equal(sample.length, older ? 41 : 1);
-    assert.equal((await comparison.lag(own, sample)).lane, fresh.header.namespaceId);
+    assert.equal((await comparison.lag(own, sample.filter(isFresh))).lane, fresh.header.namespaceId);
     assert.equal(asked(network, "/v1/namespaces/"), 1);
   });
 }

@@ -128,6 +128,8 @@ export class Member implements AsyncIterable<Job> {
   #closed = false;
 
   static async join(relay: Connection, topic: string, group: string, options: MemberOptions): Promise<Member> {
+    // Ignoring it would run the jobs of every key.
+    if ((options as { senders?: unknown }).senders) throw new ArgumentError("a group cannot be limited to senders");
     const member = new Member(relay, topic, group, options);
     return opening(member.#stop, options.signal, async () => {
       member.#run().catch((error: unknown) => {

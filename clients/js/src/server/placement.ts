@@ -6,7 +6,7 @@
  * shows that message itself.
  */
 
-import { Comparison } from "../comparison.js";
+import { Comparison } from "./comparison.js";
 import { type Failover, type Move, orNothing } from "../failover.js";
 import type { Gateway, LaneEnd } from "../gateway.js";
 import { sleep } from "../wait.js";
