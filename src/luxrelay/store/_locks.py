@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
+from typing import Self
 
 from luxrelay.errors import StoreError
 
@@ -51,39 +52,34 @@ class CallBarrier:
 
     """
 
-    __slots__ = ("_inside", "_lock", "_open", "_passage", "_paused", "_state")
+    __slots__ = ("_failed", "_inside", "_lock", "_open", "_paused", "_state")
 
     def __init__(self, failed: Callable[[StoreError], None] = lambda _: None) -> None:
         self._lock = threading.RLock()
         """The condition's lock, taken directly because that is faster: every read does so twice."""
         self._state = threading.Condition(self._lock)
-        self._passage = StoreSession(self, failed)
+        self._failed = failed
         self._inside = 0
         self._open = True
         self._paused = False
 
-    def passage(self) -> StoreSession:
-        """Return a context manager that registers a call in progress.
+    def passage(self) -> Self:
+        """Return the context of one call; entering it raises `StoreError` once the store closes."""
+        return self
 
-        Raises (when the context is entered):
-            StoreError: ``store.closed``.
-
-        """
-        return self._passage
-
-    def enter(self) -> None:
-        """Register a call until `leave`; `passage` does both."""
+    def __enter__(self) -> None:
         with self._lock:
             if self._paused or not self._open:
                 self._await_pass()
             self._inside += 1
 
-    def leave(self) -> None:
-        """End a call that `enter` registered."""
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         with self._lock:
             self._inside -= 1
             if not self._inside and (self._paused or not self._open):
                 self._state.notify_all()
+        if error is not None and isinstance(error, StoreError):
+            self._failed(error)
 
     @contextmanager
     def alone(self) -> Iterator[None]:
@@ -122,21 +118,3 @@ class CallBarrier:
             while self._inside:
                 self._state.wait()
         return True
-
-
-class StoreSession:
-    """The context manager of `CallBarrier.passage`; one instance is reused, to keep reads cheap."""
-
-    __slots__ = ("_failed", "_gate")
-
-    def __init__(self, gate: CallBarrier, failed: Callable[[StoreError], None]) -> None:
-        self._gate = gate
-        self._failed = failed
-
-    def __enter__(self) -> None:
-        self._gate.enter()
-
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        self._gate.leave()
-        if error is not None and isinstance(error, StoreError):
-            self._failed(error)

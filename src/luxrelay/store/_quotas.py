@@ -152,6 +152,11 @@ class QuotaAccounts:
         known = self._accounts.get(account)
         return 0 if known is None else known.size_bytes
 
+    def free_bytes(self, namespace: NamespaceId, parent: NamespaceId) -> int:
+        """Return how much more the account of a namespace may hold."""
+        account = self.account_of(namespace, parent)
+        return self.quota(account) - self.size_bytes(account)
+
     def update(self, namespace: NamespaceId, parent: NamespaceId, size_bytes: int) -> None:
         """Record the current size and parent of a namespace."""
         account = self.account_of(namespace, parent)

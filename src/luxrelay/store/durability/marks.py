@@ -195,13 +195,16 @@ class MarkWriter:
         self._take = take
         self._after = after
         self._work = threading.Event()
-        self.touch = self._work.set
-        """Signals a write; called for each batch."""
         self._stop = threading.Event()
         self.marks = 0
         """Marks written."""
         self._thread = threading.Thread(target=self._run, name="store-mark", daemon=True)
         self._thread.start()
+
+    def touch(self) -> None:
+        """Signal a write."""
+        if not self._work.is_set():  # it stays set for most of an interval, and setting is slow
+            self._work.set()
 
     def close(self) -> None:
         """End the thread and wait for it."""

@@ -6,26 +6,15 @@ disk before `commit`, and a group that is dropped or fails to write has changed 
 builds one group at a time and limits its size. Rows are put and deleted in the order decided, and
 later ones win; emptied slots, unneeded blobs, sums and state rows come last.
 
-`MessageAppender` is the hot loop of ingest. It takes a run of *plain* messages in one pass, without
-reads: each is the newest of a namespace with messages, expires in the current slice and has a small
-blob or none, and the whole run fits every account's quota. Sums, senders and heads are updated once
-per namespace at the end of the run. `PendingWrite.place` decides every other message.
-
 `TouchedSlots` reads a slot when it is first needed, and neighbours in one scan, which takes a tenth
 of the time for a thousand slots of one namespace.
-
-`Rows.add`, `layout.index_rows` and `NamespaceState.hold` do one by one what `MessageAppender` does
-in bulk; change them together, with `audit` and tests/oracle/store.py.
 
 Source: LP-6421 §3.2; decisions P1, P9, P10, P14, P25, P27, J4, J6, J8, J11.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from hashlib import sha3_256
-from itertools import chain, islice
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
@@ -46,207 +35,7 @@ from luxrelay.store.messages import IncomingMessage, PutOutcome, StoredMessage
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
 from luxrelay.store.slices import NEVER, Slice, Slices, expiry_of
-from luxrelay.store.writing.rows import Part, Plain, Rows
-
-_SLOT: Final = c.OFFSET_NAMESPACE
-_STAMP: Final = c.OFFSET_TIMESTAMP
-_COMMITMENT: Final = c.OFFSET_COMMITMENT
-_COMMITMENT_END: Final = c.OFFSET_BLOB_LEN
-
-
-class Tail:
-    """The end of a namespace, to which a run appends."""
-
-    __slots__ = (
-        "_first",
-        "keys",
-        "newest",
-        "next",
-        "parent",
-        "rows",
-        "senders",
-        "size_bytes",
-        "state",
-        "ttl_ms",
-        "values",
-    )
-
-    def __init__(self, state: NamespaceState, first: int, ttl_ms: int) -> None:
-        """Append to ``state`` from the sequence ``first`` on."""
-        self.state = state
-        self.parent = state.parent
-        self.ttl_ms = ttl_ms
-        self._first = first
-        whole = state.latest == state.contiguous and not state.runs
-        self.next = state.latest + 1 if whole else 0
-        """The sequence that leaves no hole; 0 when there are holes already."""
-        self.keys: list[bytes] = []
-        """The key of each message appended."""
-        self.rows: list[bytes] = []
-        """Its encoded row."""
-        self.values: list[bytes] = []
-        """The value of its ``contents`` row."""
-        self.senders: list[bytes] = []
-        """Its senderPubKey field."""
-        self.size_bytes = 0
-        """Their logical bytes."""
-        self.newest: MsgHeader | None = None
-
-    def jump(self, seq: int) -> bool:
-        """Return True when ``seq``, which is not the next, is above the head as well."""
-        state = self.state
-        self._catch_up()
-        if seq <= state.latest:
-            return False
-        state.hold(seq)
-        self.next = 0
-        return True
-
-    def close(self, part: Part, due: int) -> None:
-        """State and ``part`` have what was appended; none of it expires before ``due``."""
-        state, newest = self.state, self.newest
-        assert newest is not None
-        self._catch_up()
-        state.messages += len(self.senders)
-        state.size_bytes += self.size_bytes
-        state.latest_hash, state.latest_timestamp = newest.header_hash, newest.timestamp
-        timestamps = [value[layout.SLOT_BYTES :] for value in self.values]
-        state.saw(layout.read_u64(max(timestamps)), layout.read_u64(self.rows[-1]))
-        part.messages += len(self.senders)
-        part.size_bytes += self.size_bytes
-        part.first = part.first or self._first
-        part.last, part.exact = state.latest, True
-        part.due = min(part.due, due)
-        first, many = self.senders[0], len(self.senders)
-        alone = self.senders.count(first) == many  # as in every lane
-        for sender, number in [(first, many)] if alone else Counter(self.senders).items():
-            part.senders[sender] = part.senders.get(sender, 0) + number
-
-    def _catch_up(self) -> None:
-        if self.next:
-            self.state.latest = self.state.contiguous = self.next - 1
-
-
-class MessageAppender:
-    """One run over a list of messages; `append`, then take the sums."""
-
-    __slots__ = (
-        "_config",
-        "_find",
-        "_room",
-        "_rows",
-        "_where",
-        "due",
-        "first_time",
-        "plain",
-        "size_bytes",
-        "tails",
-    )
-
-    def __init__(
-        self,
-        where: Slice,
-        rows: Rows,
-        config: RelayStoreConfig,
-        find: Callable[[IncomingMessage], tuple[NamespaceState, int] | None],
-    ) -> None:
-        """Append to ``where``.
-
-        ``find`` returns the state to which a message may be appended, and the free bytes of its
-        account and the store; None if the message needs the full checks.
-        """
-        self._where = where
-        self._rows = rows
-        self._config = config
-        self._find = find
-        self._room = NEVER
-        """Bytes that the whole run may take."""
-        self.tails: dict[NamespaceId, Tail] = {}
-        """The namespaces met; one may have nothing appended."""
-        self.plain = Plain()
-        """The rows of the messages appended."""
-        self.size_bytes = 0
-        """Their logical bytes."""
-        self.first_time = NEVER
-        """The lowest timestamp among them."""
-        self.due = NEVER
-        """The earliest expires_at among them."""
-
-    def append(self, messages: Sequence[IncomingMessage], start: int, now_ms: int) -> None:
-        """Append the messages from ``start``, up to the first that is not plain."""
-        # Local names from here on: every message passes here, and each attribute is looked up again
-        # in Python.
-        where, config, tail_of = self._where, self._config, self.tails.get
-        first_ms, end_ms = max(where.first_ms, now_ms + 1), where.end_ms
-        window_ms = config.retention_window_ms
-        inline_max, costs = config.inline_blob_bytes_max, layout.INDEX_COSTS
-        plain, pack_head = self.plain, layout.pack_head
-        names, contents, add_row = plain.names, plain.contents, plain.rows.append
-        add_reference = plain.references.append
-        due, first_time, spent, blob_bytes = NEVER, NEVER, 0, 0
-        for message in islice(messages, start, None):
-            header, blob, source = message.header, message.blob or b"", message.source
-            tail = tail_of(header.namespace_id) or self._enter(message)
-            if tail is None:
-                break
-            encoded, seq, timestamp = header.encode(), header.seq, header.timestamp
-            received_at, blob_len = message.received_at, len(blob)
-            expires_at = (received_at if received_at < timestamp else timestamp) + tail.ttl_ms
-            if expires_at > timestamp + window_ms:
-                expires_at = timestamp + window_ms
-            charge = costs[blob_len > 0] + len(encoded) + len(source) + blob_len
-            # What would need a standing row, another slice, an eviction or further rows ends here.
-            if (
-                not first_ms <= expires_at < end_ms
-                or blob_len > inline_max
-                or spent + charge > self._room
-                or message.sidecar is not None
-                or message.expires_at
-                or message.parent != tail.parent
-                or (seq != tail.next and not tail.jump(seq))
-            ):
-                break
-            spent += charge
-            if tail.next:
-                tail.next = seq + 1
-            tail.size_bytes += charge
-            tail.senders.append(header.sender_pub_key)
-            tail.newest = header
-            if expires_at < due:
-                due = expires_at
-            if timestamp < first_time:
-                first_time = timestamp
-            content, slot = header.content_id, encoded[_SLOT:_STAMP]
-            # Keys and rows are cut from the bytes that came: no field is encoded a second time.
-            key, lengths = slot + content, (blob_len, len(source), len(encoded))
-            row = pack_head(received_at, expires_at, 0, blob_len > 0, *lengths)
-            names[sha3_256(slot).digest()] = slot
-            contents[content] = value = encoded[_SLOT:_COMMITMENT] + row[8:16]
-            row += source + encoded + blob
-            if blob:
-                add_reference(b"r" + encoded[_COMMITMENT:_COMMITMENT_END] + key)
-            add_row(row)
-            tail.keys.append(key)
-            tail.rows.append(row)
-            tail.values.append(value)
-            blob_bytes += blob_len
-        self.size_bytes, self.first_time, self.due = spent, first_time, due
-        if plain.rows:
-            plain.blob_bytes = blob_bytes
-            plain.runs = [(x.keys, x.rows, x.values, x.parent) for x in self.tails.values()]
-            self._rows.append(where, plain)
-
-    def _enter(self, message: IncomingMessage) -> Tail | None:
-        """Start the tail of a namespace new to this run; None leaves it to the slow path."""
-        found = self._find(message)
-        if found is None:
-            return None
-        state, room = found
-        self._room = min(self._room, room)
-        ttl_ms = self._config.ttl_ms_of(state.parent)
-        tail = self.tails[state.namespace_id] = Tail(state, message.header.seq, ttl_ms)
-        return tail
-
+from luxrelay.store.writing.rows import Rows, stage_state
 
 SlotRows = dict[ContentId, bytes]
 """Encoded header rows by content id."""
@@ -257,30 +46,15 @@ NEIGHBOUR_DISTANCE: Final = 16
 class TouchedSlots:
     """The rows of the slots that a batch touches, so that it sees its own writes."""
 
-    __slots__ = ("_appended", "_slices", "rows")
+    __slots__ = ("_slices", "rows")
 
     def __init__(self, slices: Slices) -> None:
         self._slices = slices
         self.rows: dict[bytes, SlotRows] = {}
-        """What stands in each slot touched; of plain messages, once another slot was."""
-        self._appended: list[Plain] = []
-
-    def appended(self, plain: Plain) -> None:
-        """Plain messages stand in slots of their own."""
-        self._appended.append(plain)
-        if self.rows:
-            self._take_in()
-
-    def _take_in(self) -> None:
-        for keys, values, *_ in chain.from_iterable(plain.runs for plain in self._appended):
-            for key, row in zip(keys, values, strict=True):
-                self.rows[key[: layout.SLOT_BYTES]] = {ContentId(key[layout.SLOT_BYTES :]): row}
-        self._appended.clear()
+        """What stands in each slot touched."""
 
     def read(self, state: NamespaceState, slot: bytes, seq: int) -> SlotRows:
         """Return the rows of a slot, read at its first use."""
-        if self._appended:
-            self._take_in()
         known = self.rows.get(slot)
         if known is None:
             known = self.rows[slot] = {}
@@ -291,7 +65,6 @@ class TouchedSlots:
 
     def messages_between(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield key and encoded row of each message in a range of keys, with this batch."""
-        self._take_in()
         for key, value in self._slices.scan(layout.HEADERS, start, stop):
             if key[: layout.SLOT_BYTES] not in self.rows:
                 yield key, value
@@ -334,7 +107,7 @@ def set_head_content(state: NamespaceState, rows: SlotRows, header: MsgHeader) -
 
 
 def is_final(rows: SlotRows) -> bool:
-    """Return True when consensus has decided for a content of the slot (P40)."""
+    """Return True when consensus has decided for a content of the slot."""
     return any(layout.finality_of(value) == FinalityState.FINALIZED for value in rows.values())
 
 
@@ -353,9 +126,6 @@ def new_row(message: IncomingMessage, expires_at: int, inline_bytes_max: int) ->
         blob if place is BlobLocation.INLINE else b"",
         len(message.sidecar or b""),
     )
-
-
-_NEVER = 2**64
 
 
 class PendingWrite:
@@ -399,58 +169,18 @@ class PendingWrite:
         """The slice of the last message."""
         self._held = 0
         self._holding: set[NamespaceId] = set()
-        self._first_time = _NEVER
+        self._first_time = NEVER
         self.shortage: Shortage | None = None
         """Why the last message with the outcome FULL did not fit."""
         self.overfull: set[NamespaceId] = set()
         """Queues that had nothing to evict; replicated messages may exceed their quota."""
         self.equivocations = 0
-        """Slots in which a sender turned up with a second content (H17)."""
+        """Slots in which a sender turned up with a second content."""
         self.evidence: list[Equivocation] = []
         """The two headers of each equivocation."""
         self.displaced = DisplacedChanges(database, ledger.displaced)
         self._unwritten: dict[bytes, bytes] = {}
         """The large blobs and the sidecars in this batch, by commitment."""
-
-    def place_plain(self, messages: Sequence[IncomingMessage], start: int, now_ms: int) -> int:
-        """Store plain messages from ``start``; return the index of the first left to `place`."""
-        if start == len(messages):
-            return start
-        if self._slice is None:
-            first = messages[start]
-            expires_at = expiry_of(
-                self._config, first.parent, first.received_at, first.header.timestamp
-            )
-            self._slice = self._slices.at(expires_at)
-            if self._slice is None:
-                return start
-        run = MessageAppender(self._slice, self._rows, self._config, self._appendable)
-        run.append(messages, start, now_ms)
-        stored = len(run.plain.rows)
-        if not stored:
-            return start
-        for namespace, tail in run.tails.items():
-            if tail.senders:
-                tail.close(self._rows.part(self._slice, namespace), run.due)
-                self._change(tail.state)
-                account = self._accounts[namespace]
-                self._growth[account] = self._growth.get(account, 0) + tail.size_bytes
-        self._touched.appended(run.plain)
-        self._messages += stored
-        self._size_bytes += run.size_bytes
-        self._first_time = min(self._first_time, run.first_time)
-        return start + stored
-
-    def _appendable(self, message: IncomingMessage) -> tuple[NamespaceState, int] | None:
-        """Return state and free bytes of a message's namespace; None if it needs full checks."""
-        namespace = message.header.namespace_id
-        known = self._states.get(namespace) or self._ledger.states.get(namespace)
-        if known is None or known.parent != message.parent or not known.messages:
-            return None
-        state = self._state(namespace, message.parent)
-        account = self._account(state)
-        room = self._free_bytes_of(account) - self._growth.get(account, 0)
-        return state, min(room, self._store_free - self._size_bytes)
 
     def place(self, message: IncomingMessage, now_ms: int) -> PutOutcome:
         """Decide the outcome of one message with all checks, and add it if it is stored."""
@@ -593,7 +323,7 @@ class PendingWrite:
         return namespace
 
     def set_aside(self, where: Slice, key: bytes) -> bool:
-        """Hold the expired message ``key`` for the archive (J8); False if it already was held."""
+        """Hold the expired message ``key`` for the archive; False if it already was held."""
         if where.held and where.get(layout.HELD, key) is not None:
             return False
         self._rows.hold(where, key)
@@ -642,7 +372,7 @@ class PendingWrite:
             self._change(state)
 
     def drop_slice(self, gone: Slice) -> int:
-        """Drop a whole slice and its sums; return how many messages were not archived (J8)."""
+        """Drop a whole slice and its sums; return how many messages were not archived."""
         unread = 0
         for namespace, share in gone.shares.items():
             state = self._known(namespace)
@@ -668,7 +398,7 @@ class PendingWrite:
     def may_drop(self, chosen: Slice, cutoff_ms: int) -> bool:
         """Return True when a slice that is past its time may go as a whole.
 
-        Not while the archive has something to read in it that is not past the cut-off (J8).
+        Not while the archive has something to read in it that is not past the cut-off.
         """
         if not any(self._is_behind(chosen, namespace) for namespace in chosen.shares):
             return True
@@ -680,7 +410,7 @@ class PendingWrite:
         return watermark is not None and chosen.shares[namespace].last > watermark
 
     def unread_in(self, chosen: Slice, namespace: NamespaceId) -> int:
-        """Return how many messages of a namespace in a slice the archive has not read (J8)."""
+        """Return how many messages of a namespace in a slice the archive has not read."""
         if not self._is_behind(chosen, namespace):
             return 0
         watermark = self._ledger.watermark(self._known(namespace)) or 0
@@ -716,9 +446,9 @@ class PendingWrite:
         for state in changed:
             if self._touched.rows.get(layout.slot_key(state.namespace_id, state.earliest)) == {}:
                 state.earliest = self._next_earliest(state)
-            self._released.absorb(state, self._ledger.states.get(state.namespace_id))
-            self._batch.put(layout.NAMESPACES, state.namespace_id, layout.encode_state(state))
-            self._stage_past(state)
+            before = self._ledger.states.get(state.namespace_id)
+            self._released.absorb(state, before)
+            stage_state(self._batch, state, before or self._revived.get(state.namespace_id))
         ledger = self._ledger
         self.displaced.stage(self._batch, self._config.max_storage_bytes)
         if not len(self._batch):
@@ -742,14 +472,6 @@ class PendingWrite:
         ledger.came(self._first_time)
         return True
 
-    def _stage_past(self, state: NamespaceState) -> None:
-        name = state.namespace_id
-        before = self._ledger.states.get(name) or self._revived.get(name)
-        if layout.has_past(state):
-            self._batch.put(layout.META, layout.PAST_PREFIX + name, layout.encode_past(state))
-        elif before is not None and layout.has_past(before):
-            self._batch.delete(layout.META, layout.PAST_PREFIX + name)
-
     @property
     def size_bytes(self) -> int:
         """Logical bytes of the store once the group is committed."""
@@ -766,7 +488,7 @@ class PendingWrite:
                 self._revived[namespace] = state.copy()
             self._states[namespace] = state
         if parent != state.parent and state.parent == namespace:
-            # Seen without its parent so far; a lane has only one by construction (J6).
+            # Seen without its parent so far; a lane has only one by construction.
             if namespace in self._ledger.states or namespace in self.changed:
                 self._batch.delete(layout.LANES, state.parent + namespace)
                 self._batch.put(layout.LANES, parent + namespace, b"")
@@ -816,7 +538,7 @@ class PendingWrite:
                 self._change(state)
 
     def _leaving(self, rows: SlotRows, header: MsgHeader, now_ms: int) -> list[ContentId]:
-        """Return which contents the slot gives up for this one, perhaps this one itself (J11)."""
+        """Return which contents the slot gives up for this one, perhaps this one itself."""
         sender = header.sender_pub_key
         candidates = [SlotCandidate(header.content_id, sender)]
         for content, value in rows.items():
@@ -880,7 +602,7 @@ class PendingWrite:
     ) -> None:
         """Add a missing blob and sidecar, if the message has them and they fit.
 
-        A sidecar is added only to the header that refers to it (H3).
+        A sidecar is added only to the header that refers to it.
         """
         content = message.header.content_id
         row = held = layout.decode_row(rows[content])

@@ -1,7 +1,7 @@
 """`StoreWriter`: the single writer of rows, counters and states.
 
-*Decides* the order of writes. `PendingWrite` decides what a message does to its slot, and `Durable`
-decides when a write is safe.
+*Decides* the order of writes. `Append` writes the usual messages, `PendingWrite` decides what any
+other does to its slot, and `Durable` decides when a write is safe.
 *Locking*: one lock covers all changes. Each public method builds a `PendingWrite` under it and
 commits it, so the states on disk, in the ledger and in the counters change together.
 *Timers*: none; the node calls `expire` by its clock.
@@ -46,11 +46,15 @@ from luxrelay.store.writing._finality import FinalGroup
 from luxrelay.store.writing._losers import LoserGroup
 from luxrelay.store.writing._releasing import ReleaseGroup, Releaser, Victims
 from luxrelay.store.writing._thinning import ThinGroup, Thinner
+from luxrelay.store.writing.append import Append
 from luxrelay.store.writing.batch import PendingWrite
 from luxrelay.store.writing.eviction import Evictor, Sweep
 
 PIECE_MAX: Final = 100
 """Messages that a deletion cycle removes between checks for a waiting thread."""
+_PLACED_MIN: Final = 16
+"""Messages that are decided one by one after an append has stopped. Each change between the two
+ways is a write, so this doubles while little can be appended."""
 _QUOTA: Final = frozenset({Lack.ACCOUNT, Lack.DENIED})
 
 
@@ -182,30 +186,40 @@ class StoreWriter:
         return outcomes
 
     def _put(self, part: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
-        """Decide and write one group."""
-        group = self._begin()
+        """Append all that can be, and decide the others one by one."""
         decided: list[PutOutcome] = []
-        counts = [0] * len(PutOutcome)
+        run = _PLACED_MIN
         while len(decided) < len(part):
-            # The fast path takes all that it can; `place` decides the message that stopped it.
-            at = group.place_plain(part, len(decided), now_ms)
-            counts[PutOutcome.STORED] += at - len(decided)
-            decided += [PutOutcome.STORED] * (at - len(decided))
-            if at == len(part):
-                break
-            outcome = group.place(part[at], now_ms)
-            if outcome is PutOutcome.FULL:
-                group, outcome = self._evict_and_place(group, part[at], now_ms)
-            counts[outcome] += 1
-            decided.append(outcome)
-        self._commit(group)
-        self._limit_listing()
+            appended = self._append(part[len(decided) :], now_ms)
+            decided += [PutOutcome.STORED] * appended
+            if rest := part[len(decided) : len(decided) + run]:
+                decided += self._place(rest, now_ms)
+                run = _PLACED_MIN if appended > run else 2 * run
         while self._bounds_blobs and self._blobs.excess():
             if self._trim_blobs(None, self._config.gc_chunk_size).done:
                 break
         self._ledger.hot.forget_old(now_ms)
-        for index, count in enumerate(counts):
-            self.counters.outcomes[index] += count
+        for outcome in decided:
+            self.counters.outcomes[outcome] += 1
+        return decided
+
+    def _append(self, messages: Sequence[IncomingMessage], now_ms: int) -> int:
+        self._require_changeable()
+        append = Append(self._database, self._ledger, self._config)
+        count = append.take(messages, now_ms)
+        if append.commit():
+            self._wrote(append.changed)
+        return count
+
+    def _place(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
+        group, decided = self._begin(), []
+        for message in messages:
+            outcome = group.place(message, now_ms)
+            if outcome is PutOutcome.FULL:
+                group, outcome = self._evict_and_place(group, message, now_ms)
+            decided.append(outcome)
+        self._commit(group)
+        self._limit_listing()
         return decided
 
     def skip_to(self, namespace: NamespaceId, parent: NamespaceId, seq: int) -> None:
@@ -472,12 +486,15 @@ class StoreWriter:
 
     def _commit(self, group: PendingWrite) -> None:
         if group.commit():
-            self._durable.wrote()
-            self.counters.batches += 1
-            self.recent.wrote(group.changed)
+            self._wrote(group.changed)
         self.counters.displaced += group.displaced.added
         self.counters.equivocations += group.equivocations
         self.evidence.extend(group.evidence)
+
+    def _wrote(self, changed: Iterable[NamespaceId]) -> None:
+        self._durable.wrote()
+        self.counters.batches += 1
+        self.recent.wrote(changed)
 
     def _evict_and_place(
         self, group: PendingWrite, message: IncomingMessage, now_ms: int

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from luxrelay.store import PutOutcome, RelayStore, layout
-from luxrelay.store.namespaces import NamespaceState
-from luxrelay.store.writing.batch import PendingWrite, Tail
+from luxrelay.store.writing.append import Append
+from luxrelay.store.writing.batch import PendingWrite
 
 Opener = Callable[..., RelayStore]
 
@@ -48,7 +48,7 @@ def test_the_loop_makes_the_rows_of_the_careful_way(
     for batch in life(forge, now):
         outcomes = quick.put_many(batch, now)
         with monkeypatch.context() as patch:
-            patch.setattr(PendingWrite, "place_plain", lambda _self, _messages, start, _now: start)
+            patch.setattr(Append, "take", lambda *_: 0)
             assert careful.put_many(batch, now) == outcomes
 
     assert everything(quick) == everything(careful)
@@ -64,7 +64,7 @@ def test_the_loop_makes_the_rows_of_the_careful_way(
 def test_nearly_all_messages_are_plain(
     forge: Any, open_store: Opener, now: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of messages in order only the first of each new namespace is looked at closely."""
+    """Of messages in order only a few behind the first of a new namespace are looked at closely."""
     closely = []
     place = PendingWrite.place
     monkeypatch.setattr(
@@ -77,7 +77,14 @@ def test_nearly_all_messages_are_plain(
         batch = [forge.in_lane(seq, who) for seq in range(first, first + 10) for who in (1, 2)]
         assert set(store.put_many(batch, now)) == {PutOutcome.STORED}
 
-    assert len(closely) == 2
+    assert len(closely) == 16
+
+
+def test_messages_that_are_appended_and_placed_in_turn_share_few_writes(forge, open_store, now):
+    store = open_store(group_messages_max=1000)
+    batch = [forge.message(seq, blob=bytes(9_000 * (seq % 2))) for seq in range(1, 241)]
+    assert set(store.put_many(batch, now)) == {PutOutcome.STORED}
+    assert store.stats().batches <= 8
 
 
 def test_a_hole_does_not_end_the_loop(
@@ -106,19 +113,6 @@ def test_a_run_keeps_away_from_the_quota(
 
     assert outcomes == [PutOutcome.STORED] * 5 + [PutOutcome.FULL] * 3
     assert store.stats().size_bytes == 5 * one
-
-
-def test_a_tail_knows_the_next_sequence(parent: Any) -> None:
-    """With holes there is no next one; below the head nothing is appended."""
-    whole = NamespaceState(namespace_id=parent, parent=parent, latest=7, contiguous=7, earliest=1)
-    holed = whole.copy()
-    holed.hold(9)
-
-    assert Tail(whole, 8, 1).next == 8
-    assert Tail(holed, 10, 1).next == 0
-    assert not Tail(whole, 7, 1).jump(7)
-    assert Tail(holed, 10, 1).jump(10)
-    assert (holed.latest, holed.contiguous) == (10, 7)
 
 
 def test_a_run_that_stores_nothing_changes_nothing(
