@@ -16,6 +16,7 @@ Source: LP-6411 §2.6, §2.9, §2.10, §3.2; LP-6410 §4; decisions H19, H21, J6
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
@@ -98,6 +99,18 @@ class PolicyHistory:
         """The hash of version 0; None unless version 1, whose start ends it, is known."""
         numbers = {each.policy.version for each in (*self.records[:1], *self.rivals)}
         return default_policy_hash(self.parent) if 1 in numbers else None
+
+    @cached_property
+    def _starts(self) -> tuple[list[int], list[int]]:
+        """The sequences, and the times, at which a document starts or a grace ends."""
+        documents = (*self.records, *self.rivals)
+        times = [each.activation_ms + more for each in documents for more in (0, self.grace_ms)]
+        return sorted(each.activation_seq for each in documents), sorted(times)
+
+    def period(self, seq: int | None, timestamp: int) -> tuple[int, int]:
+        """Return a value that is equal for two headers only if the same policies apply to them."""
+        seqs, times = self._starts
+        return len(seqs) if seq is None else bisect_right(seqs, seq), bisect_right(times, timestamp)
 
     def in_force(self, seq: int | None, timestamp: int) -> PoliciesByHash:
         """Return what a header may name, grace included; ``seq`` is None for a lane."""

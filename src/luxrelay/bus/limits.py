@@ -335,6 +335,8 @@ class RateLimiter:
         self._config = config or LimitConfig()
         self._tables = {layer: _Table(self._config, layer) for layer in Layer}
         self._peers, self._everything, self._namespaces, self._senders = self._tables.values()
+        self._trusted_skip_namespaces = Layer.NAMESPACE in self._config.trusted_skip
+        self._trusted_skip_senders = Layer.SENDER in self._config.trusted_skip
         self.reputation = Reputation(self._config)
         """The reputation of senders; the caller reports events to it."""
 
@@ -422,35 +424,29 @@ class RateLimiter:
     ) -> tuple[dict[_Table, dict[bytes, _Claim]], dict[bytes, _Claim]] | None:
         """Return what the messages ask of each layer, and each sender's; None unless all fits."""
         config = self._config
+        whole = _Claim(config.everything)
         namespaces: dict[bytes, _Claim] = {}
         senders: dict[bytes, _Claim] = {}
         for namespace_id, sender, size, given in messages:
             rate = given or config.namespace
-            shared = namespaces.get(namespace_id)
-            if shared is None:
-                shared = namespaces[namespace_id] = _Claim(rate)
-            elif shared.rate is not rate:  # two policies are in force
+            shared = namespaces.get(namespace_id) or namespaces.setdefault(
+                namespace_id, _Claim(rate)
+            )
+            if shared.rate is not rate:  # two policies are in force
                 return None
-            own = senders.get(sender)
-            if own is None:
-                own = senders[sender] = _Claim(config.sender)
-                own.scale = self.reputation.scale(sender, now)
-            shared.count += 1
-            shared.size += size
-            own.count += 1
-            own.size += size
-        whole = _Claim(config.everything)
-        for shared in namespaces.values():
-            whole.count += shared.count
-            whole.size += shared.size
-        skip = config.trusted_skip if trusted else ()
-        if Layer.NAMESPACE in skip:
+            own = senders.get(sender) or senders.setdefault(sender, _Claim(config.sender))
+            for claim in (whole, shared, own):
+                claim.count += 1
+                claim.size += size
+        found = {self._everything: {b"": whole}}
+        if trusted and self._trusted_skip_namespaces:
             namespaces = {k: v for k, v in namespaces.items() if v.rate is not config.namespace}
-        found = {
-            self._everything: {b"": whole},
-            self._namespaces: namespaces,
-            self._senders: {} if Layer.SENDER in skip else senders,
-        }
+        if namespaces:
+            found[self._namespaces] = namespaces
+        if not (trusted and self._trusted_skip_senders):
+            found[self._senders] = senders
+            for sender, claim in senders.items():
+                claim.scale = self.reputation.scale(sender, now)
         for table, claims in found.items():
             if not table.holds_all(claims, now):
                 return None
@@ -492,11 +488,10 @@ class RateLimiter:
         self, namespace_id: bytes, sender: bytes, policy: Rate | None, now: float, *, trusted: bool
     ) -> _Layers:
         config = self._config
-        skip = config.trusted_skip if trusted else ()
         layers = [(self._everything, b"", config.everything, 1.0)]
-        if policy or Layer.NAMESPACE not in skip:
+        if policy or not (trusted and self._trusted_skip_namespaces):
             layers.append((self._namespaces, namespace_id, policy or config.namespace, 1.0))
-        if Layer.SENDER not in skip:
+        if not (trusted and self._trusted_skip_senders):
             scale = self.reputation.scale(sender, now)
             layers.append((self._senders, sender, config.sender, scale))
         return layers

@@ -16,8 +16,7 @@ may be valid elsewhere. A validator accepts only the next message and rejects th
 *Deviations from the specification*: the ±30 s tolerance applies only to live messages (H14), and so
 does the order of timestamps: history that goes back in time is accepted and marked (H13). Relays
 ignore an unknown policy and do not reject it (H19).
-*Related*: `are_plain`, which accepts the usual case without running the rows; the verdict table in
-docs/reference/verdicts.md.
+*Related*: the verdict table in docs/reference/verdicts.md.
 
 Source: LP-6411 §3.2; decisions H14–H29, G20, G28, J6, J11.
 """
@@ -511,6 +510,8 @@ VALIDITY_RULES: Final = (_UNKNOWN_NAMESPACE, _WRONG_TOPIC, _VALID)
 ADMISSION_RULES: Final = (_FEE_FORM, _REMOVED, _WRITER, _WRITER_UNKNOWN)
 """Today's fees and writers, for clients and unlisted peers, before the signature."""
 _VERIFIABLE: Final = (_KZG, _SCHEME)
+_LANE_RULES: Final = frozenset({*VALIDITY_RULES, *_VERIFIABLE, _POLICY, _UNLISTED})
+"""Without closures, these ask of a header only its lane, sender, policy, flags and fee."""
 _NOW: Final = (_LIVE_CLOCK, _AHEAD, _FINALIZED, *ORDER_RULES, _DUPLICATE, _CONTENTION, _RATE)
 RELAYED_RULES: Final = (*VALIDITY_RULES, *_VERIFIABLE, _UNLISTED, *_NOW)
 """Gossip from a configured peer, which has admitted it, before the signature."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Final
 
@@ -100,12 +100,12 @@ class NodeRates:
         with self._lock:
             return self._limiter.admit_all(peer, count, size, self._clock())
 
-    def fits(self, messages: Sequence[Weighed], *, trusted: bool = False) -> bool:
+    def fits(self, messages: Iterable[Weighed], *, trusted: bool = False) -> bool:
         """Return True when none is `over`, for all fit together; nothing is taken."""
         with self._lock:
             return self._limiter.fits(messages, self._clock(), trusted=trusted)
 
-    def charge_all(self, messages: Sequence[Weighed], *, trusted: bool = False) -> bool:
+    def charge_all(self, messages: Iterable[Weighed], *, trusted: bool = False) -> bool:
         """Take and `record` proven messages; after False nothing is, and `charge` decides each."""
         with self._lock:
             return self._limiter.charge_all(messages, self._clock(), trusted=trusted)

@@ -8,8 +8,8 @@ shared among threads, because verification releases the GIL.
 Every message must be valid. Those of clients and unlisted peers must also be admitted: by today's
 fees, writers and settings, and by the provider. A configured peer has done that itself.
 
-The usual batch is checked as a whole: rules by `are_plain`, rates by their sums. If that does not
-accept it, each message is checked by itself, and only that check refuses anything.
+Rules that ask only about lane and sender are asked once, and a `LaneRecord` keeps the answer. Rates
+are checked by their sums; if those do not fit, each message is checked by itself.
 
 Source: LP-6411 §3.2; G8, G9, G20, H29; docs/reference/verdicts.md.
 """
@@ -19,14 +19,23 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from functools import partial
-from itertools import compress
-from typing import Final, NamedTuple, Protocol
+from functools import lru_cache, partial
+from typing import Final, Protocol
 
 from luxrelay._relay.commit.batch import Batch, Origin
 from luxrelay._relay.commit.fees import FeeCollector
 from luxrelay._relay.commit.kzg_proofs import KzgProofs, ProofBudgets
-from luxrelay._relay.commit.rates import NodeRates, policy_rate, size_of
+from luxrelay._relay.commit.lanes import (
+    PEER_HISTORY,
+    RECORDS_MAX,
+    RELAYED,
+    SUBMITTED,
+    UNLISTED_HISTORY,
+    LaneRecord,
+    LaneRecords,
+    RuleTable,
+)
+from luxrelay._relay.commit.rates import NodeRates, size_of
 from luxrelay._relay.provider.checks import Confirm, ProviderChecks
 from luxrelay.bus import (
     ACCEPTED,
@@ -48,21 +57,14 @@ from luxrelay.bus.constants import MAX_U64, SIDECAR_BYTES
 from luxrelay.bus.fee import FeeKind
 from luxrelay.bus.finality import FinalityOracle
 from luxrelay.bus.limits import Weighed
-from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.semantics import (
     ADMISSION_RULES,
     FREE_ONLY,
     ORDER_RULES,
-    PEER_SYNC_RULES,
     PROVEN_RULES,
-    RELAYED_RULES,
-    SUBMITTED_RULES,
-    SYNC_RULES,
     VALID_FEE_RULES,
     VIEW_RULES,
-    ContextRule,
     admitting_policy,
-    are_plain,
     check_context,
     signature_verdict,
 )
@@ -89,31 +91,14 @@ _GROUP_MIN: Final = 32
 
 @dataclass(slots=True)
 class _LaneRun:
-    """Neighbours of one lane under the same policies and behind one predecessor."""
+    """Neighbours of one lane and source, under one record and behind one predecessor."""
 
+    record: LaneRecord
     context: ValidationContext
+    rules: RuleTable
     new: bool
     """They are above the newest message of their lane: the store need not be asked."""
     trusted: bool
-    vouched: bool
-    """A configured peer has brought them, so validity alone decides."""
-    rows: list[int]
-
-    def is_plain(self, batch: Batch, *, live: bool) -> bool:
-        """Whether no rule needs to be asked of them, and each is still to be charged."""
-        headers = [batch.headers[row] for row in self.rows]
-        return self.rows[0] not in batch.charged and are_plain(headers, self.context, live=live)
-
-
-class _Terms(NamedTuple):
-    """What contexts of all lanes under the same policies share."""
-
-    history: PolicyHistory
-    policies: Mapping[bytes, NamespacePolicy]
-    current: PoliciesByHash | None
-    hashes: frozenset[bytes]
-    over_limit: Callable[[MsgHeader], bool] | None
-    rate_answer: Callable[[MsgHeader], Verdict] | None
 
 
 class KnownMessages(Protocol):
@@ -185,6 +170,7 @@ class ValidatorConfig:
     configured_peers: frozenset[bytes] = frozenset()
     """The gossip peers that the operator has listed, by id: an address would not tell relays on one
     host apart."""
+    lane_records_max: int = RECORDS_MAX
 
 
 class Validator:
@@ -234,6 +220,7 @@ class Validator:
         self._pool = ThreadPoolExecutor(config.threads, thread_name_prefix="verify")
         self._proofs = KzgProofs(self._pool, meters)
         self._refilling = refilling
+        self._lanes = LaneRecords(config.lane_records_max)
 
     def close(self) -> None:
         """End the verifying threads."""
@@ -272,84 +259,63 @@ class Validator:
             reserved: Receives the rows whose fee is now reserved, for `FeeCollector.settle`.
 
         """
-        live = origin is not Origin.SYNC
-        rates = self._rates if live else None
-        runs = self._runs(batch, origin, rates)
-        plain = [run.is_plain(batch, live=live) for run in runs]
-        # Only plain ones: a lookup fills a bucket at the rate of the policy that the header names.
-        weighed = [] if rates is None else _weighed(batch, compress(runs, plain))
-        trust = {run.trusted for run in runs}
-        trusted = trust == {True}
-        if (
-            rates is not None
-            and weighed
-            and (len(trust) > 1 or not rates.fits(weighed, trusted=trusted))
-        ):
-            plain = [False] * len(runs)
-        contexts: list[ValidationContext] = []
-        verdicts: list[Verdict] = []
-        for run, known_good in zip(runs, plain, strict=True):
-            asked = () if known_good else _rules(live=live, vouched=run.vouched)
-            verdicts += [self._cheap(batch, row, run, asked) for row in run.rows]
-            contexts += [run.context] * len(run.rows)
+        rates = None if origin is Origin.SYNC else self._rates
+        headers, runs = batch.headers, self._runs(batch, origin)
+        verdicts, cleared = [], True
+        for header, run in zip(headers, runs, strict=True):
+            rules = run.rules.of_message if run.record.cleared else run.rules.all
+            verdicts.append(check_context(header, run.context, rules))
+            cleared = cleared and run.record.cleared is True
+        weighed = None if rates is None else _look_at_rates(rates, batch, runs, verdicts)
+        undecided = []
+        for row, run in enumerate(runs):
+            if verdicts[row].accepted:
+                verdicts[row] = self._cheap(batch, row, run)
+                if verdicts[row].accepted:
+                    undecided.append(row)
         # Signatures last and together: one costs more than all cheap rules. Rates are charged after
         # them, or a forger could spend a sender's.
-        undecided = [row for row, verdict in enumerate(verdicts) if verdict.accepted]
         for row, verdict in zip(undecided, self._signatures(batch, undecided), strict=True):
             verdicts[row] = verdict
-        if not all(plain):
+        if not cleared:
             signed = [row for row in undecided if verdicts[row].accepted]
             for row, verdict in self._proofs.refusals(batch, signed, origin):
                 verdicts[row] = verdict
-        if live:
-            _keep_order(batch.headers, contexts, verdicts)
-        if not (
-            all(plain)
-            and self._fees is None
-            and _charged(rates, weighed, verdicts, trusted=trusted)
-        ):
+        if origin is not Origin.SYNC and len(headers) > 1:
+            _keep_order(headers, [run.context for run in runs], verdicts)
+        if not (cleared and (rates is None or _charge_sums(rates, weighed, runs, verdicts))):
             self._charge(batch, origin, runs, verdicts, [] if reserved is None else reserved)
         return verdicts
 
-    def _runs(self, batch: Batch, origin: Origin, rates: NodeRates | None) -> list[_LaneRun]:
-        """Return the rows in their order, with one context for neighbours that are alike."""
-        now_ms, known, live = self._clock_ms(), self._known, origin is not Origin.SYNC
-        # This call writes nothing, so each namespace of the batch is looked up once.
-        names = {header.namespace_id for header in batch.headers}
-        reached = {name: known.contiguous_seq(name) for name in names}
-        tops = {name: known.predecessor(name, MAX_U64) for name in names}
-        peers = {peer for peer in set(batch.sources) if peer and rates and rates.trusts(peer)}
-        configured = self._config.configured_peers
+    def _runs(self, batch: Batch, origin: Origin) -> list[_LaneRun]:
+        """Return the run of each row; neighbours that are alike share one."""
+        now_ms, known, rates = self._clock_ms(), self._known, self._rates
+        # This call writes nothing, so each topic and each lane is looked up once.
+        histories: dict[NamespaceId, PolicyHistory] = {}
+        ends: dict[NamespaceId, tuple[int, Before]] = {}
         runs: list[_LaneRun] = []
         last: tuple[object, ...] = ()
-        moment: tuple[object, ...] = ()
-        policed: tuple[object, ...] = ()
-        histories = {parent: self.history(parent) for parent in set(batch.parents)}
-        named: PoliciesByHash = {}
-        current: PoliciesByHash | None = None
-        for row, header in enumerate(batch.headers):
-            name, seq, parent = header.namespace_id, header.seq, batch.parents[row]
-            top = tops[name]
+        for header, parent, source in zip(batch.headers, batch.parents, batch.sources, strict=True):
+            name, seq = header.namespace_id, header.seq
+            if parent not in histories:
+                histories[parent] = self.history(parent)
+            if name not in ends:
+                ends[name] = known.contiguous_seq(name), known.predecessor(name, MAX_U64)
+            reached, top = ends[name]
             new = top is not None and top[0] < seq < MAX_U64
-            before = None  # history has no predecessor
-            if live:
+            if origin is Origin.SYNC:  # history has no predecessor
+                rules, before = UNLISTED_HISTORY if batch.unlisted else PEER_HISTORY, None
+            else:
+                rules = RELAYED if source in self._config.configured_peers else SUBMITTED
                 before = top if new else known.predecessor(name, seq)
-            vouched = batch.sources[row] in configured if live else not batch.unlisted
-            if (asked := (parent, name == parent and seq, header.timestamp, vouched)) != moment:
-                moment, history = asked, histories[parent]
-                at = history.admitting if live and not vouched else history.in_force
-                named = at(seq if name == parent else None, header.timestamp)
-                current = None if vouched else _current(header, history, reached[name], now_ms)
-                hashes = (*named, None, *(current or ()))
-            charged, trusted = row in batch.charged, batch.trusted or batch.sources[row] in peers
-            if (under := (parent, hashes, charged, trusted, vouched)) != policed:
-                policed = under
-                terms = _terms(history, named, current, None if charged else rates, trusted=trusted)
-            if (alike := (name, under, before, new)) != last:
-                context = self._context(header, terms, origin, now_ms, (reached[name], before))
-                runs.append(_LaneRun(context, new, trusted, vouched, []))
-                last = alike
-            runs[-1].rows.append(row)
+            record = self._lanes.get(header, histories[parent], rules, reached, now_ms)
+            if (alike := (record, source, before, new)) != last:
+                context = self._context(header, record, origin, now_ms, (reached, before))
+                if record.cleared is None:
+                    record.clear(header, context, rules)
+                trusted = batch.trusted or bool(source and rates and rates.trusts(source))
+                run, last = _LaneRun(record, context, rules, new, trusted), alike
+            runs.append(run)
         return runs
 
     def _charge(
@@ -368,13 +334,12 @@ class Validator:
         rates = None if origin is Origin.SYNC else self._rates
         confirm = self._provider.for_batch(origin, self._clock_ms()) if self._provider else None
         waiting: dict[NamespaceId, tuple[int, Verdict]] = {}
-        for run, row in [(each, index) for each in runs for index in each.rows]:
-            header = batch.headers[row]
+        for row, (header, run) in enumerate(zip(batch.headers, runs, strict=True)):
             verdict, first = verdicts[row], waiting.get(header.namespace_id)
             if verdict.accepted and first is not None and header.seq > first[0]:
                 verdict = first[1]
-                if (over_limit := run.context.over_limit) is not None:
-                    over_limit(header)  # counts it for the limit that was reached
+                if rates is not None:
+                    _rate_verdict(rates, header, run)  # counts it for the limit that was reached
             elif verdict.accepted:
                 verdict = self._proven(batch, row, run, rates, reserved, confirm=confirm)
             own_lane = origin is Origin.CLIENT and header.namespace_id != batch.parents[row]
@@ -383,15 +348,15 @@ class Validator:
             verdicts[row] = verdict
 
     def history(self, parent: NamespaceId) -> PolicyHistory:
-        """Return what is known of a namespace's policies."""
-        return self._signed(parent) or PolicyHistory(
-            parent, unsigned=self._policies.get(parent, frozenset()), network=self._config.network
+        """Return what is known of a namespace's policies; the same object while that stays."""
+        return self._signed(parent) or _unsigned_history(
+            parent, self._policies.get(parent, frozenset()), self._config.network
         )
 
     def _context(
         self,
         header: MsgHeader,
-        terms: _Terms,
+        record: LaneRecord,
         origin: Origin,
         now_ms: int,
         position: tuple[int, Before],
@@ -403,28 +368,26 @@ class Validator:
             finalized = self._finality.finalized_seq(header.namespace_id)
         before_seq, before_ms = before or (0, None)
         ahead_max = self._config.ahead_max
-        if header.namespace_id != terms.history.parent:
+        if header.namespace_id != record.history.parent:
             ahead_max = self._lane_ahead_max(origin, reached, before_seq)
         return ValidationContext(
             now_ms=now_ms,
-            parent=terms.history.parent,
-            policy_hashes=terms.hashes,
-            policies=terms.policies,
+            parent=record.history.parent,
+            policy_hashes=record.hashes,
+            policies=record.policies,
             contiguous_seq=reached,
             ahead_max=ahead_max,
-            ttl_ms=self._config.namespace_ttls.get(terms.history.parent, self._config.ttl_ms),
+            ttl_ms=self._config.namespace_ttls.get(record.history.parent, self._config.ttl_ms),
             predecessor_ms=before_ms,
             predecessor_seq=before_seq,
             predecessor_final=0 < before_seq <= finalized,
             finalized_seq=finalized,
             kzg=self._config.kzg,
-            over_limit=terms.over_limit,
-            rate_answer=terms.rate_answer,
             fees=FREE_ONLY if self._fees is None else self._fees.verifiers,
             balances=self._provider.balances if self._provider else None,
             identities=self._provider.identities if self._provider else None,
-            history=terms.history,
-            current=terms.current,
+            history=record.history,
+            current=record.current,
         )
 
     def _lane_ahead_max(self, origin: Origin, reached: int, before_seq: int) -> int:
@@ -438,16 +401,13 @@ class Validator:
             return usual + max(0, before_seq - reached)
         return max(usual, _LANE_SEQ_MAX - reached)
 
-    def _cheap(
-        self, batch: Batch, row: int, run: _LaneRun, rules: Sequence[ContextRule]
-    ) -> Verdict:
+    def _cheap(self, batch: Batch, row: int, run: _LaneRun) -> Verdict:
+        """Return the verdict on duplicates, on today's fees and writers, and on the payload."""
         header = batch.headers[row]
-        if rules and not (verdict := check_context(header, run.context, rules)).accepted:
-            return verdict
         stored = not run.new and self._known.has(header.content_id)
         if stored and not self._completes(batch, row) and not self._is_swapped(header):
             return DUPLICATE
-        if rules and not (run.vouched or stored):
+        if not (run.record.cleared or run.rules.vouched or stored):
             if header.tfhe_sidecar is not None and not self._signs_sidecars():
                 return UNSIGNED_SIDECAR
             context = replace(run.context, fees=FREE_ONLY) if batch.own else run.context
@@ -474,8 +434,8 @@ class Validator:
 
         """
         history = self.history(parent)
-        terms = _Terms(history, {}, None, history.unsigned, None, None)
-        context = self._context(header, terms, Origin.SYNC, header.timestamp, (position, None))
+        record = LaneRecord(history, None, history.unsigned, {}, None)
+        context = self._context(header, record, Origin.SYNC, header.timestamp, (position, None))
         context = replace(
             context, now_ms=MAX_U64, predecessor_ms=before_ms, predecessor_seq=position
         )  # the view leaves out a predecessor from the future itself
@@ -555,16 +515,18 @@ class Validator:
     def _check_signatures(self, batch: Batch, rows: Sequence[int]) -> list[Verdict]:
         """Return the verdicts on the announcers' signatures and then, at once, on the senders'."""
         network = self._config.bound_network
-        verdicts = {row: self._announcer(batch, row) for row in rows}
-        announced = [row for row in rows if verdicts[row].accepted]
-        valid = verify_headers([batch.headers[row] for row in announced], network)
-        for row, holds in zip(announced, valid, strict=True):
-            verdict = signature_verdict(holds=holds)
-            if network and not holds:
-                reason = f"{verdict.reason}; sign bound to network {network!r}"
-                verdict = replace(verdict, reason=reason)
-            verdicts[row] = verdict
-        return list(verdicts.values())
+        verdicts, announced = [], []
+        for row in rows:
+            verdicts.append(verdict := self._announcer(batch, row))
+            if verdict.accepted:
+                announced.append(batch.headers[row])
+        valid = iter(verify_headers(announced, network))
+        for at, verdict in enumerate(verdicts):
+            if verdict.accepted and not next(valid):
+                forged = signature_verdict(holds=False)
+                hint = f"; sign bound to network {network!r}" if network else ""
+                verdicts[at] = replace(forged, reason=forged.reason + hint)
+        return verdicts
 
     def _proven(
         self,
@@ -583,7 +545,7 @@ class Validator:
         # What is stored was admitted and paid for when it came: its blob, or sidecar, comes at no
         # further cost, also when the quota is used up by now.
         stored = not run.new and self._known.has(header.content_id)
-        admitted = run.vouched or stored
+        admitted = run.rules.vouched or stored
         verdict = check_context(header, context, VALID_FEE_RULES if admitted else PROVEN_RULES)
         if not verdict.accepted or row in batch.charged:
             if rates is not None and verdict.kind is VerdictKind.REJECT:
@@ -602,7 +564,7 @@ class Validator:
         if fees is not None and fees.charges and not self._known.has(header.content_id):
             verdict = (
                 fees.overdraw(header, context.now_ms)
-                if run.vouched
+                if run.rules.vouched
                 else fees.reserve(header, context.now_ms, credit_ends_ms)
             )
             if verdict.accepted:
@@ -612,67 +574,55 @@ class Validator:
         return verdict
 
 
-def _rules(*, live: bool, vouched: bool) -> Sequence[ContextRule]:
-    if not live:
-        return PEER_SYNC_RULES if vouched else SYNC_RULES
-    return RELAYED_RULES if vouched else SUBMITTED_RULES
+@lru_cache(maxsize=RECORDS_MAX)
+def _unsigned_history(parent: NamespaceId, hashes: frozenset[bytes], network: str) -> PolicyHistory:
+    return PolicyHistory(parent, unsigned=hashes, network=network)
 
 
-def _current(
-    header: MsgHeader, history: PolicyHistory, reached: int, now_ms: int
-) -> PoliciesByHash:
-    """Return the policies in force today; neither an old timestamp nor an old sequence selects."""
-    seq = max(header.seq, reached + 1) if header.namespace_id == history.parent else None
-    return history.admitting(seq, max(header.timestamp, now_ms))
+def _look_at_rates(
+    rates: NodeRates, batch: Batch, runs: Sequence[_LaneRun], verdicts: list[Verdict]
+) -> dict[int, Weighed] | None:
+    """Refuse the rows that are over a rate, and charge nothing.
+
+    Return what each row will take if they all fit together, and else None.
+    """
+    weighed: dict[int, Weighed] = {}
+    trust = set()
+    for row, (header, run) in enumerate(zip(batch.headers, runs, strict=True)):
+        # Only those that the rules accept: a look resizes a bucket for the policy that is named.
+        if verdicts[row].accepted and row not in batch.charged:
+            weighed[row] = (
+                run.context.parent,
+                header.sender_pub_key,
+                size_of(header),
+                run.record.rate,
+            )
+            trust.add(run.trusted)
+    if len(trust) == 1 and rates.fits(weighed.values(), trusted=trust.pop()):
+        return weighed
+    for row in weighed:
+        verdicts[row] = _rate_verdict(rates, batch.headers[row], runs[row])
+    return None
 
 
-def _terms(
-    history: PolicyHistory,
-    named: PoliciesByHash,
-    current: PoliciesByHash | None,
-    rates: NodeRates | None,
-    *,
-    trusted: bool,
-) -> _Terms:
-    policies = {name: policy for name, policy in named.items() if policy is not None}
-    parent, hashes = history.parent, frozenset(named)
-    if rates is None:
-        return _Terms(history, policies, current, hashes, None, None)
-    return _Terms(
-        history,
-        policies,
-        current,
-        hashes,
-        lambda h: rates.over(h, parent, policies.get(h.policy_hash), trusted=trusted),
-        lambda h: rates.answer(h, parent, policies.get(h.policy_hash), trusted=trusted),
-    )
+def _rate_verdict(rates: NodeRates, header: MsgHeader, run: _LaneRun) -> Verdict:
+    parent, policy = run.context.parent, run.record.policies.get(header.policy_hash)
+    if rates.over(header, parent, policy, trusted=run.trusted):
+        return rates.answer(header, parent, policy, trusted=run.trusted)
+    return ACCEPTED
 
 
-def _weighed(batch: Batch, runs: Iterable[_LaneRun]) -> list[Weighed]:
-    """Return what each row of the runs would take from the rate limits."""
-    found: list[Weighed] = []
-    for run in runs:
-        parent, policies = run.context.parent, run.context.policies
-        for row in run.rows:
-            header = batch.headers[row]
-            policy = policies.get(header.policy_hash)
-            rate = None if policy is None else policy_rate(policy)
-            found.append((parent, header.sender_pub_key, size_of(header), rate))
-    return found
-
-
-def _charged(
-    rates: NodeRates | None,
-    weighed: Sequence[Weighed],
+def _charge_sums(
+    rates: NodeRates,
+    weighed: Mapping[int, Weighed] | None,
+    runs: Sequence[_LaneRun],
     verdicts: Sequence[Verdict],
-    *,
-    trusted: bool,
 ) -> bool:
-    """Charge the accepted ones of a group at once; False when that did not fit."""
-    if rates is None:
-        return True
-    proven = [each for each, verdict in zip(weighed, verdicts, strict=True) if verdict.accepted]
-    return not proven or rates.charge_all(proven, trusted=trusted)
+    """Charge the accepted rows at once; False if they do not fit together."""
+    if weighed is None:
+        return False
+    proven = [each for row, each in weighed.items() if verdicts[row].accepted]
+    return not proven or rates.charge_all(proven, trusted=runs[next(iter(weighed))].trusted)
 
 
 def _ascends(headers: Iterable[MsgHeader]) -> bool:
