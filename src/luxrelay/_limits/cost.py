@@ -141,7 +141,7 @@ def price_of_piece(size: int) -> float:
 
 def price_of_refused(receipts: Iterable[Receipt]) -> float:
     """Return the cost of the published messages that were not accepted, in microseconds."""
-    return float(sum([each.verdict != 0 for each in receipts]) * Price.SIGNATURE)
+    return float(sum([bool(each.verdict) for each in receipts]) * Price.SIGNATURE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

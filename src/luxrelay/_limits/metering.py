@@ -15,7 +15,7 @@ import socket
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -164,7 +164,7 @@ class SharedMeter:
         self.config = config or CostConfig()
         self._meter = CostMeter(self.config)
         self._clock = clock
-        self._cpu_clock = cpu_clock
+        self.cpu_clock = cpu_clock
         self.pace = pace
         """Returns this machine's slowness relative to the reference machine."""
         self._known = {Payer.at(host).name for host in known_hosts} - {UNKNOWN}
@@ -297,23 +297,11 @@ class SharedMeter:
     @contextmanager
     def measured(self, payer: Payer, taken_us: float) -> Iterator[None]:
         """Measure the block's CPU time, and settle it against the advance ``taken_us``."""
-        began = self._cpu_clock()
+        began = self.cpu_clock()
         try:
             yield
         finally:
-            self.settle(payer, self.priced_us(self._cpu_clock() - began) - taken_us)
-
-    @contextmanager
-    def divided(self, weights: Mapping[Payer | None, int]) -> Iterator[None]:
-        """Divide the block's CPU time among payers by weight; the part of None is not charged."""
-        began = self._cpu_clock()
-        try:
-            yield
-        finally:
-            unit_us = self.priced_us(self._cpu_clock() - began) / sum(weights.values())
-            for payer, weight in weights.items():
-                if payer is not None:
-                    self.settle(payer, unit_us * weight)
+            self.settle(payer, self.priced_us(self.cpu_clock() - began) - taken_us)
 
     def priced_us(self, cpu_s: float) -> float:
         """Convert CPU seconds on this machine into microseconds on the reference machine."""

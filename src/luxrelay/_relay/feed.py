@@ -5,7 +5,7 @@ delays nobody, and nothing is lost between replay and live delivery. Any thread 
 listeners are called on the loop. When more than ``pending_max`` notices wait, they are dropped and
 every listener checks all of its lanes.
 
-Source: LP-6421 §2.3; P3.
+Source: LP-6421 §2.3.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
-from luxrelay._relay.commit.batch import Batch, Commit
-from luxrelay.bus import ContentId, NamespaceId, sender_address
+from luxrelay._relay.commit.batch import Batch, Commit, Origin
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, MARKER
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.sync.report import ClaimedTail
@@ -52,27 +52,16 @@ class CommitNotice:
     """If not 0, nothing arrived: peers report this many sequences up to ``seq`` that we lack."""
 
 
-@dataclass(slots=True, kw_only=True)
-class Preview:
+class Preview(NamedTuple):
     """A stored message as the dashboard shows it."""
 
-    namespace_id: NamespaceId
+    header: MsgHeader
     parent: NamespaceId
-    seq: int
-    timestamp: int
     stored_at: int
     """Unix milliseconds."""
-    sender_pub_key: bytes
-    blob_len: int
     preview: bytes | None
     """The first bytes of the blob; None when it is not here."""
-    door: str
-    """``gossip``, ``publish`` or ``sync``."""
-
-    @property
-    def sender(self) -> bytes:
-        """The sender's address, computed on demand."""
-        return sender_address(self.sender_pub_key)
+    origin: Origin
 
 
 class Listener(Protocol):
@@ -91,7 +80,6 @@ class CommitFeed:
     def __init__(
         self,
         soon: Callable[[Callable[[], None]], None],
-        clock_ms: Callable[[], int],
         *,
         expects: Callable[[NamespaceId], bool],
         credit: Callable[[int, int], None],
@@ -101,14 +89,12 @@ class CommitFeed:
 
         Args:
             soon: Runs a function on the loop, from any thread.
-            clock_ms: The wall clock, Unix milliseconds.
             expects: Whether a catch-up is under way or due that may bring what a topic lacks.
             credit: Called with the number of new messages and payload bytes, before any listener.
             pending_max: Notices that wait for the loop.
 
         """
         self.soon = soon
-        self._clock_ms = clock_ms
         self._pending_max = pending_max
         self._lock = threading.Lock()
         self._pending: list[CommitNotice] = []
@@ -118,7 +104,7 @@ class CommitFeed:
         self._lacking: dict[NamespaceId, CommitNotice] = {}
         self.expects = expects
         self._credit = credit
-        self.recent: deque[Preview] = deque(maxlen=RECENT_MAX)
+        self._recent: deque[Preview] = deque(maxlen=RECENT_MAX)
         """The newest stored messages, oldest first."""
         self.stored_total = 0
         """Messages stored since the start."""
@@ -129,27 +115,28 @@ class CommitFeed:
 
     def committed(self, commit: Commit) -> None:
         """Notify listeners of what a commit has displaced, completed and stored; any thread."""
-        if commit.displaced:
+        if commit.displaced.headers:
             notices = _notices(commit.displaced, blob=True)
             self._enqueue([replace(each, displaced=True) for each in notices])
-        if commit.completed:
-            self._arrived(_notices(commit.completed, blob=True))
-        if batch := commit.stored:
-            now_ms = self._clock_ms()
-            previews = [_preview(commit, row, now_ms) for row in range(len(batch))[-RECENT_MAX:]]
+        if commit.completed.headers:
+            self._arrived(commit.completed, blob=True)
+        if count := len(commit.stored.headers):
+            newest = [_preview(commit, row) for row in range(count)[-RECENT_MAX:]]
             with self._lock:
-                self.stored_total += len(batch)
-                self.recent.extend(previews)
-            self._arrived(_notices(batch))
+                self.stored_total += count
+                self._recent.extend(newest)
+            self._arrived(commit.stored)
 
     def lost(self, losses: Sequence[DisplacedLoss]) -> None:
         """Wake the listeners of lanes whose displaced messages a peer has dropped; any thread."""
         none = partial(CommitNotice, seq=0, content_id=ContentId(b""), blob=True, displaced=True)
         self._enqueue([none(namespace_id=x.namespace_id, parent=x.parent) for x in losses])
 
-    def _arrived(self, notes: Sequence[CommitNotice]) -> None:
-        self._credit(*volume(notes))
-        self._enqueue(notes)
+    def _arrived(self, batch: Batch, *, blob: bool = False) -> None:
+        self._credit(len(batch.headers), sum(map(len, filter(None, batch.blobs))))
+        # Whoever begins to follow after this look reads the store, which has the messages.
+        if self._listeners:
+            self._enqueue(_notices(batch, blob=blob))
 
     def lacking(self, ends: Sequence[ClaimedTail]) -> None:
         """Report the ends of lanes that catch-up could not fetch, each once; any thread.
@@ -215,8 +202,8 @@ class CommitFeed:
     def since(self, seen: int) -> tuple[int, list[Preview]]:
         """Return the number of stored messages, and the newest ones after the first ``seen``."""
         with self._lock:
-            fresh = min(self.stored_total - seen, len(self.recent))
-            return self.stored_total, list(self.recent)[len(self.recent) - fresh :]
+            fresh = min(self.stored_total - seen, len(self._recent))
+            return self.stored_total, list(self._recent)[len(self._recent) - fresh :]
 
     @property
     def has_pending(self) -> bool:
@@ -287,18 +274,9 @@ def _notices(batch: Batch, *, blob: bool = False) -> list[CommitNotice]:
     ]
 
 
-def _preview(commit: Commit, row: int, now_ms: int) -> Preview:
+def _preview(commit: Commit, row: int) -> Preview:
     header, blob = commit.stored.headers[row], commit.stored.blobs[row]
     # An envelope is read only while somebody watches.
     size = PREVIEW_BYTES + (ENVELOPE_BYTES_MAX if blob and blob.startswith(MARKER) else 0)
-    return Preview(
-        namespace_id=header.namespace_id,
-        parent=commit.stored.parents[row],
-        seq=header.seq,
-        timestamp=header.timestamp,
-        stored_at=now_ms,
-        sender_pub_key=header.sender_pub_key,
-        blob_len=header.blob_len,
-        preview=None if blob is None else blob[: min(size, header.blob_len)],
-        door=commit.origin.value,
-    )
+    start = None if blob is None else blob[: min(size, header.blob_len)]
+    return Preview(header, commit.stored.parents[row], commit.at_ms, start, commit.origin)

@@ -7,37 +7,31 @@ loop; whatever blocks runs in a worker thread.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import trio
 
-from luxrelay._limits.cost import price_of_refused
-from luxrelay._limits.metering import PAYER
 from luxrelay._model.fitness import Service
 from luxrelay._model.requests import SubscribeRequest
-from luxrelay._relay.access.auth import Caller, Scope, authorize, authorize_senders, revoked
+from luxrelay._relay.access.auth import Caller, Scope, authorize, revoked
 from luxrelay._relay.admin import Admin
-from luxrelay._relay.commit.batch import Batch
-from luxrelay._relay.commit.queue import (
-    CommitQueue,
-    PublishOutcome,
-    PublishRequest,
-    await_receipts,
-)
+from luxrelay._relay.caller_request import CallerRequest
+from luxrelay._relay.commit.queue import CommitQueue
 from luxrelay._relay.commit.repeats import RepeatedRequests
+from luxrelay._relay.commit.request import Decode, PublishOutcome, PublishRequest, await_answer
 from luxrelay._relay.commit.scheduler import QueueLimits
 from luxrelay._relay.groups.recent import RecentStatuses
 from luxrelay._relay.groups.registry import Groups
 from luxrelay._relay.groups.values import GroupStatus
 from luxrelay._relay.history.store_and_archive import StoreAndArchive
-from luxrelay._relay.limits.client_rates import Rates, payer_of
+from luxrelay._relay.limits.client_rates import Rates
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.queries import Policies, Queries
-from luxrelay._relay.replication.replicas import FAULTS, Claiming, Decode, ReplicaOutcome
+from luxrelay._relay.replication.replicas import FAULTS
 from luxrelay._relay.subscriptions.budget import Owner
 from luxrelay._relay.subscriptions.patterns.subscriber import PatternSubscriptions
 from luxrelay._relay.subscriptions.sink import Sink
@@ -47,11 +41,11 @@ from luxrelay._relay.topics.carried_patterns import require_carried
 from luxrelay._relay.topics.head_watch import HeadWatches
 from luxrelay._relay.topics.hosted import DOCUMENTS_MAX, HostedNamespace
 from luxrelay._relay.topics.selection import TopicSelection
-from luxrelay.bus import NamespaceId, lane
+from luxrelay.bus import NamespaceId
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
+from luxrelay.bus.verdict import Receipt
 from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.net.scopes import ReadyReport
-from luxrelay.sync import PublishItem, PublishReceipt
 
 if TYPE_CHECKING:
     from luxrelay._relay.access.jwts import JwtVerifier
@@ -214,35 +208,53 @@ class Relay:
         return valid
 
     async def publish(
+        self, caller: Caller, decode: Decode, size_bytes: int, *, prepaid: bool = False
+    ) -> Sequence[Receipt]:
+        """Return the receipts of `submit`, or raise its error; see `await_answer`."""
+        receipts: Sequence[Receipt] = await self._publish(caller, decode, size_bytes, None, prepaid)
+        return receipts
+
+    async def publish_replicated(
         self,
         caller: Caller,
-        decode: Callable[[], Sequence[PublishItem]],
+        decode: Decode,
         size_bytes: int,
+        replicas: ReplicaRequest,
         *,
         prepaid: bool = False,
-        hold: bool = True,
-    ) -> Sequence[PublishReceipt]:
-        """Return the receipts of `submit`, or raise its error; see `await_receipts`."""
+    ) -> ReplicatedAnswer:
+        """Do as `publish` does, and wait for the storage receipts of enough relays."""
+        answer: ReplicatedAnswer = await self._publish(
+            caller, decode, size_bytes, replicas, prepaid
+        )
+        return answer
+
+    async def _publish(
+        self,
+        caller: Caller,
+        decode: Decode,
+        size_bytes: int,
+        replicas: ReplicaRequest | None,
+        prepaid: bool,
+    ) -> Any:
         if not prepaid:
             await self.rates.account(caller).pay_off()
             caller.require_unrevoked()
-        return await await_receipts(
-            lambda done: self.submit(caller, decode, size_bytes, done, prepaid=prepaid, hold=hold)
-        )
+        submit = partial(self.submit, caller, decode, size_bytes)
+        return await await_answer(partial(submit, replicas=replicas, prepaid=prepaid))
 
     def submit(
         self,
         caller: Caller,
-        decode: Callable[[], Sequence[PublishItem]],
+        decode: Decode,
         size_bytes: int,
         done: Callable[[PublishOutcome], None],
         *,
+        replicas: ReplicaRequest | None = None,
         prepaid: bool = False,
         hold: bool = True,
-        replicated: bool = False,
-        claiming: Claiming | None = None,
     ) -> PublishRequest:
-        """Start to validate, store and gossip messages.
+        """Start to validate, store and pass on messages.
 
         Args:
             caller: The publisher.
@@ -250,125 +262,31 @@ class Relay:
                 so a large body does not block the loop.
             size_bytes: The size of the request.
             done: Gets a receipt for each message once they are durable, or the error.
+            replicas: The storage receipts that ``done`` waits for, and gets too.
             prepaid: The transport has charged the CPU time of the signatures already.
             hold: A relay that has just started delays the request instead of refusing it.
-            replicated: It will wait for peers, so it is not stored while they are behind.
-            claiming: Given for a request that wants replicas.
 
         Raises:
-            GatewayError: the caller may not publish or is too fast, or the relay is busy; ``done``
-                is not called then.
+            GatewayError: the caller may not publish or is too fast, the relay is busy, or it names
+                too few peers; ``done`` is not called then.
 
         """
-        authorize(caller, Scope.PUBLISH, topics=())  # `_read` has the topics
-        self.rates.publish(caller, size_bytes, trio.current_time())
-        # The operator pays afterwards: only an untrusted caller would send forgeries in bulk.
-        advance_us = 0.0 if prepaid or caller.trusted else self.rates.signatures(caller, size_bytes)
-
-        def settle(answer: PublishOutcome) -> None:
-            # Only rejected and repeated messages stay charged.
-            refused_us = (
-                0.0 if prepaid or isinstance(answer, Exception) else price_of_refused(answer)
-            )
-            if refused_us != advance_us:
-                self.rates.account(caller).settle(refused_us - advance_us)
-
-        def finish(answer: PublishOutcome) -> None:
-            settle(answer)
-            done(answer)
-
-        read, metered = partial(self._read, caller, decode, claiming), PAYER.get() is not None
-        request = PublishRequest(
-            payer_of(caller),
-            metered,
-            size_bytes,
-            caller.names,
-            read,
-            finish,
-            hold=hold,
-            replicated=replicated,
+        authorize(caller, Scope.PUBLISH, topics=())  # the topics are known once it is decoded
+        request = CallerRequest(
+            caller, self.rates, decode, size_bytes, done, prepaid=prepaid, hold=hold
         )
+        if replicas is not None:
+            # End users count as one caller, or two of them could leave the operator no slot.
+            owner, user = (caller.key, b"") if caller.trusted else (b"end users", caller.key)
+            request.replicas = self.parts.replicas.open(replicas, owner, user=user)
+            request.replicated = replicas.replicas > 1
         try:
+            request.pay_in_advance(trio.current_time())
             self._commits.submit(request)
         except GatewayError as error:
-            settle(error)
+            request.abandon(error)
             raise
         return request
-
-    def _read(self, caller: Caller, decode: Decode, claiming: Claiming | None) -> Batch:
-        """Return the batch of a request, unless a message is of a topic that is not allowed."""
-        batch = Batch.from_items(decode(), trusted=caller.trusted)
-        authorize(caller, Scope.PUBLISH, topics=_topics_of(batch))
-        authorize_senders(caller, (header.sender_pub_key for header in batch.headers))
-        # A header that borrows a stored sidecar would make that of another topic readable.
-        batch.borrows_sidecars = caller.topics is None
-        if caller.user:
-            batch.user = caller.holder
-        return batch if claiming is None else claiming(batch)
-
-    async def publish_replicated(
-        self,
-        caller: Caller,
-        decode: Callable[[], Sequence[PublishItem]],
-        size_bytes: int,
-        request: ReplicaRequest,
-        *,
-        prepaid: bool = False,
-        hold: bool = True,
-    ) -> ReplicatedAnswer:
-        """Return the answer of `submit_replicated`, or raise its error; see `await_receipts`."""
-        if not prepaid:
-            await self.rates.account(caller).pay_off()
-            caller.require_unrevoked()
-        submit = partial(self.submit_replicated, caller, decode, size_bytes, request)
-        return await await_receipts(lambda done: submit(done, prepaid=prepaid, hold=hold))
-
-    def submit_replicated(
-        self,
-        caller: Caller,
-        decode: Decode,
-        size_bytes: int,
-        request: ReplicaRequest,
-        done: Callable[[ReplicaOutcome], None],
-        *,
-        prepaid: bool = False,
-        hold: bool = True,
-    ) -> PublishRequest:
-        """Do as `submit` does, but call ``done`` with the storage receipts of enough relays.
-
-        Raises:
-            GatewayError: as `submit`; or this relay names too few peers, or too many wait.
-
-        """
-        authorize(caller, Scope.PUBLISH, topics=())  # `_read` has the topics
-        replicated, ends = request.replicas > 1, list[Callable[[bool], None]]()
-
-        def submit(claiming: Claiming, stored: Callable[[PublishOutcome], None]) -> PublishRequest:
-            def wait(outcome: PublishOutcome) -> None:
-                if replicated and not isinstance(outcome, Exception):
-                    ends.append(self._commits.await_replicas(submitted))
-                stored(outcome)
-
-            submitted = self.submit(
-                caller,
-                decode,
-                size_bytes,
-                wait,
-                prepaid=prepaid,
-                hold=hold,
-                replicated=replicated,
-                claiming=claiming,
-            )
-            return submitted
-
-        def finish(outcome: ReplicaOutcome) -> None:
-            for end in ends:
-                end(not isinstance(outcome, Exception) and outcome.copies >= request.replicas)
-            done(outcome)
-
-        # End users count as one caller, or two of them could leave the operator no slot.
-        owner, user = (caller.key, b"") if caller.trusted else (b"end users", caller.key)
-        return self.parts.replicas.submit(request, submit, finish, owner, user=user)
 
     async def publish_policy(
         self, caller: Caller, name: NamespaceId, documents: Sequence[bytes], *, backdate: bool
@@ -452,14 +370,6 @@ class Relay:
         await self._topics.serve(
             request, sink, owner=owner, confined=confined, task_status=task_status
         )
-
-
-def _topics_of(batch: Batch) -> Iterator[NamespaceId]:
-    """Yield each message's parent, and its own namespace unless that is its sender's lane there."""
-    for header, parent in zip(batch.headers, batch.parents, strict=True):
-        yield parent
-        if header.namespace_id != lane(parent, header.sender_pub_key):
-            yield header.namespace_id
 
 
 def _jwt_verifier(parts: RelayParts) -> JwtVerifier | None:

@@ -143,6 +143,7 @@ def reject(code: Code, reason: str) -> Verdict:
 
 
 _KINDS: Final = {kind.name.lower(): kind for kind in VerdictKind}
+_KIND_NAMES: Final[dict[int, str]] = {kind: name for name, kind in _KINDS.items()}
 _CODE_NAMES: Final = {int(code): code.name.lower() for code in Code}
 
 
@@ -217,7 +218,7 @@ class Receipt(_Evidence):
     def to_json(self) -> dict[str, Any]:
         """Return it as JSON, with the names of verdict and code; an unknown code has no name."""
         return {
-            "verdict": VerdictKind(self.verdict).name.lower(),
+            "verdict": _KIND_NAMES.get(self.verdict) or VerdictKind(self.verdict).name.lower(),
             "code": int(self.code),
             "codeName": _CODE_NAMES.get(self.code, ""),
             "reason": self.reason,

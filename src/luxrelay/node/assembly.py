@@ -276,7 +276,6 @@ def assemble(
 def _feed(base: BaseParts, catch_up: CatchUpState) -> CommitFeed:
     return CommitFeed(
         trio.lowlevel.current_trio_token().run_sync_soon,
-        base.clock.now_ms,
         expects=lambda topic: (
             catch_up.expects(topic) or base.links.expects(base.hosted.by_pattern(topic))
         ),

@@ -193,7 +193,7 @@ class Stand:
         self.ingest, self.client_ingest = paths.ingest, paths.client_ingest
         self.wanted = paths.wanted
         self.feed = CommitFeed(
-            self._token.run_sync_soon, now_ms, expects=lambda _: False, credit=lambda *_: None
+            self._token.run_sync_soon, expects=lambda _: False, credit=lambda *_: None
         )
         self.ingest.commits.subscribe(self.feed.committed)
         # A busy machine is no archive that is away.

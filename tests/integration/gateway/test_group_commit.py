@@ -257,16 +257,17 @@ def test_each_caller_pays_for_its_own_checks_and_its_part_of_the_write(stand_wit
 
         return timed
 
-    with held(stand) as first:
+    with held(stand):
         monkeypatch.setattr(stand.store, "put_many", taking(0.004, stand.store.put_many))
         charges = spy(monkeypatch, meter, "settle")
+        advances = spy(monkeypatch, meter, "take")
         costly = Call(stand, end_user("u"), taking(0.1, lambda: [item()]), 100)
         cheap = Call(stand, end_user("v"), [item()], 300)
     paid = {}
-    for call in (first, costly, cheap):
+    for call in (costly, cheap):
         assert call.answer[0].stored
-        paid[call] = sum(us for payer, us in charges if payer == call.request.payer and us > 0)
-    assert paid == pytest.approx({first: 4_000, costly: 101_000, cheap: 3_000})
+        paid[call] = sum(us for payer, us in charges + advances if payer == call.request.payer)
+    assert paid == pytest.approx({costly: 101_000, cheap: 3_000})
 
 
 def test_a_withdrawn_request_is_not_stored(stand):

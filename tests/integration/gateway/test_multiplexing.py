@@ -239,17 +239,19 @@ def test_subscribers_of_both_subprotocols_share_one_encoding(stand, dial, monkey
 
 def test_publishes_overlap_up_to_a_limit_that_the_refusal_names(stand_with, dial):
     stand, go_on = stand_with(socket_requests_max=2), threading.Event()
-    submit = stand.relay.submit_replicated
+    submit = stand.relay.submit
 
     async def answer_later(done, outcome):
         await trio.to_thread.run_sync(go_on.wait, 60)
         done(outcome)
 
     def slow(*arguments, **options):
+        if options["replicas"] is None:
+            return submit(*arguments, **options)
         later = partial(trio.lowlevel.spawn_system_task, answer_later, arguments[-1])
         return submit(*arguments[:-1], later, **options)
 
-    stand.relay.submit_replicated = slow
+    stand.relay.submit = slow
     client, messages = dial(stand), signed(b"replicated")
     first = client.start("publish", messages, replicas=1, nonce="ab" * 16)
     assert client.ask("publish", signed(b"plain"))["receipts"][0]["stored"]

@@ -16,7 +16,7 @@ import trio.testing
 from luxrelay._limits.cost import UNKNOWN, CostConfig, Payer
 from luxrelay._limits.peer_meter import PeerMeter, peer_payer
 from luxrelay._relay.commit.batch import Batch, Commit, Origin
-from luxrelay._relay.commit.queue import PublishRequest, await_receipts
+from luxrelay._relay.commit.request import PublishRequest, await_answer
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.replication import replicas as collecting
 from luxrelay._relay.replication import storage_signer as signing
@@ -101,18 +101,18 @@ class Relay:
         """Store `MESSAGES` and collect two receipts."""
         items = [PublishItem(header=each.header.encode(), blob=each.blob) for each in MESSAGES]
 
-        def store(claiming: Any, done: Any) -> PublishRequest:
-            batch = claiming(Batch.from_items(items))
+        def submit(done: Any) -> PublishRequest:
+            wanted = ReplicaRequest(replicas=2, nonce=NONCE, timeout_ms=timeout_ms)
+            wait = self.replicas.open(wanted, caller, user=user)
+            request = PublishRequest(lambda: items, done, Payer(UNKNOWN), 0, replicas=wait)
+            batch = request.read()
             for header, blob in zip(batch.headers, batch.blobs, strict=True):
                 self.put(header, blob)
             receipts = [Receipt(verdict=0, stored=True)] * len(items)
-            trio.lowlevel.current_trio_token().run_sync_soon(done, receipts)
-            return PublishRequest(Payer(UNKNOWN), False, 0, (), Batch, done)
+            trio.lowlevel.current_trio_token().run_sync_soon(request.committed, receipts)
+            return request
 
-        request = ReplicaRequest(replicas=2, nonce=NONCE, timeout_ms=timeout_ms)
-        return await await_receipts(
-            lambda done: self.replicas.submit(request, store, done, caller, user=user)
-        )
+        return await await_answer(submit)
 
 
 @asynccontextmanager

@@ -9,20 +9,16 @@ from typing import Final
 from luxrelay._api.grpc.loop_bridge import LoopBridge
 from luxrelay._limits.cost import UNKNOWN, Payer
 from luxrelay._limits.metering import PAYER
-from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.clients import ClientIngest
-from luxrelay._relay.commit.queue import (
-    CommitQueue,
-    PublishOutcome,
-    PublishRequest,
-    await_receipts,
-)
+from luxrelay._relay.commit.queue import CommitQueue
+from luxrelay._relay.commit.request import PublishOutcome, PublishRequest, await_answer
 from luxrelay._relay.commit.scheduler import QueueLimits
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.replication.replicas import FAULTS, Claiming, ReplicaCollector
+from luxrelay._relay.replication.replicas import FAULTS, ReplicaCollector
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
+from luxrelay.errors import GatewayError
 from luxrelay.sync import PublishItem, PublishReceipt
 
 _PLACES_PER_STREAM: Final = 4
@@ -55,30 +51,35 @@ class SyncPortPublisher:
 
     def publish(self, items: Sequence[PublishItem]) -> Sequence[PublishReceipt]:
         """Return the receipts once the messages are durable."""
-        submit = partial(self._submit, items, lambda batch: batch)
-        return self._loop.run(await_receipts, submit)
+        submit = partial(self._submit, items, None)
+        receipts: Sequence[PublishReceipt] = self._loop.run(await_answer, submit)
+        return receipts
 
     def publish_replicated(
         self, items: Sequence[PublishItem], request: ReplicaRequest
     ) -> ReplicatedAnswer:
         """Publish with replicas; all callers of the port count as one."""
-        submit = partial(self._replicas.submit, request, partial(self._submit, items), caller=self)
-        answer: ReplicatedAnswer = self._loop.run(await_receipts, submit)
+        submit = partial(self._submit, items, request)
+        answer: ReplicatedAnswer = self._loop.run(await_answer, submit)
         return answer
 
     def _submit(
         self,
         items: Sequence[PublishItem],
-        claiming: Claiming,
+        replicas: ReplicaRequest | None,
         done: Callable[[PublishOutcome], None],
     ) -> PublishRequest:
         request = PublishRequest(
+            lambda: items,
+            done,
             payer=PAYER.get() or Payer(UNKNOWN),
-            metered=False,
             size_bytes=sum(len(x.header) + len(x.blob) + len(x.sidecar) for x in items),
             names={each.topic for each in items},
-            read=lambda: claiming(Batch.from_items(items)),
-            done=done,
+            replicas=None if replicas is None else self._replicas.open(replicas, self),
         )
-        self._commits.submit(request)
+        try:
+            self._commits.submit(request)
+        except GatewayError as error:
+            request.abandon(error)
+            raise
         return request

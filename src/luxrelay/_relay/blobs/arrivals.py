@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from luxrelay._relay.blobs.missing import WantedBlobs
-from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.batch import NO_MESSAGES, Batch
 from luxrelay.bus import Code, MsgHeader, Verdict
 from luxrelay.errors import StoreError
 
@@ -41,7 +41,7 @@ class BlobArrivals:
                 arrived |= self._record(batch, row, verdict, header.blob_commitment, sidecar=False)
             if arrived:
                 completed.append(row)
-        return batch.select(completed) if completed else Batch()
+        return batch.select(completed) if completed else NO_MESSAGES
 
     def _record(
         self, batch: Batch, row: int, verdict: Verdict, commitment: bytes, *, sidecar: bool

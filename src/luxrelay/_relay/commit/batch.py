@@ -6,10 +6,10 @@ subscribers then work on the same columns.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Protocol
+from typing import Final, Protocol
 
 from luxrelay._model.publishing import PublishItem
 from luxrelay._relay.commit.claims import Claim
@@ -48,7 +48,7 @@ class Announcement(Protocol):
         """Return whether ``source`` has signed the header with this digest."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Batch:
     """Well-formed messages as columns; row ``i`` of each column belongs to one message.
 
@@ -180,11 +180,12 @@ class Batch:
         """Record the verdict on the next input, which gets no row."""
         self.malformed[self.input_count] = verdict
 
-    def inputs(self) -> Iterator[int | Verdict]:
-        """Yield, in the order of the input, the row of each or the verdict that it has instead."""
-        rows = iter(range(len(self)))
-        for position in range(self.input_count):
-            yield self.malformed[position] if position in self.malformed else next(rows)
+    def inputs(self) -> Sequence[int | Verdict]:
+        """Return, in the order of the input, the row of each or the verdict that it has instead."""
+        if not self.malformed:
+            return range(len(self.headers))
+        rows = iter(range(len(self.headers)))
+        return [self.malformed.get(at) or next(rows) for at in range(self.input_count)]
 
     def in_input_order(self, verdicts: Sequence[Verdict]) -> list[Verdict]:
         """Return one verdict for each input, given one for each row."""
@@ -222,6 +223,10 @@ class Batch:
         return rest
 
 
+NO_MESSAGES: Final = Batch()
+"""Shared by the commits that have completed or displaced nothing; never add to it."""
+
+
 @dataclass(slots=True)
 class Checked:
     """A validated batch. It must be committed, because its rates and fees are taken."""
@@ -234,6 +239,18 @@ class Checked:
     began_ns: int | None = None
     """When its validation began, Unix nanoseconds; None unless it is traced."""
 
+    @classmethod
+    def joined(cls, parts: Sequence[Checked]) -> Checked:
+        """Return the inputs of some batches of one origin in their order."""
+        if len(parts) == 1:
+            return parts[0]
+        batch = Batch.joined([each.batch for each in parts])
+        whole = cls(batch, parts[0].origin, [], [], parts[0].began_ns)
+        for each in parts:
+            whole.reserved += [len(whole.verdicts) + row for row in each.reserved]
+            whole.verdicts += each.verdicts
+        return whole
+
 
 @dataclass(slots=True)
 class Commit:
@@ -243,13 +260,15 @@ class Commit:
     origin: Origin
     verdicts: list[Verdict]
     """The final verdict on each row."""
-    completed: Batch = field(default_factory=Batch)
+    completed: Batch = NO_MESSAGES
     """The rows, stored earlier, whose blob or sidecar has arrived now."""
-    displaced: Batch = field(default_factory=Batch)
+    displaced: Batch = NO_MESSAGES
     """The rows that have lost their slot on arrival, and are kept as displaced."""
+    at_ms: int = 0
+    """When it was written, Unix milliseconds."""
     stored: Batch = field(init=False)
     """The accepted rows."""
 
     def __post_init__(self) -> None:
         rows = [row for row, verdict in enumerate(self.verdicts) if verdict.accepted]
-        self.stored = self.batch if len(rows) == len(self.batch) else self.batch.select(rows)
+        self.stored = self.batch if len(rows) == len(self.verdicts) else self.batch.select(rows)

@@ -39,6 +39,8 @@ _NO_SIDECAR: Final = reject(
     "(LP-6411 §2.10)",
 )
 
+_CLIENT: Final = Origin.CLIENT.value
+
 AdmissionRule = Callable[[Batch], Batch]
 """Returns a client's batch without the rows that it refuses; see `Batch.without`."""
 
@@ -48,8 +50,9 @@ class Publication(NamedTuple):
 
     receipts: list[Receipt]
     """One for each input; they count only the linked peers yet."""
-    envelopes: Envelopes
-    positions: list[int]
+    envelopes: Envelopes | None = None
+    """None if gossip has nobody to announce them to."""
+    positions: Sequence[int] = ()
     """Of each stored row among the receipts."""
 
 
@@ -148,16 +151,15 @@ class ClientIngest:
     def prepare(self, commit: Commit) -> Publication:
         """Issue the receipts of a commit of clients, and sign its announcements."""
         verdicts = commit.batch.in_input_order(commit.verdicts)
-        self._ingest.counts.add_all(Origin.CLIENT.value, verdicts)
-        linked = {
-            each: self._announcer.audience.linked(each) for each in set(commit.stored.parents)
-        }
+        self._ingest.counts.add_all(_CLIENT, verdicts)
+        audience = self._announcer.audience
         # The receipts are cached from here on: a peer may echo a message before `announce` returns.
-        return Publication(
-            self._receipts.issue(commit, linked if any(linked.values()) else {}),
-            self._announcer.sign(commit.stored, self._clock_ms()),
-            [position for position, verdict in enumerate(verdicts) if verdict.accepted],
-        )
+        receipts = self._receipts.issue(commit, audience.linked)
+        if not audience.is_there():
+            return Publication(receipts)
+        positions = [position for position, verdict in enumerate(verdicts) if verdict.accepted]
+        envelopes = self._announcer.sign(commit.stored, self._clock_ms())
+        return Publication(receipts, envelopes, positions)
 
     def announce(self, publication: Publication) -> list[Receipt]:
         """Send the announcements, and return the final receipts; it does not read the store.
@@ -167,6 +169,8 @@ class ClientIngest:
 
         """
         receipts = publication.receipts
+        if publication.envelopes is None:
+            return receipts
         for row, peers in self._announcer.send(publication.envelopes).items():
             at = publication.positions[row]
             sent = replace(receipts[at], peers_sent=receipts[at].peers_sent + peers)

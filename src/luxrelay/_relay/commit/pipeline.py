@@ -1,10 +1,10 @@
 """The one path by which messages enter a relay.
 
-Client publishes (`clients.py`), gossip (`envelopes.py`) and catch-up all build a `Batch`.
+Client publishes (`clients.py`), gossip (`mesh/envelopes.py`) and catch-up all build a `Batch`.
 `Ingest.check` validates it, and `Ingest.commit` stores the accepted rows of one or more batches in
 one write and notifies the observers of `Ingest.commits`. The calls are synchronous and thread-safe.
 
-Source: LP-6420 §4.2; LP-6421 §2.1, §2.3; H17, J6, J7, J11, P2; docs/reference/verdicts.md.
+Source: LP-6420 §4.2; LP-6421 §2.1, §2.3; docs/reference/verdicts.md.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from itertools import compress
 from typing import Final, Protocol
 
@@ -20,7 +19,7 @@ from luxrelay._model.publishing import QuotaUse
 from luxrelay._observers import Observers
 from luxrelay._relay.blobs.arrivals import BlobArrivals
 from luxrelay._relay.blobs.missing import WantedBlobs
-from luxrelay._relay.commit.batch import Batch, Checked, Commit, Origin, Served
+from luxrelay._relay.commit.batch import NO_MESSAGES, Batch, Checked, Commit, Origin, Served
 from luxrelay._relay.commit.fees import FeeCollector
 from luxrelay._relay.commit.slot_guard import SlotGuard, SlotStore
 from luxrelay._relay.commit.tracing import Traces
@@ -134,22 +133,19 @@ class Ingest:
 
         The commit has their inputs in order.
         """
-        batch, origin = Batch.joined([each.batch for each in parts]), parts[0].origin
-        checked, reserved = list[Verdict](), list[int]()
-        for each in parts:
-            reserved += [len(checked) + row for row in each.reserved]
-            checked += each.verdicts
-        with self._traced(batch, parts[0]) as span:
-            if origin is Origin.CLIENT:
-                with self._slots.guarded(batch.headers, checked) as allowed:
-                    verdicts, displaced = self._write(batch, allowed, origin)
-            else:
-                verdicts, displaced = self._write(batch, checked, origin)
-            span["accepted"] = verdicts.count(ACCEPTED)
-        self._settle([(batch.headers[row], verdicts[row].accepted) for row in reserved])
-        self._log_fault(verdicts)
-        completed = self._blobs.record(batch, checked, verdicts)
-        commit = Commit(batch, origin, verdicts, completed, displaced)
+        whole = Checked.joined(parts)
+        batch, origin = whole.batch, whole.origin
+        if self._traces is None:
+            commit = self._write(whole)
+        else:
+            with self._traces.batch(origin.value, batch.headers, whole.began_ns) as span:
+                commit = self._write(whole)
+                span["accepted"] = len(commit.stored)
+        if whole.reserved:
+            self._settle([(batch.headers[x], commit.verdicts[x].accepted) for x in whole.reserved])
+        if commit.stored is not batch:
+            self._log_fault(commit.verdicts)
+        commit.completed = self._blobs.record(batch, whole.verdicts, commit.verdicts)
         self.commits.notify(commit)
         return commit
 
@@ -191,22 +187,31 @@ class Ingest:
         sizes = len(history.records), len(history.rivals), len(history.closures)
         return frozenset({sizes, *self.validator.policies(parent), *history.known})
 
-    def _traced(self, batch: Batch, first: Checked) -> AbstractContextManager[dict[str, int]]:
-        if self._traces is None:
-            return nullcontext({})
-        return self._traces.batch(first.origin.value, batch.headers, first.began_ns)
+    def _write(self, checked: Checked) -> Commit:
+        batch, origin, now_ms = checked.batch, checked.origin, self._clock_ms()
+        verdicts, displaced = list(checked.verdicts), NO_MESSAGES
+        if origin is Origin.CLIENT:
+            locks = self._slots.lock(batch.headers, verdicts)
+            try:
+                self._slots.refuse_rivals(batch.headers, verdicts)
+                self._put(batch, verdicts, now_ms, replicated=False)
+            finally:
+                for lock in locks:
+                    lock.release()
+        elif self.fitness.current.troubles.get(DISK_FULL):
+            # What is left of a full disk is for deleting, and for saving the progress of groups.
+            verdicts = [_DISK_FULL if verdict.accepted else verdict for verdict in verdicts]
+        else:
+            displaced = self._put(batch, verdicts, now_ms, replicated=True)
+        return Commit(batch, origin, verdicts, displaced=displaced, at_ms=now_ms)
 
-    def _write(
-        self, batch: Batch, verdicts: Sequence[Verdict], origin: Origin
-    ) -> tuple[list[Verdict], Batch]:
-        """Store the accepted rows in one write; return the final verdicts and the displaced."""
+    def _put(
+        self, batch: Batch, verdicts: list[Verdict], now_ms: int, *, replicated: bool
+    ) -> Batch:
+        """Store the accepted rows, and make their verdicts final; return the displaced ones."""
         rows = [row for row, verdict in enumerate(verdicts) if verdict.accepted]
-        final, displaced, now_ms = list(verdicts), Batch(), self._clock_ms()
         if not rows:
-            return final, displaced
-        # What is left of a full disk is for deleting, and for saving the progress of groups.
-        if origin is not Origin.CLIENT and self.fitness.current.troubles.get(DISK_FULL):
-            return [_DISK_FULL if verdict.accepted else verdict for verdict in verdicts], displaced
+            return NO_MESSAGES
         incoming = [
             IncomingMessage(
                 header=batch.headers[row],
@@ -215,33 +220,37 @@ class Ingest:
                 received_at=now_ms,
                 source=batch.sources[row],
                 sidecar=batch.sidecars[row],
-                replicated=origin is not Origin.CLIENT,
+                replicated=replicated,
             )
             for row in rows
         ]
+        displaced = NO_MESSAGES
         try:
             outcomes = self._store.put_many(incoming, now_ms)
             # Another relay may have acknowledged a loser. A refused client signs it again.
-            if origin is not Origin.CLIENT and PutOutcome.LOST_SLOT in outcomes:
+            if replicated and PutOutcome.LOST_SLOT in outcomes:
                 lost = [at for at, each in enumerate(outcomes) if each is PutOutcome.LOST_SLOT]
                 kept = self._store.keep_losers([incoming[at] for at in lost], now_ms)
                 displaced = batch.select([rows[at] for at in compress(lost, kept)])
         except StoreError as error:
-            fault = ignore(Code.LOCAL_FAULT, str(error))  # not rejected: the fault is ours
-            return [fault if verdict.accepted else verdict for verdict in verdicts], displaced
+            for row in rows:
+                verdicts[row] = ignore(
+                    Code.LOCAL_FAULT, str(error)
+                )  # the fault is not the sender's
+            return NO_MESSAGES
         for row, message, outcome in zip(rows, incoming, outcomes, strict=True):
             if outcome is PutOutcome.FULL:
                 # A client waits out a full store, and its later messages wait behind this one.
-                hopeless = origin is Origin.CLIENT and self._store.never_fits(message)
+                hopeless = not replicated and self._store.never_fits(message)
                 code = Code.BLOB_TOO_LARGE if hopeless else Code.STORE_FULL
-                final[row] = ignore(code, self._store.why_full(message))
+                verdicts[row] = ignore(code, self._store.why_full(message))
             else:
-                final[row] = _OUTCOMES[outcome]
-        return final, displaced
+                verdicts[row] = _OUTCOMES[outcome]
+        return displaced
 
     def _settle(self, reserved: Sequence[tuple[MsgHeader, bool]]) -> None:
         """Charge the fees of what was stored, and release the other reservations."""
-        if self._fees is None or not reserved:
+        if self._fees is None:
             return
         try:
             self._fees.settle(reserved)

@@ -12,79 +12,47 @@ catches up. `CommitScheduler` forms the groups, and refuses what has waited too 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby, islice
-from operator import attrgetter
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final
 
 import trio
+from outcome import Outcome, acapture
 
-from luxrelay._limits.cost import Payer
 from luxrelay._limits.metering import PAYER
 from luxrelay._model.fitness import Service
 from luxrelay._relay.commit.batch import Batch, Checked
 from luxrelay._relay.commit.clients import ClientIngest, Publication
+from luxrelay._relay.commit.request import CommitOutcome, PublishRequest, RequestState
 from luxrelay._relay.commit.scheduler import CommitScheduler, QueueLimits, RequestKind
 from luxrelay._relay.fitness.assessment import Fitness
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.threads import start_in_thread
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.topics.directory import TopicDirectory
+from luxrelay.bus import NamespaceId
 from luxrelay.bus.verdict import Receipt
 from luxrelay.errors import GatewayError, LuxRelayError, StoreError
-
-if TYPE_CHECKING:
-    from outcome import Outcome
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
 """Largest request that is small: some 50 signatures, or a few milliseconds."""
 _REFUSING_THREADS: Final = 2
 _REFUSING_MAX: Final = 1024
 
-_Answer = TypeVar("_Answer")
-PublishOutcome = Sequence[Receipt] | Exception
-"""A receipt for each message of a request, or why it has failed."""
-_Ended = Callable[[], None]
-"""Gives the thread of a group to the next."""
-
 
 @dataclass(slots=True, eq=False)
-class PublishRequest:
-    """One call of a client."""
+class _Group:
+    """Requests that share a commit, and what has become of each."""
 
-    payer: Payer
-    metered: bool
-    """False if the transport has charged for the CPU time already."""
-    size_bytes: int
-    names: Collection[str]
-    """The topics that it names."""
-    read: Callable[[], Batch]
-    """Decodes and authorizes the messages, in a worker thread; it may be called twice."""
-    done: Callable[[PublishOutcome], None]
-    """Called once, on the loop."""
-    withdrawn: bool = False
-    """Set it to have the request fail unless a worker has begun with it."""
-    hold: bool = True
-    """Whether it may wait at the start barrier."""
-    replicated: bool = False
-    """It asks for replicas, and so waits while the peers are behind."""
-    connection: Hashable = None
-    """The connections of one caller take turns; `CommitQueue.submit` sets it."""
-    kind: RequestKind = RequestKind.SMALL
-    """Set by the queue."""
-
-
-@dataclass(slots=True)
-class _Result:
-    """What a worker has made of a group."""
-
-    failed: list[tuple[PublishRequest, Exception]] = field(default_factory=list)
+    requests: Sequence[PublishRequest]
+    ended: Callable[[], None]
+    """Gives its thread to the next group."""
+    failed: dict[PublishRequest, Exception] = field(default_factory=dict)
     slow: list[PublishRequest] = field(default_factory=list)
-    committed: list[tuple[PublishRequest, int]] = field(default_factory=list)
-    """In the order of the publication's receipts, each with the number of its own."""
+    """They need a thread of their own."""
+    checked: list[PublishRequest] = field(default_factory=list)
+    """In the order of the publication's receipts."""
     publication: Publication | None = None
 
 
@@ -111,15 +79,16 @@ class CommitQueue:
         *,
         on_fault: Callable[[str, Exception], None],
     ) -> None:
-        self._on_fault = on_fault
-        self._ingest = ingest
-        self._names = names
-        self._work = work
+        self._ingest, self._names, self._work, self._on_fault = ingest, names, work, on_fault
+        # `float` stands for a clock that does not run.
+        self._cpu_clock = float if work.meter is None else work.meter.cpu_clock
         # Slow requests leave some of the threads to reads.
         slow_at_once = max(1, work.at_once_max // 2)
         self._scheduler = CommitScheduler(limits, load, slow_at_once, self._start, self._finish)
         self._refusing = WorkerPool(_REFUSING_THREADS, _REFUSING_MAX, work.meter)
         """Apart from ``work``, whose threads may be waiting for the disk."""
+
+    # 1. On the loop: the request waits for its group.
 
     def submit(self, request: PublishRequest) -> None:
         """Start a request, or queue it for the next group.
@@ -131,224 +100,186 @@ class CommitQueue:
         """
         if (fitness := self._ingest.fitness.current).refuses(Service.PUBLISH):
             trio.lowlevel.spawn_system_task(self._refuse, request, fitness)
-            return
-        if self._ingest.barrier.left_ms():
-            trio.lowlevel.spawn_system_task(self._commit_alone, request, lambda: None)
-            return
-        # Each HTTP connection and each WebSocket is read by one task, which calls this.
-        request.connection = id(trio.lowlevel.current_task())
-        if request.size_bytes > REQUEST_BYTES_MAX:
-            request.kind = RequestKind.LARGE
-        self._scheduler.add(request, request.kind)
-
-    def await_replicas(self, request: PublishRequest) -> Callable[[bool], None]:
-        """Count a committed request as the peers' backlog, which delays others like it.
-
-        The result must be called in the end, with whether it has got its replicas.
-        """
-        return self._scheduler.await_replicas(request, request.kind)
-
-    def _start(self, group: list[PublishRequest], kind: RequestKind, ended: _Ended) -> None:
-        if kind >= RequestKind.SLOW:
-            trio.lowlevel.spawn_system_task(self._commit_alone, group[0], ended)
-            return
-        stored = partial(self._on_stored, group, ended)
-        try:
-            start_in_thread(partial(self._store, group, shared=True), stored)
-        except RuntimeError as error:  # the system has no thread left
-            trio.lowlevel.current_trio_token().run_sync_soon(self._on_failed, group, ended, error)
-
-    def _on_stored(
-        self, group: list[PublishRequest], ended: _Ended, outcome: Outcome[_Result]
-    ) -> None:
-        try:
-            result = outcome.unwrap()
-            receipts = self._announce(result)
-        except trio.WouldBlock:  # a peer's queue is full, which delays every publisher
-            trio.lowlevel.spawn_system_task(self._announce_later, result, ended)
-        except Exception as error:  # noqa: BLE001  it would end the loop
-            self._on_failed(group, ended, error)
+        elif self._ingest.barrier.left_ms():
+            trio.lowlevel.spawn_system_task(self._commit_alone, _Group([request], lambda: None))
         else:
-            # The next group lingers only once the scheduler knows that these await replicas.
-            if replicated := any(map(attrgetter("replicated"), group)):
-                self._answer(result, receipts)
-            ended()
-            if not replicated:
-                self._answer(result, receipts)
+            # Each HTTP connection and each WebSocket is read by one task, which calls this.
+            request.connection = id(trio.lowlevel.current_task())
+            if request.size_bytes > REQUEST_BYTES_MAX:
+                request.kind = RequestKind.LARGE
+            self._scheduler.add(request, request.kind)
 
-    def _on_failed(self, group: list[PublishRequest], ended: _Ended, error: Exception) -> None:
-        ended()
-        self._answer(_Result(failed=[(each, error) for each in group]), ())
+    def _start(
+        self, requests: list[PublishRequest], kind: RequestKind, ended: Callable[[], None]
+    ) -> None:
+        group = _Group(requests, ended)
+        if kind >= RequestKind.SLOW:
+            trio.lowlevel.spawn_system_task(self._commit_alone, group)
+            return
+        try:
+            start_in_thread(partial(self._store, group), partial(self._on_stored, group))
+        except RuntimeError as error:  # the system has no thread left
+            trio.lowlevel.current_trio_token().run_sync_soon(self._end, group, error)
 
-    async def _announce_later(self, result: _Result, ended: _Ended) -> None:
-        answer = await self._announce_waiting(result)
-        ended()
-        self._answer(result, answer)
-
-    async def _commit_alone(self, request: PublishRequest, ended: _Ended) -> None:
+    async def _commit_alone(self, group: _Group) -> None:
+        (request,) = group.requests
         PAYER.set(request.payer if request.metered else None)
 
-        def store() -> _Result:
+        def store() -> None:
             PAYER.set(request.payer)  # in this thread only: no transport prepays KZG proofs
-            return self._store([request], shared=False)
+            self._store(group, shared=False)
 
-        answer: PublishOutcome = ()
-        result = _Result(committed=[(request, 0)])
         with trio.CancelScope(shield=True):
-            try:
-                result = await self._work.run(store)
-                answer = self._announce(result)
-            except trio.WouldBlock:
-                answer = await self._announce_waiting(result)
-            except Exception as error:  # noqa: BLE001  it would end the loop
-                answer = error
-        ended()
-        self._answer(result, answer)
+            self._on_stored(group, await acapture(self._work.run, store))
 
     async def _refuse(self, request: PublishRequest, fitness: Fitness) -> None:
         PAYER.set(request.payer if request.metered else None)
-        answer: PublishOutcome
+        outcome: CommitOutcome
         with trio.CancelScope(shield=True):
             try:
-                answer = await self._refusing.run(
-                    lambda: self._ingest.refuse(_read(request), fitness)
+                outcome = await self._refusing.run(
+                    lambda: self._ingest.refuse(request.read(), fitness)
                 )
             except Exception as error:  # noqa: BLE001  it would end the loop
-                answer = error
-        count = 0 if isinstance(answer, Exception) else len(answer)
-        self._answer(_Result(committed=[(request, count)]), answer)
+                outcome = error
+        self._finish(request, outcome)
 
-    def _announce(self, result: _Result) -> Sequence[Receipt]:
-        with _perhaps_stored():
-            return () if result.publication is None else self._ingest.announce(result.publication)
+    # 2. In a worker thread: each caller's messages are checked, and all are written together.
 
-    async def _announce_waiting(self, result: _Result) -> PublishOutcome:
-        try:
-            return await trio.to_thread.run_sync(self._announce, result)
-        except Exception as error:  # noqa: BLE001  it would end the loop
-            return error
-
-    def _answer(self, result: _Result, answer: PublishOutcome) -> None:
-        answers: list[tuple[PublishRequest, PublishOutcome]] = [*result.failed]
-        if isinstance(answer, Exception):
-            answers += [(request, answer) for request, _ in result.committed]
-        else:
-            receipts = iter(answer)
-            answers += [(each, list(islice(receipts, count))) for each, count in result.committed]
-        for request, own in answers:
-            self._finish(request, own)
-        for request in result.slow:
-            small = request.kind is RequestKind.SMALL
-            request.kind = RequestKind.SLOW if small else RequestKind.SLOW_AND_LARGE
-            try:
-                self._scheduler.add(request, request.kind)
-            except GatewayError as error:
-                self._finish(request, error)
-
-    def _finish(self, request: PublishRequest, answer: PublishOutcome) -> None:
-        try:
-            request.done(answer)
-        except Exception as error:  # noqa: BLE001  the others must still be answered
-            self._on_fault("publish", error)
-
-    # In a worker thread.
-
-    def _store(self, group: list[PublishRequest], *, shared: bool) -> _Result:
+    def _store(self, group: _Group, *, shared: bool = True) -> None:
+        """Commit a group; the pool measures the CPU time of a thread that is not ``shared``."""
         by_caller: dict[Hashable, list[PublishRequest]] = {}
-        for each in group:
+        for each in group.requests:
             by_caller.setdefault((each.payer.name, each.payer.share, each.metered), []).append(each)
-        result, parts = _Result(), list[Checked]()
-        with ExitStack() as giving:
+        clock = self._cpu_clock if shared else float
+        parts: list[Checked] = []
+        named: list[NamespaceId] = []
+        now = clock()
+        try:
             for requests in by_caller.values():
-                with self._charged(requests if shared else ()):
-                    parts += self._check(requests, result, giving, shared=shared)
+                parts += self._check(group, requests, named, shared=shared)
+                began, now = now, clock()
+                requests[0].cpu_s += now - began
             if parts:
-                payers = [each for each, _ in result.committed] if shared else []
-                with self._charged(payers), _perhaps_stored():
-                    result.publication = self._ingest.prepare(self._ingest.commit(parts))
-        return result
+                group.publication = self._ingest.prepare(self._ingest.commit(parts))
+        except StoreError:
+            raise
+        except LuxRelayError as error:
+            raise _fault(error) from error
+        finally:
+            if named:
+                self._names.release(named)
+            _divide(clock() - now, group.checked)
 
     def _check(
         self,
+        group: _Group,
         requests: Sequence[PublishRequest],
-        result: _Result,
-        giving: ExitStack,
+        named: list[NamespaceId],
         *,
         shared: bool,
     ) -> list[Checked]:
-        """Validate the requests of one caller together, and enter each in the result."""
+        """Validate the requests of one caller together; ``named`` gets the topics to release."""
         batches: dict[PublishRequest, Batch] = {}
+        names, hold = set[str](), True
         for request in requests:
             try:
-                batch = _read(request)
+                batch = request.read()
                 if shared and self._ingest.may_wait(batch):
-                    result.slow.append(request)
+                    group.slow.append(request)
                 else:
-                    batches[request] = batch
+                    batches[request], hold = batch, hold and request.hold
+                    names.update(request.names)
             except Exception as error:  # noqa: BLE001  it fails only this request
-                result.failed.append((request, error))
+                group.failed[request] = error
         if not batches:
             return []
-        batch = Batch.joined(list(batches.values()))
         try:
-            if names := {name for request in batches for name in request.names}:
-                giving.enter_context(self._names.giving(names, batch.parents))
-            checked = self._ingest.check(batch, hold=all(x.hold for x in batches))
+            batch = Batch.joined(list(batches.values()))
+            if names:
+                named += self._names.hold(names, batch.parents)
+            checked = self._ingest.check(batch, hold=hold)
         except Exception as error:  # noqa: BLE001  it fails only this caller
-            result.failed += [(request, error) for request in batches]
+            group.failed.update(dict.fromkeys(batches, error))
             return []
-        result.committed += [(request, own.input_count) for request, own in batches.items()]
+        group.checked += batches
         return [checked]
 
-    def _charged(self, requests: Sequence[PublishRequest]) -> AbstractContextManager[None]:
-        """Divide the CPU time of a block among requests by their size."""
-        if self._work.meter is None or not requests:
-            return nullcontext()
-        weights: dict[Payer | None, int] = {}
-        for (payer, metered), run in groupby(requests, attrgetter("payer", "metered")):
-            key, sizes = payer if metered else None, [each.size_bytes or 1 for each in run]
-            weights[key] = weights.get(key, 0) + sum(sizes)
-        return self._work.meter.divided(weights)
+    # 3. On the loop: the messages are announced, and each request gets its receipts.
+
+    def _on_stored(self, group: _Group, stored: Outcome[None]) -> None:
+        try:
+            stored.unwrap()
+            receipts = self._announce(group)
+        except trio.WouldBlock:  # a peer's queue is full, which delays every publisher
+            trio.lowlevel.spawn_system_task(self._announce_later, group)
+        except Exception as error:  # noqa: BLE001  it would end the loop
+            self._end(group, error)
+        else:
+            self._end(group, receipts)
+
+    def _announce(self, group: _Group) -> Sequence[Receipt]:
+        try:
+            return () if group.publication is None else self._ingest.announce(group.publication)
+        except StoreError:
+            raise
+        except LuxRelayError as error:
+            raise _fault(error) from error
+
+    async def _announce_later(self, group: _Group) -> None:
+        outcome: CommitOutcome
+        try:
+            outcome = await trio.to_thread.run_sync(self._announce, group)
+        except Exception as error:  # noqa: BLE001  it would end the loop
+            outcome = error
+        self._end(group, outcome)
+
+    def _end(self, group: _Group, outcome: CommitOutcome) -> None:
+        if isinstance(outcome, Exception):
+            group.ended()
+            for request in group.requests:
+                self._finish(request, group.failed.get(request, outcome))
+            return
+        # Before the next group starts, which lingers while these await their replicas.
+        for request in group.checked:
+            if request.replicated:
+                request.leave_backlog = self._scheduler.await_replicas(request, request.kind)
+        group.ended()
+        for request, error in group.failed.items():
+            self._finish(request, error)
+        first = 0
+        for request in group.checked:
+            self._finish(request, outcome[first : (first := first + request.inputs)])
+        for request in group.slow:
+            self._queue_alone(request)
+
+    def _queue_alone(self, request: PublishRequest) -> None:
+        small = request.kind is RequestKind.SMALL
+        request.kind = RequestKind.SLOW if small else RequestKind.SLOW_AND_LARGE
+        request.state = RequestState.WAITING
+        try:
+            self._scheduler.add(request, request.kind)
+        except GatewayError as error:
+            self._finish(request, error)
+
+    def _finish(self, request: PublishRequest, outcome: CommitOutcome) -> None:
+        try:
+            request.committed(outcome)
+        except Exception as error:  # noqa: BLE001  the others must still be answered
+            self._on_fault("publish", error)
 
 
-async def await_receipts(
-    submit: Callable[[Callable[[_Answer | Exception], None]], PublishRequest],
-) -> _Answer:
-    """Return the receipts of a request, or raise its error; ``submit`` gets the request's ``done``.
+def _divide(cpu_s: float, requests: Sequence[PublishRequest]) -> None:
+    """Divide the CPU time of a write among its requests by their size."""
+    sizes = [each.size_bytes or 1 for each in requests]
+    per_byte_s = cpu_s / (sum(sizes) or 1)
+    for request, size_bytes in zip(requests, sizes, strict=True):
+        request.cpu_s += per_byte_s * size_bytes
 
-    A cancelled task waits for a request that is being stored, and withdraws any other.
+
+def _fault(error: LuxRelayError) -> RuntimeError:
+    """Return an error as a fault, which a `StoreError` is already.
+
+    The messages may be stored, and after a refusal their clients would use the sequences again.
     """
-    await trio.lowlevel.checkpoint_if_cancelled()
-    task, answers = trio.lowlevel.current_task(), list[_Answer | Exception]()
-
-    def done(answer: _Answer | Exception) -> None:
-        answers.append(answer)
-        trio.lowlevel.reschedule(task)
-
-    def withdraw(_: object) -> trio.lowlevel.Abort:
-        request.withdrawn = True
-        return trio.lowlevel.Abort.FAILED
-
-    request = submit(done)
-    await trio.lowlevel.wait_task_rescheduled(withdraw)
-    if isinstance(answer := answers.pop(), Exception):
-        await trio.lowlevel.checkpoint_if_cancelled()
-        raise answer
-    return answer
-
-
-@contextmanager
-def _perhaps_stored() -> Iterator[None]:
-    """Turn an error into a fault: after a refusal, clients would use their sequences again."""
-    try:
-        yield
-    except StoreError:  # answered as a fault already
-        raise
-    except LuxRelayError as error:
-        raise RuntimeError(f"a commit has failed: {error}") from error
-
-
-def _read(request: PublishRequest) -> Batch:
-    if request.withdrawn:
-        raise GatewayError("the request was cancelled", code="gateway.busy")
-    return request.read()
+    return RuntimeError(f"a commit has failed: {error}")

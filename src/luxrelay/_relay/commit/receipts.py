@@ -1,13 +1,11 @@
 """Builds the receipts of published messages, at the commit and whenever a client asks again.
 
 A message may go after its receipt, so a later request reads its fate from the store.
-
-Source: H3, H17.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final, Protocol
 
@@ -71,21 +69,23 @@ class ReceiptIssuer:
         self._clock_ms = clock_ms
         self.cache = ReceiptCache()
 
-    def issue(self, commit: Commit, linked: Mapping[NamespaceId, int]) -> list[Receipt]:
+    def issue(self, commit: Commit, linked: Callable[[NamespaceId], int]) -> list[Receipt]:
         """Return and cache a receipt for each input of a commit.
 
         A message that was already stored is answered as stored, so publishing again is safe.
-        ``linked`` has, by topic, the number of peers to which links have taken the new ones.
+        ``linked`` returns the number of peers to which links have taken a topic's new ones.
         """
-        now_ms, receipts = self._clock_ms(), []
+        receipts: list[Receipt] = []
+        peers: dict[NamespaceId, int] = {}
         for row in commit.batch.inputs():
             if isinstance(row, Verdict):
                 receipts.append(Receipt(verdict=row.kind, code=row.code, reason=row.reason))
                 continue
             header, verdict = commit.batch.headers[row], commit.verdicts[row]
-            peers = linked[commit.batch.parents[row]] if linked and verdict.accepted else 0
-            receipt = self._receipt(header, verdict, peers)
-            receipts.append(self.cache.note(receipt, MessageTrace.of(header, now_ms)))
+            if (topic := commit.batch.parents[row]) not in peers and verdict.accepted:
+                peers[topic] = linked(topic)
+            receipt = self._receipt(header, verdict, peers[topic] if verdict.accepted else 0)
+            receipts.append(self.cache.note(receipt, MessageTrace.of(header, commit.at_ms)))
         return receipts
 
     def look_up(self, digests: Sequence[bytes]) -> list[Receipt]:
@@ -122,7 +122,9 @@ class ReceiptIssuer:
         expected = self._store.head(header.namespace_id).latest_seq + 1 if lost else 0
         # A late repetition of a stored message fails the clock rule before the duplicate rule.
         stored = verdict.accepted or verdict.code is Code.DUPLICATE or self._is_stored(header)
-        if stored and not verdict.accepted:  # its row may only wait for the deletion cycle
+        if verdict.code is Code.LOCAL_FAULT:  # its row may be readable without being durable
+            stored = False
+        elif stored and not verdict.accepted:  # its row may only wait for the deletion cycle
             now_ms = self._clock_ms()
             stored = self._store.fate(MessageTrace.of(header, now_ms), now_ms)[0] is Fate.STORED
         # Readers get a displaced message too, so signing it again would deliver it twice.

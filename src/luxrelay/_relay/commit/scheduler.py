@@ -13,6 +13,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from functools import partial
+from operator import attrgetter
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 import trio
@@ -36,6 +37,7 @@ OPERATOR_REQUESTS_MAX: Final = 4096
 USER_REQUESTS_MAX: Final = 1024
 _USERS_PART: Final = 4
 """A line of end users holds this many times fewer bytes."""
+_WAITING: Final = attrgetter("waiting")
 _LOOK_S: Final = 0.1
 """Between two looks at requests that wait for a `ReplicaWindow`."""
 
@@ -77,6 +79,10 @@ class _Stage(Generic[Request]):
     kind: RequestKind
     free: int
     lines: dict[WaitingLine[Request], ReplicaWindow] = field(default_factory=dict)
+
+    def has_waiting(self) -> bool:
+        """Return whether any request waits."""
+        return any(map(_WAITING, self.lines))
 
     def linger_s(self, now: float) -> float:
         """Return how much longer the next group waits for more requests."""
@@ -172,7 +178,7 @@ class CommitScheduler(Generic[Request]):
         return end
 
     def _advance(self, stage: _Stage[Request]) -> None:
-        while stage.free:
+        while stage.free and stage.has_waiting():
             now, group, late = self._clock(), [], []
             if stage.linger_s(now):
                 break
@@ -189,7 +195,7 @@ class CommitScheduler(Generic[Request]):
                 self._refuse_all(refused, line, why)
             if not group:
                 break
-        if stage.free and any(line.waiting for line in stage.lines):
+        if stage.free and stage.has_waiting():
             self._watch(stage)
 
     def _ended(self, stage: _Stage[Request], began: float) -> None:
@@ -204,7 +210,7 @@ class CommitScheduler(Generic[Request]):
             trio.lowlevel.spawn_system_task(self._look, stage)
 
     async def _look(self, stage: _Stage[Request]) -> None:
-        while stage.free and any(line.waiting for line in stage.lines):
+        while stage.free and stage.has_waiting():
             await trio.sleep(min(stage.linger_s(self._clock()) or _LOOK_S, _LOOK_S))
             self._advance(stage)
         self._watched.remove(stage)

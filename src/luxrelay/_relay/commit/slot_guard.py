@@ -6,15 +6,12 @@ its second message is refused, and the receipt names the next free sequence.
 
 The check and the write happen under a lock of the namespace, so that two concurrent publishes
 cannot both be first. Namespaces share `STRIPES` locks, which are taken in ascending order.
-
-Source: J11.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
 from luxrelay.bus import (
@@ -49,34 +46,29 @@ class SlotGuard:
         self._store = store
         self._locks = [threading.Lock() for _ in range(STRIPES)]
 
-    @contextmanager
-    def guarded(
+    def lock(
         self, headers: Sequence[MsgHeader], verdicts: Sequence[Verdict]
-    ) -> Iterator[list[Verdict]]:
-        """Yield the verdicts with second messages refused; write inside the context."""
-        accepted = [i for i, verdict in enumerate(verdicts) if verdict.accepted]
-        stripes = {hash(headers[i].namespace_id) % STRIPES for i in accepted}
-        with ExitStack() as locks:
-            for stripe in sorted(stripes):
-                locks.enter_context(self._locks[stripe])
-            yield self._without_rivals(headers, verdicts, accepted)
+    ) -> list[threading.Lock]:
+        """Lock the namespaces of the accepted headers; release the result after the write."""
+        pairs = zip(headers, verdicts, strict=True)
+        stripes = {hash(each.namespace_id) % STRIPES for each, verdict in pairs if verdict.accepted}
+        locks = list(map(self._locks.__getitem__, sorted(stripes)))
+        for lock in locks:
+            lock.acquire()
+        return locks
 
-    def _without_rivals(
-        self, headers: Sequence[MsgHeader], verdicts: Sequence[Verdict], accepted: Sequence[int]
-    ) -> list[Verdict]:
-        final = list(verdicts)
+    def refuse_rivals(self, headers: Sequence[MsgHeader], verdicts: list[Verdict]) -> None:
+        """Change the verdicts on second messages, with their namespaces locked."""
         slots: dict[tuple[NamespaceId, int], dict[bytes, ContentId]] = {}
         latest: dict[NamespaceId, int] = {}
-        for index in accepted:
-            header = headers[index]
-            name = header.namespace_id
+        for row, header in enumerate(headers):
+            if not verdicts[row].accepted:
+                continue
+            name, seq, content_id = header.namespace_id, header.seq, header.content_id
             if name not in latest:
                 latest[name] = self._store.head(name).latest_seq
-            slot = (name, header.seq)
-            if slot not in slots:
-                known = header.seq <= latest[name]
-                slots[slot] = dict(self._store.slot_holders(name, header.seq)) if known else {}
-            first = slots[slot].setdefault(header.sender_pub_key, header.content_id)
-            if first != header.content_id:
-                final[index] = TAKEN
-        return final
+            if (name, seq) not in slots:
+                known = seq <= latest[name]
+                slots[name, seq] = dict(self._store.slot_holders(name, seq)) if known else {}
+            if slots[name, seq].setdefault(header.sender_pub_key, content_id) != content_id:
+                verdicts[row] = TAKEN

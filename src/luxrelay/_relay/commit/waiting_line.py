@@ -131,16 +131,12 @@ class WaitingLine(Generic[Request]):
 
         Without ``replicated``, those that ask for replicas are passed over.
         """
-        limits, taken, refused = (
-            self._limits,
-            list[LineEntry[Request]](),
-            list[LineEntry[Request]](),
-        )
+        limits = self._limits
         if replicated and (self._bytes <= limits.group_bytes or len(self.waiting) == 1):
             self._count(self._bytes, 0, now)
             taken, self.waiting, self._bytes = self.waiting, [], 0
-            return taken, refused
-        ordered, self.waiting = self._in_order(), []
+            return taken, []
+        ordered, self.waiting, taken, refused = self._in_order(), [], [], []
         taken_bytes = refused_bytes = 0
         for each in ordered:
             size = each.size_bytes

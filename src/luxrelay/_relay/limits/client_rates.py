@@ -32,7 +32,7 @@ _IPV4_BYTES: Final = 4
 _PREFIX_BYTES: Final = 8
 """Bytes of an IPv6 /64."""
 PAYERS_KEPT: Final = 4_096
-"""Callers whose payer is not made again for each charge."""
+"""Size of the cache of payers."""
 _ADVANCE_S: Final = 0.001
 """An advance is what a rate allows in this time, so a low rate has none and stays exact."""
 
@@ -70,7 +70,8 @@ class Rates:
             raise UserInDebtError(account)
         self._charge(caller, cost_us)
         own, advance = self._operator(caller), int(per_s * _ADVANCE_S)
-        if own and advance > 1 > own.requests and limiter.admit_all(caller.key, advance, 0, now):
+        is_due = own is not None and not own.requests and advance > 1
+        if own and is_due and limiter.admit_all(caller.key, advance, 0, now):
             own.requests = advance
 
     def prepaid_request(self, caller: Caller, cost_us: float) -> bool:
@@ -88,6 +89,10 @@ class Rates:
     def account(self, caller: Caller) -> CpuAccount:
         """Return where a caller's CPU time is charged."""
         return self._operator(caller) or CpuAccount(self._meter, payer_of(caller))
+
+    def priced_us(self, cpu_s: float) -> float:
+        """Return what so much CPU time costs a caller."""
+        return 0.0 if self._meter is None else self._meter.priced_us(cpu_s)
 
     def _operator(self, caller: Caller) -> OperatorAccount | None:
         if not caller.name or caller.topics is not None:

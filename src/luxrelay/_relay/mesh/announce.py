@@ -55,7 +55,7 @@ class MeshAnnouncer:
 
     def sign(self, batch: Batch, now_ms: int) -> Envelopes:
         """Return the announcements of stored messages."""
-        runs = list(self._runs(batch)) if self.audience.is_there() else []
+        runs = list(self._runs(batch))
         signed = [self._signed(batch, rows, now_ms) for rows in runs]
         # Namespaces first: a peer that has got a header there is spared its global copy.
         items = [own for own, _ in signed] + [item for _, others in signed for item in others]

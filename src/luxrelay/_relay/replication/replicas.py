@@ -17,7 +17,6 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import count
 from typing import Final
 
@@ -27,7 +26,7 @@ from luxrelay._metrics import counter
 from luxrelay._observers import Observers
 from luxrelay._relay.commit.batch import Batch, Commit
 from luxrelay._relay.commit.claims import SEED_BYTES, Claim, CommitClaims
-from luxrelay._relay.commit.queue import PublishOutcome, PublishRequest
+from luxrelay._relay.commit.request import PublishRequest
 from luxrelay._relay.replication.storage_signer import StorageSigner
 from luxrelay.bus._storage_receipt import (
     MESSAGES_MAX,
@@ -43,7 +42,7 @@ from luxrelay.net._storage_links import StorageLinks
 from luxrelay.net._storage_wire import Copy, Holding, copies
 from luxrelay.net.guarded import Faults
 from luxrelay.pause import doubled
-from luxrelay.sync import PublishItem, PublishReceipt, WireMessage
+from luxrelay.sync import PublishReceipt, WireMessage
 
 REQUESTS_MAX: Final = 1024
 """Requests that wait for replicas; one caller has half of them at most."""
@@ -64,13 +63,6 @@ The pauses between them outlast a provider's default timeout.
 """
 FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 
-Decode = Callable[[], Sequence[PublishItem]]
-Claiming = Callable[[Batch], Batch]
-"""Returns a request's batch with its claim; call it in the worker that has decoded the batch."""
-Submit = Callable[[Claiming, Callable[[PublishOutcome], None]], PublishRequest]
-"""Starts to store and pass on a request's messages."""
-ReplicaOutcome = ReplicatedAnswer | Exception
-
 
 @dataclass(slots=True, kw_only=True)
 class ReplicaCounters:
@@ -89,17 +81,18 @@ class ReplicaCounters:
 
 
 class _Collection:
-    """The stored messages of one request, and the receipts for them so far."""
+    """The `ReplicaWait` of one request: its stored messages, and the receipts for them so far."""
 
     def __init__(
         self,
+        collector: ReplicaCollector,
         request: ReplicaRequest,
         claim: Claim,
         places: Sequence[Hashable],
-        done: Callable[[ReplicaOutcome], None],
     ) -> None:
-        self.request, self.claim, self.places, self.done = request, claim, places, done
+        self._collector, self.request, self.claim, self.places = collector, request, claim, places
         self.submitted: PublishRequest | None = None
+        """Once it is stored."""
         self.batch = Batch()
         """Once it is committed, the stored messages."""
         self.published: Sequence[PublishReceipt] = ()
@@ -113,19 +106,18 @@ class _Collection:
         self.unheard = 0
         """Tasks whose first result a timeout must report."""
 
-    def claiming(self, batch: Batch) -> Batch:
-        """See `Claiming`."""
+    def claim_for(self, batch: Batch) -> None:
+        """See `ReplicaWait`."""
         if batch.input_count > MESSAGES_MAX:
             what = f"more than {MESSAGES_MAX} messages with replicas"
             raise GatewayError(what, where="messages", code="gateway.size")
         self.batch, self.claim.ids = batch, [each.content_id for each in batch.headers]
         if batch and not batch.malformed:
             batch.claims = [self.claim]
-        return batch
 
-    def list_stored(self, receipts: Sequence[PublishReceipt]) -> None:
-        """Keep those messages that the receipts report as stored."""
-        self.published, self.stored_at = receipts, trio.current_time()
+    def collect(self, request: PublishRequest, receipts: Sequence[PublishReceipt]) -> None:
+        """Wait for the copies of those messages that the receipts report as stored."""
+        self.submitted, self.published, self.stored_at = request, receipts, trio.current_time()
         if not all([each.stored for each in receipts]):  # noqa: C419  a generator costs more
             inputs = enumerate(self.batch.inputs())
             rows = {at: row for at, row in inputs if isinstance(row, int) and receipts[at].stored}
@@ -133,6 +125,14 @@ class _Collection:
             self.claim.ids = [each.content_id for each in self.batch.headers]
             self.claim.receipts.clear()
             self.claim.awaited.clear()
+        self._collector.watch(self)
+
+    def close(self) -> None:
+        """See `ReplicaWait`."""
+        self.claim.over = True
+        for scope in self.asking.values():
+            scope.cancel()
+        self._collector.forget(self)
 
     def whole(self) -> list[str]:
         """Return the relays that have signed for every message."""
@@ -220,23 +220,13 @@ class ReplicaCollector:
         if claims is not None:
             claims.add(self.relays[0], self.signer.sign_claims(claims.statements))
 
-    def submit(
-        self,
-        request: ReplicaRequest,
-        submit: Submit,
-        done: Callable[[ReplicaOutcome], None],
-        caller: Hashable,
-        *,
-        user: bytes = b"",
-    ) -> PublishRequest:
-        """Publish messages; call ``done`` when enough relays have signed or the time is over.
+    def open(self, request: ReplicaRequest, caller: Hashable, *, user: bytes = b"") -> _Collection:
+        """Return the wait for a request's replicas, which counts against limits until its `close`.
 
-        If ``caller`` stands for many untrusted ones, ``user`` says which of them this is. To
-        withdraw the returned request also ends its wait.
+        If ``caller`` stands for many untrusted ones, ``user`` says which of them this is.
 
         Raises:
-            GatewayError: this relay names too few peers, too many requests wait, or ``submit``
-                refuses; nothing was stored, and ``done`` is not called.
+            GatewayError: this relay names too few peers, or too many requests wait.
 
         """
         counted = tuple(dict.fromkeys(request.relays)) if request.relays else self.relays
@@ -254,18 +244,21 @@ class ReplicaCollector:
             if self._places[place] >= most:
                 what = "too many requests wait for replicas"
                 raise GatewayError(what, where="replicas", code="gateway.busy")
-        claim = Claim(request.nonce, request.proof, counted, self._on_changed)
-        collection = _Collection(request, claim, list(limits), done)
-        collection.submitted = submit(collection.claiming, partial(self._on_stored, collection))
         for place in limits:
             self._places[place] += 1
-        return collection.submitted
+        claim = Claim(request.nonce, request.proof, counted, self._on_changed)
+        return _Collection(self, request, claim, list(limits))
 
-    def _on_stored(self, collection: _Collection, outcome: PublishOutcome) -> None:
-        if isinstance(outcome, Exception):
-            self._finish(collection, outcome)
-            return
-        collection.list_stored(outcome)
+    def forget(self, collection: _Collection) -> None:
+        """Stop counting a wait that has ended."""
+        self._waiting.pop(collection.claim, None)
+        for place in collection.places:
+            self._places[place] -= 1
+            if not self._places[place]:
+                del self._places[place]
+
+    def watch(self, collection: _Collection) -> None:
+        """Answer a stored request when enough relays have signed, or its time is over."""
         self._waiting[collection.claim] = collection
         self._advance(collection)
         if self._waiting and not self._sweeping:
@@ -292,25 +285,15 @@ class ReplicaCollector:
                 work = self._sign if relay == self.relays[0] else self._ask
                 trio.lowlevel.spawn_system_task(self._run, work, collection, relay)
 
-    def _finish(self, collection: _Collection, error: Exception | None = None) -> None:
-        claim = collection.claim
-        if claim.over:
+    def _finish(self, collection: _Collection) -> None:
+        if collection.claim.over or collection.submitted is None:
             return
-        claim.over = True
-        self._waiting.pop(claim, None)
-        for scope in collection.asking.values():
-            scope.cancel()
-        for place in collection.places:
-            self._places[place] -= 1
-            if not self._places[place]:
-                del self._places[place]
-        outcome = error or collection.answer(self.relays)
-        if isinstance(outcome, ReplicatedAnswer):
-            self.counters.timed_out += bool(outcome.shortfall)
-            self.counters.replicated += bool(claim.ids) and not outcome.shortfall
-        collection.submitted = None  # it refers back, and would keep the payloads until a full GC
+        answer = collection.answer(self.relays)
+        self.counters.timed_out += bool(answer.shortfall)
+        self.counters.replicated += bool(collection.claim.ids) and not answer.shortfall
+        confirmed = answer.copies >= collection.request.replicas
         try:
-            collection.done(outcome)
+            collection.submitted.answer(answer, confirmed=confirmed)
         except Exception as fault:  # noqa: BLE001  the others must still be answered
             FAULTS.note("publish", fault)
 

@@ -16,7 +16,6 @@ import heapq
 import secrets
 import threading
 from bisect import bisect_right
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import groupby, islice
@@ -73,7 +72,7 @@ class TopicDirectory:
         """Numbers mean nothing after a restart, or at another relay."""
         self._generation: int | None = 0 if self._names == stored else None
         """The store's, while it has a row for each name."""
-        self._giving: Counter[NamespaceId] = Counter()
+        self._giving: dict[NamespaceId, int] = {}
         """Publishes under way, by topic."""
         self._unproven: set[NamespaceId] = set()
         """Those of their topics that were new, and may never get a message."""
@@ -145,44 +144,52 @@ class TopicDirectory:
     def giving(
         self, names: Iterable[str], topics: Collection[NamespaceId] | None = None
     ) -> Iterator[None]:
-        """Enclose the storing of messages, which may be refused; their names stay meanwhile.
+        """`hold` names for the length of a block."""
+        held = self.hold(names, topics)
+        try:
+            yield
+        finally:
+            self.release(held)
+
+    def hold(
+        self, names: Iterable[str], topics: Collection[NamespaceId] | None = None
+    ) -> Collection[NamespaceId]:
+        """Take names while their messages are stored or refused; `release` the result then.
 
         Args:
-            names: What came with them.
+            names: What came with the messages.
             topics: Those of the messages; other names are ignored.
 
         """
         named = self._by_id(names)
         if topics is not None:
-            named = {topic: named[topic] for topic in named.keys() & topics}
+            for other in named.keys() - topics:
+                del named[other]
         with self._lock:
             new = self._add(named)
             self._unproven.update(new)
             for topic in named:
-                self._giving[topic] += 1
-        try:
-            self._report(new)
-            yield
-        finally:
-            with self._lock:
-                self._release(named)
+                self._giving[topic] = self._giving.get(topic, 0) + 1
+        self._report(new)
+        return named
+
+    def release(self, topics: Iterable[NamespaceId]) -> None:
+        """End a `hold`; a new name of which no message was stored is forgotten."""
+        unused = []
+        with self._lock:
+            for topic in topics:
+                self._empty.discard(topic)
+                if others := self._giving.pop(topic) - 1:
+                    self._giving[topic] = others
+                elif topic in self._unproven:
+                    self._unproven.remove(topic)
+                    unused.append(topic)
+            if unused:
+                self._forget(unused)
 
     def _by_id(self, names: Iterable[str]) -> dict[NamespaceId, str]:
         ids = self._ids
         return {ids.get(x) or topic_namespace(x): x for x in names if x in ids or is_name(x)}
-
-    def _release(self, topics: Iterable[NamespaceId]) -> None:
-        unused = []
-        for topic in topics:
-            self._empty.discard(topic)
-            self._giving[topic] -= 1
-            if not self._giving[topic]:
-                del self._giving[topic]
-                if topic in self._unproven:
-                    self._unproven.remove(topic)
-                    unused.append(topic)
-        if unused:
-            self._forget(unused)
 
     def sweep(self, *, refilling: bool = False) -> None:
         """Forget the names that had no head at this call and at the one before.

@@ -89,8 +89,11 @@ class LinkTable:
 
     def receivers(self, topic: NamespaceId, name: str) -> int:
         """Return how many peers get a topic's messages by their links now."""
-        backlogs = (each for each in self.backlogs.values() if each.attached and each.cursor)
-        return sum(each.selection.share(topic, name) is Share.WHOLE for each in backlogs)
+        count = 0
+        for each in self.backlogs.values():
+            if each.attached and each.cursor and each.selection.share(topic, name) is Share.WHOLE:
+                count += 1
+        return count
 
     def expects(self, by_pattern: bool) -> bool:
         """Return whether a link may yet fill the gaps of a topic; no catch-up fills a pattern's."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,15 @@ def put(store: RelayStore, header: MsgHeader) -> None:
     store.put_many([message], NOW_MS)
 
 
+@contextmanager
+def guarded(guard, headers, verdicts):
+    locks = guard.lock(headers, verdicts)
+    guard.refuse_rivals(headers, verdicts)
+    yield verdicts
+    for lock in locks:
+        lock.release()
+
+
 def test_of_many_at_once_one_is_first(store: RelayStore) -> None:
     """Threads that look at the same moment do not all find the slot free."""
     firsts = SlotGuard(store)
@@ -46,7 +56,7 @@ def test_of_many_at_once_one_is_first(store: RelayStore) -> None:
 
     def publish(header: MsgHeader) -> None:
         begin.wait()
-        with firsts.guarded([header], [ACCEPTED]) as (verdict,):
+        with guarded(firsts, [header], [ACCEPTED]) as (verdict,):
             if verdict.accepted:
                 put(store, header)
                 stored.append(header)
@@ -69,11 +79,11 @@ def test_the_first_of_a_batch_stays_and_a_repetition_passes(store: RelayStore) -
     one, other = rivals(2)
     wrong = reject(Code.POLICY_VIOLATION, "no")
 
-    with firsts.guarded([one, other, one, other], [ACCEPTED, ACCEPTED, ACCEPTED, wrong]) as found:
+    with guarded(firsts, [one, other, one, other], [ACCEPTED, ACCEPTED, ACCEPTED, wrong]) as found:
         assert [verdict.code for verdict in found] == [
             Code.OK, Code.CONTENTION, Code.OK, Code.POLICY_VIOLATION,
         ]  # fmt: skip
         put(store, one)
-    with firsts.guarded([other, one], [ACCEPTED, ACCEPTED]) as found:
+    with guarded(firsts, [other, one], [ACCEPTED, ACCEPTED]) as found:
         assert [verdict.code for verdict in found] == [Code.CONTENTION, Code.OK]
     store.close()

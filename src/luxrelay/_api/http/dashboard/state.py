@@ -210,22 +210,22 @@ def preview_json(message: Preview, name_of: Callable[[NamespaceId], str]) -> dic
             text = preview.decode()
         except UnicodeDecodeError as error:
             # A cut inside the last letter is no reason to show hex.
-            cut = len(preview) - error.start < 4 and message.blob_len > size + len(preview)
+            cut = len(preview) - error.start < 4 and message.header.blob_len > size + len(preview)
             text = preview[: error.start].decode() if cut else None
         if text is not None and not all(c.isprintable() or c in "\n\t" for c in text):
             text = None
     return {
-        "id": to_hex(message.namespace_id),
+        "id": to_hex(message.header.namespace_id),
         "topic": name_of(message.parent)[:TOPIC_CHARS_MAX],
         "topicId": to_hex(message.parent),
-        "seq": message.seq,
-        "timestamp": message.timestamp,
+        "seq": message.header.seq,
+        "timestamp": message.header.timestamp,
         "storedAt": message.stored_at,
-        "sender": to_hex(message.sender),
-        "bytes": message.blob_len - size,
+        "sender": to_hex(message.header.sender_address),
+        "bytes": message.header.blob_len - size,
         "text": text,
         "hex": None if preview is None or text is not None else preview[:32].hex(),
-        "door": message.door,
+        "door": message.origin.value,
         **({"envelope": _envelope_json(envelope)} if envelope else {}),
     }
 

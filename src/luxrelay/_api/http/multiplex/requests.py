@@ -25,12 +25,11 @@ from luxrelay._api.http.request_bodies import items_of_json
 from luxrelay._api.http.stream_counters import StreamCounters
 from luxrelay._limits.cost import Price
 from luxrelay._relay.access.auth import Caller
-from luxrelay._relay.commit.queue import PublishOutcome, PublishRequest
-from luxrelay._relay.commit.repeats import Receipts
+from luxrelay._relay.commit.request import PublishOutcome, PublishRequest
 from luxrelay._relay.queries import LaneState
 from luxrelay._relay.relay import Relay
-from luxrelay._relay.replication.replicas import Decode, shortfall_error
-from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
+from luxrelay._relay.replication.replicas import shortfall_error
+from luxrelay.bus._storage_receipt import ReplicatedAnswer
 from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.sync import PublishItem
 
@@ -48,6 +47,50 @@ CANCELLED: Final = Exception("cancelled")
 _CONFLICT: Final = "gateway.conflict"
 
 
+class _PublishCall:
+    """A ``publish`` frame between its arrival and its reply; raises `GatewayError` if invalid."""
+
+    __slots__ = ("_body", "_ready", "_relay", "caller", "corrected", "frame", "replicas", "reply")
+
+    def __init__(
+        self, relay: Relay, caller: Caller, frame: Publish, body: memoryview | None, reply: Reply
+    ) -> None:
+        self._relay, self._body = relay, body
+        self.caller, self.frame, self.reply = caller, frame, reply
+        self._ready = relay.parts.fitness.current.ready  # before the heads that it vouches for
+        self.replicas = request_of_json(frame.replication) if frame.replication else None
+        if body is None:
+            body = memoryview(ascii(frame.messages).encode() if frame.publisher else b"")
+        self.corrected = relay.repeats.begin(caller.key, frame.publisher, body)
+
+    def decode(self) -> Sequence[PublishItem]:
+        """Return the messages, unless a lane that should be empty is not; in a worker thread."""
+        empty = [(each.parent, each.lane) for each in self.frame.lanes if each.empty]
+        if empty and not (self._relay.queries(self.caller).are_empty(empty) and self._ready):
+            raise GatewayError(
+                "a lane is not empty, or the relay is not ready to tell; nothing was stored",
+                where="publish.lanes",
+                hint="sign again after the heads in this problem",
+                code=_CONFLICT,
+            )
+        items_max = self._relay.config.publish_items_max
+        if self._body is None:
+            return items_of_json(self.frame.messages, items_max)
+        return items_of_bytes(self._body, items_max)
+
+    def outcome(self, answer: PublishOutcome) -> Outcome:
+        """Return the relay's answer as that of the frame."""
+        if isinstance(answer, Exception):
+            if isinstance(answer, GatewayError):  # refused before anything was stored
+                self.corrected(())
+            return answer, {}
+        if isinstance(answer, ReplicatedAnswer):
+            assert self.replicas is not None
+            members = answer_json(answer, self.corrected(answer.receipts))
+            return shortfall_error(answer, self.replicas), members
+        return None, {"receipts": [each.to_json() for each in self.corrected(answer)]}
+
+
 class MultiplexRequests:
     """The requests that are under way; create it in the session's task, and `finish` it there."""
 
@@ -60,7 +103,7 @@ class MultiplexRequests:
         self._nursery = nursery
         self._context = copy_context()
         """Says who pays; a commit calls back without it."""
-        self._submitted: set[PublishRequest] = set()
+        self._submitted: dict[_PublishCall, PublishRequest] = {}
         self._finished: trio.Event | None = None
         self._named: tuple[Caller, Caller] | None = None
         """The last caller, without and with the topics of its request."""
@@ -69,7 +112,7 @@ class MultiplexRequests:
         """Withdraw the publishes that still wait, and return when the others are announced."""
         if self._submitted:
             self._finished = trio.Event()
-            for request in self._submitted:
+            for request in self._submitted.values():
                 request.withdrawn = True
             with trio.CancelScope(shield=True):
                 await self._finished.wait()
@@ -88,97 +131,40 @@ class MultiplexRequests:
         """Publish the messages of a frame, or those in the ``body`` of a binary one."""
         try:
             caller = self._naming(caller, frame.lanes, frame.topics)
-            decode = self._decoder(caller, frame, body)
-            if body is None:
-                body = memoryview(ascii(frame.messages).encode() if frame.publisher else b"")
-            stored = partial(self._on_stored, caller, frame.lanes, reply)
-            wanted = request_of_json(frame.replication) if frame.replication else None
-            corrected = self._relay.repeats.begin(caller.key, frame.publisher, body)
-            self._submit(caller, decode, size_bytes, wanted, corrected=corrected, reply=stored)
+            call = _PublishCall(self._relay, caller, frame, body, reply)
+            done = partial(self._answer, call)
+            try:
+                self._submitted[call] = self._relay.submit(
+                    caller, call.decode, size_bytes, done, replicas=call.replicas, hold=False
+                )
+            except GatewayError:
+                call.corrected(())
+                raise
         except Exception as error:  # noqa: BLE001  even a bug fails only its own request
             reply(error, {})
 
-    def _decoder(self, caller: Caller, frame: Publish, body: memoryview | None) -> Decode:
-        items_max = self._relay.config.publish_items_max
-        empty = [(each.parent, each.lane) for each in frame.lanes if each.empty]
-        ready = self._relay.parts.fitness.current.ready  # before the heads that it vouches for
-
-        def decode() -> Sequence[PublishItem]:
-            if empty and not (self._relay.queries(caller).are_empty(empty) and ready):
-                raise GatewayError(
-                    "a lane is not empty, or the relay is not ready to tell; nothing was stored",
-                    where="publish.lanes",
-                    hint="sign again after the heads in this problem",
-                    code=_CONFLICT,
-                )
-            if body is None:
-                return items_of_json(frame.messages, items_max)
-            return items_of_bytes(body, items_max)
-
-        return decode
-
-    def _submit(
-        self,
-        caller: Caller,
-        decode: Decode,
-        size_bytes: int,
-        wanted: ReplicaRequest | None,
-        *,
-        corrected: Callable[[Receipts], Receipts],
-        reply: Reply,
-    ) -> None:
-        def done(answer: PublishOutcome | ReplicatedAnswer) -> None:
-            self._submitted.remove(request)
-            if self._finished is not None and not self._submitted:
-                self._finished.set()
-            if isinstance(answer, ReplicatedAnswer):
-                assert wanted is not None
-                members = answer_json(answer, corrected(answer.receipts))
-                reply(shortfall_error(answer, wanted), members)
-            elif isinstance(answer, Exception):
-                if isinstance(answer, GatewayError):  # refused before anything was stored
-                    corrected(())
-                reply(answer, {})
-            else:
-                reply(None, {"receipts": [each.to_json() for each in corrected(answer)]})
-
-        relay = self._relay
-        try:
-            request = (
-                relay.submit(caller, decode, size_bytes, done, hold=False)
-                if wanted is None
-                else relay.submit_replicated(caller, decode, size_bytes, wanted, done, hold=False)
-            )
-            self._submitted.add(request)
-        except GatewayError:
-            corrected(())
-            raise
-
-    def _on_stored(
-        self,
-        caller: Caller,
-        lanes: Sequence[LaneEntry],
-        reply: Reply,
-        error: Exception | None,
-        members: Members,
-    ) -> None:
+    def _answer(self, call: _PublishCall, answer: PublishOutcome) -> None:
         """Reply, with the state of the lanes if the client has to sign again."""
-        receipts = members.get("receipts", ())
+        del self._submitted[call]
+        if self._finished is not None and not self._submitted:
+            self._finished.set()
+        error, members = call.outcome(answer)
+        receipts, lanes = members.get("receipts", ()), call.frame.lanes
         self._counters.published += len(receipts)
         conflict = isinstance(error, GatewayError) and error.code == _CONFLICT
         stored = not lanes or all(each["stored"] for each in receipts)
         # Heads wait at the start barrier, and would hold the receipts there.
         if not lanes or (not conflict and (stored or self._relay.parts.ingest.barrier.left_ms())):
-            reply(error, members)
+            call.reply(error, members)
             return
 
         async def describe() -> Outcome:
             with suppress(*(() if conflict else (LuxRelayError,))):  # receipts must get through
-                return error, members | await self._describe(caller, lanes)
+                return error, members | await self._describe(call.caller, lanes)
             return error, members
 
-        self._relay.rates.account(caller).settle(Price.REQUEST)  # its frame paid for no task
-        self._start(describe, reply)
+        self._relay.rates.account(call.caller).settle(Price.REQUEST)  # its frame paid for no task
+        self._start(describe, call.reply)
 
     def _start(self, call: Callable[[], Awaitable[Outcome]], reply: Reply) -> None:
         async def run() -> None:
