@@ -20,6 +20,7 @@ FOLDER = Path(__file__).resolve().parent
 PARTS = {
     "defaults": ("defaults",),
     "shapes": ("shapes",),
+    "release": ("release",),
     "group": ("group",),
     "crowd": ("crowd",),
     "fleet": ("fleet",),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -21,10 +22,11 @@ START_S = 600.0
 
 
 class RelayProcess:
-    """The relay of a folder with a ``relay.toml``."""
+    """The relay of a folder with a ``relay.toml``; ``source`` has another tree's package."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, source: Path | None = None) -> None:
         self.folder = folder
+        self.variables = os.environ | ({} if source is None else {"PYTHONPATH": str(source)})
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> tuple[RuntimeInfo, float]:
@@ -34,7 +36,7 @@ class RelayProcess:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "luxrelay", "node", "run", "--config",
                  str(self.folder / "relay.toml")],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.variables,
             )  # fmt: skip
         while time.perf_counter() - began < START_S:
             runtime = read_runtime(self.folder / "data")

@@ -134,7 +134,7 @@ async def measure(system: System, shape: Shape, scale: float) -> Figure:
 
 
 def measure_round(
-    folder: Path, names: Sequence[str], scale: float, *, alone: bool
+    folder: Path, names: Sequence[str], scale: float, *, alone: bool, source: Path | None = None
 ) -> dict[str, list[Any]]:
     """Return our figure of each shape and, unless ``alone``, JetStream's."""
     os.environ["XDG_STATE_HOME"] = str(folder / "state")
@@ -142,12 +142,11 @@ def measure_round(
     for replicated in (False, True):
         wanted = [name for name in names if EVERY[name].replicated == replicated]
         compared = [x for x in wanted if not alone and (x in SHAPES or LOADS[x].compared)]
-        for servers, some in ((our_servers, wanted), (their_servers, compared)):
+        ours = partial(our_servers, source=source)
+        for whose, servers, some in (("ours", ours, wanted), ("theirs", their_servers, compared)):
             if not some:
                 continue
-            with servers(
-                folder / f"{servers.__name__}-{replicated}", replicated=replicated
-            ) as system:
+            with servers(folder / f"{whose}-{replicated}", replicated=replicated) as system:
                 for name in some:
                     work = (
                         measure(system, SHAPES[name], scale)

@@ -183,13 +183,13 @@ def _start(relay: RelayProcess) -> str:
 
 
 @contextmanager
-def our_servers(folder: Path, *, replicated: bool) -> Iterator[Ours]:
+def our_servers(folder: Path, *, replicated: bool, source: Path | None = None) -> Iterator[Ours]:
     """Run the three relays that ``luxrelay cluster init`` writes, or the first without peers."""
     command = [sys.executable, "-m", "luxrelay", "cluster", "init", "--out", str(folder)]
     command += ["--port", str(_free_port()), *(f"--topic=/bench/1/{each}" for each in TOPICS)]
     command += [] if replicated else ["--relays=2", "--pattern=/bench/**"]
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-    relays = [RelayProcess(folder / f"relay-{x}") for x in ("123" if replicated else "1")]
+    relays = [RelayProcess(folder / f"relay-{x}", source) for x in ("123" if replicated else "1")]
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=relays[0].variables)
     if not replicated:
         path = relays[0].folder / "relay.toml"
         path.write_text(re.sub(r"(?m)^peers = .*\n", "", path.read_text()))

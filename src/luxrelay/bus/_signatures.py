@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import repeat
 from typing import Final
 
 from luxrelay.bus import _ed25519
@@ -27,7 +28,7 @@ def verify_headers(headers: Iterable[MsgHeader], network: str = "") -> list[bool
     Raises:
         BusArgumentError: ``network`` is not a network's name.
     """
-    return verify_signatures(signed_by_sender(header, network) for header in headers)
+    return verify_signatures(map(signed_by_sender, headers, repeat(network)))
 
 
 def signed_by_sender(header: MsgHeader, network: str = "") -> _ed25519.Signed:

@@ -428,19 +428,22 @@ class RateLimiter:
         namespaces: dict[bytes, _Claim] = {}
         senders: dict[bytes, _Claim] = {}
         for namespace_id, sender, size, given in messages:
+            whole.count += 1
+            whole.size += size
+            own = senders.get(sender) or senders.setdefault(sender, _Claim(config.sender))
+            own.count += 1
+            own.size += size
+            if given is None and trusted and self._trusted_skip_namespaces:
+                continue
             rate = given or config.namespace
             shared = namespaces.get(namespace_id) or namespaces.setdefault(
                 namespace_id, _Claim(rate)
             )
             if shared.rate is not rate:  # two policies are in force
                 return None
-            own = senders.get(sender) or senders.setdefault(sender, _Claim(config.sender))
-            for claim in (whole, shared, own):
-                claim.count += 1
-                claim.size += size
+            shared.count += 1
+            shared.size += size
         found = {self._everything: {b"": whole}}
-        if trusted and self._trusted_skip_namespaces:
-            namespaces = {k: v for k, v in namespaces.items() if v.rate is not config.namespace}
         if namespaces:
             found[self._namespaces] = namespaces
         if not (trusted and self._trusted_skip_senders):

@@ -512,6 +512,8 @@ ADMISSION_RULES: Final = (_FEE_FORM, _REMOVED, _WRITER, _WRITER_UNKNOWN)
 _VERIFIABLE: Final = (_KZG, _SCHEME)
 _LANE_RULES: Final = frozenset({*VALIDITY_RULES, *_VERIFIABLE, _POLICY, _UNLISTED})
 """Without closures, these ask of a header only its lane, sender, policy, flags and fee."""
+_OPTIONAL_RULES: Final = frozenset({_DUPLICATE, _CONTENTION, _RATE})
+"""These ask what a context may omit; a relay leaves that to its store and its rate limits."""
 _NOW: Final = (_LIVE_CLOCK, _AHEAD, _FINALIZED, *ORDER_RULES, _DUPLICATE, _CONTENTION, _RATE)
 RELAYED_RULES: Final = (*VALIDITY_RULES, *_VERIFIABLE, _UNLISTED, *_NOW)
 """Gossip from a configured peer, which has admitted it, before the signature."""

@@ -108,12 +108,16 @@ class Charges(trio.abc.Instrument):
             return
         opened = Account(payer, seen=self.accepted)
         self._open.add(opened)
+        trio.lowlevel.add_instrument(self)  # only now, because it slows every step of every task
         token = _ACCOUNT.set(opened)
         try:
             yield opened
         finally:
             _ACCOUNT.reset(token)
             self._open.remove(opened)
+            if not self._open:
+                trio.lowlevel.remove_instrument(self)
+                self._running = None
             if self._of_peer.get(opened.peer) is opened:
                 del self._of_peer[opened.peer]
             self.meter.settle(opened.payer, opened.due())

@@ -266,8 +266,6 @@ class RelayHost:
             with inner:
                 await TrioManager.run_service(self._swarm)
 
-        if self.charges.meter is not None:
-            trio.lowlevel.add_instrument(self.charges)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve)
             try:
@@ -284,8 +282,6 @@ class RelayHost:
                 with shielded():
                     await self._registry.cut_all()
                 inner.cancel()
-                if self.charges.meter is not None:
-                    trio.lowlevel.remove_instrument(self.charges)
         if refused is not None:
             raise refused
 

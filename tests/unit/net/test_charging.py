@@ -103,7 +103,6 @@ async def test_every_task_of_a_connection_is_charged_and_the_debt_is_waited_for(
 ) -> None:
     """Tasks that it starts too; what is owed is paid by time, counted, and logged once."""
     charges, clock = make()
-    trio.lowlevel.add_instrument(charges)
 
     async def work() -> None:
         clock.now += 0.3
@@ -125,7 +124,6 @@ async def test_every_task_of_a_connection_is_charged_and_the_debt_is_waited_for(
             await charges.turn(paying, lambda: False)
         expected = (0.6e6 * STEP_FACTOR + OPENED_US - 100_000) / 100_000
         assert trio.current_time() - began == pytest.approx(expected, abs=0.06)
-    trio.lowlevel.remove_instrument(charges)
     assert charges.held == 1
     assert [each.getMessage() for each in caplog.records] == [
         "not read from for a while: gossip of 192.0.2.1 costs too much"
@@ -136,17 +134,13 @@ async def test_every_task_of_a_connection_is_charged_and_the_debt_is_waited_for(
 async def test_a_step_is_charged_once_however_many_hosts_share_the_loop() -> None:
     """By the host that the connection came to; three in one process made it three times as dear."""
     charges, clock = make()
-    hosts = [charges, *(Charges(charges.meter, clock) for _ in range(2))]
-    for each in hosts:
-        trio.lowlevel.add_instrument(each)
-    with charges.of("192.0.2.1") as paying:
+    second, third = (Charges(charges.meter, clock) for _ in range(2))
+    with second.of("192.0.2.2"), third.of("192.0.2.3"), charges.of("192.0.2.1") as paying:
         assert paying is not None
         await trio.lowlevel.checkpoint()
         clock.now += 0.3
         await trio.lowlevel.checkpoint()
         assert paying.spent_us == pytest.approx(0.3e6 * STEP_FACTOR + OPENED_US)
-    for each in hosts:
-        trio.lowlevel.remove_instrument(each)
 
 
 class Ticking(Clock):
@@ -163,7 +157,6 @@ async def test_connections_that_are_held_owe_no_more_for_waiting() -> None:
     config = CostConfig(stranger_us_per_s=40_000.0, stranger_burst_us=1.0)
     meter = SharedMeter(config, trio.current_time)
     charges = Charges(meter, Ticking())
-    trio.lowlevel.add_instrument(charges)
     meter.settle(PAYER, 50_000.0)
 
     async def connection() -> None:
@@ -176,7 +169,6 @@ async def test_connections_that_are_held_owe_no_more_for_waiting() -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(8):
                 nursery.start_soon(connection)
-    trio.lowlevel.remove_instrument(charges)
     assert charges.held == 8
     assert trio.current_time() - began < 3
 

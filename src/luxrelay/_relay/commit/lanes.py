@@ -26,6 +26,7 @@ from luxrelay.bus.limits import Rate
 from luxrelay.bus.policy import NamespacePolicy, WritersMode
 from luxrelay.bus.semantics import (
     _LANE_RULES,
+    _OPTIONAL_RULES,
     ADMISSION_RULES,
     FREE_ONLY,
     PEER_SYNC_RULES,
@@ -54,7 +55,7 @@ class RuleTable:
 
     def __init__(self, rules: tuple[ContextRule, ...], *, live: bool, vouched: bool) -> None:
         self.all, self.live, self.vouched = rules, live, vouched
-        self.of_message = tuple(each for each in rules if each not in _LANE_RULES)
+        self.of_message = tuple(each for each in rules if each not in _LANE_RULES | _OPTIONAL_RULES)
         admission = () if vouched else (*ADMISSION_RULES, *PROVEN_RULES)
         self.of_lane = (*(each for each in rules if each in _LANE_RULES), *admission)
 

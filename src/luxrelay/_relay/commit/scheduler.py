@@ -147,8 +147,11 @@ class CommitScheduler(Generic[Request]):
         """
         payer = request.payer
         stage, line = self._routes[kind, payer.known]
-        # An empty request has a cost too.
-        size_bytes, now = request.size_bytes or 1, self._clock()
+        now = self._clock()
+        if stage.free and not (request.replicated or stage.has_waiting()):
+            self._begin(stage, [request], now)
+            return
+        size_bytes = request.size_bytes or 1  # an empty request has a cost too
         new = LineEntry(
             request, payer.name, request.connection, size_bytes, now, request.replicated
         )
@@ -178,7 +181,7 @@ class CommitScheduler(Generic[Request]):
         return end
 
     def _advance(self, stage: _Stage[Request]) -> None:
-        while stage.free and stage.has_waiting():
+        while stage.free:
             now, group, late = self._clock(), [], []
             if stage.linger_s(now):
                 break
@@ -188,8 +191,7 @@ class CommitScheduler(Generic[Request]):
                     group += [each.request for each in taken]
                     late += [(refused, line)] if refused else []
             if group:
-                stage.free -= 1
-                self._start(group, stage.kind, partial(self._ended, stage, now))
+                self._begin(stage, group, now)
             for refused, line in late:
                 why = f"publish requests wait for over {1000 * self._wait_s:,.0f} ms"
                 self._refuse_all(refused, line, why)
@@ -198,10 +200,15 @@ class CommitScheduler(Generic[Request]):
         if stage.free and stage.has_waiting():
             self._watch(stage)
 
+    def _begin(self, stage: _Stage[Request], group: list[Request], now: float) -> None:
+        stage.free -= 1
+        self._start(group, stage.kind, partial(self._ended, stage, now))
+
     def _ended(self, stage: _Stage[Request], began: float) -> None:
         self._load.note_commit(began)
         stage.free += 1
-        self._advance(stage)
+        if stage.has_waiting():
+            self._advance(stage)
 
     def _watch(self, stage: _Stage[Request]) -> None:
         """Let time open a window or refuse what waits for it, while peers confirm nothing."""

@@ -21,8 +21,8 @@ from luxrelay.bus import (
     NamespaceId,
     Verdict,
 )
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.verdict import ignore
-from luxrelay.store import NamespaceHead
 
 STRIPES: Final = 64
 """Locks that all namespaces share."""
@@ -32,8 +32,8 @@ TAKEN: Final = ignore(Code.CONTENTION, "the sender has put another message into 
 class SlotStore(Protocol):
     """What the guard needs of a store."""
 
-    def head(self, namespace_id: NamespaceId) -> NamespaceHead:
-        """Return a namespace's head."""
+    def predecessor(self, namespace_id: NamespaceId, seq: int) -> tuple[int, int] | None:
+        """Return sequence and timestamp of the nearest message before a slot, or None."""
 
     def slot_holders(self, namespace_id: NamespaceId, seq: int) -> Mapping[bytes, ContentId]:
         """Return the senders that compete for a slot, each with the content that is kept."""
@@ -66,9 +66,9 @@ class SlotGuard:
                 continue
             name, seq, content_id = header.namespace_id, header.seq, header.content_id
             if name not in latest:
-                latest[name] = self._store.head(name).latest_seq
+                latest[name] = (self._store.predecessor(name, MAX_U64) or (0, 0))[0]
             if (name, seq) not in slots:
-                known = seq <= latest[name]
+                known = not latest[name] < seq < MAX_U64
                 slots[name, seq] = dict(self._store.slot_holders(name, seq)) if known else {}
             if slots[name, seq].setdefault(header.sender_pub_key, content_id) != content_id:
                 verdicts[row] = TAKEN

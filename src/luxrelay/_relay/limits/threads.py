@@ -9,12 +9,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 from outcome import Error, Outcome, capture
 
 Result = TypeVar("Result")
+_UNLESS_ENDED: Final = suppress(trio.RunFinishedError)
 
 
 def start_in_thread(call: Callable[[], Result], done: Callable[[Outcome[Result]], object]) -> None:
@@ -22,7 +23,7 @@ def start_in_thread(call: Callable[[], Result], done: Callable[[Outcome[Result]]
     token = trio.lowlevel.current_trio_token()
 
     def deliver(outcome: Outcome[Result]) -> None:
-        with suppress(trio.RunFinishedError):
+        with _UNLESS_ENDED:
             token.run_sync_soon(done, outcome)
 
     trio.lowlevel.start_thread_soon(call, deliver)

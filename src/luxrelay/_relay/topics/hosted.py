@@ -26,7 +26,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -45,6 +45,8 @@ from luxrelay.errors import GatewayError, LuxRelayError, NodeError, PolicyError
 
 REMEMBERED_MAX: Final = 16_384
 """Answers remembered; beyond it the one not needed for longest is forgotten."""
+_MATCHES_KEPT: Final = 4_096
+"""Topics whose match with the patterns, and whose default policy, are cached."""
 FOLLOWED_FILE: Final = "followed.json"
 """Where the data folder keeps what is followed at run time."""
 DOCUMENTS_MAX: Final = 64
@@ -118,6 +120,8 @@ class HostedNamespaces:
         self._index: PatternIndex[bool] = PatternIndex()
         for pattern in self.patterns:
             self._index.add(pattern, True)
+        self._match = lru_cache(_MATCHES_KEPT)(self._index.match)
+        """The patterns never change, and each message asks about its topic."""
         self.set_aside: Path | None = None
         """Where a file that could not be read was moved to."""
         self.changed: Observers[HostedNamespace, bool] = Observers()
@@ -180,7 +184,7 @@ class HostedNamespaces:
 
     def matches(self, name: str) -> bool:
         """Return whether a pattern matches a name."""
-        return bool(self._index.match(name)) and is_name(name)
+        return bool(self._match(name)) and is_name(name)
 
     def carries_name(self, name: str) -> bool:
         """Return whether the relay accepts the messages of a topic that is named to it."""
@@ -195,7 +199,7 @@ class HostedNamespaces:
         if not self.patterns or namespace in self._parents:
             return False
         name = self._names.get(namespace) if mentioned else self._names.name_of(namespace)
-        return bool(name) and bool(self._index.match(name))
+        return bool(name) and bool(self._match(name))
 
     def _needs_no_mesh(self, namespace: NamespaceId, *, mentioned: bool = False) -> bool:
         # An open relay joins a peer's mesh as it would without the pattern.
@@ -233,10 +237,12 @@ class HostedNamespaces:
 
         It does by a pattern or if it is open, but not for a lane, which has its parent's policies.
         """
-        accepted = self.everything or self.by_pattern(namespace, mentioned=mentioned)
-        if not accepted or self._parent_held(namespace) not in {None, namespace}:
-            return frozenset()
-        return frozenset({default_policy_hash(namespace)})
+        # What has a name is a topic; only for another namespace must the store be asked.
+        if self.by_pattern(namespace, mentioned=mentioned) or (
+            self.everything and self._parent_held(namespace) in {None, namespace}
+        ):
+            return _default_hashes(namespace)
+        return frozenset()
 
     def parent_of(self, header: MsgHeader, named: bytes = b"") -> NamespaceId | None:
         """Return the namespace that a header belongs to; None when the node does not carry it.
@@ -585,3 +591,8 @@ def _entry(value: dict[str, Any]) -> HostedNamespace:
         origin=origin,
         documents=documents,
     )
+
+
+@lru_cache(_MATCHES_KEPT)
+def _default_hashes(namespace: NamespaceId) -> frozenset[bytes]:
+    return frozenset({default_policy_hash(namespace)})

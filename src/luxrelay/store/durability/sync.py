@@ -163,9 +163,10 @@ class Durable:
             raise
         finally:
             self.under_way = None
-        with self._state:
-            self._synced = covered
-            self._state.notify_all()
+        self._synced = covered
+        if self._thread is not None:  # in the other modes each waiter syncs by itself
+            with self._state:
+                self._state.notify_all()
 
     def _run(self) -> None:
         while True:

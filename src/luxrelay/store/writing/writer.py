@@ -23,7 +23,6 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
-from luxrelay.bus import constants as c
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.finality import FinalityRow
 from luxrelay.bus.seq_ranges import SeqRanges
@@ -597,10 +596,7 @@ def split_groups(
     messages: Sequence[IncomingMessage], messages_max: int, bytes_max: int
 ) -> Iterator[Sequence[IncomingMessage]]:
     """Yield ``messages`` in runs within both bounds, at least one message each."""
-    # An upper bound spares the usual small put from encoding every header to measure it.
-    whole = len(messages) * c.MAX_HEADER_BYTES + sum([len(each.blob or b"") for each in messages])
-    whole += sum([len(each.sidecar) for each in messages if each.sidecar])
-    if 0 < len(messages) <= messages_max and whole <= bytes_max:
+    if len(messages) == 1:
         yield messages
         return
     start = size = 0

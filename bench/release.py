@@ -1,0 +1,103 @@
+"""The relay of this tree beside that of a release, in alternating rounds.
+
+Both serve this tree's client, with the shapes of `shapes` and new relays in each round. The tree
+that begins changes from round to round, and a row shows the round whose ratio is the median. The
+release is taken from the repository's history, and runs in this environment.
+
+Prints one JSON line a result; the exit code is 1 if a lone publish misses `LONE_CPU_MAX`.
+Usage: ``python bench/release.py [SHAPE ...] [--rounds 3] [--scale 1]``; ``LUXRELAY_BENCH_RELEASE``
+names another commit.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Sequence
+from operator import attrgetter
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rounds import median_round
+from shapes import measure_round
+from systems import Figure, parse_options
+
+ROOT = Path(__file__).resolve().parents[1]
+RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "5c3ce7e3")
+LONE_CPU_MAX = 0.7
+"""The relay's CPU time for a lone publish, as a part of the release's."""
+
+
+class Compared(NamedTuple):
+    """Which field of a shape's `Figure` is compared, and the ratio aimed at."""
+
+    field: str
+    unit: str
+    aim: float
+
+
+COMPARED = {
+    "publish": Compared("servers_us", "µs of the relay's CPU", 0.55),
+    "publish-replicated": Compared("servers_us", "µs of all relays' CPU", 0.7),
+    "most": Compared("rate", "messages/s", 1.5),
+    "most-replicated": Compared("rate", "messages/s", 1.5),
+}
+
+
+def unpack_release(folder: Path) -> Path:
+    """Return a folder with the release's package."""
+    command = ["git", "-C", str(ROOT), "archive", RELEASE, "src"]
+    done = subprocess.run(command, capture_output=True, check=False)
+    if done.returncode:
+        sys.exit(f"{RELEASE} is not in this clone's history: {done.stderr.decode().strip()}")
+    with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
+        archive.extractall(folder, filter="data")
+    return folder / "src"
+
+
+def result(name: str, rounds: Sequence[tuple[Figure, Figure]]) -> dict[str, Any]:
+    """Return the row of a shape; its ratio is this tree's figure over the release's."""
+    field, unit, aim = COMPARED[name]
+    value = attrgetter(field)
+    ours, theirs = median_round(rounds, value)
+    ratios = sorted(value(x) / value(y) for x, y in rounds)
+    return {
+        "part": "release",
+        "name": name,
+        "value": value(ours),
+        "unit": unit,
+        "against": f"{RELEASE}: {value(theirs):,.0f}; rounds {ratios[0]:.2f} to {ratios[-1]:.2f}",
+        "ratio": value(ours) / value(theirs),
+        "aim": aim,
+        "cpu_us": f"relays {ours.servers_us:,.0f}, those of the release {theirs.servers_us:,.0f}",
+    }
+
+
+def main() -> int:
+    """Measure and print."""
+    options = parse_options("this tree's relay beside that of a release", COMPARED)
+    rounds: dict[str, list[tuple[Figure, Figure]]] = {name: [] for name in options.shapes}
+    with tempfile.TemporaryDirectory() as home:
+        sources = ROOT / "src", unpack_release(Path(home))
+        for number in range(options.rounds):
+            found = {}
+            for source in sources[:: -1 if number % 2 else 1]:
+                with tempfile.TemporaryDirectory() as folder:
+                    found[source] = measure_round(
+                        Path(folder), options.shapes, options.scale, alone=True, source=source
+                    )
+            for name, pairs in rounds.items():
+                pairs.append((found[sources[0]][name][0], found[sources[1]][name][0]))
+    rows = {name: result(name, pairs) for name, pairs in rounds.items()}
+    for row in rows.values():
+        print(json.dumps(row), flush=True)
+    return int("publish" in rows and rows["publish"]["ratio"] > LONE_CPU_MAX)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
