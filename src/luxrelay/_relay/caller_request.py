@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+import trio
+
 from luxrelay._limits.cost import price_of_refused
 from luxrelay._limits.metering import PAYER
 from luxrelay._relay.access.auth import Caller, Scope, authorize, authorize_senders
@@ -34,9 +36,10 @@ class CallerRequest(PublishRequest):
         self._caller, self._rates, self._prepaid = caller, rates, prepaid
         self._advance_us = 0.0
 
-    def pay_in_advance(self, now: float) -> None:
+    def pay_in_advance(self) -> None:
         """Charge its bytes and its signatures; raises `GatewayError` if the caller is too fast."""
-        self._rates.publish(self._caller, self.size_bytes, now)
+        if not self._rates.prepaid_bytes(self._caller, self.size_bytes):
+            self._rates.publish(self._caller, self.size_bytes, trio.current_time())
         # The operator pays afterwards: only an untrusted caller would send forgeries in bulk.
         if not (self._prepaid or self._caller.trusted):
             self._advance_us = self._rates.signatures(self._caller, self.size_bytes)

@@ -281,7 +281,7 @@ class Relay:
             request.replicas = self.parts.replicas.open(replicas, owner, user=user)
             request.replicated = replicas.replicas > 1
         try:
-            request.pay_in_advance(trio.current_time())
+            request.pay_in_advance()
             self._commits.submit(request)
         except GatewayError as error:
             request.abandon(error)

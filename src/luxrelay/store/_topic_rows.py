@@ -62,9 +62,11 @@ class TopicRows:
             StoreError: the database takes no writes.
 
         """
-        self._recovery.try_again()
         if self._database.failed:
-            raise StoreError("the store takes no writes since one failed", hint="check the disk")
+            self._recovery.try_again()
+            if self._database.failed:
+                what = "the store takes no writes since one failed"
+                raise StoreError(what, hint="check the disk")
         return self._recovery.recovered
 
     def write(self, names: Mapping[NamespaceId, str], gone: Sequence[NamespaceId] = ()) -> None:

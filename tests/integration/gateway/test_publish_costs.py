@@ -1,35 +1,60 @@
 """What a publish request costs the relay beyond its message: calls of Python functions, writes."""
 
 import json
+import sys
 import threading
+import time
 from collections import Counter
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from statistics import median
 
 import pytest
+import trio
 from wsproto.events import BytesMessage
 
+import luxrelay
 from luxrelay._api.http.paid_reads import PaidReads
 from luxrelay._limits.metering import SharedMeter
+from luxrelay._relay.commit.rates import NodeRates
 from luxrelay.bus import SigningKey
+from luxrelay.bus.limits import LimitConfig, Rate
 from luxrelay.client import LaneSigner
 
 from .conftest import PARENT, TOPIC, now_ms
 from .test_group_commit import held, spy
 from .test_multiplexing import dial, signed  # noqa: F401  a fixture
 
+SOURCE = str(Path(luxrelay.__file__).parent)
+LONE_CALLS_MAX = {"operator": 366, "end user": 640}
+"""About 3 % above what they take. A lone publish runs on cold caches, so its time follows this."""
 WIDTH = 32
 REQUEST_CALLS_MAX = 205
 """It takes about 180, of which a third are trio's and the resuming of coroutines."""
 
 
 @pytest.fixture
-def calls():
-    """Count the calls in all threads that start from now on."""
-    found = Counter()
+def calls(monkeypatch):
+    """Count the calls in all threads that start from now on, and in trio's cached workers."""
+    found, start = Counter(), trio.lowlevel.start_thread_soon
 
     def profile(frame, event, _):
         if event == "call":
             found[frame.f_code] += 1
 
+    def profiled(work):
+        sys.setprofile(profile)
+        try:
+            return work()
+        finally:
+            sys.setprofile(None)
+
+    monkeypatch.setattr(
+        trio.lowlevel,
+        "start_thread_soon",
+        lambda work, *x, **y: start(partial(profiled, work), *x, **y),
+    )
     threading.setprofile(profile)
     yield found
     threading.setprofile(None)
@@ -60,6 +85,27 @@ def test_a_request_among_32_costs_little_more_than_its_message(calls, stand_with
     # The least of several, because timers of the relay fire during some.
     alone, shared = (min(calls_of_a_message(x) for _ in range(5)) for x in (clients, clients[:1]))
     assert alone - shared <= REQUEST_CALLS_MAX
+
+
+@pytest.mark.parametrize("kind", LONE_CALLS_MAX)
+def test_a_lone_publish_takes_few_calls(calls, stand_with, dial, kind):  # noqa: F811
+    stand = stand_with(SharedMeter(), requests_per_s=100_000, publish_bytes_per_s=2**30)
+    stand.validator._rates = NodeRates(LimitConfig(sender=Rate(1000)), time.monotonic)
+    announcer = stand.client_ingest._announcer
+    announcer.audience = replace(announcer.audience, is_there=lambda: False)
+    client = dial(stand, stand.token("publish", topics=[TOPIC] if kind == "end user" else []))
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+
+    def calls_of_a_publish():
+        frame = publish_frame(client, [signer.sign(bytes(100), now_ms())])
+        calls.clear()
+        client._socket.sendall(frame)
+        assert client.answer(1)["receipts"][0]["stored"]
+        stand.on_loop(bool)  # the loop has ended its turn
+        # Those of the standard library and of trio change with their versions.
+        return sum(n for code, n in calls.copy().items() if code.co_filename.startswith(SOURCE))
+
+    assert median(calls_of_a_publish() for _ in range(21)) <= LONE_CALLS_MAX[kind]
 
 
 def test_the_answers_of_one_group_leave_in_one_write(stand, dial, monkeypatch):  # noqa: F811

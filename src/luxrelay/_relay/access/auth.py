@@ -55,16 +55,14 @@ class Caller:
     """When its token was made, or else the earliest time that is possible; Unix milliseconds."""
     is_revoked: Callable[[], bool] = field(default=lambda: False, compare=False)
     """Returns True once its token, user or issuer's key is withdrawn; call it on the loop."""
+    trusted: bool = field(init=False, compare=False)
+    """Whether it has a token of the operator, and so skips the default message rates."""
+    user: bytes = field(init=False, compare=False)
+    """Its ``key`` if it has an end user's token, one that is limited to topics; else empty."""
 
-    @property
-    def trusted(self) -> bool:
-        """Whether it has a token of the operator, and so skips the default message rates."""
-        return bool(self.name) and self.topics is None
-
-    @property
-    def user(self) -> bytes:
-        """Its ``key`` if it has an end user's token, one that is limited to topics; else empty."""
-        return b"" if self.topics is None else self.key
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "trusted", bool(self.name) and self.topics is None)
+        object.__setattr__(self, "user", b"" if self.topics is None else self.key)
 
     @property
     def holder(self) -> str:

@@ -121,9 +121,10 @@ class ClientIngest:
         if fitness.refuses(Service.PUBLISH) and not _drains(batch, fitness):
             return Checked(_refused(batch, fitness), Origin.CLIENT, [], [])
         batch = self._with_sidecars(batch)
-        ask = self.barrier.hold if hold else self.barrier.verdict
-        if not (self.barrier.passed or (early := ask()).accepted):
-            return Checked(batch, Origin.CLIENT, [early] * len(batch), [])
+        if self.barrier.left_ms():
+            early = self.barrier.hold() if hold else self.barrier.verdict()
+            if not early.accepted:
+                return Checked(batch, Origin.CLIENT, [early] * len(batch), [])
         for rule in self._rules:
             batch = rule(batch)
         checked = self._ingest.check(batch, Origin.CLIENT)

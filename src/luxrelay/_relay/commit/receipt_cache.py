@@ -61,7 +61,7 @@ class ReceiptCache:
                     del self._by_slot[old.message_id]
                 self._shown.pop(digest, None)
                 self._traces.pop(digest, None)
-            return self._standing(receipt)
+            return receipt if before is None else self._standing(receipt)
 
     def trace(self, digest: bytes) -> MessageTrace | None:
         """Return what finds a message in the store; None for one that is not remembered."""

@@ -584,7 +584,7 @@ def _look_at_rates(
 ) -> dict[int, Weighed] | None:
     """Refuse the rows that are over a rate, and charge nothing.
 
-    Return what each row will take if they all fit together, and else None.
+    Return what each row will take if they may be charged together, and else None.
     """
     weighed: dict[int, Weighed] = {}
     trust = set()
@@ -598,7 +598,8 @@ def _look_at_rates(
                 run.record.rate,
             )
             trust.add(run.trusted)
-    if len(trust) == 1 and rates.fits(weighed.values(), trusted=trust.pop()):
+    # The look only spares the signatures of a flood, which the operator's clients do not send.
+    if batch.trusted or (len(trust) == 1 and rates.fits(weighed.values(), trusted=trust.pop())):
         return weighed
     for row in weighed:
         verdicts[row] = _rate_verdict(rates, batch.headers[row], runs[row])

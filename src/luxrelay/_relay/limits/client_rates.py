@@ -82,6 +82,14 @@ class Rates:
         own.requests -= 1
         return True
 
+    def prepaid_bytes(self, caller: Caller, size: int) -> bool:
+        """Do as `publish` does if that is covered by an advance; return whether it was."""
+        own = self._operator(caller)
+        if own is None or size > own.size_bytes:
+            return False
+        own.size_bytes -= size
+        return True
+
     def request_of(self, address: bytes) -> None:
         """Charge one request to a caller known only by its address; raises as `request`."""
         self.request(Caller(key=address, scopes=frozenset()), trio.current_time())
@@ -173,9 +181,9 @@ class Rates:
             GatewayError: there are not as many left (``gateway.rate``).
 
         """
-        if (own := self._operator(caller)) and size <= own.size_bytes:
-            own.size_bytes -= size
+        if self.prepaid_bytes(caller, size):
             return
+        own = self._operator(caller)
         bytes_per_s = caller.publish_bytes_per_s or self._config.publish_bytes_per_s
         whose = "the token's " if caller.publish_bytes_per_s else "gateway."
         limit = f"{whose}publish_bytes_per_s"

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import threading
+from typing import Final
 
 from luxrelay._limits.cost import Payer
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._limits.peer_meter import PeerMeter
 
+_CREDITED_MESSAGES: Final = 16
+_CREDITED_BYTES: Final = 16 * 1024
+"""Stored messages are credited in steps of either size, a small part of any reader's burst."""
 
-@dataclass(frozen=True, slots=True)
+
 class Meters:
-    """What a node's callers may cost."""
+    """What a node's callers may cost; any thread may call it."""
 
-    clients: SharedMeter
-    peers: PeerMeter
+    def __init__(self, clients: SharedMeter, peers: PeerMeter) -> None:
+        self.clients, self.peers = clients, peers
+        self._lock = threading.Lock()
+        self._messages = self._bytes = 0
 
     def take_from_client(self, payer: Payer, cost_us: float) -> float:
         """Charge a client and return 0, or return the seconds until it is out of debt."""
@@ -26,5 +32,11 @@ class Meters:
 
     def stored(self, messages: int, size_bytes: int) -> None:
         """Credit every address with one delivery of messages that the node has stored."""
+        with self._lock:
+            self._messages = messages = self._messages + messages
+            self._bytes = size_bytes = self._bytes + size_bytes
+            if messages < _CREDITED_MESSAGES and size_bytes < _CREDITED_BYTES:
+                return
+            self._messages = self._bytes = 0
         self.clients.stored(messages, size_bytes)
         self.peers.stored(messages, size_bytes)

@@ -104,12 +104,16 @@ def announcer_of(base: BaseParts, spread: Spread, globals_: GlobalTopics) -> Mes
     def is_standalone() -> bool:
         return alone and not gossip.has_had_peers
 
+    def linked(topic: NamespaceId) -> int:
+        links = base.links
+        return links.receivers(topic, base.names.name_of(topic)) if links.backlogs else 0
+
     audience = Audience(
         is_standalone=is_standalone,
         is_there=lambda: not (is_standalone() or gossip.all_are_direct()),
         is_gossiped=base.hosted.is_gossiped,
         peer_follows=base.peer_follows,
-        linked=lambda topic: base.links.receivers(topic, base.names.name_of(topic)),
+        linked=linked,
     )
     return MeshAnnouncer(
         base.identity,

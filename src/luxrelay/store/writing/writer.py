@@ -197,7 +197,6 @@ class StoreWriter:
         while self._bounds_blobs and self._blobs.excess():
             if self._trim_blobs(None, self._config.gc_chunk_size).done:
                 break
-        self._ledger.hot.forget_old(now_ms)
         for outcome in decided:
             self.counters.outcomes[outcome] += 1
         return decided
