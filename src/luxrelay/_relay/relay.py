@@ -6,11 +6,12 @@ loop; whatever blocks runs in a worker thread.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -31,7 +32,6 @@ from luxrelay._relay.limits.client_rates import Rates
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.queries import Policies, Queries
-from luxrelay._relay.replication.replicas import FAULTS
 from luxrelay._relay.subscriptions.budget import Owner
 from luxrelay._relay.subscriptions.patterns.subscriber import PatternSubscriptions
 from luxrelay._relay.subscriptions.sink import Sink
@@ -45,10 +45,13 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.errors import GatewayError, LuxRelayError
+from luxrelay.net.guarded import Faults
 from luxrelay.net.scopes import ReadyReport
 
 if TYPE_CHECKING:
     from luxrelay._relay.access.jwts import JwtVerifier
+
+_FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 
 
 class Relay:
@@ -71,7 +74,7 @@ class Relay:
         # Waiting requests count among the bodies, and WebSockets are closed when those are full.
         limits = QueueLimits(config.publish_wait_ms / 1000, config.bodies_bytes_max / 4)
         self._commits = CommitQueue(
-            parts.ingest, parts.names, self.work, limits, parts.load, on_fault=FAULTS.note
+            parts.ingest, parts.names, self.work, limits, parts.load, on_fault=_FAULTS.note
         )
         self.repeats = RepeatedRequests()
         self.jwts = _jwt_verifier(parts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
@@ -15,12 +16,14 @@ from luxrelay._relay.commit.request import PublishOutcome, PublishRequest, await
 from luxrelay._relay.commit.scheduler import QueueLimits
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.replication.replicas import FAULTS, ReplicaCollector
+from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.errors import GatewayError
+from luxrelay.net.guarded import Faults
 from luxrelay.sync import PublishItem, PublishReceipt
 
+_FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 _PLACES_PER_STREAM: Final = 4
 """Callers without a certificate get a quarter of these for their slow requests."""
 
@@ -44,7 +47,7 @@ class SyncPortPublisher:
         # Without a meter, because `NodeServicer` has charged each request.
         work = WorkerPool(places, places)
         self._commits = CommitQueue(
-            ingest, names, work, QueueLimits(), PublishLoad(), on_fault=FAULTS.note
+            ingest, names, work, QueueLimits(), PublishLoad(), on_fault=_FAULTS.note
         )
         self._replicas = replicas
         self._loop = LoopBridge()

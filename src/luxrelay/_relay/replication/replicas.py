@@ -61,7 +61,7 @@ _COPIES_MAX: Final = 8
 
 The pauses between them outlast a provider's default timeout.
 """
-FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
+_FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
 
 
 @dataclass(slots=True, kw_only=True)
@@ -295,7 +295,7 @@ class ReplicaCollector:
         try:
             collection.submitted.answer(answer, confirmed=confirmed)
         except Exception as fault:  # noqa: BLE001  the others must still be answered
-            FAULTS.note("publish", fault)
+            _FAULTS.note("publish", fault)
 
     async def _sweep(self) -> None:
         """End the waits that are over; it outlasts a short lull, to spare the next request."""
@@ -321,7 +321,7 @@ class ReplicaCollector:
         collection: _Collection,
         relay: str,
     ) -> None:
-        with collection.asking[relay], FAULTS.contained("replicas"):
+        with collection.asking[relay], _FAULTS.contained("replicas"):
             await work(collection, relay)
             collection.exhausted.add(relay)
             if collection.exhausted.union(collection.whole()).issuperset(collection.claim.counted):

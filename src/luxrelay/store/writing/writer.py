@@ -2,8 +2,8 @@
 
 *Decides* the order of writes. `Append` writes the usual messages, `PendingWrite` decides what any
 other does to its slot, and `Durable` decides when a write is safe.
-*Locking*: one lock covers all changes. Each public method builds a `PendingWrite` under it and
-commits it, so the states on disk, in the ledger and in the counters change together.
+*Locking*: one lock covers all changes. Each public method builds its writes under it and
+commits them, so the states on disk, in the ledger and in the counters change together.
 *Timers*: none; the node calls `expire` by its clock.
 *Bounds*: a put waits for at most one other group, or for one piece of the deletion cycle: a chunk
 is deleted in pieces of PIECE_MAX messages and ends early if another thread waits. A put that must

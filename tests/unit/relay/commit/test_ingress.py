@@ -13,6 +13,7 @@ from luxrelay.errors import StoreError
 from luxrelay.gossip import MessageType, RelayMessage
 from luxrelay.node.logs import start_logging
 from luxrelay.store import PutOutcome
+from luxrelay.store.durability.sync import Durable
 from luxrelay.sync import PublishItem, WireMessage
 
 ACCEPT, IGNORE, REJECT = VerdictKind.ACCEPT, VerdictKind.IGNORE, VerdictKind.REJECT
@@ -425,3 +426,16 @@ def test_a_lane_goes_on_after_a_hole_of_any_size(bench: Any) -> None:
     assert [each.stored for each in receipts] == [True, True]
     assert bench.gossip_ingest.read([gossiped]) == [VerdictKind.ACCEPT]
     assert (shared.stored, shared.code) == (False, Code.SEQUENCE_GAP)
+
+
+def test_a_message_whose_sync_has_failed_is_not_answered_as_stored(bench, monkeypatch):
+    def failing(*_):
+        raise StoreError("the disk is gone")
+
+    header = bench.header(1)
+    item = PublishItem(header=header.encode(), blob=b"hello", parent_id=bench.parent)
+    with monkeypatch.context() as patch:
+        patch.setattr(Durable, "wait", failing)
+        (receipt,) = bench.client_ingest.publish([item])
+    assert bench.store.has(header.content_id)
+    assert (receipt.code, receipt.stored) == (Code.LOCAL_FAULT, False)
