@@ -850,8 +850,10 @@ class PublishError(RemoteError):
     options: Sequence[Mapping[str, Any]] = ()
     """The ``attributes``, ``id`` and ``delay_s`` of each, as keyword arguments of ``publish``."""
     withdrawn: bool = False
-    """From ``publish``: its message is not stored and never will be, so publishing it again makes
-    no duplicate. If False, it may be stored already, or later."""
+    """From ``publish`` or ``send``: its message is not stored and never will be, so publishing it
+    again makes no duplicate. If False, it may be stored already, or later."""
+    budget: Any = None
+    """Of a user's full budget: its ``unit``, ``limit``, ``excess`` and ``frees_in_ms``."""
 
 
 class ReplicationError(PublishError):

@@ -151,6 +151,7 @@ def test_a_published_message_shows_within_a_second(node: Any, browser: Browser) 
     assert browser.evaluate("document.querySelector('#messages b')") is None
     browser.until("document.getElementById('stored').textContent === '2'")
     assert browser.evaluate(texts("#topic-rows a")) == list(TOPICS)
+    assert browser.evaluate(texts(".legend .sync")) == ["replicated"]
     hosts = {each.split("/")[2] for each in browser.requests if not each.startswith("data:")}
     assert hosts == {runtime.gateway}
     assert browser.errors == []

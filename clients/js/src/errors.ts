@@ -46,6 +46,17 @@ export class RefusedError extends LuxRelayError {
   }
 }
 
+/** The budget of an end user for which a message was refused. */
+export interface ExceededBudget {
+  /** "bytes" or "lanes". */
+  readonly unit: string;
+  readonly limit: number;
+  /** By how much the message would exceed the limit. */
+  readonly excess: number;
+  /** When enough of the user's messages will have expired; undefined if expiry does not help. */
+  readonly freesInMs: number | undefined;
+}
+
 /** A message was refused, or is not stored yet. */
 export class PublishError extends LuxRelayError {
   override readonly name = "PublishError";
@@ -54,6 +65,8 @@ export class PublishError extends LuxRelayError {
   payloads: readonly Uint8Array[] = [];
   /** The attributes, id and delay of each of `payloads`, as `publish` takes them. */
   options: readonly MessageOptions[] = [];
+  /** Set if the user's budget has no room for the message. */
+  budget: ExceededBudget | undefined;
 
   constructor(
     message: string,

@@ -2,7 +2,7 @@
 
 import { randomHex } from "./bytes.js";
 import { Congestion } from "./congestion.js";
-import { RefusedError } from "./errors.js";
+import { type ExceededBudget, RefusedError } from "./errors.js";
 import type { Header } from "./header.js";
 import type { Http } from "./http.js";
 import { array, hex, integer, jsonOf, type JsonObject, object, string } from "./json.js";
@@ -69,6 +69,7 @@ export interface Verdict {
   readonly reason: string;
   /** 0 if waiting does not help. */
   readonly retryAfterMs: number;
+  readonly budget?: ExceededBudget;
 }
 
 export interface Page {
@@ -119,7 +120,13 @@ function verdictOf(value: JsonObject, storedBy: string[]): Verdict {
     code: integer(value["code"]),
     reason: string(value["reason"]),
     retryAfterMs: integer(value["retryAfterMs"] ?? 0),
+    ...(value["budget"] !== undefined && { budget: budgetOf(object(value["budget"])) }),
   };
+}
+
+function budgetOf({ unit, limit, excess, freesInMs }: JsonObject): ExceededBudget {
+  const waitMs = freesInMs === null ? undefined : integer(freesInMs);
+  return { unit: string(unit), limit: integer(limit), excess: integer(excess), freesInMs: waitMs };
 }
 
 export class Gateway {

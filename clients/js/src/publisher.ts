@@ -199,7 +199,7 @@ export class Publisher {
 
   /** Queues a payload, also in the store, and waits while the queue is full. Throws if an earlier one failed. */
   async send(payload: Uint8Array | string, options?: MessageOptions): Promise<void> {
-    this.#report("; this one was not queued");
+    if (this.#unreported.length) this.#report(blobOf(payload, options));
     this.#enqueue(payload, options, false);
     await this.#spool.save().catch((cause: unknown) => {
       throw this.#error(`${describe(cause)}; ${STILL_QUEUED}`, 0, { cause });
@@ -424,20 +424,23 @@ export class Publisher {
     if (this.#ended) throw this.#error(`the publisher has ended: ${describe(this.#ended.cause)}`, 0, this.#ended);
   }
 
-  #report(remark = ""): void {
+  /** Throws for the failed messages of `send`; the blob of a call that this ends is given back too. */
+  #report(own?: Uint8Array): void {
     const entries = this.#unreported.splice(0);
-    if (entries.length) throw this.#failure(entries, "an earlier message", remark);
+    if (entries.length) throw this.#failure(entries, "an earlier message", own);
   }
 
   /** Returns the error that names the first of these messages, and gives all of them back. */
-  #failure(entries: Entry[], which: string, remark = ""): PublishError {
+  #failure(entries: Entry[], which: string, own?: Uint8Array): PublishError {
+    const remark = own ? "; this one was not queued, and is the last of the payloads" : "";
     const { outcome, verdict, cause, holders = [] } = entries[0] ?? {};
     const silent = [...holders].filter(Boolean).join(" or ");
     const doubt = silent && ` by ${silent}, which did not confirm it; a later attempt was refused`;
     const fate = outcome === "refused" ? "was refused" : `may have been stored${doubt}`;
     const why = cause?.message ?? verdict?.reason ?? "";
     const error = this.#error(`${which} ${fate}: ${why}${remark}`, verdict?.code, cause && { cause });
-    const given = entries.map(({ payload }) => unwrap(payload));
+    const given = [...entries.map(({ payload }) => payload), ...(own ? [own] : [])].map(unwrap);
+    error.budget = verdict?.budget;
     error.payloads = given.map(([payload]) => payload);
     error.options = given.map(([, options = {}]) => options);
     return error;

@@ -105,10 +105,12 @@ test("a line in doubt is given back when a fixed token ends, and keeps its seque
   assert.equal((await publisher.publish("next")).seq, 2);
 });
 
+const BUDGET = { unit: "bytes", limit: 20_000, excess: 300, freesInMs: 60_000 };
+
 /** Answers a publish as a relay at which the user's budget has no room for its first message. */
 function overBudget(network) {
   const count = Buffer.from(network.published.at(-1).body).toString("latin1").split("line").length - 1;
-  const receipt = { verdict: "ignore", stored: false, code: 1006, reason: "budget" };
+  const receipt = { verdict: "ignore", stored: false, code: 1006, reason: "budget", budget: BUDGET };
   return Response.json({ receipts: Array(count).fill(receipt) });
 }
 
@@ -130,6 +132,20 @@ test("lines that are no smaller than one over the budget fail without a request,
     await storedIn(a, publisher.lane),
     inSequence(["a longer line, before", "line", "a long line, later"]),
   );
+});
+
+test("send gives its own message back with an earlier refusal, which has the budget's fields", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]) });
+  network.onPublish.push(() => overBudget(network));
+  await publisher.send("a line");
+  await publisher.publish("hi").catch(() => undefined);
+
+  await assert.rejects(publisher.send("next", { id: "7" }), (error) => {
+    assert.deepEqual([error.payloads, error.options[1].id], [[bytesOf("a line"), bytesOf("next")], "7"]);
+    assert.deepEqual(error.budget, BUDGET);
+    return true;
+  });
 });
 
 test("the lines of a lost request wait together for the relay that may have them", async (t) => {

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any, Final, Self, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 from luxrelay._deprecated import behaves_as, warn
 from luxrelay._parsing.wire import from_hex
@@ -108,6 +108,22 @@ class Code(IntEnum):
     """The relay has just started, or is impaired, and has stored nothing; publish again."""
 
 
+class ExceededBudget(NamedTuple):
+    """The budget of an end user for which a message was refused."""
+
+    unit: str
+    """``bytes`` or ``lanes``."""
+    limit: int
+    """The size of the budget."""
+    excess: int
+    """By how much the message would exceed it."""
+    frees_in_ms: int | None
+    """When enough of the user's messages will have expired; None if expiry does not help."""
+
+
+_BUDGET_KEYS: Final = "unit", "limit", "excess", "freesInMs"
+
+
 @dataclass(frozen=True, slots=True)
 class Verdict:
     """A decision about one message."""
@@ -120,6 +136,8 @@ class Verdict:
     """For people: what was wrong, with the section that says so."""
     retry_after_ms: int = 0
     """Milliseconds after which the same message may be accepted; 0 if waiting does not help."""
+    budget: ExceededBudget | None = field(default=None, kw_only=True)
+    """Set if an end user's budget has no room for the message."""
     accepted: bool = field(init=False, repr=False, compare=False)
     """True if the message may be stored and forwarded; a field, not a property, for speed."""
 
@@ -192,6 +210,8 @@ class Receipt(_Evidence):
     """From ``publish`` of a `Client` or `Publisher`: the message's sequence in its lane."""
     content_id: bytes = b""
     """From the same: the ``header.content_id`` that its readers see, 32 bytes."""
+    budget: ExceededBudget | None = None
+    """Set if an end user's budget has no room for the message; not over gRPC."""
 
     @property
     def retry_after(self) -> float | None:
@@ -231,6 +251,9 @@ class Receipt(_Evidence):
             "retryAfterMs": self.retry_after_ms,
             "fate": self.fate or None,
             "supersededBy": _hex(self.superseded_by),
+            **(
+                {"budget": dict(zip(_BUDGET_KEYS, self.budget, strict=True))} if self.budget else {}
+            ),
         }
 
     @classmethod
@@ -250,7 +273,14 @@ class Receipt(_Evidence):
             retry_after_ms=int(value.get("retryAfterMs", 0)),
             fate=str(value.get("fate") or ""),
             superseded_by=_bytes(value.get("supersededBy")),
+            budget=_budget(value["budget"]) if "budget" in value else None,
         )
+
+
+def _budget(value: Mapping[str, Any]) -> ExceededBudget:
+    unit, limit, excess, wait_ms = (value[key] for key in _BUDGET_KEYS)
+    frees_in_ms = None if wait_ms is None else int(wait_ms)
+    return ExceededBudget(str(unit), int(limit), int(excess), frees_in_ms)
 
 
 def _hex(value: bytes) -> str | None:

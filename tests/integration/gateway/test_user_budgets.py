@@ -90,6 +90,9 @@ def test_new_tokens_and_keys_share_a_budget_that_the_refusal_names(relay, issuer
     assert "budget of 20,000 bytes" in error.what
     assert "gateway.user_storage_percent" in error.what
     assert "expire within 6" in error.what
+    unit, limit, excess, frees_in_ms = error.budget
+    assert (unit, limit, f"needs {excess:,} more" in error.what) == ("bytes", 20_000, True)
+    assert TTL_MS - 60_000 < frees_in_ms < TTL_MS + 60_000
     assert fill(relay, lambda: issuer.token("bob"), 1) == (1, None)
 
 
@@ -290,3 +293,20 @@ def test_dead_letters_count_for_the_groups_user(relay, issuer, eventually):
 
     assert "budget" in relay.status().blocked[0].detail
     assert relay.status().dead_lettered < 5
+
+
+def test_send_gives_its_own_message_back_with_an_earlier_refusal(relay, issuer, eventually):
+    with Client(relay.stand.address, issuer.token()) as client:
+        client.send(TOPIC, bytes(QUOTA // 5))
+        eventually(lambda: client.stats.refused)
+        with pytest.raises(PublishError, match="not queued") as caught:
+            client.send(TOPIC, "valid", id="7")
+        error = caught.value
+        assert (error.withdrawn, error.budget.frees_in_ms, error.topics) == (
+            True,
+            None,
+            (TOPIC,) * 2,
+        )
+        client.publish(TOPIC, error.payloads[1], **error.options[1])
+
+        assert [each.id for each in client.history(TOPIC) if each.text == "valid"] == ["7"]

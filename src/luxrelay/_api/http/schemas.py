@@ -233,7 +233,16 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "fate": {"enum": [*(each.value for each in Fate), None]},
             "supersededBy": {"anyOf": [{"type": "null"}, bytes_in_hex(32)]},
             "retryAfterMs": _COUNT,
-        }
+            "budget": _object(
+                {
+                    "unit": {"enum": ["bytes", "lanes"]},
+                    "limit": _U64,
+                    "excess": _U64,
+                    "freesInMs": {"anyOf": [{"type": "null"}, _U64]},
+                }
+            ),
+        },
+        "budget",
     ),
     "Quota": _object(
         {

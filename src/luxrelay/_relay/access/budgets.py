@@ -28,7 +28,7 @@ from luxrelay._relay.commit.batch import Batch, Checked
 from luxrelay._relay.config import GatewayConfig
 from luxrelay.bus import Code, NamespaceId, Verdict
 from luxrelay.bus.seq_ranges import minus
-from luxrelay.bus.verdict import ignore
+from luxrelay.bus.verdict import ExceededBudget, VerdictKind
 from luxrelay.store import RelayStore
 from luxrelay.store._quotas import ROOMY_PERCENT
 from luxrelay.store.config import WhenFull
@@ -291,13 +291,17 @@ class UserBudgets:
         if self._user_of.get(name) != key and not excess.counts_lanes:
             own.append(self._measured(name, parent))  # it may have been filled at another relay
         lanes = [each for each in own if excess.account in (None, each.account)]
-        if (free_ms := _free_at_ms(lanes, excess)) is None:
-            return ignore(Code.RATE_LIMITED, f"{words}; waiting does not help")
-        if excess.account in self._store.config.queues:  # a client waits, as for a full queue
-            return ignore(Code.RATE_LIMITED, f"{words}; finished jobs free it", _QUEUE_RETRY_MS)
-        # No time to retry after: clients would wait for hours, and hold up their other topics.
-        within = _span(max(0, free_ms - self._clock_ms()))
-        return ignore(Code.RATE_LIMITED, f"{words}; enough of its messages expire within {within}")
+        free_ms, retry_ms = _free_at_ms(lanes, excess), 0
+        wait_ms = None if free_ms is None else max(0, free_ms - self._clock_ms())
+        if wait_ms is None:
+            outlook = "waiting does not help"
+        elif excess.account in self._store.config.queues:  # a client waits, as for a full queue
+            outlook, retry_ms = "finished jobs free it", _QUEUE_RETRY_MS
+        else:  # no time to retry after: clients would wait for hours, and hold up other topics
+            outlook = f"enough of its messages expire within {_span(wait_ms)}"
+        budget = ExceededBudget(unit, excess.most, excess.needed - excess.most, wait_ms)
+        reason = f"{words}; {outlook}"
+        return Verdict(VerdictKind.IGNORE, Code.RATE_LIMITED, reason, retry_ms, budget=budget)
 
 
 def _size_of(batch: Batch, row: int) -> int:

@@ -141,6 +141,7 @@ class ReceiptIssuer:
             expected_seq=expected,
             digest=header.digest,
             retry_after_ms=verdict.retry_after_ms,
+            budget=verdict.budget,
         )
 
     def _is_stored(self, header: MsgHeader) -> bool:

@@ -127,7 +127,8 @@ def _past_refusals(call: Callable[[], None], invalid: Unpublishable) -> None:
             if not invalid.skip:
                 error.hint = f"{error.hint}; {REMEDY}".lstrip("; ")
                 raise
-            invalid.take(error.topics[0], _FINAL[error.verdict_code], "", len(error.payloads))
+            refused = len(error.payloads) - error.withdrawn  # the row at hand is sent again
+            invalid.take(error.topics[0], _FINAL[error.verdict_code], "", refused)
 
 
 def _by_topic(

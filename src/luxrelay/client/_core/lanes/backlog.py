@@ -546,7 +546,9 @@ class PublishBacklog:
         for message in refused:
             if (got := message.receipt) is not None and got.code == Code.RATE_LIMITED:
                 if message.outcome:
-                    receipt = Receipt(verdict=got.verdict, code=got.code, reason=got.reason)
+                    receipt = Receipt(
+                        verdict=got.verdict, code=got.code, reason=got.reason, budget=got.budget
+                    )
                     self._refuse_unsigned(receipt, message.size_bytes)
                 return  # the later ones were refused for this one, and not for their own size
 

@@ -45,6 +45,7 @@ from luxrelay.errors import (
     ReplicationError,
 )
 
+_NOT_QUEUED: Final = "the message of this call was not queued, and is the last of the payloads"
 _STILL_QUEUED: Final = (
     "they stay queued: call flush() to wait again, and do not publish them a second time"
 )
@@ -238,7 +239,14 @@ class PublishLane(Activity):
     ) -> None:
         """Queue a payload, unless an earlier one has failed; ``wait_s`` replaces the sender's."""
         if self._unreported is not None:
-            await self.raise_failed()
+            try:
+                await self.raise_failed()
+            except PublishError as error:
+                # Not queued: a program that calls again after the error would publish it twice.
+                error.withdrawn = True
+                error.hint = f"{error.hint}; {_NOT_QUEUED}".lstrip("; ")
+                self._give_back(error, [QueuedMessage(payload, kzg=False)])
+                raise
         await self._queue(payload, ciphertext, wait_s)
 
     async def drain(self) -> None:
@@ -419,7 +427,7 @@ class PublishLane(Activity):
             error.__cause__ = denial
             return error
         error = self._error(f"{which} {fate}: {reason} (code {code:d}){remark}", hint)
-        error.verdict_code = code
+        error.verdict_code, error.budget = code, message.receipt.budget
         return error
 
     def _unclaimed(self) -> list[QueuedMessage]:
