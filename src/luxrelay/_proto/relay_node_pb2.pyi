@@ -1072,6 +1072,8 @@ class GroupExchange(_message.Message):
     ANSWERS_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     RETRIED_FIELD_NUMBER: _builtins.int
+    MISSED_MS_FIELD_NUMBER: _builtins.int
+    MARKS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """1"""
     last: _builtins.bool
@@ -1082,10 +1084,16 @@ class GroupExchange(_message.Message):
     """the receiver's `asks` for which that has been done"""
     refused: _builtins.bool
     """in an answer: the sender is no configured peer"""
+    missed_ms: _builtins.int
+    """the sender has been apart from the receiver since then"""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupState]: ...
     @_builtins.property
     def retried(self) -> _containers.RepeatedCompositeFieldContainer[Global___RetriedLetters]: ...
+    @_builtins.property
+    def marks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedMark]:
+        """in the answer to that"""
+
     def __init__(
         self,
         *,
@@ -1096,14 +1104,74 @@ class GroupExchange(_message.Message):
         answers: _builtins.int = ...,
         refused: _builtins.bool = ...,
         retried: _abc.Iterable[Global___RetriedLetters] | None = ...,
+        missed_ms: _builtins.int = ...,
+        marks: _abc.Iterable[Global___DeletedMark] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "asks", b"asks", "format", b"format", "groups", b"groups", "last", b"last", "refused", b"refused", "retried", b"retried"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "asks", b"asks", "format", b"format", "groups", b"groups", "last", b"last", "marks", b"marks", "missed_ms", b"missed_ms", "refused", b"refused", "retried", b"retried"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GroupExchange: _TypeAlias = GroupExchange  # noqa: Y015
+
+@_typing.final
+class DeletedMark(_message.Message):
+    """The latest arrival in a lane whose messages are all deleted, among the topics that share a key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    ARRIVED_MS_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    arrived_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        arrived_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrived_ms", b"arrived_ms", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeletedMark: _TypeAlias = DeletedMark  # noqa: Y015
+
+@_typing.final
+class GroupLoss(_message.Message):
+    """Jobs that have left the sender's store unfinished, and that it has reported as lost."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LANE_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    NEWEST_MS_FIELD_NUMBER: _builtins.int
+    EVICTED_FIELD_NUMBER: _builtins.int
+    lane: _builtins.bytes
+    """20 bytes"""
+    first: _builtins.int
+    last: _builtins.int
+    newest_ms: _builtins.int
+    evicted: _builtins.bool
+    def __init__(
+        self,
+        *,
+        lane: _builtins.bytes = ...,
+        first: _builtins.int = ...,
+        last: _builtins.int = ...,
+        newest_ms: _builtins.int = ...,
+        evicted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted", b"evicted", "first", b"first", "lane", b"lane", "last", b"last", "newest_ms", b"newest_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupLoss: _TypeAlias = GroupLoss  # noqa: Y015
 
 @_typing.final
 class RetriedLetters(_message.Message):
@@ -1166,6 +1234,7 @@ class GroupState(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
     ATTENDED_MS_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1196,6 +1265,10 @@ class GroupState(_message.Message):
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupFailure]:
         """in an answer, those whose message has not arrived"""
 
+    @_builtins.property
+    def losses(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLoss]:
+        """since the receiver's `missed_ms`"""
+
     def __init__(
         self,
         *,
@@ -1220,10 +1293,11 @@ class GroupState(_message.Message):
         failures: _abc.Iterable[Global___GroupFailure] | None = ...,
         running: _builtins.int = ...,
         attended_ms: _builtins.int = ...,
+        losses: _abc.Iterable[Global___GroupLoss] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "redelivered", b"redelivered", "running", b"running", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "redelivered", b"redelivered", "running", b"running", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1288,6 +1362,7 @@ class GroupLane(_message.Message):
     NEWEST_MS_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
     IDS_FIELD_NUMBER: _builtins.int
+    DELETED_JOBS_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     content_ids: _builtins.bytes
@@ -1310,6 +1385,10 @@ class GroupLane(_message.Message):
     def ids(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupJobId]:
         """of those finished messages that have run for an id"""
 
+    @_builtins.property
+    def deleted_jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """ranges that left the store unfinished; in an answer, those still stored"""
+
     def __init__(
         self,
         *,
@@ -1320,10 +1399,11 @@ class GroupLane(_message.Message):
         newest_ms: _builtins.int = ...,
         deleted: Global___GroupDeleted | None = ...,
         ids: _abc.Iterable[Global___GroupJobId] | None = ...,
+        deleted_jobs: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_ids", b"content_ids", "deleted", b"deleted", "ids", b"ids", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "ranges", b"ranges", "seqs", b"seqs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_ids", b"content_ids", "deleted", b"deleted", "deleted_jobs", b"deleted_jobs", "ids", b"ids", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "ranges", b"ranges", "seqs", b"seqs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

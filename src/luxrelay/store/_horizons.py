@@ -13,6 +13,9 @@ can cause a needless warning, and never hides one.
 So a mark proves no loss. The store therefore also records the lane that last raised a topic's mark
 (`ForgottenLane`), under ``marked/`` and the mark's key. A reader that has not read that lane has
 certainly lost messages.
+
+A relay that was apart from a peer raises its marks, in memory, to those of the lanes that the peer
+has deleted meanwhile. It has never listed these lanes, so it can name no gap of them either.
 """
 
 from __future__ import annotations
@@ -70,6 +73,9 @@ class Horizons:
         self._shared_at_start: dict[NamespaceId, int] = {}
         self.opened_ms = 0
         """When the store was opened, Unix milliseconds."""
+        self.last_arrival_ms = 0
+        """The latest arrival before that."""
+        self._heard: Mapping[bytes, int] = {}
 
     def load(self, database: Database) -> None:
         """Read the marks."""
@@ -92,19 +98,43 @@ class Horizons:
 
     def forgotten_ms(self, topic: NamespaceId | None, beginning: str) -> int:
         """Return the mark of a topic, or with None of the topics of patterns that begin so."""
-        marks = self._marks
+        mark_of = self._mark_of
         if topic is None:
             # Each of these covers all such topics, so the lowest is the most exact.
-            shared = [marks.get(key, 0) for key in (_BY_PATTERN, *_keys_of_name(beginning))]
-            mark = max(min(shared), marks.get(_UNNAMED, 0))
+            shared = [mark_of(key) for key in (_BY_PATTERN, *_keys_of_name(beginning))]
+            mark = max(min(shared), mark_of(_UNNAMED))
         else:
-            shared_ms = marks.get(topic[:_SHARED_BYTES], 0)
+            shared_ms = mark_of(topic[:_SHARED_BYTES])
             if topic in self._config.topic_rules.exempt:
                 # A pattern may have carried it before this start.
                 shared_ms = self._shared_at_start.get(topic, 0)
-            mark = max(marks.get(topic, 0), shared_ms)
+            mark = max(mark_of(topic), shared_ms)
         # What had expired at the start may have come and gone at the peers, or on a lost disk.
         return max(mark, self.opened_ms - self._ttl_ms(topic))
+
+    def _mark_of(self, key: bytes) -> int:
+        return max(self._marks.get(key, 0), self._heard.get(key, 0))
+
+    def deleted_since(
+        self, database: Database, states: Iterable[NamespaceState], since_ms: int, now_ms: int
+    ) -> dict[bytes, int]:
+        """Return the marks after a time, with the listed lanes whose last message is gone."""
+        marks = {k: x for k, x in self._marks.copy().items() if x > since_ms and k != _UNREAD}
+        topics: dict[NamespaceId, int] = {}
+        for state in (each for each in states if each.arrived_ms > since_ms):
+            if not state.messages or state.newest_ms + self._ttl_ms(state.parent) <= now_ms:
+                topics[state.parent] = max(state.arrived_ms, topics.get(state.parent, 0))
+        for topic, time_ms in topics.items():
+            marks |= {x: max(time_ms, marks.get(x, 0)) for x in self._keys_of(database, topic)}
+        return marks
+
+    def hear(self, marks: Mapping[bytes, int]) -> None:
+        """Take the result of a peer's `deleted_since`; one thread at a time may call it."""
+        own = self._config.topic_rules.exempt
+        # Only keys that a question can name, so that the table is bounded as that of the marks is.
+        known = (x for x in marks if len(x) <= _SHARED_BYTES + 1 or x == _UNNAMED or x in own)
+        raised = {x: marks[x] for x in known if marks[x] > self._mark_of(x)}
+        self._heard = {**self._heard, **raised} if raised else self._heard
 
     def last_forgotten(self, database: Database, topic: NamespaceId) -> ForgottenLane | None:
         """Return the topic's lane that last raised its mark, unless another topic has since."""

@@ -25,6 +25,7 @@ from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.store import layout
 from luxrelay.store._documents import Documents
+from luxrelay.store._horizons import Horizons
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._queues import QueueReleases
@@ -151,6 +152,8 @@ class RelayStore(StoreReading):
             self._database, self.config, trees=found, read_only=read_only, displaced_mark=mark
         )
         self._ledger.horizons.opened_ms = self._opened_at
+        arrivals = (each.arrived_ms for each in self._ledger.states.values())
+        self._ledger.horizons.last_arrival_ms = max(arrivals, default=0)
         interval_s = self.config.group_interval_ms / 1000
         self._durable = Durable(self._database, self.config.durability, interval_s)
         self._writer = StoreWriter(
@@ -524,6 +527,16 @@ class RelayStore(StoreReading):
         """
         trusted = self.believes(now_ms, time.monotonic())
         return self._ledger.horizons.horizon_ms(topic, now_ms) if trusted else 0
+
+    def _deleted_marks(self, since_ms: int, now_ms: int) -> dict[bytes, int]:
+        """Return `Horizons.deleted_since`, for a peer that has been away since a time."""
+        with self._gate.passage():
+            horizons, states = self._ledger.horizons, [*self._ledger.states.values()]
+            return horizons.deleted_since(self._database, states, since_ms, now_ms)
+
+    @property
+    def _horizons(self) -> Horizons:
+        return self._ledger.horizons
 
     def _empty_horizon_ms(self, topic: NamespaceId | None, now_ms: int) -> int:
         """Return `horizon_ms` for a reader that knows which lanes still have messages."""

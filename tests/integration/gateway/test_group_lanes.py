@@ -122,7 +122,9 @@ def works(
         return look(self, *values)
 
     def make(name: str = "relay", **store: Any) -> Works:
-        relay = Works(tmp_path / name, stack, RelayStoreConfig(cold_store_ttl_ms=TTL_MS, **store))
+        relay = Works(
+            tmp_path / name, stack, RelayStoreConfig(**{"cold_store_ttl_ms": TTL_MS} | store)
+        )
         relay.clock, relay.eventually, relay.looks, relay.gaps = clock, eventually, [], []
         made.append(relay)
         relay.work(0)

@@ -5,7 +5,7 @@ Source: docs/reference/wire-formats.md.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -30,6 +30,7 @@ from luxrelay._relay.groups.values import (
     GroupSettings,
     JobFailure,
     JobId,
+    Loss,
     RetriedRun,
     Totals,
 )
@@ -54,6 +55,8 @@ FAILURES_MAX: Final = 512
 """Failed jobs of one group in a frame."""
 RETRIED_MAX: Final = 8192
 """Runs of retried dead letters in a frame."""
+MARKS_MAX: Final = 16_384
+"""Marks of deleted lanes in a frame; the latest are sent."""
 _NUMBER_MAX: Final = 2**53
 _REASONS: Final = frozenset({"", "nak", "reject", "timeout", "disconnect"})
 
@@ -69,6 +72,8 @@ class LaneOffer(NamedTuple):
     """None of the messages that it speaks of is dated later; 0 if the sender does not say."""
     deleted: Deleted | None = None
     """Only in an answer."""
+    deleted_jobs: SeqRanges = ()
+    """They have left the sender's store unfinished; in an answer, those that the receiver has."""
 
 
 class GroupOffer(NamedTuple):
@@ -84,6 +89,7 @@ class GroupOffer(NamedTuple):
     running: int = 0
     attended_ms: int = 0
     """0 from a relay before 0.4.0."""
+    losses: Sequence[Loss] = ()
 
 
 class Frame(NamedTuple):
@@ -95,12 +101,15 @@ class Frame(NamedTuple):
     answers: int = 0
     refused: bool = False
     retried: Sequence[RetriedRun] = ()
+    missed_ms: int = 0
+    marks: Mapping[bytes, int] = {}
 
 
 def encode(frame: Frame, now_ms: int = 0) -> bytes:
     """Return the bytes of a frame; waits are sent as what is left of them at ``now_ms``."""
     fields = frame._asdict() | {"groups": (_from_group(x, now_ms) for x in frame.groups)}
     fields["retried"] = (pb.RetriedLetters(**each._asdict()) for each in frame.retried)
+    fields["marks"] = (pb.DeletedMark(key=key, arrived_ms=x) for key, x in frame.marks.items())
     return pb.GroupExchange(format=1, **fields).SerializeToString()
 
 
@@ -118,6 +127,7 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
                 if each.job_id is not None
             ],
             newest_ms=lane.newest_ms,
+            deleted_jobs=[seq for each in lane.deleted_jobs[:RANGES_MAX] for seq in each],
             deleted=lane.deleted and _from_deleted(lane.deleted),
         )
         for lane in offer.lanes
@@ -134,6 +144,7 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         configured_ms=record.configured_ms,
         members=offer.members,
         running=offer.running,
+        losses=(pb.GroupLoss(**each._asdict()) for each in offer.losses),
         attended_ms=offer.attended_ms,
         lanes=lanes,
         failures=(_from_failure(each, now_ms) for each in offer.failures),
@@ -165,7 +176,9 @@ def decode(data: bytes, now_ms: int = 0) -> Frame:
         raise _malformed()
     groups = [_to_group(each, now_ms) for each in frame.groups]
     retried = list(map(_to_retried, frame.retried)) or ()
-    return Frame(groups, frame.last, frame.asks, frame.answers, frame.refused, retried)
+    marks = {each.key: each.arrived_ms for each in frame.marks}
+    state = frame.last, frame.asks, frame.answers, frame.refused
+    return Frame(groups, *state, retried, frame.missed_ms, marks)
 
 
 def _to_retried(sent: pb.RetriedLetters) -> RetriedRun:
@@ -207,16 +220,16 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         configured_ms=state.configured_ms,
     )
     lanes = list(map(_to_lane, state.lanes))
-    failures = [_to_failure(each, now_ms) for each in state.failures]
     return GroupOffer(
         record,
         lanes,
         state.members,
         state.deleted,
         totals,
-        failures or (),
-        state.running,
-        state.attended_ms,
+        failures=[_to_failure(each, now_ms) for each in state.failures] or (),
+        running=state.running,
+        attended_ms=state.attended_ms,
+        losses=list(map(_to_loss, state.losses)) or (),
     )
 
 
@@ -237,15 +250,11 @@ def _to_failure(sent: pb.GroupFailure, now_ms: int) -> JobFailure:
 
 
 def _to_lane(lane: pb.GroupLane) -> LaneOffer:
-    name, bounds, ids = NamespaceId(lane.namespace_id), list(lane.ranges), lane.content_ids
-    ranges = list(zip(bounds[::2], bounds[1::2], strict=False))
+    name, ranges, ids = NamespaceId(lane.namespace_id), _to_ranges(lane.ranges), lane.content_ids
     gone, numbers = lane.deleted, list(lane.deleted.runs)
     runs = list(map(ReleasedRun, numbers[::3], numbers[1::3], numbers[2::3]))
     if not (
         len(name) == NAMESPACE_BYTES
-        and len(bounds) == 2 * len(ranges) <= 2 * RANGES_MAX
-        and all(0 < first <= last for first, last in ranges)
-        and all(before[1] < after[0] for before, after in pairwise(ranges))
         and len(ids) == HASH_BYTES * len(lane.seqs)
         and all(lane.seqs)
         and all(len(x.key) == ID_KEY_BYTES and x.sent_ms <= TIME_MS_MAX for x in lane.ids)
@@ -263,7 +272,25 @@ def _to_lane(lane: pb.GroupLane) -> LaneOffer:
         for at, seq in enumerate(lane.seqs)
     ]
     deleted = Deleted(gone.seq, gone.header_hash, gone.since_ms, runs or ())
-    return LaneOffer(name, ranges, contents, lane.newest_ms, deleted if gone.seq or runs else None)
+    word, jobs = deleted if gone.seq or runs else None, _to_ranges(lane.deleted_jobs)
+    return LaneOffer(name, ranges, contents, lane.newest_ms, word, jobs or ())
+
+
+def _to_ranges(bounds: Sequence[int]) -> SeqRanges:
+    ranges = list(zip(bounds[::2], bounds[1::2], strict=False))
+    if not (
+        len(bounds) == 2 * len(ranges) <= 2 * RANGES_MAX
+        and all(0 < first <= last for first, last in ranges)
+        and all(before[1] < after[0] for before, after in pairwise(ranges))
+    ):
+        raise _malformed()
+    return ranges
+
+
+def _to_loss(sent: pb.GroupLoss) -> Loss:
+    if len(sent.lane) != NAMESPACE_BYTES or not 0 < sent.first <= sent.last:
+        raise _malformed()
+    return Loss(NamespaceId(sent.lane), sent.first, sent.last, sent.newest_ms, sent.evicted)
 
 
 def _malformed() -> FrameError:

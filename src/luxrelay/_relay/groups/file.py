@@ -32,6 +32,7 @@ from luxrelay._relay.groups.values import (
     GroupRecord,
     GroupSettings,
     LaneExtent,
+    Loss,
     OnDisk,
     RetriedRun,
     SavedJob,
@@ -154,7 +155,7 @@ def read_group(path: Path) -> SavedGroup:
                 **{name: int(count) for name, count in last["counts"].items()},
                 elsewhere=Totals(*map(int, last.get("counted_elsewhere", ()))),
             ),
-            lanes={_name(k): _lane(*v) for k, v in lanes.items()},
+            lanes={_name(k): _lane(_name(k), *v) for k, v in lanes.items()},
             forgotten=Forgotten(*map(int, last.get("forgotten", ()))),
             table=TableVersion(*map(int, last["table"])) if "table" in last else None,
             attended_ms=int(last.get("attended_ms", 0)),
@@ -231,6 +232,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
             "extent": () if _is_implied(lane.extent, lane.checkpoint) else lane.extent,
             "on_disk": lane.on_disk if lane.on_disk.rows else (),
             "in_memory": lane.in_memory,
+            "unreported": [each[1:] for each in lane.unreported],
         }
         if own := {key: value for key, value in more.items() if value}:
             details[name.hex()] = own
@@ -265,7 +267,7 @@ def _runs(jobs: Mapping[int, SavedJob]) -> list[list[Any]]:
     return runs
 
 
-def _lane(values: Any, more: dict[str, Any]) -> SavedLane:
+def _lane(name: NamespaceId, values: Any, more: dict[str, Any]) -> SavedLane:
     seq, content_id, newest_ms, unfinished, attempts = values
     dead = {int(each): (str(reason), str(error)) for each, reason, error in more.get("dead", ())}
     return SavedLane(
@@ -284,6 +286,8 @@ def _lane(values: Any, more: dict[str, Any]) -> SavedLane:
         LaneExtent(*map(int, more.get("extent", ()))),
         OnDisk(*map(int, more.get("on_disk", ()))),
         _ranges(more.get("in_memory", ())) or (),
+        [Loss(name, int(a), int(b), int(ms), bool(x)) for a, b, ms, x in more.get("unreported", ())]
+        or (),
     )
 
 

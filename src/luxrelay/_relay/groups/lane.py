@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from luxrelay._relay.groups.progress import LaneProgress
 from luxrelay._relay.groups.records import GroupJob
-from luxrelay._relay.groups.values import OnDisk, SavedJob, SavedLane, Slot, WaitingRow
+from luxrelay._relay.groups.values import Loss, OnDisk, SavedJob, SavedLane, Slot, WaitingRow
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.seq_ranges import inside, minus, union, within
@@ -39,6 +39,7 @@ class GroupLaneState:
     last_read: tuple[int, int] = (0, 0)
     """The sequence of the last job, and its time in the order of delivery."""
     on_disk: OnDisk = _NO_ROWS
+    unreported: Sequence[Loss] = ()
 
     @classmethod
     def load(cls, name: NamespaceId, saved: SavedLane, now: float) -> GroupLaneState:
@@ -55,6 +56,7 @@ class GroupLaneState:
             only={seq: set(ids) for seq, ids in saved.only.items()},
             contested=dict.fromkeys(saved.contested, now) or _NONE,
             on_disk=saved.on_disk,
+            unreported=saved.unreported,
         )
 
     def saved(self, epoch_ms: int) -> SavedLane:
@@ -88,6 +90,7 @@ class GroupLaneState:
             progress.extent,
             self.on_disk,
             (self.unfinished(span=False) or ()) if self.on_disk.rows else (),
+            self.unreported,
         )
 
     def reopen(self, rows: Iterable[WaitingRow], shared: Container[Slot]) -> None:

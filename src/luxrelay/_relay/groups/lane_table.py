@@ -137,7 +137,7 @@ class GroupLaneTable(dict[NamespaceId, GroupLaneState]):
         if head.messages or lane.jobs or lane.on_disk.rows or progress.unread or progress.missing:
             return False
         # Its last state must be in the file, which keeps the lane until the next snapshot.
-        return progress.position >= progress.last and name not in self.changed
+        return progress.position >= progress.last and not (name in self.changed or lane.unreported)
 
     def expire(self, head: NamespaceHead) -> list[Gap]:
         """Give up what a lane has lost; return the gaps."""

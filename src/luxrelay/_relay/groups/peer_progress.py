@@ -14,11 +14,12 @@ from luxrelay._relay.groups import comparison, reading
 from luxrelay._relay.groups.exchange import RANGES_MAX, RUNS_MAX, LaneOffer
 from luxrelay._relay.groups.lane_table import gone_up_to
 from luxrelay._relay.groups.state import GroupMachine
-from luxrelay._relay.groups.values import Deleted, FinishedMessage, Known, StoredSlots
+from luxrelay._relay.groups.values import Deleted, FinishedMessage, Known, Loss, StoredSlots
 from luxrelay._relay.groups.waiting.driver import WaitingDriver
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, of_seqs, union, within
 from luxrelay.store._runs import ReleasedRun, spans
@@ -57,6 +58,8 @@ class PeerProgress:
         self._parts, self._work, self._state, self._waiting = parts, work, state, waiting
         self._compared, self._moved, self._releases = compared, moved, releases
         self._finished = waiting.finished
+        self.kept_at = -math.inf
+        """When it last had jobs that a peer has deleted."""
 
     async def lanes(self) -> list[NamespaceId]:
         """Return the lanes that the group has a state of, read or not."""
@@ -67,7 +70,8 @@ class PeerProgress:
         """Return what was handled of a lane, with some of those messages."""
         if (lane := self._state.lanes.get(name)) is None:
             return LaneOffer(name, of_seqs(each.seq for each in contents), contents)
-        return LaneOffer(name, lane.finished(), contents, lane.progress.newest_ms)
+        deleted = () if contents else self._state.losses.unreported(name)
+        return LaneOffer(name, lane.finished(), contents, lane.progress.newest_ms, None, deleted)
 
     def has_rows(self, name: NamespaceId) -> bool:
         """Return whether `behind_waiting` may have something."""
@@ -125,7 +129,7 @@ class PeerProgress:
         offers = [x._replace(newest_ms=x.newest_ms or now_ms + LIVE_TOLERANCE_MS) for x in offers]
 
         def read(offer: LaneOffer) -> tuple[StoredSlots, bool, list[ReleasedRun], float]:
-            name, ranges, contents, newest_ms, _ = offer
+            name, ranges, contents, newest_ms, *_ = offer
             stored = reading.stored_slots(store, name, (x.seq for x in contents), now_ms)
             again = partial(comparison.has_begun_again, store, stored.head)
             is_current = bool(ranges) and not again(ranges[-1][1], newest_ms)
@@ -140,6 +144,8 @@ class PeerProgress:
         answers, moved = [], []
         async with self._compared():
             found = await self._work.wait_and_run(lambda: list(map(read, offers)))
+            asking = [each for each in offers if each.deleted_jobs]
+            held = await self._work.wait_and_run(partial(self._stored, asking)) if asking else {}
             named = [(x.namespace_id, of_seqs(each.seq for each in x.contents)) for x in offers]
             reopened = await self._waiting.reopen([*named, *(x[:2] for x in offers)])
             for offer, (stored, is_current, runs, named_from) in zip(offers, found, strict=True):
@@ -159,13 +165,40 @@ class PeerProgress:
                 absent = of_seqs(x.seq for x in offer.contents if x.seq not in stored.contents)
                 unknown = state.wanted(name, union(offer.ranges, absent), span=not reopened)
                 lacking = within(unknown, gone_up_to(head) + 1, MAX_U64)
-                if lacking or deleted:
+                kept = state.wanted(name, held.get(name, ()))
+                self.kept_at = trio.current_time() if kept else self.kept_at
+                if lacking or deleted or kept:
                     # The ids of messages that are far from arriving would be forgotten by then.
                     wanted = within(lacking, 1, head.latest_seq + _AHEAD)
-                    answers.append(LaneOffer(name, wanted, (), head.newest_ms, deleted))
+                    answers.append(LaneOffer(name, wanted, (), head.newest_ms, deleted, kept))
         if moved:  # their relay may be lost before it has told every other
             self._moved(moved)
         return answers
+
+    def _stored(self, offers: Sequence[LaneOffer]) -> dict[NamespaceId, SeqRanges]:
+        """Return which of the jobs that a peer has deleted are here, and not expired; blocks."""
+        store, now_ms, found = (
+            self._parts.store,
+            self._parts.clock_ms(),
+            dict[NamespaceId, SeqRanges](),
+        )
+        for name, _, _, newest_ms, _, deleted in offers:
+            first = next(reading.messages_in(store, name, deleted, now_ms, page=1), None)
+            # A later one is of a lane that has begun again.
+            if first is not None and first.timestamp <= newest_ms:
+                found[name] = within(deleted, first.seq, store.head(name).latest_seq)
+        return found
+
+    async def merge_losses(self, losses: Sequence[Loss]) -> list[Gap]:
+        """Report what a peer has lost of jobs that never came here; return the gaps."""
+        names, head = {each.lane for each in losses}, self._parts.store.head
+        async with self._compared():
+            heads = await self._work.wait_and_run(lambda: {name: head(name) for name in names})
+            return self._state.report_losses(self._state.losses.unknown(losses, heads))
+
+    def losses_since(self, time_ms: int) -> list[Loss]:
+        """Return the reported losses of jobs that may be dated after a time."""
+        return [each for each in self._state.losses.reported if each.newest_ms > time_ms]
 
     def _released(self, offer: LaneOffer) -> list[ReleasedRun]:
         """Return the runs that the queue has released and the peer has not finished; blocks."""
@@ -195,11 +228,19 @@ class PeerProgress:
         return rest[:RUNS_MAX]
 
     async def merge_deleted(self, answers: Sequence[LaneOffer]) -> None:
-        """Accept a peer's report of finished messages that it has deleted, and so cannot name."""
+        """Accept a peer's report of finished messages that it has deleted, and so cannot name.
+
+        The same answers say which of the jobs that were deleted here it still has.
+        """
         store, now_ms = self._parts.store, self._parts.clock_ms()
+        for each in answers:
+            self._state.losses.kept(each.namespace_id, each.deleted_jobs)
+            self._state.losses.finished(
+                each.namespace_id, each.deleted.ranges if each.deleted else ()
+            )
 
         def named(answer: LaneOffer) -> LaneOffer:
-            name, wanted, _, newest_ms, deleted = answer
+            name, wanted, _, newest_ms, deleted, _ = answer
             assert deleted is not None
             runs = (x for x in deleted.runs if reading.has_same_run(store, name, x, now_ms))
             same = spans(runs)

@@ -90,7 +90,7 @@ class Groups:
         self.runners: dict[GroupKey, GroupRunner] = {}
         self.deleted: dict[GroupKey, Generation] = {}
         self.retried = RetriedLetters(parts)
-        self._replication = Replication(self, parts.group_peers, parts.clock_ms)
+        self._replication = Replication(self, parts)
         self._coordination = (
             Coordination(self, parts, parts.group_peers, self._replication)
             if parts.group_peers is not None and parts.group_peers.listed
@@ -394,6 +394,8 @@ class Groups:
                 return None
             runner.hear(offer)
             wanted = await runner.progress.merge(offer.lanes) if offer.lanes else ()
+            if offer.losses:
+                await runner.hear_losses(offer.losses)
             news, early = await runner.failures.merge(offer.failures)
             # Their relay may be lost before it has told every other.
             self._replication.failed(runner.record, news)

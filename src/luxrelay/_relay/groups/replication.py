@@ -28,6 +28,7 @@ from typing import Final, Protocol
 import trio
 
 from luxrelay._relay.groups import exchange
+from luxrelay._relay.groups.absence import Absence
 from luxrelay._relay.groups.exchange import Frame, GroupOffer, LaneOffer
 from luxrelay._relay.groups.failure_outbox import FailureOutbox
 from luxrelay._relay.groups.retried import RetriedLetters
@@ -41,7 +42,7 @@ from luxrelay._relay.groups.values import (
     RetriedRun,
 )
 from luxrelay._relay.log import field_log
-from luxrelay._relay.parts import GroupPeers
+from luxrelay._relay.parts import GroupPeers, RelayParts
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, within
@@ -109,6 +110,7 @@ class _ReplicationPeer:
     """What is due to one peer, and what it has said."""
 
     peer: PeerId
+    absence: Absence
     journal: deque[tuple[GroupRecord, FinishedMessage]] = field(default_factory=deque)
     failures: FailureOutbox = field(default_factory=FailureOutbox)
     retried: frozenset[RetriedRun] = frozenset()
@@ -140,11 +142,13 @@ class _ReplicationPeer:
 class Replication:
     """Both sides of the exchange; on the loop, but any thread may call `members`."""
 
-    def __init__(
-        self, groups: Replica, peers: GroupPeers | None, clock_ms: Callable[[], int]
-    ) -> None:
-        self._groups, self._peers, self._clock_ms = groups, peers, clock_ms
-        self._links = {x: _ReplicationPeer(PeerId(x)) for x in (peers.listed if peers else ())}
+    def __init__(self, groups: Replica, parts: RelayParts) -> None:
+        self._groups, self._clock_ms = groups, parts.clock_ms
+        self._peers = peers = parts.group_peers
+        self._links = {
+            x: _ReplicationPeer(PeerId(x), Absence(parts.store, parts.clock_ms))
+            for x in (peers.listed if peers else ())
+        }
         self._outbound = {
             link.peer: OutboundStream(
                 peers.host,
@@ -157,7 +161,7 @@ class Replication:
             if peers is not None
         }
         self._inbound = InboundStreams()
-        self._asks = clock_ms()
+        self._asks = parts.clock_ms()
         self._pulling = False
         self._now: Callable[[], float] = trio.current_time
 
@@ -258,7 +262,7 @@ class Replication:
             async with trio.open_nursery() as nursery:
                 for outbound in self._outbound.values():
                     nursery.start_soon(faults.keep, "group", outbound.keep)
-                await trio.sleep_forever()
+                await self._watch_absences(peers)
         finally:
             peers.host.unhandle(exchange.GROUPS)
             self._inbound.close()
@@ -266,6 +270,13 @@ class Replication:
                 async with trio.open_nursery() as nursery:
                     for link in self._connected():
                         nursery.start_soon(self._send_last, peers, link)
+
+    async def _watch_absences(self, peers: GroupPeers) -> None:
+        while True:
+            for link in self._links.values():
+                if link.absence.look(peers.host.silent_s(link.peer), trio.current_time()):
+                    link.due.set()
+            await trio.sleep(AGAIN_S if self._links else math.inf)
 
     # Sending.
 
@@ -338,6 +349,9 @@ class Replication:
             link.answered_at = trio.current_time()
         await link.failures.send(runners, partial(self._offer_failures, link, stream))
         await self._send_retried(link, stream)
+        await link.absence.send(
+            runners.values(), partial(self._call, link, stream), trio.current_time()
+        )
         link.offered = offered
         while True:
             part, heads = heads[: exchange.LANES_MAX], heads[exchange.LANES_MAX :]
@@ -445,7 +459,9 @@ class Replication:
         answer = await self._call(link, stream, Frame(offers)) if offers else Frame()
         for group in answer.groups:
             key = group.record.key
-            if gone := [x for x in group.lanes if x.deleted and (key, x.namespace_id) in lanes]:
+            if gone := [
+                x for x in group.lanes if _tells_of_deletions(x) and (key, x.namespace_id) in lanes
+            ]:
                 await self._groups.merge_deleted(group._replace(lanes=gone))
         wanted = [(x.record.key, *lane[:2]) for x in answer.groups for lane in x.lanes]
         return [each for each in wanted if each[:2] in lanes]
@@ -488,7 +504,8 @@ class Replication:
                 link.members.clear()
             link.due.set()
         for offer in frame.groups:
-            answer, key = await self._groups.merge(offer), offer.record.key
+            believed, key = link.absence.believed(offer, trio.current_time()), offer.record.key
+            answer = await self._groups.merge(believed)
             if answer is not None and (answer.lanes or answer.failures):
                 answers.append(answer)
             if frame.last and answer is not None and offer.members:
@@ -498,4 +515,12 @@ class Replication:
                 link.members.pop(key, None)
         await self.add_retried(frame.retried)
         link.answers = frame.answers or link.answers
-        return Frame(answers)
+        if not frame.missed_ms:
+            return Frame(answers)
+        marks = await link.absence.answer(frame.missed_ms)
+        link.due.set()
+        return Frame(answers, marks=marks)
+
+
+def _tells_of_deletions(answer: LaneOffer) -> bool:
+    return bool(answer.deleted or answer.deleted_jobs)

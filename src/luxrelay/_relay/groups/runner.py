@@ -36,6 +36,7 @@ from luxrelay._relay.groups.values import (
     GroupRecord,
     GroupStatus,
     LaneChange,
+    Loss,
     is_visitor,
 )
 from luxrelay._relay.groups.waiting.driver import WaitingDriver
@@ -53,6 +54,8 @@ from luxrelay.store._queues import Releasable
 
 EXPIRY_CHECK_S: Final = 5.0
 _FAILED_S: Final = 60.0
+_KEPT_S: Final = 30.0
+"""Such a peer asks at each of its checks, which may pause when it has many lanes."""
 _ATTENDED_SAVE_MS: Final = 30_000
 HANDOVER_S: Final = 8.0
 """How long the first members wait for those that a peer still serves to follow them."""
@@ -64,7 +67,7 @@ _EXPIRY_PAUSE_FACTOR: Final = 20
 _Item = TypeVar("_Item")
 
 
-def _machine(parts: RelayParts, saved: SavedGroup, now: float) -> GroupMachine:
+def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> GroupMachine:
     config, record = parts.config, saved.record
     limits = GroupLimits(
         unacknowledged_max=config.group_unacknowledged_max,
@@ -73,9 +76,11 @@ def _machine(parts: RelayParts, saved: SavedGroup, now: float) -> GroupMachine:
     )
     lanes = GroupLaneTable(saved.lanes, saved.forgotten, now)
     epoch_ms = parts.clock_ms() - round(1000 * now)
-    return GroupMachine(
+    state = GroupMachine(
         record.topic, record.settings, limits, lanes, saved.counts, epoch_ms=epoch_ms
     )
+    state.has_peers = lambda: peers.connected()[0] > 0
+    return state
 
 
 class GroupRunner:
@@ -96,7 +101,7 @@ class GroupRunner:
         self._parts, self._work, self.record = parts, work, saved.record
         self._topic = topic_namespace(saved.record.topic)
         config, now = parts.config, trio.current_time()
-        self._state = _machine(parts, saved, now)
+        self._state = _machine(parts, saved, peers, now)
         self.warnings = GroupWarnings(lambda: self.record, self._state.counts, parts.clock_ms)
         self.letters = GroupLetters(parts, work, letters, self._state, self.warnings)
         self._payloads = PayloadFetcher(parts, self._state.dispatcher, self._supply)
@@ -182,6 +187,16 @@ class GroupRunner:
             running=sum(len(member.jobs) for member in self._members),
             attended_ms=self.attended_ms,
         )
+
+    @property
+    def lacks_jobs(self) -> bool:
+        """Whether it has deleted unfinished jobs that a peer still has."""
+        return self._state.losses.lacks_jobs
+
+    @property
+    def keeps_jobs(self) -> bool:
+        """Whether it has unfinished jobs that a peer has deleted."""
+        return trio.current_time() - self.progress.kept_at < _KEPT_S
 
     def status(self) -> GroupStatus:
         """Return its numbers; blocks."""
@@ -450,6 +465,7 @@ class GroupRunner:
         survey, gone, lag = await self._work.wait_and_run(look)
         await self._in_slices(survey.news, self._expiry.account)
         self.warnings.gaps(state.expire_jobs(gone, trio.current_time()))
+        self._check_losses()
         state.lanes.forget_contested(survey.contested, began - 2 * comparison.MARGIN_MS / 1000)
         await self._in_slices(survey.idle, self._drop)  # last, since the survey names these lanes
         await self.letters.check_evictions()
@@ -459,6 +475,12 @@ class GroupRunner:
             self.saver.request(whole=shrinks)
         self._expiry_at = max(self._expiry_at, now + _EXPIRY_PAUSE_FACTOR * (now - began))
         await self._check_attendance(lag, now_ms)
+
+    def _check_losses(self) -> None:
+        losses = self._state.losses
+        self.warnings.gaps(self._state.report_losses(losses.check()))
+        if losses.lanes:
+            self._ask(losses.lanes)
 
     async def _check_attendance(self, lag: int, now_ms: int) -> None:
         attended = self._members or self.overview.members_elsewhere()
@@ -498,6 +520,12 @@ class GroupRunner:
         """Learn a peer's totals, and when it last knew of a member."""
         self._attended(min(offer.attended_ms, self._parts.clock_ms()))
         if self._state.counts.hear(offer.totals):
+            self.saver.request()
+
+    async def hear_losses(self, losses: Sequence[Loss]) -> None:
+        """Report a peer's losses of a time that this relay has missed."""
+        if gaps := await self.progress.merge_losses(losses):
+            self.warnings.gaps(gaps)
             self.saver.request()
 
     def _ask(self, lanes: Collection[NamespaceId]) -> bool:

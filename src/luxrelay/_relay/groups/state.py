@@ -23,7 +23,7 @@ before the commit would close the slot again.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -35,6 +35,7 @@ from luxrelay._relay.groups.dispatch import (
     MemberRecord,
 )
 from luxrelay._relay.groups.lane_table import GroupLaneTable
+from luxrelay._relay.groups.losses import Losses
 from luxrelay._relay.groups.open_jobs import FINISHED_MAX, OpenJobs
 from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.schedule import ReadSchedule
@@ -49,6 +50,7 @@ from luxrelay._relay.groups.values import (
     GroupTurn,
     JobFailure,
     LaneChange,
+    Loss,
     SavedLane,
     Slot,
     StoredSlots,
@@ -115,6 +117,8 @@ class GroupMachine:
         self._rejoin_by: float | None = None
         self.doubted: dict[NamespaceId, list[Arrival]] = {}
         """The lanes that may have begun again, with the notices that wait for their comparison."""
+        self.has_peers: Callable[[], bool] = bool
+        """Returns whether a peer is connected, which may have what is deleted here."""
         self._load(lanes, epoch_ms)
 
     def _load(self, lanes: GroupLaneTable, epoch_ms: int) -> None:
@@ -124,7 +128,7 @@ class GroupMachine:
         self.jobs = OpenJobs(
             self.dispatcher, lanes, self._schedule, self._ids, self._handle, epoch_ms=epoch_ms
         )
-        self.waiting = WaitingJobs(self.jobs)
+        self.waiting, self.losses = WaitingJobs(self.jobs), Losses(lanes)
 
     def _handle(self, message: FinishedMessage) -> None:
         self.handled.append(message)
@@ -236,6 +240,7 @@ class GroupMachine:
             if len(ids) > 1:
                 lane.remember_contested(named.intersection(ids), now)
         self.jobs.finished_elsewhere(contents, now)
+        self.losses.finished(name, of_seqs(each.seq for each in contents))
         if done:
             progress.skip(of_seqs(done), stored.checkpoint)
             lane.forget_read()
@@ -294,6 +299,7 @@ class GroupMachine:
     def hear(self, name: NamespaceId, finished: SeqRanges, newest_ms: int) -> None:
         """Learn that a peer has finished sequences, dated up to a time; they are then no loss."""
         progress = self.lanes.entry(name).progress
+        self.losses.finished(name, finished)
         if minus(finished, progress.elsewhere):
             if finished[-1][1] > progress.known().top:
                 progress.extend(0, 0, newest_ms)
@@ -505,9 +511,26 @@ class GroupMachine:
     # Losses.
 
     def tell(self, gaps: list[Gap]) -> list[Gap]:
-        """Count gaps, report them to the members, and return them."""
-        gaps = [replace(gap, topic=self.topic) for gap in gaps]
-        self.counts.expired += sum(gap.last - gap.first + 1 for gap in gaps if gap.expired)
+        """Report gaps to the members and return them, except losses that wait for the peers."""
+        if not gaps:
+            return gaps
+        losses = [self.losses.of(gap) for gap in gaps if gap.expired]
+        if losses and self.has_peers():
+            losses = [excess for each in losses for excess in self.losses.defer(each)]
+        others = [replace(gap, topic=self.topic) for gap in gaps if not gap.expired]
+        reported = self.report_losses(losses)
+        self.dispatcher.tell(others)
+        return [*reported, *others]
+
+    def report_losses(self, losses: Sequence[Loss]) -> list[Gap]:
+        """Count losses, report them to the members, and return them as gaps."""
+        parent = topic_namespace(self.topic)
+        gaps = [
+            Gap(name, first, last, "evicted" if evicted else "expired", self.topic, parent, time_ms)
+            for name, first, last, time_ms, evicted in losses
+        ]
+        self.counts.expired += sum(gap.last - gap.first + 1 for gap in gaps)
+        self.losses.reported += losses
         self.dispatcher.tell(gaps)
         return gaps
 

@@ -327,6 +327,16 @@ class TableVersion(NamedTuple):
     number: int = 0
 
 
+class Loss(NamedTuple):
+    """Jobs of a lane that have left the store unfinished."""
+
+    lane: NamespaceId
+    first: int
+    last: int
+    newest_ms: int
+    evicted: bool = False
+
+
 class SavedLane(NamedTuple):
     """The durable state of a lane: all up to the checkpoint is finished, except ``unfinished``."""
 
@@ -349,6 +359,8 @@ class SavedLane(NamedTuple):
     """``unfinished`` includes its whole span, so whoever ignores the table skips no job."""
     in_memory: SeqRanges = ()
     """With rows on disk: what is unfinished besides them."""
+    unreported: Sequence[Loss] = ()
+    """The part of ``lost`` that a peer may still have."""
 
 
 class Arrival(NamedTuple):

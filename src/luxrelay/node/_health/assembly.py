@@ -19,6 +19,7 @@ from luxrelay.node._health.disk import DiskWatch
 from luxrelay.node._health.network import NetworkHealth, NetworkSources
 from luxrelay.node._health.peer_fitness import PeerFitness, topics_digest
 from luxrelay.node._health.problems import Health
+from luxrelay.node._health.retention import retention_of
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node.folder import STORE_FOLDER
 from luxrelay.store.durability.folder import DATABASE, MARKER
@@ -44,7 +45,14 @@ def health_parts_of(base: BaseParts) -> HealthParts:
         stall_s=config.disk_stall_ms / 1000,
     )
     health = Health(disk.problems, partial(damage_problems, store, has_peers=has_peers))
-    peers = PeerFitness(base.host, listed_peers(config), topics_digest(config), base.peer_clocks)
+    peers = PeerFitness(
+        base.host,
+        listed_peers(config),
+        topics_digest(config),
+        base.peer_clocks,
+        retention=retention_of(config, store.config),
+        names={x.namespace_id.hex(): x.content_topic for x in config.namespaces},
+    )
     health.add(peers.problems)
     fitness = FitnessMonitor(health.problems, peers.offered, has_peers=has_peers)
     return HealthParts(health, disk, peers, fitness)

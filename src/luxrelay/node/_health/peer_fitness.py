@@ -8,6 +8,7 @@ known of a peer that is silent, carries other topics, has no gateway, does not n
 is of a release that declines the protocol.
 
 It also knows which of them it reaches. Messages go round a broken link, so nothing else shows one.
+The first question on a stream also asks how much the peer keeps (`retention.py`).
 
 Source: docs/reference/wire-formats.md.
 """
@@ -15,7 +16,7 @@ Source: docs/reference/wire-formats.md.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from hashlib import sha3_256
@@ -33,10 +34,14 @@ from luxrelay.net.addresses import peer_text
 from luxrelay.net.peer_clocks import PeerClocks
 from luxrelay.net.peer_streams import InboundStreams, OutboundStream
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
+from luxrelay.node._health.retention import Retention, difference, retention_in
 from luxrelay.node.config import NodeConfig
 
 FITNESS: Final = "/lux/relay/fitness/1.0.0"
 FRAME_BYTES_MAX: Final = 4096
+_FIRST_BYTES_MAX: Final = 2 * 1024 * 1024
+"""Of an answer with the retention of all topics and patterns."""
+_ASK_RETENTION: Final = b'{"retention":true}'
 ASK_S: Final = 1.0
 SILENT_S: Final = 4.0
 """A peer that has sent no byte for this long offers nothing. Its answers alone do not count,
@@ -62,12 +67,23 @@ class PeerFitness:
         listed: The ids of the configured ones.
         topics: This relay's `topics_digest`.
         clocks: Gets the time of each answer.
+        retention: This relay's.
+        names: Of its topics, by their ids in hex.
 
     """
 
     def __init__(
-        self, host: RelayHost, listed: Collection[bytes], topics: str, clocks: PeerClocks
+        self,
+        host: RelayHost,
+        listed: Collection[bytes],
+        topics: str,
+        clocks: PeerClocks,
+        *,
+        retention: Retention,
+        names: Mapping[str, str],
     ) -> None:
+        self._retention, self._names = retention, names
+        self._differences: dict[PeerId, str] = {}
         self._host, self._topics, self._clocks = host, topics, clocks
         self._listed = [PeerId(each) for each in listed if each != host.peer_id]
         self._offers: dict[PeerId, frozenset[Service]] = {}
@@ -89,7 +105,12 @@ class PeerFitness:
         return peer_id in self._reached
 
     def problems(self) -> Iterator[Problem]:
-        """Warn of the configured peers that have no connection."""
+        """Warn of the configured peers that have no connection, or keep other amounts."""
+        if differing := [
+            f"{peer_text(x)} {how}" for x, how in self._differences.copy().items() if how
+        ]:
+            remedy = "give all relays the same times to live, quotas and patterns"
+            yield Problem("peer-retention", "; ".join(sorted(differing)), remedy, failing=False)
         if peers := self._unreached:
             yield Problem(
                 "peer-unreachable",
@@ -130,19 +151,23 @@ class PeerFitness:
         self._unreached = [x for x, at in self._reached_at.items() if now - at > UNREACHED_S]
 
     async def _ask(self, stream: RelayStream) -> None:
-        peer = stream.peer
+        peer, question, most = stream.peer, _ASK_RETENTION, _FIRST_BYTES_MAX
         try:
             while True:
                 asked_ms = self._host.steady_ms()
                 with trio.fail_after(_ANSWER_S):
-                    await stream.send_all(encode_frame(b"{}"))
-                    time_ms, topics, offers = _decode(await read_frame(stream, FRAME_BYTES_MAX))
+                    await stream.send_all(encode_frame(question))
+                    time_ms, topics, offers, retention = _decode(await read_frame(stream, most))
+                if retention is not None:
+                    self._differences[peer] = difference(self._retention, retention, self._names)
+                question, most = b"{}", FRAME_BYTES_MAX
                 self._clocks.hello(peer, time_ms, asked_ms, self._host.steady_ms())
                 self._offers[peer] = offers if topics == self._topics else frozenset()
                 self._sum_up()
                 await trio.sleep(ASK_S)
         finally:
             self._offers.pop(peer, None)
+            self._differences.pop(peer, None)
             self._sum_up()
 
     async def _answer(self, own: Callable[[], Collection[Service]], stream: RelayStream) -> None:
@@ -152,18 +177,20 @@ class PeerFitness:
         with self._answering.serving(stream):
             while True:
                 with trio.fail_after(_ANSWER_S):
-                    await read_frame(stream, FRAME_BYTES_MAX)
+                    question = await read_frame(stream, FRAME_BYTES_MAX)
                     said = {"time": self._host.wall_ms(), "topics": self._topics, "offers": own()}
+                    said |= {"retention": self._retention} if question == _ASK_RETENTION else {}
                     await stream.send_all(encode_frame(json.dumps(said).encode()))
                 await trio.sleep(ASK_S / 2)
 
 
-def _decode(frame: bytes) -> tuple[int, str, frozenset[Service]]:
-    """Return the time, the digest and the offers of an answer; raises `FrameError`."""
+def _decode(frame: bytes) -> tuple[int, str, frozenset[Service], Retention | None]:
+    """Return the time, digest, offers and retention of an answer; raises `FrameError`."""
     with suppress(ValueError):
         match parse_json(frame):
-            case {"time": int(time_ms), "topics": str(topics), "offers": list(offers)} if (
+            case {"time": int(time_ms), "topics": str(topics), "offers": list(offers), **rest} if (
                 0 < time_ms < _TIME_MAX_MS
             ):
-                return time_ms, topics, frozenset(each for each in Service if each in offers)
+                services = frozenset(each for each in Service if each in offers)
+                return time_ms, topics, services, retention_in(rest.get("retention"))
     raise FrameError("the frame is malformed", where="fitness of a peer")

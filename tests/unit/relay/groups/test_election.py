@@ -303,3 +303,15 @@ def test_routes_have_limits(monkeypatch):
     core = Election(b"a", 1, 0.0, 0)
     core.hear(b"b", [((topic, "g"), GroupRoute(GroupClaim(b"b", 1))) for topic in "xyz"], 0.0)
     assert len(core.routes()) == 2
+
+
+def test_a_relay_that_keeps_jobs_takes_the_group_from_one_that_has_deleted_them():
+    relays = coordinated_by_a()
+    relays.tell("a", Election.attend, KEY, Attendance(clients=1, lacks_jobs=True))
+    relays.tell("b", Election.attend, KEY, Attendance(clients=1, lacks_jobs=True))
+    relays.tell("c", Election.attend, KEY, Attendance())
+    relays.run(2)
+    assert relays.serving() == "a"
+    relays.tell("c", Election.attend, KEY, Attendance(keeps_jobs=True))
+    relays.run(2)
+    assert set(relays.followed()) == {relays.serving()} == {"c"}

@@ -112,6 +112,8 @@ class Coordination:
         self._seats: dict[GroupKey, set[Seat]] = {}
         self._activities: dict[GroupKey, GroupActivity] = {}
         self._serving: set[GroupKey] = set()
+        self._unequal: set[GroupKey] = set()
+        """The groups of which one relay has deleted jobs that another has."""
         self._split_since: dict[GroupKey, float] = {}
         self._changed = trio.Event()
         self._flushes_in, self._flushes = trio.open_memory_channel[Flush](math.inf)
@@ -208,6 +210,8 @@ class Coordination:
             clients=sum(not each.hops for each in seats),
             members=sum(each.is_served_here for each in seats),
             able=runner is None or runner.failure[1] <= now,
+            lacks_jobs=runner is not None and runner.lacks_jobs,
+            keeps_jobs=runner is not None and runner.keeps_jobs,
         )
         self._election.attend(key, attendance, now)
         self._act()
@@ -266,7 +270,10 @@ class Coordination:
     def _check(self, now: float) -> None:
         for upstream in self._upstreams.values():
             upstream.check_tokens(now)
-        splits = {}
+        unequal = {key for key, x in self._groups.runners.items() if x.lacks_jobs or x.keeps_jobs}
+        for key in unequal | self._unequal:
+            self._attend(key)
+        self._unequal, splits = unequal, {}
         for key, runner in self._groups.runners.items():
             serving = bool(runner.members) + self._replication.relays_serving(key)
             if serving > 1 or (runner.members and self._election.is_outnumbered):

@@ -12,7 +12,9 @@ serves, and it knows what the others have finished. A peer that never agrees del
 
 *Rank.* A claim that serves beats one that does not, so a relay that returns takes nothing over.
 When a partition heals, the claim that kept more links wins, and then the older. Only fitness comes
-before all this: a fit relay with clients takes a group from one that stays impaired.
+before all this: a fit relay with clients takes a group from one that stays impaired. One that has
+deleted unfinished jobs is not fit for that group either, and a relay that still has them takes it
+even without clients.
 
 *Pauses.* A relay that has not run for `PAUSE_S` may have been given up by its peers. Its claims
 then begin again, and need a new agreement.
@@ -104,6 +106,10 @@ class Attendance(NamedTuple):
     """Those that it serves, whichever relay they are connected to."""
     able: bool = True
     """False while it cannot read the group's messages."""
+    lacks_jobs: bool = False
+    """It has deleted unfinished jobs that a peer has."""
+    keeps_jobs: bool = False
+    """It is such a peer."""
 
 
 class Flush(NamedTuple):
@@ -296,24 +302,28 @@ class Election:
     def _own_claim(
         self, contest: _Contest, best: GroupRoute | None, now: float
     ) -> GroupClaim | None:
-        clients, members, able = contest.attendance
+        clients, members, able, lacks_jobs, keeps_jobs = contest.attendance
         if self._condition is Condition.REFUSING or not able:
             return None
         if (own := contest.own) is not None:
             if not (clients or members or now < contest.kept_until):
                 return None
             support = min(own.support, len(self._links))
-            return replace(own, fit=self._is_fit(now), support=support)
-        replaces = best is None or (not best.claim.fit and self._condition is Condition.FIT)
-        return self._new_claim(contest, now) if clients and replaces else None
+            return replace(own, fit=self._is_fit(contest, now), support=support)
+        is_better = self._condition is Condition.FIT and not lacks_jobs
+        replaces = best is not None and not best.claim.fit and is_better
+        if replaces and keeps_jobs:
+            contest.kept_until = now + IDLE_S  # until the other relay's members have come
+            return self._new_claim(contest, now)
+        return self._new_claim(contest, now) if clients and (best is None or replaces) else None
 
-    def _is_fit(self, now: float) -> bool:
-        return now < self._impaired_at + IMPAIRED_S
+    def _is_fit(self, contest: _Contest, now: float) -> bool:
+        return now < self._impaired_at + IMPAIRED_S and not contest.attendance.lacks_jobs
 
     def _new_claim(self, contest: _Contest, now: float) -> GroupClaim:
         self._last_ms = max(self._last_ms + 1, self._epoch_ms + round(1000 * now))
         contest.agree_by = now + AGREE_S
-        return GroupClaim(self._id, self._last_ms, self._is_fit(now))
+        return GroupClaim(self._id, self._last_ms, self._is_fit(contest, now))
 
     def _advanced(self, contest: _Contest, own: GroupClaim, now: float) -> GroupClaim:
         """Return this relay's claim with what its links have said of it."""

@@ -1,0 +1,114 @@
+"""Jobs that one relay has deleted and another has, and losses of a time that a relay has missed.
+
+The tests carry the frames between two relays.
+"""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from luxrelay._relay.groups import exchange
+from luxrelay._relay.groups.absence import ASKING_S, Absence
+from luxrelay._relay.groups.exchange import Frame
+from luxrelay._relay.groups.runner import GroupRunner
+
+from .conftest import PARENT, TTL_MS, now_ms
+from .test_group_lanes import copy, sender, works
+
+__all__ = ["works"]
+
+
+def sent(frame):
+    return exchange.decode(exchange.encode(frame))
+
+
+@pytest.fixture
+def pair(works, monkeypatch):
+    """A relay with a small quota has evicted the first of its jobs, and its peer has them all."""
+    small, large = works("small", namespace_quota_bytes=20_000), works("large")
+    small.check_losses = GroupRunner._check_losses
+    monkeypatch.setattr(GroupRunner, "_check_losses", lambda _: None)
+    small.group._state.has_peers = lambda: True
+    one = sender()
+    for _ in range(5):
+        copy(large, small.send(one, bytes(6000)))
+    small.checked()
+    return small, large
+
+
+def ask(small, large=None):
+    """Make one check of the losses, and have the peer answer."""
+    small.stand.on_loop(lambda: small.check_losses(small.group))
+    if large is not None:
+        lanes = [small.group.progress.offer(each, ()) for each in small.lanes()]
+        (offer,) = sent(Frame([small.group.offer()._replace(lanes=lanes)])).groups
+        (answer,) = sent(Frame([large.on_loop(large.stand.relay.groups.merge, offer)])).groups
+        small.on_loop(small.group.progress.merge_deleted, answer.lanes)
+
+
+def test_jobs_that_a_peer_has_are_not_lost_also_after_a_restart(pair):
+    small, large = pair
+    small.stand.stop()
+    small.start()
+    for _ in range(3):
+        ask(small, large)
+    assert (small.group.lacks_jobs, large.stand.on_loop(lambda: large.group.keeps_jobs)) == (
+        True,
+        True,
+    )
+    large.work(5)
+    small.on_loop(
+        small.group.progress.merge, [large.group.progress.offer(x, ()) for x in large.lanes()]
+    )
+    for _ in range(3):
+        ask(small, large)
+    assert (small.group.lacks_jobs, small.status().expired) == (False, 0)
+
+
+def test_they_are_lost_once_no_peer_has_them(pair):
+    small, large = pair
+    for _ in range(3):
+        ask(small, large)
+    evicted = small.stand.store.head(small.lanes()[0]).floor
+    assert (evicted > 0, small.status().expired) == (True, 0)
+    for _ in range(4):
+        ask(small)
+    assert (small.group.lacks_jobs, small.status().expired) == (False, evicted)
+    small.work(5 - evicted)
+    assert [(x.first, x.last, x.reason) for x in small.gaps] == [(1, evicted, "evicted")]
+
+
+def meet(asking, absence, answering, now):
+    """Have a relay ask what it has missed, and the peer send that."""
+    theirs = Absence(answering.stand.store, now_ms)
+
+    async def question(frame):
+        return sent(Frame(marks=await theirs.answer(sent(frame).missed_ms)))
+
+    async def losses(frame):
+        offer = absence.believed(sent(frame).groups[0], now)
+        await trio.to_thread.run_sync(asking.on_loop, asking.stand.relay.groups.merge, offer)
+
+    absence.look(0.0, now)
+    asking.on_loop(absence.send, (), question, now)
+    answering.on_loop(theirs.send, [answering.group], losses, now)
+
+
+def test_a_relay_that_was_away_reports_what_expired_meanwhile_and_nothing_else(works):
+    away, peer = works("away", cold_store_ttl_ms=10 * TTL_MS), works("peer")
+    copy(away, peer.send(sender(), b"both have it"))
+    away.clock[0] += 10_000
+    (absence := Absence(away.stand.store, now_ms)).look(0.0, 0.0)
+    absence.look(float("inf"), 1.0)
+    away.clock[0] += 10_000
+    peer.send(sender(), b"missed", b"missed")
+    missed_ms = now_ms()
+    peer.pass_time(TTL_MS + 1000)
+    assert peer.status().expired == 3
+
+    for now in (ASKING_S + 10, ASKING_S + 20):
+        meet(away, absence, peer, now)
+    assert (away.status().expired, away.stand.store.forgotten_ms(PARENT)) == (2, missed_ms)
+    assert away.work(1) == [b"both have it"]
+    assert [(x.first, x.last, x.reason) for x in away.gaps] == [(1, 2, "expired")]
