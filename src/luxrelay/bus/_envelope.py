@@ -38,6 +38,7 @@ ENVELOPE_BYTES_MAX: Final = 16 * 1024
 """From the marker to the last value; W3C baggage alone may take 8 KiB."""
 
 _RETRY: Final = 0x01
+PACK_FLAG: Final = 0x02
 _GROUPS: Final = "luxrelay.groups"
 """With the flag of a retry, this attribute is `MessageEnvelope.groups`. Earlier readers accept no
 other new field."""
@@ -59,6 +60,8 @@ class MessageEnvelope:
     """It is a dead letter that was put back: a group runs it although it knows the id."""
     groups: tuple[str, ...] = ()
     """Of a retry: the groups that run it; empty for all."""
+    pack: bool = False
+    """The payload has records; see `_pack.py`."""
 
     def encode(self) -> bytes:
         """Return the bytes that go in front of the payload.
@@ -79,7 +82,8 @@ class MessageEnvelope:
         if (count := len(attributes := {**self.attributes, **groups})) > ATTRIBUTES_MAX:
             what = f"{count} attributes, of at most {ATTRIBUTES_MAX}"
             raise BusArgumentError(what, where="attributes", hint="move some into the payload")
-        data = bytearray(MARKER + _FIXED.pack(_RETRY if self.retry else 0, self.delay_ms))
+        flags = _RETRY * self.retry | PACK_FLAG * self.pack
+        data = bytearray(MARKER + _FIXED.pack(flags, self.delay_ms))
         data += bytes([len(job_id)]) + job_id + bytes([count])
         for name, text in attributes.items():
             if not _is_name(name):
@@ -143,7 +147,8 @@ def read_envelope(blob: bytes) -> tuple[MessageEnvelope, int] | None:
     # Other flags are ignored, so that a later release can define them.
     retry = bool(flags & _RETRY)
     groups = tuple(attributes.pop(_GROUPS).split(",")) if retry and _GROUPS in attributes else ()
-    return MessageEnvelope(attributes, job_id or None, delay_ms, retry, groups), at
+    pack = bool(flags & PACK_FLAG)
+    return MessageEnvelope(attributes, job_id or None, delay_ms, retry, groups, pack), at
 
 
 def _is_name(name: object) -> bool:

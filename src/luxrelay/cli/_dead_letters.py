@@ -16,7 +16,7 @@ from luxrelay._model.dead_letter import DeadLetter
 from luxrelay._model.groups import DEAD_LETTERS
 from luxrelay._parsing.wire import to_hex
 from luxrelay.bus import lane, topic_namespace
-from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli._envelope import labelled
@@ -185,7 +185,8 @@ def _groups(arguments: argparse.Namespace) -> set[str] | None:
 def _retried(letters: Sequence[PublishedLetter], payload: bytes, groups: set[str] | None) -> bytes:
     """Return the blob with which a job runs again in the groups that have failed it, at once."""
     letter, failed = letters[0].letter, {each.letter.group for each in letters}
-    envelope = MessageEnvelope(letter.attributes, letter.id, retry=letter.id is not None)
+    original = unwrap(letter.envelope)[0] or MessageEnvelope()
+    envelope = replace(original, delay_ms=0, retry=letter.id is not None, groups=())
     # Not every reader knows envelopes, so a job without one gets one only against another group.
     is_alone = groups is not None and groups <= failed
     if letter.envelope or not is_alone:

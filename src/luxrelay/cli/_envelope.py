@@ -53,4 +53,5 @@ def _members(envelope: MessageEnvelope) -> dict[str, Any]:
         "delayMs": envelope.delay_ms,
         "retry": envelope.retry,
         "attributes": envelope.attributes,
+        **({"pack": True} if envelope.pack else {}),
     }

@@ -44,6 +44,7 @@ from luxrelay.cli.quotas import add_quota, chosen_payer
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.event_log import EventLog
+from luxrelay.client._core.message import Record
 from luxrelay.client._core.requests.caller import TIMEOUT_S
 from luxrelay.client._core.subscriptions.start import Last, Start
 from luxrelay.client.client import Client
@@ -148,6 +149,11 @@ def register(commands: SubParsers) -> None:
         help="commit with KZG instead of SHA3-256; needs luxrelay[kzg]",
     )
     pub.add_argument(
+        "--pack",
+        action="store_true",
+        help="put the lines that are waiting into one signed message; `sub` prints each record",
+    )
+    pub.add_argument(
         "--wait-max-s",
         type=whole_number(1, 86_400),
         default=int(WAIT_S),
@@ -185,7 +191,10 @@ def register(commands: SubParsers) -> None:
         help="without a saved position, start at this time, such as 2026-12-24T18:00+01:00",
     )
     sub.add_argument(
-        "--count", type=whole_number(1, MAX_U64), metavar="N", help="exit after N messages"
+        "--count",
+        type=whole_number(1, MAX_U64),
+        metavar="N",
+        help="exit after N messages; a pack is one",
     )
     sub.add_argument(
         "--sender",
@@ -388,6 +397,7 @@ def _pub(arguments: argparse.Namespace) -> int:
             replicas=arguments.replicas,
             trusted_relays=arguments.trust,
             kzg=arguments.kzg,
+            pack=arguments.pack,
         )
         before, read, batch = publisher.stats, 0, list[bytes]()
         try:
@@ -532,24 +542,19 @@ def _sub(arguments: argparse.Namespace) -> int:
 
 def _write(message: TopicMessage, arguments: argparse.Namespace) -> None:
     if arguments.raw:
-        sys.stdout.buffer.write(message.payload)
+        sys.stdout.buffer.write(b"".join(record.payload for record in message.records))
         sys.stdout.buffer.flush()
-    elif arguments.json:
-        print(_as_json(message), flush=True)
     else:
-        several = arguments.pattern or len(arguments.topic) > 1
-        topic = f"{payload_line(message.topic.encode())}\t" if several else ""
-        envelope = f"{json_text(_envelope(message))}\t" if arguments.attributes else ""
-        print(topic + envelope + payload_line(message.payload), flush=True)
+        print("\n".join(_line(message, each, arguments) for each in message.records), flush=True)
 
 
-def _as_json(message: TopicMessage) -> str:
-    header, blob = message.header.to_json(), b64encode(message.payload).decode()
-    return json.dumps(
-        {"header": header, "blob": blob, "late": message.late, "topic": message.topic}
-        | _envelope(message)
-    )
-
-
-def _envelope(message: TopicMessage) -> dict[str, object]:
-    return {"id": message.id, "attributes": message.attributes}
+def _line(message: TopicMessage, record: Record, arguments: argparse.Namespace) -> str:
+    envelope = {"id": message.id, "attributes": record.attributes}
+    if arguments.json:
+        header, blob = message.header.to_json(), b64encode(record.payload).decode()
+        line = {"header": header, "blob": blob, "late": message.late, "topic": message.topic}
+        return json.dumps(line | envelope | ({"index": record.index} if message.packed else {}))
+    several = arguments.pattern or len(arguments.topic) > 1
+    topic = f"{payload_line(message.topic.encode())}\t" if several else ""
+    label = f"{json_text(envelope)}\t" if arguments.attributes else ""
+    return topic + label + payload_line(record.payload)

@@ -36,6 +36,7 @@ from luxrelay.client.values import (
 if TYPE_CHECKING:
     from luxrelay.client._blocks import BlockFilter, subscribe_blocks, subscribe_blocks_async
     from luxrelay.client._core.history import HistoryPage
+    from luxrelay.client._core.message import Record
     from luxrelay.client._core.requests.envelopes import Reply, Request
     from luxrelay.client._core.subscriptions.start import Last
     from luxrelay.client.client import AsyncClient, Client
@@ -94,6 +95,7 @@ __all__ = [
     "Query",
     "Receipt",
     "Reconnected",
+    "Record",
     "Refused",
     "RelayClient",
     "Reply",
@@ -152,6 +154,7 @@ _HOMES = {
     "AsyncSubscriber": "subscriber",
     "Subscriber": "subscriber",
     "SubscriberConfig": "subscriber",
+    "Record": "_core.message",
     "TopicMessage": "subscriber",
 }
 

@@ -20,6 +20,8 @@ from luxrelay._model.groups import WINDOW_MAX
 from luxrelay._model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay._model.topics import TopicInfo
 from luxrelay.bus import FeePayer, SigningKey, TFHECiphertext, sender_address
+from luxrelay.bus._pack import Row
+from luxrelay.bus._pack import pack as packed
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import _workers
@@ -164,6 +166,8 @@ class AsyncClient(_OpensOnUse):
         kzg: Commit to payloads with KZG instead of SHA3-256.
         lazy: Connect at the first use, so that it opens at once while the relays are away. A wrong
             address or token then shows only in that call.
+        pack: Have ``send`` put the records that are waiting into one signed message, for which
+            readers use `TopicMessage.records`. ``stats`` then counts records.
 
     Raises:
         ClientUnreachableError: no relay can be reached on opening. Later outages are waited out.
@@ -183,6 +187,7 @@ class AsyncClient(_OpensOnUse):
         trusted_relays: Sequence[str] = (),
         kzg: bool = False,
         lazy: bool = False,
+        pack: bool = False,
     ) -> None:
         relay = _connection(relays, token)
         super().__init__("client", relay, SocketUse.ALWAYS)
@@ -194,6 +199,7 @@ class AsyncClient(_OpensOnUse):
             replicas=replicas,
             trusted_relays=trusted_relays,
             kzg=kzg,
+            pack=pack,
         )
         self.address: bytes = sender_address(sender.key.public_field)
         """Of its key, 20 bytes."""
@@ -201,7 +207,7 @@ class AsyncClient(_OpensOnUse):
         self._parts: dict[_ClientPart, None] = {}
         """Its open subscribers and responders."""
         self._lanes = PublishLaneTable(self._core, sender)
-        self._wrapper = PayloadWrapper(self._core)
+        self._wrapper = PayloadWrapper(self._core, pack=pack)
         self._callers = Callers(self._core, self._lanes.lane, self.address)
 
     @property
@@ -275,7 +281,7 @@ class AsyncClient(_OpensOnUse):
         """
         await self._core.runtime.share()
         self._require_open()
-        blob = self._wrapper.blob(as_bytes(payload), attributes, id, delay_s)
+        blob = self._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)
         await self._lanes.lane(topic).send(blob, ciphertext)
 
     async def flush(self) -> None:
@@ -487,13 +493,19 @@ class AsyncClient(_OpensOnUse):
         finally:
             del self._parts[part]
 
+    async def _publish_blob(
+        self, topic: str, blob: bytes, ciphertext: TFHECiphertext | None, timeout_s: float
+    ) -> None:
+        self._require_open()
+        await self._lanes.lane(topic).publish(blob, ciphertext, timeout_s=timeout_s)
+
     async def _send_and_open_intake(
-        self, topic: str, payload: bytes, ciphertext: TFHECiphertext | None, wait_s: float
+        self, topic: str, payload: bytes | Row, ciphertext: TFHECiphertext | None, wait_s: float
     ) -> None:
         await self._core.runtime.share()
         self._require_open()
         await self._lanes.lane(topic).send(payload, ciphertext, wait_s)
-        self._lanes.open_intake(self._lanes.lane(topic), len(payload))
+        self._lanes.open_intake(self._lanes.lane(topic), payload)
 
     async def _open(self) -> None:
         self._stack.push_async_callback(self._lanes.stop)
@@ -539,6 +551,7 @@ class Client(BlockingForm[AsyncClient]):
         trusted_relays: Sequence[str] = (),
         kzg: bool = False,
         lazy: bool = False,
+        pack: bool = False,
     ) -> None:
         make = partial(
             AsyncClient,
@@ -547,6 +560,7 @@ class Client(BlockingForm[AsyncClient]):
             replicas=replicas,
             trusted_relays=trusted_relays,
             kzg=kzg,
+            pack=pack,
         )
         self._parts: dict[BlockingForm[Any], None] = {}
         super().__init__(make(key=key, config=config, lazy=lazy))
@@ -620,18 +634,11 @@ class Client(BlockingForm[AsyncClient]):
         Under gunicorn, a full queue is likewise waited for only 10 s.
         """
         inner = self._inner
+        blob = inner._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)  # noqa: SLF001
         if self._may_serve_requests(wait_s := inner._lanes.sender.config.wait_s):  # noqa: SLF001
-            self.publish(
-                topic,
-                payload,
-                ciphertext=ciphertext,
-                timeout_s=FORKED_SEND_S,
-                attributes=attributes,
-                id=id,
-                delay_s=delay_s,
-            )
+            whole = packed([blob]) if isinstance(blob, tuple) else blob
+            self._call(inner._publish_blob, topic, whole, ciphertext, FORKED_SEND_S)  # noqa: SLF001
             return
-        blob = inner._wrapper.blob(as_bytes(payload), attributes, id, delay_s)  # noqa: SLF001
         if ciphertext or not (self._open and inner._lanes.send_here(topic, blob)):  # noqa: SLF001
             wait_s = self._wait_for_room_s(wait_s)
             self._call(inner._send_and_open_intake, topic, blob, ciphertext, wait_s)  # noqa: SLF001

@@ -16,6 +16,8 @@ from pathlib import Path
 import anyio.lowlevel
 
 from luxrelay.bus import FeePayer, NamespaceId, SigningKey, TFHECiphertext
+from luxrelay.bus._pack import Row
+from luxrelay.bus._pack import pack as packed
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._arguments import as_bytes, optional_timeout
@@ -64,8 +66,11 @@ def _sender(
     replicas: int = 1,
     trusted_relays: Sequence[str] = (),
     kzg: bool = False,
+    pack: bool = False,
 ) -> SenderContext:
     """Return the sender that the arguments of a publisher describe."""
+    if pack and kzg:
+        raise ClientArgumentError("packs have SHA3-256 commitments", hint="give pack or kzg")
     config = config or PublisherConfig()
     if config.remember is None:
         config = replace(config, remember=isinstance(key, Path | str))
@@ -105,6 +110,8 @@ class AsyncPublisher(AsyncForm):
             names, which protects against lost disks but not against a dishonest relay.
         kzg: Commit to payloads with KZG instead of SHA3-256. It needs ``luxrelay[kzg]`` here, on
             the relays and at the subscribers, and takes about a second of CPU for each MiB.
+        pack: Have ``send`` put the records that are waiting into one signed message, for which
+            readers use `TopicMessage.records`. ``stats`` then counts records.
 
     Raises:
         ClientUnreachableError: the relay cannot be reached on opening.
@@ -125,6 +132,7 @@ class AsyncPublisher(AsyncForm):
         replicas: int = 1,
         trusted_relays: Sequence[str] = (),
         kzg: bool = False,
+        pack: bool = False,
     ) -> None:
         parent = namespace_of(topic)
         super().__init__(topic, relay, SocketUse.IF_PLENTY)
@@ -138,11 +146,12 @@ class AsyncPublisher(AsyncForm):
             replicas=replicas,
             trusted_relays=trusted_relays,
             kzg=kzg,
+            pack=pack,
         )
         self._lane = PublishLane(self._core, self._sender, topic, parent)
         self.lane: NamespaceId = self._lane.id
         """Where the messages are, 20 bytes."""
-        self._wrapper = PayloadWrapper(self._core)
+        self._wrapper = PayloadWrapper(self._core, pack=pack)
         self._lazy = False
 
     @property
@@ -207,7 +216,7 @@ class AsyncPublisher(AsyncForm):
         """
         await self._core.runtime.share()
         self._require_open()
-        blob = self._wrapper.blob(as_bytes(payload), attributes, id, delay_s)
+        blob = self._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)
         await self._lane.send(blob, ciphertext)
 
     async def flush(self) -> None:
@@ -221,19 +230,21 @@ class AsyncPublisher(AsyncForm):
         await self._lane.drain()
         await self._lane.raise_failed()
 
-    async def _publish_blob(self, blob: bytes) -> Receipt:
+    async def _publish_blob(
+        self, blob: bytes, ciphertext: TFHECiphertext | None = None, timeout_s: float | None = None
+    ) -> Receipt:
         """Publish these very bytes, for a caller that has a framing of its own."""
         await anyio.lowlevel.checkpoint_if_cancelled()
         self._require_open()
-        return await self._lane.publish(blob)
+        return await self._lane.publish(blob, ciphertext, timeout_s=timeout_s)
 
     async def _send_and_open_intake(
-        self, payload: bytes, ciphertext: TFHECiphertext | None, wait_s: float
+        self, payload: bytes | Row, ciphertext: TFHECiphertext | None, wait_s: float
     ) -> None:
         await self._core.runtime.share()
         self._require_open()
         await self._lane.send(payload, ciphertext, wait_s)
-        self._lane.open_intake(len(payload))
+        self._lane.open_intake(payload)
 
     async def _open(self) -> None:
         self._stack.push_async_callback(self._lane.stop)
@@ -268,9 +279,15 @@ class Publisher(BlockingForm[AsyncPublisher]):
         replicas: int = 1,
         trusted_relays: Sequence[str] = (),
         kzg: bool = False,
+        pack: bool = False,
     ) -> None:
         make = partial(
-            AsyncPublisher, fee=fee, replicas=replicas, trusted_relays=trusted_relays, kzg=kzg
+            AsyncPublisher,
+            fee=fee,
+            replicas=replicas,
+            trusted_relays=trusted_relays,
+            kzg=kzg,
+            pack=pack,
         )
         super().__init__(make(topic, key, relay=relay, state=state, config=config))
         self._has_state = state is not None
@@ -348,17 +365,11 @@ class Publisher(BlockingForm[AsyncPublisher]):
         Under gunicorn, a full queue is likewise waited for only 10 s.
         """
         inner = self._inner
+        blob = inner._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)  # noqa: SLF001
         if self._may_serve_requests(wait_s := inner._sender.config.wait_s):  # noqa: SLF001
-            self.publish(
-                payload,
-                ciphertext=ciphertext,
-                timeout_s=FORKED_SEND_S,
-                attributes=attributes,
-                id=id,
-                delay_s=delay_s,
-            )
+            whole = packed([blob]) if isinstance(blob, tuple) else blob
+            self._call(inner._publish_blob, whole, ciphertext, FORKED_SEND_S)  # noqa: SLF001
             return
-        blob = inner._wrapper.blob(as_bytes(payload), attributes, id, delay_s)  # noqa: SLF001
         if ciphertext or not (self._open and inner._lane.send_here(blob)):  # noqa: SLF001
             wait_s = self._wait_for_room_s(wait_s)
             self._call(inner._send_and_open_intake, blob, ciphertext, wait_s)  # noqa: SLF001

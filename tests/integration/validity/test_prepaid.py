@@ -545,9 +545,12 @@ def test_a_payload_that_a_relay_would_lose_is_not_paid_for(
     key = read_key_file(tmp_path / "alice.pem")
     payer = PrepaidPayer(key, [SignedQuota.decode(bytes.fromhex(file.read_text().strip()[2:]))])
 
+    with (
+        Client(connect(first.gateway, token), key=key, fee=payer) as client,
+        pytest.raises(PublishError, match="keeps no payload"),
+    ):
+        client.publish(TOPIC, bytes(150_000))
     with Client(connect([first.gateway, second.gateway], token), key=key, fee=payer) as client:
-        with pytest.raises(PublishError, match="keeps no payload"):
-            client.publish(TOPIC, bytes(150_000))
         client.publish(TOPIC, "one")
         client.publish(TOPIC, bytes(150_000))
 

@@ -7,20 +7,50 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from luxrelay.bus._envelope import DELAY_MS_MAX, MARKER, MessageEnvelope, unwrap
+from luxrelay.bus._pack import (
+    END_BYTES,
+    FIXED_BYTES,
+    Row,
+    decode_attributes,
+    encode_attributes,
+    rows_of,
+)
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.client import ClientCore
 from luxrelay.errors import BusArgumentError, ClientArgumentError
 
+_RECORD_BYTES_MAX: Final = MAX_BLOB_BYTES - FIXED_BYTES - 2 * END_BYTES
+
 
 class PayloadWrapper:
     """Makes the blobs of one client's messages; any thread may call it."""
 
-    def __init__(self, core: ClientCore[Any]) -> None:
-        self._core, self._warned = core, False
+    def __init__(self, core: ClientCore[Any], *, pack: bool = False) -> None:
+        self._core, self._packs, self._warned = core, pack, False
+
+    def queued(
+        self,
+        payload: bytes,
+        ciphertext: object,
+        attributes: Mapping[str, str] | None,
+        job_id: str | None,
+        delay_s: float,
+    ) -> bytes | Row:
+        """Return what ``send`` queues: a record if it goes into a pack, else a `blob`."""
+        if not self._packs or ciphertext is not None or job_id is not None or delay_s:
+            return self.blob(payload, attributes, job_id, delay_s)
+        try:
+            encoded = b"" if attributes is None else encode_attributes(attributes)
+        except BusArgumentError as error:
+            raise ClientArgumentError(error.what, where=error.where, hint=error.hint) from None
+        if (size := len(payload) + len(encoded)) > _RECORD_BYTES_MAX:
+            what = f"a record of {size:,} bytes exceeds the limit of {_RECORD_BYTES_MAX:,}"
+            raise ClientArgumentError(what, hint="its attributes count against the limit")
+        return payload, encoded
 
     def blob(
         self,
@@ -70,17 +100,19 @@ def enveloped(payload: bytes, envelope: MessageEnvelope) -> bytes:
     return head + payload
 
 
-def arguments_of(blob: bytes) -> tuple[bytes, dict[str, Any]]:
-    """Return the payload and the keyword arguments with which ``publish`` makes this blob."""
+def arguments_of(blob: bytes) -> list[tuple[bytes, dict[str, Any]]]:
+    """Return the payload and the keyword arguments of each call that has made this blob."""
+    if (rows := rows_of(blob)) is not None:
+        return [(x, {"attributes": decode_attributes(own)} if own else {}) for x, own in rows]
     envelope, payload = unwrap(blob)
     if envelope is None:
-        return payload, {}
+        return [(payload, {})]
     given = {
         "attributes": envelope.attributes,
         "id": envelope.id,
         "delay_s": envelope.delay_ms / 1000,
     }
-    return payload, {name: value for name, value in given.items() if value}
+    return [(payload, {name: value for name, value in given.items() if value})]
 
 
 def _delay_ms(delay_s: object) -> int:

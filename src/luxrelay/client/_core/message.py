@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass, field
-from typing import Self
+from functools import lru_cache
+from typing import TYPE_CHECKING, Self
 
 from luxrelay._model.history import cursor_of
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import unwrap
+from luxrelay.bus._pack import decode_attributes, layout, unpack
+from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.proof import ProofParts
 from luxrelay.errors import ClientArgumentError
 
@@ -16,7 +19,28 @@ from luxrelay.errors import ClientArgumentError
 class _Signed:
     """What `TopicMessage.proof` needs. These are no fields, so `dataclasses.asdict` omits them."""
 
-    __slots__ = ("_bound_network", "_envelope")
+    __slots__ = ("_bound_network", "_envelope", "_pack")
+
+
+@dataclass(slots=True)
+class Record:
+    """What one call of ``send`` or ``publish`` has put into a message."""
+
+    payload: bytes
+    attributes: Mapping[str, str]
+    index: int
+    """Its place in the message, from 0. With the message's ``content_id`` it names the record."""
+
+    @property
+    def text(self) -> str:
+        """The payload decoded as UTF-8, with invalid bytes replaced."""
+        return self.payload.decode(errors="replace")
+
+
+@lru_cache(maxsize=1024)
+def _warn_of_pack(topic: str) -> None:
+    # Once, and no error: any writer of the topic could stop its readers with one.
+    LOG.warning("a pack of records in %s is read as one payload: use message.records", topic)
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +48,7 @@ class TopicMessage(_Signed):
     """A message with its payload; its signature and commitment have been verified."""
 
     payload: bytes
+    """Reading that of a pack logs a warning: use `records`."""
     header: MsgHeader
     """The header: ``seq``, ``timestamp``, ``sender_address``, and the lane as ``namespace_id``."""
     late: bool = False
@@ -36,6 +61,17 @@ class TopicMessage(_Signed):
     """What the sender has signed with the payload."""
     id: str | None = field(default=None, kw_only=True)
     """The id that the sender gave it. Outside a group, messages with a repeated id come too."""
+    packed: bool = field(default=False, kw_only=True)
+    """Whether it is a pack of `records`."""
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> bytes:
+            """Return the payload of a pack, whose slot is empty so that reading it comes here."""
+            if name != "payload":
+                return object.__getattribute__(self, name)
+            _warn_of_pack(self.topic)
+            return self._pack
 
     @classmethod
     def _of(
@@ -54,7 +90,13 @@ class TopicMessage(_Signed):
             made = cls(payload, header, late, attempt, topic=topic)
         else:
             values = payload, header, late, attempt
-            made = cls(*values, topic=topic, attributes=found.attributes, id=found.id)
+            packed = found.pack and layout(payload) is not None
+            made = cls(
+                *values, topic=topic, attributes=found.attributes, id=found.id, packed=packed
+            )
+            if packed:
+                object.__setattr__(made, "_pack", payload)
+                object.__delattr__(made, "payload")
             object.__setattr__(made, "_envelope", blob[: len(blob) - len(payload)])
         if bound_network:
             object.__setattr__(made, "_bound_network", bound_network)
@@ -64,6 +106,21 @@ class TopicMessage(_Signed):
     def text(self) -> str:
         """The payload decoded as UTF-8, with invalid bytes replaced."""
         return self.payload.decode(errors="replace")
+
+    @property
+    def records(self) -> list[Record]:
+        """The records of a pack, in their order; any other message has one."""
+        if not self.packed or (rows := unpack(self._content)) is None:
+            return [Record(self.payload, self.attributes, 0)]
+        return [
+            Record(payload, decode_attributes(attributes) if attributes else {}, index)
+            for index, (payload, attributes) in enumerate(rows)
+        ]
+
+    @property
+    def _content(self) -> bytes:
+        """The payload, without the warning."""
+        return getattr(self, "_pack", b"") or self.payload
 
     @property
     def sender(self) -> str:
@@ -82,7 +139,7 @@ class TopicMessage(_Signed):
             ProofError: this is a copy that lacks some of what was signed.
         """
         network, envelope = getattr(self, "_bound_network", ""), getattr(self, "_envelope", b"")
-        return ProofParts(self.header, self.topic, network, envelope).file(self.payload)
+        return ProofParts(self.header, self.topic, network, envelope).file(self._content)
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """Finish a job of a group; nothing else does.

@@ -42,7 +42,7 @@ def files() -> Iterator[tuple[str, list[Case]]]:
         _case(name, head + payload, payload=to_hex(payload), written=to_hex(head + payload))
         for name, head, payload in valid
     ]
-    cases.append(_case("unknown flags", _head(job_id=b"17", flags=0xFE) + b"x", retry=False))
+    cases.append(_case("unknown flags", _head(job_id=b"17", flags=0xFC) + b"x", retry=False))
     cases.append(_case("an empty envelope", _head() + b"x", written=to_hex(b"x")))
     yield "valid-envelopes", cases
     malformed = (

@@ -69,8 +69,8 @@ class Job(TopicMessage):
         object.__setattr__(self, "_held", held)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        values = self.payload, self.header, self.late, self.attempt
-        return TopicMessage, values, [*values, self.topic, self.attributes, self.id]
+        values = self._content, self.header, self.late, self.attempt
+        return TopicMessage, values, [*values, self.topic, self.attributes, self.id, self.packed]
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """See `TopicMessage.ack`."""

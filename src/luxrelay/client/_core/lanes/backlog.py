@@ -27,6 +27,8 @@ millisecond. If the relay knows a message that no other has got from us, it is t
 is signed again.
 *A message larger than all that were stored* ends its batch: if its size is refused, nothing is
 stored above it.
+*Records* wait together as one *run*, which is cut into packs when a batch is about to leave. A pack
+that is refused for its size is cut again, since relays do not announce all their limits.
 *A message that cannot be signed*, because no quota covers it, is refused here and uses no sequence.
 *Bounds*: the caller bounds `PublishBacklog.add` by ``len`` and ``size_bytes``.
 
@@ -35,6 +37,7 @@ Source: LP-6411 §2.2, §2.3; H17, J1, J6.
 
 from __future__ import annotations
 
+import math
 import random
 from base64 import b64decode, b64encode
 from collections import deque
@@ -45,6 +48,7 @@ from typing import Any, Final, NamedTuple
 
 from luxrelay.bus import Code, MsgHeader, VerdictKind
 from luxrelay.bus._kzg_blob import claimed, has_proofs
+from luxrelay.bus._pack import PACK_BYTES_MAX, Row, packs, rows_of
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MIN_HEADER_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, inside
@@ -59,6 +63,8 @@ _AGED_MS: Final = 10_000
 """From this age on, a refused timestamp is blamed on the delay in transit, not on the clock."""
 _DRAFT_AGE_MAX_MS: Final = 1000
 """Age up to which a draft is sent; its timestamp is early by that much."""
+_ROW_BYTES: Final = 96
+"""The memory of a waiting record besides its content, so that empty ones count too."""
 _TWIN_SPREAD_MS: Final = 100
 """A twin is dated later by a random time up to this, so that it does not meet another."""
 _EARLIER_MAX: Final = 16
@@ -75,6 +81,11 @@ _ANY_RELAY: Final = -1
 """Among the holders of a message that was stored: it may have spread, whoever denies it later."""
 _HOLDER_WAIT_MS: Final = 15_000
 """How long a refused message waits for the answer of another relay that may have stored it."""
+
+
+def row_bytes(row: Row) -> int:
+    """Return what a waiting record counts against the queue's limit."""
+    return len(row[0]) + len(row[1]) + _ROW_BYTES
 
 
 @dataclass(slots=True, eq=False)
@@ -123,6 +134,10 @@ class QueuedMessage:
     ciphertext: TFHECiphertext | None = None
     sidecar: bytes = b""
     """Made of ``ciphertext`` for this header, to whose sequence it is bound."""
+    count: int = 1
+    """The records of a pack or a run."""
+    run: list[Row] | None = None
+    """Records that are in no pack yet; ``payload`` is then empty."""
     size_bytes: int = field(init=False)
     """The bytes that it counts against the queue's limit."""
 
@@ -207,6 +222,9 @@ class PublishBacklog:
         self._ended: list[QueuedMessage] = []
         self._largest = -1
         """The size of the largest payload that was stored."""
+        self._packs = False
+        """Whether it has ever had records."""
+        self._pack_bytes_max = PACK_BYTES_MAX
         self._head_ms = 0
         self._spent_header = b""
         self._header_bytes = MIN_HEADER_BYTES
@@ -219,6 +237,56 @@ class PublishBacklog:
         """Queue a message."""
         self._unsigned.append(message)
         self.size_bytes += message.size_bytes
+
+    def add_records(self, rows: list[Row], number: int) -> None:
+        """Queue records, of which the first has this `QueuedMessage.number`."""
+        if not self._unsigned or self._unsigned[-1].run is None:
+            self._unsigned.append(QueuedMessage(b"", number=number, count=0, run=[]))
+        last, size = self._unsigned[-1], sum(map(row_bytes, rows))
+        assert last.run is not None
+        last.run += rows
+        last.count += len(rows)
+        last.size_bytes += size
+        self.size_bytes += size
+        self._packs = True
+
+    def count_records(self) -> int:
+        """Return ``len``, with each record for itself."""
+        return sum(each.count for each in (*self.signed, *self._unsigned))
+
+    def _cut(self, count_max: float = math.inf) -> None:
+        """Make packs of the runs, and of the packs that are too large, among the next messages."""
+        if not self._packs:
+            return
+        made: list[QueuedMessage] = []
+        while self._unsigned and len(made) < count_max:
+            whole = self._unsigned.popleft()
+            is_large = whole.count > 1 and whole.size_bytes > self._pack_bytes_max
+            if not (rows := whole.run or (rows_of(whole.payload) if is_large else None)):
+                made.append(whole)
+                continue
+            self.size_bytes -= whole.size_bytes
+            number = whole.number
+            for blob, count in packs(rows, self._pack_bytes_max):
+                made.append(
+                    QueuedMessage(blob, number=number, recorded=whole.recorded, count=count)
+                )
+                self.size_bytes += len(blob)
+                number += count if number else 0
+        self._unsigned.extendleft(reversed(made))
+
+    def _shrinks(self, message: QueuedMessage) -> bool:
+        """Return whether a refused pack is to be cut again; later ones are then as small."""
+        assert message.receipt is not None
+        code = message.receipt.code
+        if code not in {Code.BLOB_TOO_LARGE, Code.RATE_LIMITED}:
+            return False
+        if message.count > 1 and message.size_bytes > self._largest:
+            self._packs, self._pack_bytes_max = True, message.size_bytes // 2
+            return True
+        if code == Code.RATE_LIMITED:  # a budget is used up, which says nothing of later packs
+            self._pack_bytes_max = PACK_BYTES_MAX
+        return False
 
     def withdraw(self, message: QueuedMessage) -> bool:
         """Drop a message if it has no sequence; return whether it was dropped."""
@@ -275,6 +343,8 @@ class PublishBacklog:
     def fitting(self, count_max: int, bytes_max: int) -> tuple[int, int]:
         """Return how many of the next messages fit, one at least, and about their size."""
         count = size = 0
+        if not self.signed:
+            self._cut(count_max)
         for message in islice(self.signed or self._unsigned, count_max):
             own = self._header_bytes + message.size_bytes
             if count and size + own > bytes_max:
@@ -285,6 +355,7 @@ class PublishBacklog:
     def batch(self, count_max: int, bytes_max: int, now_ms: int) -> list[QueuedMessage]:
         """Return what to send next; its last message may go beyond ``bytes_max``."""
         if not self.signed:
+            self._cut(count_max)
             size = 0
             while self._unsigned and len(self.signed) < count_max and size < bytes_max:
                 message = self._unsigned.popleft()
@@ -313,7 +384,7 @@ class PublishBacklog:
 
     def may_draft(self, drafts_max: int) -> bool:
         """Return whether `draft` has anything to do; one that is dropped would use up a quota."""
-        if self.signer._is_prepaid:  # noqa: SLF001
+        if self._packs or self.signer._is_prepaid:  # noqa: SLF001  a run may still grow
             return False
         return len(self._drafts) < min(drafts_max, len(self._unsigned))
 
@@ -458,7 +529,8 @@ class PublishBacklog:
             below = message.seq <= in_use
             # A budget refuses all that follows in a request, also what would fit.
             follows = message.receipt.code == Code.RATE_LIMITED and message.seq > free
-            if not (follows or self._outdated(message, now_ms, moved=moved)):
+            outdated = follows or self._outdated(message, now_ms, moved=moved)
+            if not outdated and (below or not self._shrinks(message)):
                 message.remark = f"sequence {message.seq} remains a gap" if below else ""
                 self._end(message, "refused")
             elif below:
@@ -553,6 +625,7 @@ class PublishBacklog:
                 return  # the later ones were refused for this one, and not for their own size
 
     def _refuse_unsigned(self, receipt: Receipt, size_min: int = 0) -> None:
+        self._cut()
         waiting, self._unsigned = self._unsigned, deque()
         self._drafts.clear()
         for message in waiting:
@@ -636,6 +709,7 @@ class PublishBacklog:
 
     def unfinished(self) -> list[QueuedMessage]:
         """Return every message that is neither stored nor returned, the oldest first."""
+        self._cut()
         messages = (*self.failed, *self.parked, *self.signed, *self._unsigned)
         return [each for each in messages if not each.returned]
 
@@ -680,6 +754,8 @@ class PublishBacklog:
             payload = b64decode(str.removeprefix(blob, _KZG), validate=True)
             kzg, ciphertext = blob.startswith(_KZG), _restored(*saved) if saved else None
             unsigned.append(QueuedMessage(payload, recorded=True, kzg=kzg, ciphertext=ciphertext))
+        for message in (*signed, *unsigned):
+            message.count = len(rows_of(message.payload) or [b""])
         # A process that was killed while it took a record over has left the messages in two.
         known = {each.header for each in (*self.signed, *self.parked)}
         self._insert([each for each in signed if each.header not in known])

@@ -11,11 +11,13 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from itertools import groupby
+from typing import Any, Final, cast
 
 from luxrelay._model.pacing import MIN_BYTES_PER_S
 from luxrelay.bus import Code, MsgHeader, NamespaceId, TFHECiphertext
 from luxrelay.bus._kzg_blob import attach_proofs
+from luxrelay.bus._pack import Row, pack
 from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.sidecar import TFHESidecar
 from luxrelay.bus.verdict import Receipt
@@ -31,7 +33,7 @@ from luxrelay.client._core.activity import (
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.envelope import arguments_of
-from luxrelay.client._core.lanes.backlog import QueuedMessage
+from luxrelay.client._core.lanes.backlog import QueuedMessage, row_bytes
 from luxrelay.client._core.lanes.courier import Courier
 from luxrelay.client._core.lanes.intake import Intake
 from luxrelay.client._core.lanes.sender import PublisherStats, SenderContext
@@ -118,11 +120,11 @@ class PublishLane(Activity):
         self.collect(seal=False)
         backlog, courier = self._backlog, self._courier
         in_flight = courier.submitter.in_flight
-        unanswered = sum(x.in_doubt or x in in_flight for x in tuple(backlog.signed))
+        unanswered = sum(x.count for x in tuple(backlog.signed) if x.in_doubt or x in in_flight)
         return PublisherStats(
             **self._counts,
-            unanswered=unanswered + len(backlog.parked),
-            queued=len(backlog) - unanswered,
+            unanswered=unanswered + sum(each.count for each in backlog.parked),
+            queued=backlog.count_records() - unanswered,
             retries=courier.retries,
             last_seq=courier.end.last_seq,
         )
@@ -235,7 +237,10 @@ class PublishLane(Activity):
         await self._until(lambda: written, _STILL_QUEUED, math.inf)
 
     async def send(
-        self, payload: bytes, ciphertext: TFHECiphertext | None = None, wait_s: float | None = None
+        self,
+        payload: bytes | Row,
+        ciphertext: TFHECiphertext | None = None,
+        wait_s: float | None = None,
     ) -> None:
         """Queue a payload, unless an earlier one has failed; ``wait_s`` replaces the sender's."""
         if self._unreported is not None:
@@ -245,9 +250,16 @@ class PublishLane(Activity):
                 # Not queued: a program that calls again after the error would publish it twice.
                 error.withdrawn = True
                 error.hint = f"{error.hint}; {_NOT_QUEUED}".lstrip("; ")
-                self._give_back(error, [QueuedMessage(payload, kzg=False)])
+                blob = pack([payload]) if isinstance(payload, tuple) else payload
+                self._give_back(error, [QueuedMessage(blob, kzg=False)])
                 raise
-        await self._queue(payload, ciphertext, wait_s)
+        if isinstance(payload, tuple):
+            await self._wait_for_room(row_bytes(payload), wait_s)
+            self._add_records([payload])
+            self._count()
+            self._wake()
+        else:
+            await self._queue(payload, ciphertext, wait_s)
 
     async def drain(self) -> None:
         """Wait until every message has an outcome."""
@@ -260,16 +272,22 @@ class PublishLane(Activity):
             self._unreported = None
             raise self._give_back(error, self._unclaimed())
 
-    def open_intake(self, last_size: int) -> None:
+    def open_intake(self, last: bytes | Row) -> None:
         """Let application threads fill the remaining room of the queue."""
         sender, config = self._sender, self._sender.config
         if self._backlog and not self._closing and not sender.kzg:
             self.collect(seal=True)
-            size_max = min(max(2 * last_size, _INTAKE_SIZE_MIN), MAX_BLOB_BYTES)
+            # Records fill the queue by their bytes, so each may reserve little more than it takes.
+            size = (
+                2 * row_bytes(last)
+                if isinstance(last, tuple)
+                else max(2 * len(last), _INTAKE_SIZE_MIN)
+            )
+            size_max = min(size, MAX_BLOB_BYTES)
             fitting = (config.queue_bytes_max - sender.queued_bytes) // size_max
             self._intake = Intake(min(config.queue_max - sender.queued, fitting), size_max)
 
-    def send_here(self, payload: bytes) -> bool:
+    def send_here(self, payload: bytes | Row) -> bool:
         """Queue a payload in an application thread; False if the loop has to, or has an error."""
         intake = self._intake
         if intake is None or self._unreported is not None or self.failure is not None:
@@ -279,8 +297,12 @@ class PublishLane(Activity):
     def collect(self, *, seal: bool) -> None:
         """Move what is in the intake to the backlog."""
         if (intake := self._intake) is not None:
-            for message in intake.collect(seal=seal):
-                self._add(message)
+            for kind, items in groupby(intake.collect(seal=seal), type):
+                if kind is tuple:
+                    self._add_records(cast("list[Row]", list(items)))
+                else:
+                    for message in items:
+                        self._add(cast("QueuedMessage", message))
             self._count()
             if seal:
                 self._intake = None
@@ -307,6 +329,10 @@ class PublishLane(Activity):
         message.number = self._numbered
         self._backlog.add(message)
 
+    def _add_records(self, rows: list[Row]) -> None:
+        self._backlog.add_records(rows, self._numbered + 1)
+        self._numbered += len(rows)
+
     def _count(self) -> None:
         count, size = self._counted
         self._counted = len(self._backlog), self._backlog.size_bytes
@@ -320,17 +346,25 @@ class PublishLane(Activity):
         wait_s: float | None,
         due: float = math.inf,
     ) -> QueuedMessage:
-        sender, config = self._sender, self._sender.config
+        sender = self._sender
         checked_payload(payload)
         if ciphertext is not None:
             _check_ciphertext(ciphertext)
         if sender.kzg:
             payload = await self._runtime.compute(partial(attach_proofs, payload))
         message = QueuedMessage(payload, kzg=sender.kzg, ciphertext=ciphertext)
+        await self._wait_for_room(message.size_bytes, wait_s, due)
+        self._add(message)
+        self._count()
+        self._wake()
+        return message
+
+    async def _wait_for_room(self, size: int, wait_s: float | None, due: float = math.inf) -> None:
+        sender, config = self._sender, self._sender.config
 
         def room() -> bool:
             self.collect(seal=True)  # its messages came first, and its room is taken back
-            fits = sender.queued_bytes + message.size_bytes <= config.queue_bytes_max
+            fits = sender.queued_bytes + size <= config.queue_bytes_max
             # An empty lane takes one, so that a topic that is stuck does not stop the others.
             return self.failure is None and (
                 not self._backlog or (sender.queued < config.queue_max and fits)
@@ -348,10 +382,6 @@ class PublishLane(Activity):
                 raise
         if self.closed:
             raise not_open(self.topic)
-        self._add(message)
-        self._count()
-        self._wake()
-        return message
 
     async def _until(
         self,
@@ -420,6 +450,8 @@ class PublishLane(Activity):
                 absent = await self._core.not_carried(self.topic)
                 reason, hint = absent.what, absent.hint
         which = f"message {message.number:,}" if message.number else "a message of an earlier run"
+        if message.count > 1:
+            which += f", with the {message.count - 1:,} after it in its pack,"
         fate = "was refused" if message.outcome == "refused" else "may have been stored"
         remark = f"; {message.remark}" if message.remark else ""
         if not code and (denial := self._denial) is not None:
@@ -435,10 +467,10 @@ class PublishLane(Activity):
 
     def _give_back(self, error: PublishError, messages: Sequence[QueuedMessage]) -> PublishError:
         """Put messages into an error that the application is about to get."""
-        given = [arguments_of(each.give_back()) for each in messages]
+        given = [call for each in messages for call in arguments_of(each.give_back())]
         error.payloads = (*error.payloads, *(payload for payload, _ in given))
         error.options = (*error.options, *(options for _, options in given))
-        error.topics = (*error.topics, *[self.topic] * len(messages))
+        error.topics = (*error.topics, *[self.topic] * len(given))
         self._backlog.failed = [each for each in self._backlog.failed if not each.returned]
         if self._courier.recorder.is_outdated:
             self._wake()
@@ -522,7 +554,7 @@ class PublishLane(Activity):
     def _settled(self, ended: Sequence[QueuedMessage]) -> None:
         self.gave_up &= not ended
         for message in ended:
-            self._counts[message.outcome] += 1
+            self._counts[message.outcome] += message.count
             receipt = message.receipt
             assert receipt is not None
             if receipt.stored:

@@ -7,6 +7,7 @@ from dataclasses import asdict
 from itertools import islice
 from typing import Any, Final
 
+from luxrelay.bus._pack import Row
 from luxrelay.client._core.activity import FairSemaphore
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.lane import PublishLane, close_lanes
@@ -54,14 +55,14 @@ class PublishLaneTable:
                 else:  # or a few stuck lanes would keep all later ones
                     self._lanes.move_to_end(topic)
 
-    def open_intake(self, lane: PublishLane, last_size: int) -> None:
+    def open_intake(self, lane: PublishLane, last: bytes | Row) -> None:
         """Let application threads queue further messages for a lane."""
         if self._with_intake is not None:
             self._with_intake.collect(seal=True)
         self._with_intake = lane
-        lane.open_intake(last_size)
+        lane.open_intake(last)
 
-    def send_here(self, topic: str, payload: bytes) -> bool:
+    def send_here(self, topic: str, payload: bytes | Row) -> bool:
         """Queue a payload in an application thread; False if the loop has to."""
         lane = self._with_intake
         return lane is not None and lane.topic == topic and lane.send_here(payload)

@@ -1,0 +1,104 @@
+"""A pack: many records in the payload of one message, whose envelope has a flag for it. No I/O.
+
+    PACK_MARKER ‖ count u16 ‖ columns u8 ‖ (count times columns) ends u32 ‖ data
+
+The first column has the payloads. The second, if there is one, has each record's attributes as an
+envelope ends with them. An end is an offset in the data, so Arrow takes a column without a copy,
+and SQL finds a record without reading those before it.
+
+*Only numbers decide whether it is well-formed*, so that no reader has to parse the attributes of a
+record for that. Any other payload is a plain one, and malformed attributes are none.
+
+Source: docs/reference/wire-formats.md.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise
+from typing import Final, TypeAlias
+
+from luxrelay.bus._envelope import MARKER, MessageEnvelope, read_envelope
+
+PACK_MARKER: Final = b"\xfflux.pack.1\x00"
+"""Shows a reader of an earlier release what it has got, and is no text that it could misread."""
+RECORDS_MAX: Final = 4096
+PACK_BYTES_MAX: Final = 64 * 1024
+"""A larger blob does not travel with its header between relays, and takes another round trip."""
+
+Row: TypeAlias = tuple[bytes, bytes]
+"""A record's payload, and its `encode_attributes`."""
+
+_COUNTS: Final = struct.Struct(">HB")
+ENDS_AT: Final = len(PACK_MARKER) + _COUNTS.size
+_HEAD: Final = MessageEnvelope(pack=True).encode()
+BEFORE_ATTRIBUTES: Final = MessageEnvelope().encode()[:-1]
+"""Makes an envelope of a record's attributes."""
+FIXED_BYTES: Final = len(_HEAD) + ENDS_AT
+END_BYTES: Final = 4
+
+
+def encode_attributes(attributes: Mapping[str, str]) -> bytes:
+    """Return a record's attributes; raises as `MessageEnvelope.encode` does."""
+    data = MessageEnvelope(attributes).encode()[len(BEFORE_ATTRIBUTES) :]
+    return data if attributes else b""
+
+
+def decode_attributes(data: bytes) -> Mapping[str, str]:
+    """Return a record's attributes."""
+    found = read_envelope(BEFORE_ATTRIBUTES + data) if data else None
+    return {} if found is None else found[0].attributes
+
+
+def pack(rows: Sequence[Row]) -> bytes:
+    """Return the blob of 1 to `RECORDS_MAX` records."""
+    payloads, attributes = zip(*rows, strict=True)
+    cells = payloads + attributes if any(attributes) else payloads
+    ends = struct.pack(f">{len(cells)}I", *accumulate(map(len, cells)))
+    counts = _COUNTS.pack(len(rows), len(cells) // len(rows))
+    return b"".join((_HEAD, PACK_MARKER, counts, ends, *cells))
+
+
+def packs(rows: Sequence[Row], bytes_max: int) -> Iterator[tuple[bytes, int]]:
+    """Yield as few blobs as hold the records, each with its count; a lone one may be larger."""
+    first, size, columns = 0, FIXED_BYTES, 1
+    for index, (payload, attributes) in enumerate(rows):
+        own, count = len(payload) + len(attributes), index - first
+        columns = 2 if attributes else columns
+        if count and (
+            size + own + END_BYTES * columns * (count + 1) > bytes_max or count == RECORDS_MAX
+        ):
+            yield pack(rows[first:index]), count
+            first, size, columns = index, FIXED_BYTES, 2 if attributes else 1
+        size += own
+    if rows:
+        yield pack(rows[first:]), len(rows) - first
+
+
+def layout(payload: bytes) -> tuple[int, tuple[int, ...]] | None:
+    """Return the number of records and the ends of all cells; None unless it is well-formed."""
+    if not payload.startswith(PACK_MARKER) or len(payload) < ENDS_AT:
+        return None
+    count, columns = _COUNTS.unpack_from(payload, len(PACK_MARKER))
+    data_bytes = len(payload) - ENDS_AT - END_BYTES * count * columns
+    if not 0 < count <= RECORDS_MAX or columns not in {1, 2} or data_bytes < 0:
+        return None
+    ends = struct.unpack_from(f">{count * columns}I", payload, ENDS_AT)
+    return (count, ends) if ends[-1] == data_bytes and list(ends) == sorted(ends) else None
+
+
+def unpack(payload: bytes) -> list[Row] | None:
+    """Return the records in the payload of a pack; None unless it is well-formed."""
+    if (found := layout(payload)) is None:
+        return None
+    count, ends = found
+    data = payload[len(payload) - ends[-1] :]
+    cells = [data[start:end] for start, end in pairwise((0, *ends))]
+    return list(zip(cells[:count], cells[count:] or [b""] * count, strict=True))
+
+
+def rows_of(blob: bytes) -> list[Row] | None:
+    """Return the records of a blob without KZG proofs; None unless it is a pack."""
+    found = read_envelope(blob) if blob.startswith(MARKER) else None
+    return unpack(blob[found[1] :]) if found is not None and found[0].pack else None

@@ -1,0 +1,64 @@
+"""Packs through a real relay, which needs to know nothing of them."""
+
+import json
+import threading
+
+import pytest
+
+from luxrelay import Client, Publisher
+from luxrelay.errors import ClientArgumentError
+
+from .conftest import PATIENCE_S, ROOM
+from .test_get_started import begin, run
+
+__all__ = ["begin", "run"]
+pytestmark = pytest.mark.slow
+
+
+def test_threads_send_records_and_a_reader_gets_each_in_order(relay, topic, caplog):
+    def send(name):
+        for number in range(5000):
+            client.send(topic, str(number), attributes={"by": name})
+
+    with Client(relay, pack=True) as client:
+        threads = [threading.Thread(target=send, args=[name]) for name in "ab"]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        client.flush()
+        got, messages = {"a": [], "b": []}, 0
+        with client.subscribe(topic) as subscription:
+            while sum(map(len, got.values())) < 10_000:
+                message, messages = subscription.receive(PATIENCE_S), messages + 1
+                for record in message.records:
+                    got[record.attributes["by"]].append(int(record.text))
+        assert client.stats.stored == 10_000
+    assert got["a"] == got["b"] == list(range(5000))
+    assert messages < 5000
+    assert message.proof()
+    assert "as one payload" not in caplog.text
+
+
+def test_a_pack_is_one_job(relay, topic, caplog):
+    with Publisher(topic, relay=relay, pack=True) as publisher:
+        publisher.send("job")
+    with Client(relay) as client, client.subscribe(topic, group="g") as jobs:
+        job = jobs.receive(PATIENCE_S)
+        assert (job.packed, [each.text for each in job.records]) == (True, ["job"])
+        job.ack()
+    assert "as one payload" not in caplog.text
+
+
+def test_packs_have_no_kzg_commitments(relay):
+    with pytest.raises(ClientArgumentError, match="pack or kzg"):
+        Client(relay, pack=True, kzg=True)
+
+
+def test_the_commands_write_and_print_records(run, begin):
+    begin(["dev", "--port", "0"], "dev.log", "ready;")
+    assert json.loads(run("pub", ROOM, "--pack", "--json", "--attribute", "a=1", "one"))["stored"]
+    run("pub", ROOM, "two")
+    lines = [json.loads(x) for x in run("sub", ROOM, "--count", "2", "--json").splitlines()]
+    assert [(x.get("index"), x["attributes"]) for x in lines] == [(0, {"a": "1"}), (None, {})]
+    assert run("sub", ROOM, "--count", "2").split() == ["one", "two"]

@@ -1,0 +1,161 @@
+"""Records under one signature: how a lane packs them, and how a reader gets them."""
+
+import copy
+import pickle
+from dataclasses import dataclass
+
+import pytest
+import trio
+
+from luxrelay.bus import Code, SigningKey, VerdictKind, topic_namespace
+from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes, pack
+from luxrelay.bus.verdict import Receipt
+from luxrelay.client import LaneSigner, TopicMessage
+from luxrelay.client._core import message as messages
+from luxrelay.client._core.envelope import PayloadWrapper
+from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.errors import ClientArgumentError, PublishError
+
+from .test_core import TOPIC, virtual
+from .virtual import MemoryRelay, opened
+
+LINES = [b"%0100d" % number for number in range(3000)]
+
+
+@dataclass(eq=False)
+class Relay(MemoryRelay):
+    bytes_max: int = 2**21
+    code: int = Code.BLOB_TOO_LARGE
+
+    def _store(self, outgoing):
+        if len(outgoing.blob) > self.bytes_max:
+            return Receipt(verdict=VerdictKind.IGNORE, code=self.code, reason="no")
+        return super()._store(outgoing)
+
+    def read(self):
+        return [TopicMessage._of(each.blob, each.header, TOPIC, "") for each in self.log]
+
+    def payloads(self):
+        return [record.payload for each in self.read() for record in each.records]
+
+
+async def sent(relay, payloads, **limits):
+    _, lanes = await opened(relay, **limits)
+    for payload in payloads:
+        await lanes.lane(TOPIC).send((payload, b""))
+    return lanes
+
+
+@pytest.mark.parametrize(("payloads", "count"), [(LINES, 5), ([b""] * (RECORDS_MAX + 1), 2)])
+@virtual
+async def test_waiting_records_fill_packs(payloads, count):
+    lanes = await sent(relay := Relay(), payloads)
+    assert lanes.stats.queued == len(payloads)
+    await lanes.flush()
+    assert (relay.payloads(), len(relay.log)) == (payloads, count)
+    assert max(len(each.blob) for each in relay.log) <= PACK_BYTES_MAX
+    assert (lanes.stats.stored, lanes.sender.queued_bytes) == (len(payloads), 0)
+
+
+@virtual
+async def test_a_lone_record_is_a_pack_and_waits_for_no_other():
+    await (await sent(relay := Relay(), [b"alone"])).flush()
+    assert [each.packed for each in relay.read()] == [True]
+    assert trio.current_time() < 0.1
+
+
+@virtual
+async def test_other_messages_keep_their_place_and_their_form():
+    core, lanes = await opened(relay := Relay())
+    wrapper, lane = PayloadWrapper(core, pack=True), lanes.lane(TOPIC)
+    calls = [
+        ({"a": "1"}, None, 0),
+        (None, None, 0),
+        (None, "id", 0),
+        (None, None, 1),
+        ({}, None, 0),
+    ]
+    for options in calls:
+        await lane.send(wrapper.queued(b"x", None, *options))
+    await lane.publish(b"y")
+    assert [(x.packed, [(r.index, r.attributes) for r in x.records]) for x in relay.read()] == [
+        (True, [(0, {"a": "1"}), (1, {})]),
+        (False, [(0, {})]),
+        (False, [(0, {})]),
+        (True, [(0, {})]),
+        (False, [(0, {})]),
+    ]
+    with pytest.raises(ClientArgumentError, match="exceeds the limit"):
+        wrapper.queued(bytes(2**21), None, None, None, 0)
+
+
+@pytest.mark.parametrize("code", [Code.BLOB_TOO_LARGE, Code.RATE_LIMITED])
+@virtual
+async def test_packs_shrink_to_a_limit_of_the_relay(code):
+    await (await sent(relay := Relay(bytes_max=5000, code=code), LINES)).flush()
+    assert relay.payloads() == LINES
+    assert [each.header.seq for each in relay.log] == list(range(1, len(relay.log) + 1))
+    assert len(relay.sent) - len(relay.log) == 4
+
+
+@virtual
+async def test_only_the_record_that_is_too_large_fails():
+    lanes = await sent(relay := Relay(bytes_max=5000), [b"a", bytes(6000), b"b"])
+    with pytest.raises(PublishError, match="message 2 was refused") as caught:
+        await lanes.flush()
+    assert (caught.value.payloads, relay.payloads()) == ((bytes(6000),), [b"a", b"b"])
+
+
+@virtual
+async def test_an_error_gives_back_each_record():
+    lanes = await sent(Relay(bytes_max=0, code=Code.POLICY_VIOLATION), LINES)
+    await lanes.lane(TOPIC).send((b"last", encode_attributes({"a": "1"})))
+    with pytest.raises(PublishError) as caught:
+        await lanes.flush()
+    error = caught.value
+    assert (list(error.payloads), error.options[-1]) == (
+        [*LINES, b"last"],
+        {"attributes": {"a": "1"}},
+    )
+    assert len(error.topics) == lanes.stats.refused == len(LINES) + 1
+
+
+@virtual
+async def test_the_queue_is_bounded_and_closing_gives_it_back():
+    _, lanes = await opened(relay := Relay(), queue_bytes_max=10_000, wait_s=1)
+    relay.up, count = False, 0
+    with pytest.raises(PublishError, match="queue is full"):  # noqa: PT012
+        while count < 10_000:
+            await lanes.lane(TOPIC).send((b"", b""))
+            count += 1
+    with pytest.raises(PublishError) as caught:
+        await lanes.close(None)
+    assert len(caught.value.payloads) == count
+    await lanes.stop()
+
+
+def test_a_later_run_counts_the_records_of_a_recorded_pack():
+    signer = LaneSigner(SigningKey.generate(), topic_namespace(TOPIC))
+    killed, later = PublishBacklog(signer), PublishBacklog(signer)
+    killed.add_records([(each, b"") for each in LINES[:7]], 1)
+    killed.batch(1, 1, 1000)
+    later.restore(killed.state())
+    assert later.count_records() == 7
+
+
+def test_reading_a_pack_as_one_payload_warns_once(caplog):
+    messages._warn_of_pack.cache_clear()
+    blob = pack([(b"a", b""), (b"b", b"")])
+    message = TopicMessage._of(blob, None, TOPIC, "")
+    assert ([each.text for each in message.records], caplog.text) == (["a", "b"], "")
+    assert "lux.pack.1" in message.text
+    assert blob.endswith(message.payload)
+    assert caplog.text.count("use message.records") == 1
+    for other in (copy.copy(message), pickle.loads(pickle.dumps(message))):  # noqa: S301
+        assert other.records == message.records
+
+
+def test_a_malformed_pack_is_a_plain_payload(caplog):
+    message = TopicMessage._of(pack([(b"a", b"")]) + b"?", None, TOPIC, "")
+    assert [each.payload for each in message.records] == [message.payload]
+    assert (message.packed, caplog.text) == (False, "")
