@@ -260,7 +260,7 @@ export class Outbox {
       if (verdict.accepted || ours || this.shared === false) this.#isStored(entry);
       else {
         entry.slot = "twin";
-        if (!this.#renumbers(entry, false)) entry.outcome = "unknown";
+        if (!this.#renumbers(entry, this.isUnanimous(entry, relay))) entry.outcome = "unknown";
       }
       return false;
     });

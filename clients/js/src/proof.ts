@@ -38,8 +38,9 @@ export function isExcused(slot: Slot): boolean {
 export function mayRenumber(slot: Slot, unanimous: boolean, unproven: number, shared: boolean | undefined): boolean {
   if (slot === "other") return true;
   if (shared === false) return false;
-  // The other relays have the bytes by now, whoever sent them first.
-  if (slot === "twin") return unproven < (shared ? TWINS_MAX : 1);
+  // The other relays have the bytes by now, whoever sent them first. If there are any, the sender goes on at one of
+  // them after the second time.
+  if (slot === "twin") return unproven < (shared ? TWINS_MAX : unanimous ? 1 : 2);
   // The slot after a head has not had the time to expire.
   if (slot === "deleted") return unanimous && (shared ?? !unproven);
   return slot === "unreadable" && unanimous;

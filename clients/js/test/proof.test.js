@@ -72,6 +72,14 @@ test("a duplicate at the next relay is ours if the first has got the bytes", asy
   assert.deepEqual(numbers(network), [1]);
 });
 
+test("a relay that keeps reporting duplicates is left", async (t) => {
+  const network = new Network();
+  const publisher = await open(t, network, [a, b]);
+  deny(network, 1207, 2);
+  await publisher.publish("order");
+  assert.deepEqual(await storedIn(b, publisher.lane), [[3, "order"]]);
+});
+
 for (const [name, code, read, more, signedAs] of [
   ["that shows nothing", 1208, emptyPage, {}, [1]],
   ["that reports duplicates", 1207, emptyPage, {}, [1, 2]],

@@ -139,12 +139,13 @@ async def test_it_gains_none_of_a_key_that_nobody_shares(reads):
     assert numbers(liar) == [1]
 
 
+@pytest.mark.parametrize("denials", [1, 99])
 @virtual
-async def test_a_relay_that_keeps_reporting_duplicates_is_left():
+async def test_a_relay_that_keeps_reporting_duplicates_is_left(denials):
     honest = Relay()
     lane, _ = await with_key_file(liar := Relay(honest.log, code=Code.DUPLICATE), honest)
     for _ in range(5):
-        liar.denials = 1
+        liar.denials = denials
         await lane.publish(b"order")
     assert len(honest.log) == 5 + 2
 

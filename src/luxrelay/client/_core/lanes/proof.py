@@ -62,8 +62,10 @@ def may_renumber(slot: Slot, *, unanimous: bool, unproven: int, shared: bool | N
         return True
     if shared is False:
         return False
-    if slot is Slot.TWIN:  # the other relays have the bytes by now, whoever sent them first
-        return unproven < (TWINS_MAX if shared else 1)
+    # The other relays have the bytes by now, whoever sent them first. If there are any, the sender
+    # goes on at one of them after the second time.
+    if slot is Slot.TWIN:
+        return unproven < (TWINS_MAX if shared else 1 if unanimous else 2)
     if slot is Slot.DELETED:  # the slot after a head has not had the time to expire
         return unanimous and (bool(shared) or not unproven)
     return slot is Slot.UNREADABLE and unanimous
