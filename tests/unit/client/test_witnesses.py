@@ -7,13 +7,14 @@ need a count of requests.
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 import trio
 
 from luxrelay._model.events import Progress, Waiting
 from luxrelay._model.fitness import Service
+from luxrelay._model.tokens import REVOKED_USER
 from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus.answers import Gap, Head
@@ -337,3 +338,40 @@ async def test_a_hole_leaves_a_page_complete_only_if_all_call_it_deleted(deleted
     page = await read_history(core, TOPIC, 10, None)
     assert page.gaps == [Gap(sender.lane, 2, 2, "expired" if deleted else "missing")]
     assert bool(page.incomplete) != deleted
+
+
+@pytest.mark.parametrize(("status", "where"), [(400, "subscribe"), (401, REVOKED_USER), (404, "")])
+@virtual
+async def test_one_relay_cannot_end_a_reader_by_a_refusal(status, where):
+    class Refusing(MemoryRelay):
+        async def open_stream(self, *_):
+            error = ClientRefusedError("no")
+            error.status, error.problem = status, {"code": "gateway.invalid", "where": where}
+            raise error
+
+        history = open_stream
+
+    a, b = cluster(2, Refusing)
+    a.log += Sender().signs()
+    async with reading((await opened(a, b))[0]) as reader:
+        assert await reader.gets(1) == [1]
+    assert len(await read_history((await opened(a, b))[0], TOPIC, 5, None)) == 1
+    b.up = False
+    with pytest.raises(ClientRefusedError, match="no"):
+        async with reading((await opened(a, b))[0]):
+            pass
+
+
+@virtual
+async def test_endless_pages_of_one_relay_keep_no_gap_open():
+    class Endless(MemoryRelay):
+        async def page(self, query):
+            return replace(await super().page(query), messages=[], has_more=True, next_cursor="on")
+
+    (a, b), messages = cluster(2, Endless), Sender().signs(3)
+    a.log, b.log = messages[::2], []
+    core, _ = await opened(a, b)
+    async with reading(core) as reader:
+        assert await reader.gets(1) == [1, 3]
+        b.log[:] = messages
+        assert await reader.gets(2 * PERIOD_S) == [2]

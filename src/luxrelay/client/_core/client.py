@@ -293,10 +293,14 @@ class ClientCore(Generic[Port]):
         return RETRY.pause_s(failures, self.runtime.rng)
 
     async def any_relay(
-        self, relays: RelayChoice[Port], ask: Callable[[Port], Awaitable[Result]]
+        self,
+        relays: RelayChoice[Port],
+        ask: Callable[[Port], Awaitable[Result]],
+        *,
+        doubts: bool = False,
     ) -> Result:
         """Return the answer of the best relay that gives one; each is asked once."""
-        attempts = Round(relays)
+        attempts = Round(relays, doubts=doubts)
         if self.is_open:
             await leave_if_impaired(relays, attempts.next_relay())
         return await attempts.first_answer(ask)

@@ -141,7 +141,7 @@ async def _best_page(
     relays: RelayChoice[ReadRelay],
     ask: Callable[[ReadRelay], Awaitable[Page]],
 ) -> Page:
-    read = partial(core.first, partial(core.any_relay, relays, ask))
+    read = partial(core.first, partial(core.any_relay, relays, ask, doubts=True))
     page = await read()
     if page.impaired and await leave_if_impaired(relays, relays.current, known=page.impaired):
         return await read()

@@ -15,6 +15,7 @@ import math
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from luxrelay._model.fitness import Service
@@ -307,9 +308,14 @@ class RelayChoice(Generic[Client]):
 
 
 class Round(Generic[Client]):
-    """One operation's failures since its last success; it pauses once each relay has failed."""
+    """One operation's failures since its last success; it pauses once each relay has failed.
 
-    def __init__(self, relays: RelayChoice[Client]) -> None:
+    With ``doubts``, one relay cannot end the operation by calling the request wrong or the user
+    revoked: the others are asked too.
+    """
+
+    def __init__(self, relays: RelayChoice[Client], *, doubts: bool = False) -> None:
+        self._doubts = doubts
         self._relays: RelayChoice[Client] = relays
         self._faults: dict[Client, Fault] = {}
 
@@ -347,9 +353,9 @@ class Round(Generic[Client]):
 
         That is one which may pass if any relay gave one: a refusal is final only if all agree.
         """
-        if not self._relays.several or not _another_may_serve(
-            fault, shares_token=self._relays.shares_token
-        ):
+        is_own = partial(_another_may_serve, shares_token=self._relays.shares_token)
+        is_doubted = self._doubts and getattr(fault, "status", 0) != 429
+        if not self._relays.several or not (is_own(fault) or is_doubted):
             return fault
         fault.what = self._relays.with_names(fault.what)
         self._faults[relay] = fault
@@ -357,7 +363,8 @@ class Round(Generic[Client]):
         if len(self._faults) < len(self._relays.clients):
             return None
         faults, self._faults = self._faults, {}
-        chosen = max(faults.values(), key=lambda each: may_retry(each, known=True))
+        # A relay that is away must not hide a refusal of the request itself.
+        chosen = max(faults.values(), key=lambda x: (not is_own(x), may_retry(x, known=True)))
         rest = (
             f"{self._relays.place(client)}: {'the same' if each.what == chosen.what else each.what}"
             for client, each in faults.items()

@@ -23,6 +23,7 @@ from luxrelay.client._core.subscriptions.audit import StreamAudit
 from luxrelay.client._core.subscriptions.follow import follow
 from luxrelay.client._core.subscriptions.gap_repair import GapRepair, Recovered
 from luxrelay.client._core.subscriptions.gap_search import GapSearch
+from luxrelay.client._core.subscriptions.paging import STALE_PAGES_MAX
 from luxrelay.client._core.subscriptions.position import TopicProgress
 from luxrelay.client._core.subscriptions.queued import FeedTarget, Passed, Queued, Reached
 from luxrelay.client._core.subscriptions.relay_heads import HEADS_PER_PAGE, Heads, RelayHeads
@@ -356,7 +357,7 @@ class StreamFeed:
 
     async def _heads_of(self, parent: NamespaceId | str, most: int) -> Heads | None:
         found: Heads = {}
-        cursor, failures, listed = "", 0, 0
+        cursor, failures, listed, stale = "", 0, 0, 0
         while len(found) <= most:  # a lane that is left out is read again, and not repeated
             relay = self.relays.current
             try:
@@ -373,7 +374,11 @@ class StreamFeed:
                 found, cursor, failures = {}, "", failures + 1
                 await self._runtime.sleep(self._core.pause_s(failures))
                 continue
+            before = len(found)
             found |= {head.namespace_id: head for head in page}
+            stale += bool(cursor) and len(found) == before
+            if stale > STALE_PAGES_MAX:  # the stream and its audit do without the rest
+                break
             if len(found) > listed:  # a listing that fails midway begins again, and must end too
                 listed, self._answered_at = len(found), self._runtime.now()
             if not cursor:

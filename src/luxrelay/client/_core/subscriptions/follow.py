@@ -37,6 +37,7 @@ from luxrelay.client._core.relay_choice import (
     may_retry,
 )
 from luxrelay.client._core.subscriptions.holes import HoleFinder
+from luxrelay.client._core.subscriptions.paging import RangePages
 from luxrelay.client._core.witnesses.lag_check import LagCheck
 from luxrelay.client._core.witnesses.turns import Witnesses
 from luxrelay.client._wire.events import (
@@ -99,7 +100,7 @@ def _services_of_start(wanted: Subscribe, place: Place) -> list[Service]:
     return [Service.HISTORY] if starts else []
 
 
-def _gap_queries(place: Place, event: Event | Progress, *, had_gaps: bool) -> list[Query]:
+def _gap_queries(place: Place, event: Event | Progress, *, had_gaps: bool) -> list[RangePages]:
     """Return queries for the reported gaps, if an event shows that they may have been filled.
 
     A stream delivers what fills a gap, unless it has dropped that or was not open at the time.
@@ -108,16 +109,16 @@ def _gap_queries(place: Place, event: Event | Progress, *, had_gaps: bool) -> li
     if not missed:
         return []
     return [
-        Query(namespace_id=namespace_id, after_seq=first - 1, to_seq=last)
+        RangePages(Query(namespace_id=namespace_id, after_seq=first - 1, to_seq=last))
         for namespace_id, first, last in place.gaps.spans()
     ]
 
 
-async def _next_page(relay: ReadRelay, queries: list[Query]) -> Sequence[Message]:
+async def _next_page(relay: ReadRelay, queries: list[RangePages]) -> Sequence[Message]:
     """Read a page of the first query; it stays the first while it has more."""
-    page = await relay.page(query := queries.pop(0))
-    if page.has_more:
-        queries.insert(0, replace(query, cursor=page.next_cursor))
+    page = await queries[0].read(relay.page)
+    if not queries[0].has_more:
+        del queries[0]
     return page.messages
 
 
@@ -140,7 +141,7 @@ class Reconnection(Generic[Client]):
         self.attempts = 0
         """Connections that failed since the last event."""
         self._retry, self._lost, self._runtime = retry, lost, runtime
-        self._round: Round[Client] = Round(relays)
+        self._round: Round[Client] = Round(relays, doubts=True)
         self._failures = 0
         self._has_worked = False
         self._began_at = runtime.monotonic()

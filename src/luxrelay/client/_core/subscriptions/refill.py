@@ -18,6 +18,7 @@ from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.relay_choice import FAULTS
 from luxrelay.client._core.subscriptions.feed import StreamFeed
 from luxrelay.client._core.subscriptions.gap_expiry import GapExpiry
+from luxrelay.client._core.subscriptions.paging import RangePages
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
 from luxrelay.client.calls import Query
 from luxrelay.errors import ClientRefusedError, ClientRemoteError
@@ -120,13 +121,11 @@ class GapRefill:
 
     async def _fetch(self, feed: StreamFeed, relay: ReadRelay, query: Query) -> bool:
         """Queue what a relay gives of a gap; False when its archive did not answer."""
-        answered = True
-        while True:
-            page = await patiently(self._runtime, partial(relay.page, query))
+        answered, pages = True, RangePages(query)
+        while pages.has_more:
+            page = await patiently(self._runtime, partial(pages.read, relay.page))
             answered &= not page.unanswered
             for message in page.messages:
                 if owner := next((x for x in (feed, *self._feeds) if x.topics.find(message)), None):
                     await owner.put(replace(message, completes=True))
-            if not page.has_more:
-                return answered
-            query = replace(query, cursor=page.next_cursor)
+        return answered
