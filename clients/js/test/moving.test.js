@@ -2,15 +2,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Comparison } from "../dist/server/comparison.js";
 import { Failover } from "../dist/failover.js";
+import { HeadPoll } from "../dist/head-poll.js";
 import { readHistory } from "../dist/history.js";
 import { Member } from "../dist/server/member.js";
 import { a, b, eventually, keyNumber, Network, openPublisher, openSubscriber, put, signed } from "./support.js";
 import { storedIn, take, topicOf } from "./support.js";
 
 const BRIEF = { timeoutMs: 1500 };
-const asked = (network, part) => network.requests.filter(({ url }) => url.includes(part)).length;
 const entry = { trouble: "cut-off", reason: "it hears none of its peers", refused: false };
 const IMPAIRED = { publish: entry, subscribe: entry, history: entry, groups: entry };
 
@@ -22,24 +21,21 @@ function networkWith(...relays) {
 }
 
 for (const older of [false, true]) {
-  test(`a lag is found ${older ? "by pages at an older relay" : "without listing idle lanes"}`, async (t) => {
+  test(`a new head is found ${older ? "by pages at an older relay" : "without listing idle lanes"}`, async (t) => {
     const network = new Network();
     const idle = Array.from({ length: 40 }, (_, index) => signed(t, keyNumber(10 + index), 1, "old"));
     await put(b, ...idle);
     const absent = () => Response.json({ code: "gateway.absent" }, { status: 404 });
     network.onRequest = (url) => (older && url.includes("/v1/changes") ? absent() : undefined);
     const relays = new Failover(network.connect([a, b]), topicOf(t), t.signal);
-    const [own, other] = relays.all;
-    const comparison = new Comparison(relays);
-    await comparison.sample(other);
+    const poll = new HeadPoll(relays.all[1]);
+    await poll.next();
 
     const fresh = signed(t, keyNumber(1), 1, "new");
     await put(b, fresh);
-    const sample = await comparison.sample(other);
-    const isFresh = ({ lane }) => lane === fresh.header.namespaceId;
-    assert.equal(sample.length, older ? 41 : 1);
-    assert.equal((await comparison.lag(own, sample.filter(isFresh))).lane, fresh.header.namespaceId);
-    assert.equal(asked(network, "/v1/namespaces/"), 1);
+    const heads = await poll.next();
+    assert.equal(heads.length, older ? 41 : 1);
+    assert.ok(heads.some(({ lane }) => lane === fresh.header.namespaceId));
   });
 }
 

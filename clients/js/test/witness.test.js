@@ -4,6 +4,7 @@ import { test } from "node:test";
 
 import { ArgumentError, Client, connect, memoryStore } from "../dist/index.js";
 import { RelayState } from "../dist/relay-state.js";
+import { Member } from "../dist/server/member.js";
 import { openWebSocket } from "../dist/websocket-node.js";
 import { a, anHourLater, b, direct, eventually, frameOf, isLive, keyNumber, Network, numbered } from "./support.js";
 import { openSubscriber, put, signed, take, topicOf, untilEvent } from "./support.js";
@@ -81,6 +82,18 @@ for (const older of [false, true]) {
     await eventually(() => tap.sockets.every(({ real }) => real.readyState > 1));
   });
 }
+
+test("idle members share the witness, and ask nothing", async (t) => {
+  const tap = tapped();
+  const members = await Promise.all(["g", "h"].map((group) => Member.join(tap.relay, topicOf(t), group, {})));
+  t.after(() => Promise.all(members.map((each) => each.close())));
+  await eventually(() => tap.opened("heads").length);
+  await idle(members[0], 1);
+  tap.requests.length = 0;
+  await idle(members[0], 3);
+
+  assert.deepEqual([tap.requests, tap.opened("heads").length], [[], 1]);
+});
 
 test("a relay that withholds a sender is named once, after the messages", async (t) => {
   const line = lineOf(t, 2);

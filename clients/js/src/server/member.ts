@@ -16,7 +16,7 @@ import type { SocketStream } from "../socket-stream.js";
 import type { Connection } from "../connection.js";
 import { ArgumentError, RefusedError, RemoteError, UnreachableError } from "../errors.js";
 import { logEvent, type SubscriberEvent } from "../events.js";
-import { Failover, isRelayError, orNothing, whyLeft } from "../failover.js";
+import { Failover, isRelayError, type Move, orNothing, whyLeft } from "../failover.js";
 import { parseFrame } from "../frames.js";
 import type { Gateway } from "../gateway.js";
 import { type Header, isUnverifiable } from "../header.js";
@@ -26,6 +26,7 @@ import { openStream } from "../relay-socket.js";
 import { warnOfWildcards } from "../patterns.js";
 import { type MessageRecord, verifiedRecords } from "../records.js";
 import { after, Condition, opening, within } from "../wait.js";
+import { Witnesses } from "../witnesses.js";
 import { type Failure, type Holder, Job } from "./job.js";
 import { Placement } from "./placement.js";
 
@@ -132,7 +133,7 @@ export class Member implements AsyncIterable<Job> {
     if ((options as { senders?: unknown }).senders) throw new ArgumentError("a group cannot be limited to senders");
     const member = new Member(relay, topic, group, options);
     return opening(member.#stop, options.signal, async () => {
-      member.#run().catch((error: unknown) => {
+      member.#run(Witnesses.of(relay)).catch((error: unknown) => {
         member.#failure = { error };
         member.#changed.notify();
       });
@@ -207,26 +208,26 @@ export class Member implements AsyncIterable<Job> {
     this.#stop.abort();
   }
 
-  async #run(): Promise<never> {
+  async #run(witnesses: Witnesses): Promise<never> {
     const relays = this.#relays;
     let [own, stayUntil, outage] = [relays.current, performance.now() + relays.failoverMs, false];
-    const placement = new Placement(relays, () => this.#held.size > 0);
-    for (;;) {
+    const placement = new Placement(relays, witnesses, () => this.#held.size > 0);
+    const moveTo = (move: Move): void => {
+      if (!this.#stream || move.from !== relays.current) return;
+      if (move.reason) this.#onEvent({ type: "disconnected", error: whyLeft(move) });
+      [relays.current, outage] = [move.to, !!move.reason];
+      this.#stream.close();
+    };
+    for (let isPlacing = relays.all.length < 2; ;) {
       const gateway = relays.current;
-      const session = new AbortController();
       try {
         await this.#joinAndServe(gateway, () => {
           if (outage) this.#onEvent({ type: "reconnected", relay: gateway.http.url });
           [own, stayUntil, outage] = [gateway, Infinity, false];
-          placement.better(gateway, session.signal).then(
-            (move) => {
-              if (session.signal.aborted) return;
-              if (move.reason) this.#onEvent({ type: "disconnected", error: whyLeft(move) });
-              [relays.current, outage] = [move.to, !!move.reason];
-              this.#stream?.close();
-            },
-            () => undefined, // it ends with the session
-          );
+          if (isPlacing) return;
+          isPlacing = true;
+          // It ends with the member; after another error, such as a token callback's, the next join starts it.
+          placement.run(moveTo, () => !this.#failure).catch(() => (isPlacing = false));
         });
         await relays.pause(0);
       } catch (error) {
@@ -242,8 +243,6 @@ export class Member implements AsyncIterable<Job> {
         placement.failed(gateway, !away);
         const stays = away && !impaired && gateway === own && relays.all.length > 1 && performance.now() < stayUntil;
         await (stays && !gateway.http.state.silent ? relays.pause(0) : relays.failed(error));
-      } finally {
-        session.abort();
       }
     }
   }
