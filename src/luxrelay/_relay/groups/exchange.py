@@ -30,7 +30,7 @@ from luxrelay._relay.groups.values import (
     GroupSettings,
     JobFailure,
     JobId,
-    Loss,
+    LostJobs,
     RetriedRun,
     Totals,
 )
@@ -89,7 +89,7 @@ class GroupOffer(NamedTuple):
     running: int = 0
     attended_ms: int = 0
     """0 from a relay before 0.4.0."""
-    losses: Sequence[Loss] = ()
+    losses: Sequence[LostJobs] = ()
 
 
 class Frame(NamedTuple):
@@ -287,10 +287,10 @@ def _to_ranges(bounds: Sequence[int]) -> SeqRanges:
     return ranges
 
 
-def _to_loss(sent: pb.GroupLoss) -> Loss:
+def _to_loss(sent: pb.GroupLoss) -> LostJobs:
     if len(sent.lane) != NAMESPACE_BYTES or not 0 < sent.first <= sent.last:
         raise _malformed()
-    return Loss(NamespaceId(sent.lane), sent.first, sent.last, sent.newest_ms, sent.evicted)
+    return LostJobs(NamespaceId(sent.lane), sent.first, sent.last, sent.newest_ms, sent.evicted)
 
 
 def _malformed() -> FrameError:

@@ -32,7 +32,7 @@ from luxrelay._relay.groups.values import (
     GroupRecord,
     GroupSettings,
     LaneExtent,
-    Loss,
+    LostJobs,
     OnDisk,
     RetriedRun,
     SavedJob,
@@ -286,7 +286,10 @@ def _lane(name: NamespaceId, values: Any, more: dict[str, Any]) -> SavedLane:
         LaneExtent(*map(int, more.get("extent", ()))),
         OnDisk(*map(int, more.get("on_disk", ()))),
         _ranges(more.get("in_memory", ())) or (),
-        [Loss(name, int(a), int(b), int(ms), bool(x)) for a, b, ms, x in more.get("unreported", ())]
+        [
+            LostJobs(name, int(a), int(b), int(ms), bool(x))
+            for a, b, ms, x in more.get("unreported", ())
+        ]
         or (),
     )
 

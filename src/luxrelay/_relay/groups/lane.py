@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from luxrelay._relay.groups.progress import LaneProgress
 from luxrelay._relay.groups.records import GroupJob
-from luxrelay._relay.groups.values import Loss, OnDisk, SavedJob, SavedLane, Slot, WaitingRow
+from luxrelay._relay.groups.values import LostJobs, OnDisk, SavedJob, SavedLane, Slot, WaitingRow
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.seq_ranges import inside, minus, union, within
@@ -39,7 +39,7 @@ class GroupLaneState:
     last_read: tuple[int, int] = (0, 0)
     """The sequence of the last job, and its time in the order of delivery."""
     on_disk: OnDisk = _NO_ROWS
-    unreported: Sequence[Loss] = ()
+    unreported: Sequence[LostJobs] = ()
 
     @classmethod
     def load(cls, name: NamespaceId, saved: SavedLane, now: float) -> GroupLaneState:

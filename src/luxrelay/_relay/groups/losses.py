@@ -1,4 +1,4 @@
-"""`Losses`: the jobs that have left this relay's store unfinished, until they are reported; no I/O.
+"""`GroupLosses`: jobs that have left the store unfinished, until they are reported; no I/O.
 
 A peer that keeps more may still have them. So while peers are connected, such jobs stay with their
 lane, durably, and each check for expiry offers them to the peers. What a peer finishes was no loss.
@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from luxrelay._relay.groups.lane_table import GroupLaneTable
-from luxrelay._relay.groups.values import Loss
+from luxrelay._relay.groups.values import LostJobs
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import SeqRanges, minus, union
@@ -26,7 +26,7 @@ REPORTED_MAX: Final = 1024
 """Ranges that are remembered for a peer that was away."""
 
 
-class Losses:
+class GroupLosses:
     """Of one group."""
 
     def __init__(self, lanes: GroupLaneTable) -> None:
@@ -35,7 +35,7 @@ class Losses:
         self._offered: dict[NamespaceId, SeqRanges] = {}
         self._kept: dict[NamespaceId, SeqRanges] = {}
         self._kept_before: dict[NamespaceId, SeqRanges] = {}
-        self.reported: deque[Loss] = deque(maxlen=REPORTED_MAX)
+        self.reported: deque[LostJobs] = deque(maxlen=REPORTED_MAX)
         self.lacks_jobs = False
 
     @property
@@ -47,12 +47,12 @@ class Losses:
         """Return the sequences of a lane about which the peers are asked."""
         return _ranges(self._lanes[name].unreported) if name in self._waiting else ()
 
-    def of(self, gap: Gap) -> Loss:
+    def of(self, gap: Gap) -> LostJobs:
         """Return a gap of deleted jobs as a loss."""
         newest_ms = gap.newest_ms or self._lanes.entry(gap.namespace_id).progress.newest_ms
-        return Loss(gap.namespace_id, gap.first, gap.last, newest_ms, gap.reason == "evicted")
+        return LostJobs(gap.namespace_id, gap.first, gap.last, newest_ms, gap.reason == "evicted")
 
-    def defer(self, loss: Loss) -> list[Loss]:
+    def defer(self, loss: LostJobs) -> list[LostJobs]:
         """Keep a loss until the peers could answer; return those for which there is no room."""
         losses = [*self._lanes.entry(loss.lane).unreported]
         if losses and (losses[-1].last + 1, losses[-1].evicted) == (loss.first, loss.evicted):
@@ -64,7 +64,7 @@ class Losses:
         self._set(loss.lane, losses[-UNREPORTED_MAX:])
         return losses[:-UNREPORTED_MAX]
 
-    def _set(self, name: NamespaceId, losses: Sequence[Loss]) -> None:
+    def _set(self, name: NamespaceId, losses: Sequence[LostJobs]) -> None:
         if list(losses) != list(self._lanes[name].unreported):
             self._lanes[name].unreported = losses or ()
             self._lanes.changed.add(name)
@@ -80,9 +80,9 @@ class Losses:
         if name in self._waiting:
             self._kept[name] = union(self._kept.get(name, ()), ranges)[:UNREPORTED_MAX]
 
-    def check(self) -> list[Loss]:
+    def check(self) -> list[LostJobs]:
         """Remove and return what no peer has; `lanes` have to be offered again."""
-        lost, offered, self.lacks_jobs = list[Loss](), dict[NamespaceId, SeqRanges](), False
+        lost, offered, self.lacks_jobs = list[LostJobs](), dict[NamespaceId, SeqRanges](), False
         for name in list(self._waiting):
             losses = self._lanes[name].unreported
             now, before = self._kept.get(name, ()), self._kept_before.get(name, ())
@@ -95,8 +95,8 @@ class Losses:
         return lost
 
     def unknown(
-        self, losses: Iterable[Loss], heads: dict[NamespaceId, NamespaceHead]
-    ) -> list[Loss]:
+        self, losses: Iterable[LostJobs], heads: dict[NamespaceId, NamespaceHead]
+    ) -> list[LostJobs]:
         """Return the parts of a peer's losses that this relay has never had, nor heard of."""
         known: dict[NamespaceId, list[tuple[int, int]]] = {}
         for name, head in heads.items():
@@ -109,11 +109,11 @@ class Losses:
         return [part for each in losses for part in _without([each], union(known[each.lane]))]
 
 
-def _ranges(losses: Iterable[Loss]) -> SeqRanges:
+def _ranges(losses: Iterable[LostJobs]) -> SeqRanges:
     return union((each.first, each.last) for each in losses)
 
 
-def _without(losses: Iterable[Loss], ranges: SeqRanges) -> list[Loss]:
+def _without(losses: Iterable[LostJobs], ranges: SeqRanges) -> list[LostJobs]:
     parts = ((each, minus([(each.first, each.last)], ranges)) for each in losses)
     return [each._replace(first=first, last=last) for each, rest in parts for first, last in rest]
 

@@ -14,7 +14,7 @@ from luxrelay._relay.groups import comparison, reading
 from luxrelay._relay.groups.exchange import RANGES_MAX, RUNS_MAX, LaneOffer
 from luxrelay._relay.groups.lane_table import gone_up_to
 from luxrelay._relay.groups.state import GroupMachine
-from luxrelay._relay.groups.values import Deleted, FinishedMessage, Known, Loss, StoredSlots
+from luxrelay._relay.groups.values import Deleted, FinishedMessage, Known, LostJobs, StoredSlots
 from luxrelay._relay.groups.waiting.driver import WaitingDriver
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import RelayParts
@@ -189,14 +189,14 @@ class PeerProgress:
                 found[name] = within(deleted, first.seq, store.head(name).latest_seq)
         return found
 
-    async def merge_losses(self, losses: Sequence[Loss]) -> list[Gap]:
+    async def merge_losses(self, losses: Sequence[LostJobs]) -> list[Gap]:
         """Report what a peer has lost of jobs that never came here; return the gaps."""
         names, head = {each.lane for each in losses}, self._parts.store.head
         async with self._compared():
             heads = await self._work.wait_and_run(lambda: {name: head(name) for name in names})
             return self._state.report_losses(self._state.losses.unknown(losses, heads))
 
-    def losses_since(self, time_ms: int) -> list[Loss]:
+    def losses_since(self, time_ms: int) -> list[LostJobs]:
         """Return the reported losses of jobs that may be dated after a time."""
         return [each for each in self._state.losses.reported if each.newest_ms > time_ms]
 

@@ -46,7 +46,7 @@ from luxrelay._relay.parts import GroupPeers, RelayParts
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, within
-from luxrelay.errors import FrameError
+from luxrelay.errors import FrameError, GatewayError
 from luxrelay.gossip import PeerId
 from luxrelay.net.addresses import peer_text
 from luxrelay.net.guarded import Faults
@@ -513,7 +513,8 @@ class Replication:
                 self._groups.runners[key].expect(offer.members)
             elif frame.last:
                 link.members.pop(key, None)
-        await self.add_retried(frame.retried)
+        with suppress(GatewayError):  # a full disk must not hold up the progress that frees it
+            await self.add_retried(frame.retried)
         link.answers = frame.answers or link.answers
         if not frame.missed_ms:
             return Frame(answers)

@@ -36,7 +36,7 @@ from luxrelay._relay.groups.values import (
     GroupRecord,
     GroupStatus,
     LaneChange,
-    Loss,
+    LostJobs,
     is_visitor,
 )
 from luxrelay._relay.groups.waiting.driver import WaitingDriver
@@ -470,11 +470,11 @@ class GroupRunner:
         await self._in_slices(survey.idle, self._drop)  # last, since the survey names these lanes
         await self.letters.check_evictions()
         await self._follow_peers(now_ms)
+        await self._check_attendance(lag, now_ms)
         now = trio.current_time()
         if (shrinks := self._dropped > len(state.lanes)) or state.lanes.extended:
             self.saver.request(whole=shrinks)
         self._expiry_at = max(self._expiry_at, now + _EXPIRY_PAUSE_FACTOR * (now - began))
-        await self._check_attendance(lag, now_ms)
 
     def _check_losses(self) -> None:
         losses = self._state.losses
@@ -522,7 +522,7 @@ class GroupRunner:
         if self._state.counts.hear(offer.totals):
             self.saver.request()
 
-    async def hear_losses(self, losses: Sequence[Loss]) -> None:
+    async def hear_losses(self, losses: Sequence[LostJobs]) -> None:
         """Report a peer's losses of a time that this relay has missed."""
         if gaps := await self.progress.merge_losses(losses):
             self.warnings.gaps(gaps)

@@ -35,7 +35,7 @@ from luxrelay._relay.groups.dispatch import (
     MemberRecord,
 )
 from luxrelay._relay.groups.lane_table import GroupLaneTable
-from luxrelay._relay.groups.losses import Losses
+from luxrelay._relay.groups.losses import GroupLosses
 from luxrelay._relay.groups.open_jobs import FINISHED_MAX, OpenJobs
 from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.schedule import ReadSchedule
@@ -50,7 +50,7 @@ from luxrelay._relay.groups.values import (
     GroupTurn,
     JobFailure,
     LaneChange,
-    Loss,
+    LostJobs,
     SavedLane,
     Slot,
     StoredSlots,
@@ -128,7 +128,7 @@ class GroupMachine:
         self.jobs = OpenJobs(
             self.dispatcher, lanes, self._schedule, self._ids, self._handle, epoch_ms=epoch_ms
         )
-        self.waiting, self.losses = WaitingJobs(self.jobs), Losses(lanes)
+        self.waiting, self.losses = WaitingJobs(self.jobs), GroupLosses(lanes)
 
     def _handle(self, message: FinishedMessage) -> None:
         self.handled.append(message)
@@ -380,7 +380,8 @@ class GroupMachine:
                 lane.only = {seq: ids for seq, ids in lane.only.items() if not inside(filled, seq)}
                 self.lanes.changed.add(name)
                 self._read_later(name)
-        return self.tell(gaps)
+        # Their sequences are in use again, so no peer's word could be about them.
+        return self.report_losses(list(map(self.losses.of, gaps)))
 
     def _can_read(self) -> bool:
         dispatcher = self.dispatcher
@@ -522,7 +523,7 @@ class GroupMachine:
         self.dispatcher.tell(others)
         return [*reported, *others]
 
-    def report_losses(self, losses: Sequence[Loss]) -> list[Gap]:
+    def report_losses(self, losses: Sequence[LostJobs]) -> list[Gap]:
         """Count losses, report them to the members, and return them as gaps."""
         parent = topic_namespace(self.topic)
         gaps = [

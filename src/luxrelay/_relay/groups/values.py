@@ -327,7 +327,7 @@ class TableVersion(NamedTuple):
     number: int = 0
 
 
-class Loss(NamedTuple):
+class LostJobs(NamedTuple):
     """Jobs of a lane that have left the store unfinished."""
 
     lane: NamespaceId
@@ -359,7 +359,7 @@ class SavedLane(NamedTuple):
     """``unfinished`` includes its whole span, so whoever ignores the table skips no job."""
     in_memory: SeqRanges = ()
     """With rows on disk: what is unfinished besides them."""
-    unreported: Sequence[Loss] = ()
+    unreported: Sequence[LostJobs] = ()
     """The part of ``lost`` that a peer may still have."""
 
 
