@@ -34,7 +34,7 @@ CRATE_FILES := $(wildcard $(CRATE)/Cargo.* $(CRATE)/*.toml $(CRATE)/*.pyi $(CRAT
 # Not empty when there is a Rust that can build luxrelay-speedups (1.88 or later); RUST= leaves them out.
 RUST ?= $(shell cargo --version 2>/dev/null | awk -F '[ .]' '$$2 > 1 || $$3 >= 88')
 CARGO_ENV := CARGO_TARGET_DIR='$(CURDIR)/build/cargo'
-PIP_INSTALL := $(if $(shell command -v uv),uv pip install --quiet --python $(BIN)/python,$(BIN)/python -m pip install --quiet --disable-pip-version-check)
+PIP_INSTALL := sh tools/install_packages.sh $(BIN)/python $(STAMPS)/uv
 INSTALL_SPEEDUPS := $(CARGO_ENV) $(PIP_INSTALL) --force-reinstall --no-deps ./$(CRATE) && touch $(STAMPS)/speedups
 CRATE_BUILT = $(and $(RUST),$(wildcard $(STAMPS)/speedups))
 # Another seed each day: successive nights try new cases, and a failure can be repeated.
@@ -61,7 +61,7 @@ unexport PYTHONPATH PYTHONDONTWRITEBYTECODE
 setup: $(STAMPS)/packages $(STAMPS)/jars $(if $(RUST),$(STAMPS)/speedups-tried)  ## make the environment; fast the second time
 
 .PHONY: demo
-demo: setup  ## run relays, an outage, a rogue peer and the archive on this machine
+demo: $(STAMPS)/jars  ## run relays, a subscriber, an outage, a rogue peer and the archive on this machine
 	$(BIN)/luxrelay demo --out $(OUT) $(ARGS)
 
 .PHONY: test
@@ -331,11 +331,17 @@ clean:  ## remove what the targets above made
 	rm -rf $(VENV) $(STAMPS) $(OUT) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache spark-warehouse $(JS)/dist $(JS)/node_modules
 
 # What the stamps stand for: an environment with the pinned packages, and Delta's jars inside it.
-$(STAMPS)/packages: pyproject.toml packaging/node/pyproject.toml constraints.txt
+# The first has only what the demonstration runs; the second adds the tools of development.
+$(STAMPS)/product: pyproject.toml packaging/node/pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "LuxRelay needs Python 3.11, 3.12 or 3.13; name it: make PYTHON=python3.12 ..."; exit 1; }
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	@echo "The packages are downloaded now; they take about 1.7 GB in $(VENV). The first time this takes minutes."
+	@echo "Installing the relay and Spark into $(VENV), about SIZE."
+	$(PIP_INSTALL) --constraint constraints.txt --editable . --editable './packaging/node[archive]'
+	@mkdir -p $(STAMPS) && touch $@
+
+$(STAMPS)/packages: $(STAMPS)/product
+	@echo "Installing the tools of development into $(VENV), which grows to about 1.7 GB."
 	$(PIP_INSTALL) --constraint constraints.txt $(EDITABLE)
 	@mkdir -p $(STAMPS) && touch $@
 
@@ -416,7 +422,8 @@ $(STAMPS)/interop-rpc/client.mjs: $(wildcard tests/interop/rpc/*)
 	cp tests/interop/rpc/package*.json $(STAMPS)/interop-rpc && cd $(STAMPS)/interop-rpc && npm ci --loglevel=error --no-audit --no-fund
 	cp tests/interop/rpc/client.mjs $@
 
-$(STAMPS)/jars: $(STAMPS)/packages src/luxrelay/archive/jars.py
+$(STAMPS)/jars: $(STAMPS)/product src/luxrelay/archive/jars.py
+	@echo "Fetching Delta's jars for Spark."
 	$(BIN)/python -m luxrelay.archive.jars
 	@mkdir -p $(STAMPS) && touch $@
 

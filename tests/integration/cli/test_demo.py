@@ -43,6 +43,7 @@ def test_demo_from_signer_to_archive(tmp_path: Path) -> None:
     assert report == json.loads((out / "report.json").read_text())
     assert report["ok"]
     assert [relay["stored"] for relay in report["relays"]] == [600, 600, 600]
+    assert report["subscriber"] == {"received": 600, "surplus": 0}
     away = report["relays"][2]
     assert away["missed_while_offline"] == away["recovered"] > 0
     assert_accounted(report, 60)

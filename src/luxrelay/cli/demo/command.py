@@ -38,7 +38,7 @@ def register(commands: SubParsers) -> None:
     parser = add_command(
         commands,
         "demo",
-        "run a demo on this machine: relays, an outage, a hostile peer, and the archive",
+        "run relays, a subscriber, an outage, a hostile peer and the archive on this machine",
         "luxrelay demo --messages 5000 --corrupt 60 --out demo-out",
         _run,
     )
@@ -152,6 +152,7 @@ def _rehearse(
             senders=course.senders,
             namespaces=course.namespaces,
             relays=course.relays,
+            subscriber=course.subscriber,
             corrupt=course.corrupt,
             latency_ms=course.latency(),
             archive=archived.outcome,
@@ -290,6 +291,7 @@ def _print(outcome: DemoOutcome, arguments: argparse.Namespace, out: Path) -> No
         f"\n{outcome.messages:,} messages of {outcome.senders:,} senders in "
         f"{outcome.namespaces:,} lanes"
     )
+    print(f"reader    {outcome.subscriber.text(outcome.messages)}")
     print("\n".join(_corrupt(outcome.corrupt)))
     if len(outcome.relays) > 1:
         print(

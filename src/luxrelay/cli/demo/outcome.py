@@ -23,6 +23,21 @@ class RelayOutcome:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SubscriberOutcome:
+    """What the subscriber has verified."""
+
+    received: int
+    """Published messages, each counted once."""
+    surplus: int
+    """Repeats, and messages that were never published; must be 0."""
+
+    def text(self, messages: int) -> str:
+        """Return it in words."""
+        surplus = f"; {self.surplus:,} more are repeats or unknown" if self.surplus else ""
+        return f"verified {self.received:,} of {messages:,} messages{surplus}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KindOutcome:
     """What became of the broken messages of one kind."""
 
@@ -138,6 +153,8 @@ class DemoOutcome:
     """Lanes that carry them."""
     relays: tuple[RelayOutcome, ...]
     """In order of their names."""
+    subscriber: SubscriberOutcome
+    """The reader's part."""
     corrupt: CorruptOutcome
     """The rogue's part."""
     latency_ms: dict[str, int]
@@ -157,6 +174,8 @@ class DemoOutcome:
             if relay.stored != self.messages
         ]
         found += [f"{relay.name} has gaps" for relay in self.relays if not relay.contiguous]
+        if (self.subscriber.received, self.subscriber.surplus) != (self.messages, 0):
+            found.append(f"the subscriber {self.subscriber.text(self.messages)}")
         found += self.corrupt.faults()
         return found if self.archive is None else found + self._archive_faults(self.archive)
 
@@ -194,6 +213,7 @@ class DemoOutcome:
             "archive": None if self.archive is None else asdict(self.archive),
             "archive_hint": self.archive_hint,
             "seconds": {name: round(value, 2) for name, value in self.seconds.items()},
+            "subscriber": asdict(self.subscriber),
             "faults": self.faults(),
             "ok": not self.faults(),
         }

@@ -124,7 +124,10 @@ def _relays(outcome: DemoOutcome) -> ReportTable:
             )
             for relay in outcome.relays
         ),
-        note="Read back from each relay over RelaySync after the last message.",
+        note=(
+            "Read back from each relay over RelaySync after the last message. A subscriber that "
+            f"began at {outcome.relays[-1].name} {outcome.subscriber.text(outcome.messages)}."
+        ),
     )
 
 

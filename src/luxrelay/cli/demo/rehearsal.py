@@ -1,4 +1,4 @@
-"""The steps of the demo: start relays, cause an outage, run a rogue peer, check the result.
+"""The steps of the demo: relays and a subscriber, an outage, a rogue peer, and the final check.
 
 The final check reads every relay back over RelaySync instead of trusting receipts.
 """
@@ -17,10 +17,11 @@ from typing import Any, Final
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
 from luxrelay.cli.demo.attack import Attack, counts_of, kind_outcome
-from luxrelay.cli.demo.outcome import CorruptOutcome, RelayOutcome
+from luxrelay.cli.demo.outcome import CorruptOutcome, RelayOutcome, SubscriberOutcome
 from luxrelay.cli.demo.patience import DemoPatience
 from luxrelay.cli.demo.plan import Plan
 from luxrelay.cli.demo.publishing import ChatSigner, DemoPublisher, content_topic
+from luxrelay.cli.demo.reading import DemoSubscriber
 from luxrelay.cli.demo.relays import RelayProcess, Sampler
 from luxrelay.cli.demo.rogue import Rogue
 from luxrelay.cli.output import ProgressDisplay
@@ -146,6 +147,8 @@ class Course:
     """From signature to commit, for each message and relay that gossip reached."""
     relays: tuple[RelayOutcome, ...]
     """Each relay at the end."""
+    subscriber: SubscriberOutcome
+    """The reader's part."""
     corrupt: CorruptOutcome
     """The rogue's part."""
     senders: int
@@ -183,7 +186,7 @@ class Rehearsal:
         self._plan = plan
         self._progress = progress
         channels = sorted({message.channel for message in plan.messages})
-        topics = [content_topic(channel) for channel in channels]
+        self._topics = topics = [content_topic(channel) for channel in channels]
         self.parents: list[NamespaceId] = [topic_namespace(topic) for topic in topics]
         self.relays = [
             RelayProcess(f"relay-{i + 1}", plan.folder / f"relay-{i + 1}", topics)
@@ -230,6 +233,9 @@ class Rehearsal:
         with ExitStack() as stack:
             sampler = Sampler(self.relays)
             stack.callback(sampler.stop)
+            self._progress.step(f"subscribing at {self.relays[-1].name}")
+            reader = DemoSubscriber(self.relays[::-1], self._topics)
+            stack.callback(reader.close)
             patient = SyncClientConfig(call_s=_CALL_S, page_s=_CALL_S)
             client = stack.enter_context(
                 RelaySyncClient(self.relays[0].runtime.sync, config=patient)
@@ -241,8 +247,8 @@ class Rehearsal:
             publish_s = time.monotonic() - began
             self._progress.step(f"accounting for {self._plan.corrupt:,} invalid messages")
             rogue.join(self._progress)
-            self._wait_caught_up()
-        return self._read_back(publisher, signer, sampler, rogue, publish_s)
+            self._wait_caught_up(reader)
+        return self._read_back(publisher, signer, sampler, (rogue, reader), publish_s)
 
     def _start(self) -> None:
         count = len(self.relays)
@@ -304,18 +310,19 @@ class Rehearsal:
             self._absence = absence
         return rogue
 
-    def _wait_caught_up(self) -> None:
+    def _wait_caught_up(self, reader: DemoSubscriber) -> None:
         total = len(self._plan.messages)
-        self._progress.step("waiting until every relay has every message")
+        self._progress.step("waiting until the relays and the subscriber have every message")
         patience, held = DemoPatience(IDLE_S), [0]
         while not patience.lost(held):
             self._require_alive()
             states = [relay.status() for relay in self.relays]
             held = [0 if s is None else int(s["store"]["messages"]) for s in states]
+            held.append(reader.received())
             if all(count >= total for count in held):
                 return
             shown = ", ".join(f"{count:,}" for count in held)
-            self._progress.update(f"relays have {shown} of {total:,}")
+            self._progress.update(f"they have {shown} of {total:,}")
             time.sleep(_POLL_S)
         # What is missing is told relay by relay in the report.
 
@@ -324,9 +331,10 @@ class Rehearsal:
         publisher: DemoPublisher,
         signer: ChatSigner,
         sampler: Sampler,
-        rogue: _Attack,
+        clients: tuple[_Attack, DemoSubscriber],
         publish_s: float,
     ) -> Course:
+        rogue, reader = clients
         self._progress.step("reading back the messages of every relay")
         held = [read_holdings(relay.runtime.sync, self.parents) for relay in self.relays]
         digests = [bytes(entry.header.digest) for entry in publisher.published]
@@ -357,6 +365,7 @@ class Rehearsal:
             outage=None if self._absence is None else self._absence.span(),
             latencies_ms=latencies_ms(reached, digests, missed),
             relays=tuple(outcomes),
+            subscriber=reader.outcome(digests),
             corrupt=rogue.outcome(held),
             senders=len({message.sender for message in self._plan.messages}),
             namespaces=len(signer.lanes),

@@ -16,9 +16,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.cli.demo.patience import DemoPatience
 from luxrelay.errors import DemoError
-from luxrelay.node.folder import RuntimeInfo, read_runtime
+from luxrelay.node.folder import DataFolder, RuntimeInfo, read_runtime
 
 START_IDLE_S: Final = 120.0
 """Seconds that a relay which is not ready may neither compute nor log anything."""
@@ -37,6 +38,8 @@ class RelayProcess:
     def __init__(self, name: str, folder: Path, topics: Sequence[str]) -> None:
         """Describe the relay; nothing is started yet."""
         self.name = name
+        self.token = ""
+        """For reading at its gateway; made at its first start."""
         self._folder = folder
         self._topics = topics
         self._process: subprocess.Popen[bytes] | None = None
@@ -80,6 +83,7 @@ class RelayProcess:
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
             config.write_text(self._config(peers))
+            self.token = self.token or self._new_token()
             with self._log_path.open("ab") as log:
                 self._process = subprocess.Popen(  # noqa: S603  our own interpreter and package
                     [sys.executable, "-m", "luxrelay.cli.demo.child", str(config)],
@@ -171,6 +175,10 @@ class RelayProcess:
         except (OSError, ValueError, urllib.error.URLError):
             return None
 
+    def _new_token(self) -> str:
+        DataFolder(data := self._folder / "data").identity()
+        return TokenFile(data, 1).new("subscriber", ("read",), time.time_ns() // 1_000_000)[0]
+
     def _require_process(self) -> subprocess.Popen[bytes]:
         if self._process is None:
             raise DemoError(f"{self.name} was not started", where=str(self._log_path))
@@ -202,6 +210,9 @@ class RelayProcess:
             'known_hosts = ["127.0.0.1"]  # publisher, readers and peers share one address',
             "[http]",
             'listen = "127.0.0.1:0"',
+            "[gateway]",
+            'listen = "127.0.0.1:0"',
+            'admin_listen = ""',
             "[limits]  # the demo sends as fast as it can",
             *(f"{layer}_messages_per_s = 0" for layer in ("peer", "node", "namespace", "sender")),
         ]

@@ -10,6 +10,7 @@ from luxrelay.cli.demo.outcome import (
     DemoOutcome,
     KindOutcome,
     RelayOutcome,
+    SubscriberOutcome,
 )
 
 TRUNCATED = KindOutcome(
@@ -25,6 +26,7 @@ GOOD = DemoOutcome(
             name="relay-1", stored=10, missed_while_offline=0, recovered=0, contiguous=True
         ),
     ),
+    subscriber=SubscriberOutcome(received=10, surplus=0),
     corrupt=CorruptOutcome(sent=6, stored=0, kinds=(TRUNCATED,), identities=1),
     latency_ms={"p50": 1, "p95": 2, "p99": 3},
     archive=ARCHIVE,
@@ -61,6 +63,8 @@ def test_ok_when_everything_held() -> None:
                 GOOD.corrupt, kinds=(replace(TRUNCATED, refused=3, otherwise={"accepted": 1}),)
             ),
         ),
+        replace(GOOD, subscriber=SubscriberOutcome(received=9, surplus=0)),
+        replace(GOOD, subscriber=SubscriberOutcome(received=10, surplus=1)),
         replace(GOOD, archive=replace(ARCHIVE, rows=9)),
         replace(GOOD, archive=replace(ARCHIVE, rows=11)),
         replace(GOOD, archive=replace(ARCHIVE, duplicates=1)),

@@ -1,0 +1,53 @@
+"""The demonstration's subscriber: an ordinary `Client` that begins at the relay that will stop."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Collection, Sequence
+
+from luxrelay.cli.demo.outcome import SubscriberOutcome
+from luxrelay.cli.demo.relays import START_IDLE_S, RelayProcess
+from luxrelay.client import Client, connect
+from luxrelay.errors import DemoError, LuxRelayError
+
+
+class DemoSubscriber:
+    """Reads all topics in a thread until `close`."""
+
+    def __init__(self, relays: Sequence[RelayProcess], topics: Sequence[str]) -> None:
+        tokens = {each.runtime.gateway: each.token for each in relays}
+        self._client = Client(connect(tokens, connect_s=START_IDLE_S), lazy=True)
+        self._topics = topics
+        self._counts: Counter[bytes] = Counter()
+        self._error: LuxRelayError | None = None
+        self._subscribed, self._stop = threading.Event(), threading.Event()
+        self._thread = threading.Thread(target=self._read, name="subscriber", daemon=True)
+        self._thread.start()
+
+    def received(self) -> int:
+        """Return how many different messages it has verified; raise `DemoError` if it failed."""
+        if self._error is not None:
+            raise DemoError(f"the subscriber failed: {self._error}", where="demo")
+        return len(self._counts)
+
+    def outcome(self, published: Collection[bytes]) -> SubscriberOutcome:
+        """Compare what it has read with the digests of the published headers; after `close`."""
+        received = sum(digest in self._counts for digest in published)
+        return SubscriberOutcome(received=received, surplus=self._counts.total() - received)
+
+    def close(self) -> None:
+        """Stop reading; a subscription that is still opening must not delay an interrupt."""
+        self._stop.set()
+        if self._subscribed.is_set():
+            self._thread.join()
+
+    def _read(self) -> None:
+        try:
+            with self._client as client, client.subscribe(self._topics) as subscriber:
+                self._subscribed.set()
+                while not self._stop.is_set():
+                    if (message := subscriber.receive(0.2)) is not None:
+                        self._counts[bytes(message.header.digest)] += 1
+        except LuxRelayError as error:
+            self._error = error
