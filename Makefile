@@ -336,12 +336,12 @@ $(STAMPS)/product: pyproject.toml packaging/node/pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "LuxRelay needs Python 3.11, 3.12 or 3.13; name it: make PYTHON=python3.12 ..."; exit 1; }
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	@echo "Installing the relay and Spark into $(VENV), about SIZE."
+	@echo "Installing the relay and Spark into $(VENV), about 1.1 GB."
 	$(PIP_INSTALL) --constraint constraints.txt --editable . --editable './packaging/node[archive]'
 	@mkdir -p $(STAMPS) && touch $@
 
 $(STAMPS)/packages: $(STAMPS)/product
-	@echo "Installing the tools of development into $(VENV), which grows to about 1.7 GB."
+	@echo "Installing the tools of development into $(VENV), which grows to about 1.8 GB."
 	$(PIP_INSTALL) --constraint constraints.txt $(EDITABLE)
 	@mkdir -p $(STAMPS) && touch $@
 
