@@ -71,7 +71,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "bus.proof",
         "The file is not a message proof, or it fails verification.",
-        "Do not rely on it; `luxrelay archive prove` makes one.",
+        "Do not rely on it; ask its maker for the unchanged file.",
     ),
     ErrorEntry(
         "bus.commitment",
