@@ -21,8 +21,9 @@ from luxrelay.bus.answers import Gap, Head
 from luxrelay.client import LaneSigner, Message, SubscriberConfig, Withheld
 from luxrelay.client._core.history import read_history
 from luxrelay.client._core.senders import KnownSenders
+from luxrelay.client._core.subscriptions.start import StoredStart
 from luxrelay.client._core.topics import Topics
-from luxrelay.client._wire.events import Began, HeadsReported
+from luxrelay.client._wire.events import Began, HeadsReported, Receipts
 from luxrelay.client.subscriber import _reader
 from luxrelay.errors import ClientRefusedError
 
@@ -336,7 +337,7 @@ async def test_a_hole_leaves_a_page_complete_only_if_all_call_it_deleted(deleted
         b.log = []
     core, _ = await opened(a, b)
     page = await read_history(core, TOPIC, 10, None)
-    assert page.gaps == [Gap(sender.lane, 2, 2, "expired" if deleted else "missing")]
+    assert page.gaps == [Gap(sender.lane, 2, 2, "evicted" if deleted else "missing")]
     assert bool(page.incomplete) != deleted
 
 
@@ -375,3 +376,66 @@ async def test_endless_pages_of_one_relay_keep_no_gap_open():
         assert await reader.gets(1) == [1, 3]
         b.log[:] = messages
         assert await reader.gets(2 * PERIOD_S) == [2]
+
+
+@virtual
+async def test_a_witness_that_fails_to_answer_once_is_asked_again():
+    class Busy(MemoryRelay):
+        async def page(self, query):
+            self.up = "page" in names([self])
+            try:
+                return await super().page(query)
+            finally:
+                self.up = True
+
+    b, a = cluster(2, Busy)
+    a.shows = nothing
+    core, _ = await opened(a, b)
+    async with reading(core) as reader:
+        await trio.sleep(2 * PERIOD_S)
+        a.log += Sender().signs()
+        assert await reader.gets(4 * PERIOD_S) == [1]
+
+
+@pytest.mark.parametrize("read", [0, 1])
+@virtual
+async def test_a_witness_cannot_close_a_gap_of_a_relay_that_is_behind(read):
+    class Expiring(MemoryRelay):
+        async def head(self, lane):
+            return replace(await super().head(lane), floor_seq=3)
+
+    b, a = cluster(2, Expiring)
+    messages = Sender().signs(4)
+    a.log, b.log = messages[:read], messages[3:]
+    core, _ = await opened(a, b)
+    async with reading(core) as reader:
+        assert await reader.gets(3 * TURN_S) == [1] * read + [4]
+        a.log[:] = messages
+        assert await reader.gets(3 * PERIOD_S) == [1, 2, 3][read:]
+    assert [each.reason for each in reader.of(Gap)] == ["missing"] * read
+
+
+@pytest.mark.parametrize("lie", ["start", "expiry"])
+@virtual
+async def test_a_start_that_is_dated_tomorrow_hides_nothing(lie):
+    a, b = relays = cluster(2, ScriptedRelay)
+    sender, tomorrow = Sender(), true_ms() + 86_400_000
+    a.began = Began({}, now_ms=true_ms(), expired_ms=tomorrow)
+    if lie == "start":
+        a.began = Began({sender.lane: 1000}, {sender.lane: tomorrow}, now_ms=true_ms())
+    core, _ = await opened(*relays)
+    async with reading(core, start=StoredStart(last=5)) as reader:
+        await trio.sleep(1)
+        b.log += sender.signs(2)
+        assert await reader.gets(4 * PERIOD_S) == [1, 2]
+    assert reader.of(Withheld)
+
+
+@virtual
+async def test_a_relay_that_never_begins_the_stream_is_left():
+    relays = cluster(2, ScriptedRelay)
+    relays[0].began = Receipts([])
+    core, _ = await opened(*relays)
+    with trio.fail_after(TURN_S + 2 * PERIOD_S):
+        async with reading(core):
+            assert core.relays.current is relays[1]

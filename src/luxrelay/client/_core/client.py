@@ -286,7 +286,7 @@ class ClientCore(Generic[Port]):
         (known, at), now = self._incomplete, self.runtime.now()
         self._incomplete = reason, now
         if reason != known or now - at > WAIT_S:
-            LOG.warning("history may lack messages; the best relay says: %s", reason)
+            LOG.warning("history may lack messages; %s", reason)
 
     def pause_s(self, failures: int) -> float:
         """Return the pause after so many failures in a row."""

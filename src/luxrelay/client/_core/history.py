@@ -55,7 +55,7 @@ class HistoryPage:
     relay is impaired and no other could do better. Ask again later. Empty otherwise."""
     gaps: list[Gap] = field(default_factory=list)
     """The sequences between two messages of a sender that no relay has given. The reason is
-    ``expired`` if all that answered have deleted them, and otherwise ``missing``."""
+    ``missing`` unless all that answered have deleted them."""
 
     def __iter__(self) -> Iterator[TopicMessage]:
         return iter(self.messages)
@@ -88,10 +88,11 @@ async def read_history(
         found = found[-limit:]
         before = cursor_of(found[0].header)
     gaps = holes.gaps(found)
-    if gap := next((each for each in gaps if not each.final), None):
-        lane = gap.namespace_id.hex()[:12]
-        incomplete = incomplete or f"no relay gives {gap.first} to {gap.last} of lane {lane}"
     if incomplete:
+        core.report_incomplete(f"the best relay says: {incomplete}")
+    elif gap := next((each for each in gaps if not each.final), None):
+        lane = gap.namespace_id.hex()[:12]
+        incomplete = f"no relay gives {gap.first} to {gap.last} of lane {lane}"
         core.report_incomplete(incomplete)
     whole = [await _with_payload(core, relays, each) for each in found]
     return HistoryPage(

@@ -62,8 +62,8 @@ class PageHoles:
         )
         self._known: defaultdict[NamespaceId, set[int]] = defaultdict(set)
         """The sequences that were found; the timestamps of some put them on another page."""
-        self._deleted_to: dict[NamespaceId, int] = {}
-        """Up to where every relay that has answered expects nothing more of a lane."""
+        self._deleted_to: dict[NamespaceId, tuple[int, int]] = {}
+        """Up to where a lane has expired at every relay that has answered, and is deleted."""
 
     async def filled(self, limit: int) -> list[Message]:
         """Return the messages with those that any relay has between them."""
@@ -79,12 +79,16 @@ class PageHoles:
 
     def gaps(self, messages: Sequence[Message]) -> list[Gap]:
         """Return what some of the messages still lack between them."""
-        (topic, name), deleted = *self._topics.names.items(), self._deleted_to
+        ((topic, name),) = self._topics.names.items()
         return [
-            Gap(each, a, b, "expired" if b <= deleted.get(each, 0) else "missing", name, topic)
+            Gap(each, a, b, self._reason(each, b), name, topic)
             for each, ranges in _holes(messages, self._known).items()
             for a, b in ranges
         ]
+
+    def _reason(self, name: NamespaceId, last: int) -> str:
+        floor, deleted = self._deleted_to.get(name, (0, 0))
+        return "expired" if last <= floor else "evicted" if last <= deleted else "missing"
 
     async def _ask(
         self, relay: ReadRelay, name: NamespaceId, ranges: Sequence[tuple[int, int]], limit: int
@@ -104,7 +108,8 @@ class PageHoles:
         # A queue deletes above its floor, and what it has deleted counts as contiguous.
         has_holes = head.messages <= head.latest_seq - head.earliest_seq
         deleted_to = max(head.floor_seq, head.contiguous_seq * has_holes)
-        self._deleted_to[name] = min(deleted_to, self._deleted_to.get(name, deleted_to))
+        floor, deleted = self._deleted_to.get(name, (head.floor_seq, deleted_to))
+        self._deleted_to[name] = min(floor, head.floor_seq), min(deleted, deleted_to)
 
     def _add(self, message: Message) -> None:
         header = message.header

@@ -205,5 +205,7 @@ class Placement:
         return None
 
     async def _shows(self, index: int, end: ReportedHead) -> bool:
-        message = await proof_of(self._relays.probes[index], end)
-        return message is not None and self._topics.find(message) is not None
+        with suppress(*FAULTS):
+            message = await proof_of(self._relays.probes[index], end)
+            return message is not None and self._topics.find(message) is not None
+        return False

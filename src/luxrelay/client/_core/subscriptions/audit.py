@@ -31,7 +31,7 @@ from luxrelay._model.pacing import MIN_BYTES_PER_S
 from luxrelay._model.topics import ReportedHead
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.ports import ReadRelay, Stream
-from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
+from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._core.subscriptions.gap_repair import Recovered
 from luxrelay.client._core.subscriptions.queued import FeedTarget
 from luxrelay.client._core.subscriptions.watched_place import WatchedPlace
@@ -95,7 +95,7 @@ class StreamAudit(LagCheck):
         witness = relays.index(found.relay)
         declared = found.last <= place.waiting.get(found.lane, 0)
         if witness == relays.index(source) or (
-            fetched and (declared or found.newest_ms <= place.began.expired_ms)
+            fetched and (declared or found.newest_ms <= place.expired_ms)
         ):
             return False
         if fetched and not await self._may_take(witness):
@@ -121,7 +121,8 @@ class StreamAudit(LagCheck):
         if end.seq > place.positions[end.lane]:
             # A witness that keeps messages for longer may have the lane from before it began again.
             return end.timestamp >= newest_ms or end.timestamp > place.read_ms
-        return end.seq <= seq and end.timestamp > newest_ms and not place.check.rereads(end.lane)
+        is_newer = newest_ms < end.timestamp <= place.latest_ms
+        return end.seq <= seq and is_newer and not place.check.rereads(end.lane)
 
     def _read_ms(self) -> int:
         """Return the time up to which a lane without a position is taken to have been dropped.
@@ -144,6 +145,9 @@ class StreamAudit(LagCheck):
         is_busy = self._stream is not None and (
             self._received - received >= MIN_BYTES_PER_S * span_s or self._place.paused_at > began
         )
+        if not self._place.has_begun and not is_busy:
+            await self._await_start()
+            return
         waiting: list[tuple[int, HeadClaim]] = []
         for witness in witnesses:
             unmet = self._unmet(witness)
@@ -153,6 +157,13 @@ class StreamAudit(LagCheck):
             waiting += [(witness, unmet[-1])] if unmet and not overdue else []
         has_backlog = self._taken - taken >= _BACKLOG_PER_S * span_s
         await self._wait_for(waiting, _BACKLOG_WEIGHT if has_backlog else 1.0)
+
+    async def _await_start(self) -> None:
+        """Leave a relay that keeps a stream open and never begins it."""
+        if self._stream and self._round_at - self._opened_at >= self._patience * self._period_s:
+            self._patience *= 2
+            self._relays.leave(self.source, "the subscription has not begun")
+            await self._end_stream()
 
     def _is_passed(self, claim: HeadClaim) -> bool:
         """Return whether the relay has sent all that it had stored a period after a claim came."""
@@ -201,9 +212,5 @@ class StreamAudit(LagCheck):
             await self._move(witness, "it is slow to deliver messages that another relay has")
 
     async def _is_wanted(self, witness: ReadRelay, message: Message) -> bool:
-        topics = self._place.topics
-        try:
-            await topics.look_up(witness, message.parent)
-        except FAULTS:
-            return False
-        return topics.find(message) is not None
+        await self._place.topics.look_up(witness, message.parent)
+        return self._place.topics.find(message) is not None

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import ClassVar, Final
+from typing import ClassVar
 
 from luxrelay._model.events import Beyond, Live, Missed, Progress
 from luxrelay.bus import NamespaceId
@@ -29,15 +29,12 @@ from luxrelay.client._core.subscriptions.queued import FeedTarget, Passed, Queue
 from luxrelay.client._core.subscriptions.relay_heads import HEADS_PER_PAGE, Heads, RelayHeads
 from luxrelay.client._core.subscriptions.resume import ResumeCheck
 from luxrelay.client._core.subscriptions.start import StoredStart
-from luxrelay.client._core.subscriptions.watched_place import WatchedPlace
+from luxrelay.client._core.subscriptions.watched_place import CLOCK_ERROR_MS, WatchedPlace
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import Began
 from luxrelay.client.session import LANES_MAX, LATEST, Jump, Subscribe
 from luxrelay.client.values import Event, Message, Reconnected
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, LuxRelayError
-
-_SLOW_CLOCK_MS: Final = 60_000
-"""A message that follows a start at ``latest`` may be dated so much earlier."""
 
 
 def lanes_max(core: ClientCore[ReadRelay]) -> int:
@@ -89,15 +86,13 @@ class StreamFeed:
 
     async def run(self, spawn: Callable[[Job[object]], None]) -> None:
         """Read until cancelled; raise what no relay and no retry would change."""
-        began_ms, heads = self._core.relay_time_ms(), await self._find_start()
+        began_ms = min(self._core.relay_time_ms(), self._runtime.wall_ms())
+        heads = await self._find_start()
         for lane, head in (heads or {}).items():
             self._position.note_parent(lane, head.parent_id)
         self._place = place = self._saved_place()
-        place.start_ms = (
-            began_ms - _SLOW_CLOCK_MS
-            if self._latest and not self._resumes
-            else self._wanted.since_ms - 1
-        )
+        is_latest = self._latest and not self._resumes
+        place.start_ms = began_ms - CLOCK_ERROR_MS if is_latest else self._wanted.since_ms - 1
         if heads is not None:
             self._into.put_now(place.check.compare(heads))
         del heads
@@ -195,7 +190,7 @@ class StreamFeed:
         if first and (self._wanted.last or self._wanted.since_ms or self._latest):
             self._note_start(place.check, began)
         if first and self._wanted.last:
-            place.start_ms = began.expired_ms
+            place.start_ms = min(began.expired_ms, self._runtime.wall_ms())
         for topic in self._parents if began.now_ms else ():
             known = TopicProgress(place.complete_ms or began.gone_ms)
             if first and topic in self._added:
@@ -204,6 +199,17 @@ class StreamFeed:
             self._position.progress.setdefault(topic, known)
         positions = {**dict.fromkeys(self._parents, 0), **began.positions}
         self._into.began(replace(began, positions=positions), first=first)
+        if first and self.relays.several:
+            self._redate_start(place)
+
+    def _redate_start(self, place: WatchedPlace) -> None:
+        """Date a start in the future now, or no witness could show that it is false."""
+        position, now_ms, latest_ms = self._position, self._core.relay_time_ms(), place.latest_ms
+        for lane, (seq, time_ms) in position.origins.items():
+            if time_ms > latest_ms and place.positions.get(lane, seq) == seq:
+                position.origins[lane] = seq, now_ms
+                position.checkpoints[lane] = place.check.checkpoints[lane] = seq, now_ms
+                place.timestamps[lane] = now_ms
 
     def _note_start(self, check: ResumeCheck, began: Began) -> None:
         """Remember what the relay has passed over in the lanes that have no position."""
@@ -329,7 +335,8 @@ class StreamFeed:
         await self._turn.acquire()
         with self._turn.releasing():
             before, found = place.positions.get(lane, 0), None
-            others = sorted(self.relays.others(self._audit.source), key=lambda x: x is not witness)
+            # The own relay has a vote too: it may be honest and behind, and the witness a liar.
+            others = sorted(self.relays.probes, key=lambda x: x is not witness)
             if header.seq <= before or not self.subscribed:
                 return await self._gaps.recheck(lane, others)
             afresh = not before and place.horizon_ms > 0

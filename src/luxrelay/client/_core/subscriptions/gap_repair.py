@@ -75,9 +75,8 @@ class GapRepair:
         """
         place, lane = self._place, gap.namespace_id
         gap = replace(gap, topic=place.topics.name_of(gap.parent_id, gap.topic))
-        if gap.newest_ms < place.check.checkpoints.get(lane, (0, 0))[1] and not place.check.rereads(
-            lane
-        ):
+        _, signed_ms = place.check.checkpoints.get(lane, (0, 0))
+        if gap.newest_ms < signed_ms and not place.check.rereads(lane):
             gap = replace(gap, newest_ms=0)  # a relay's date cannot overrule a signed one
         if gap.reason != "displaced" and not await self._is_wanted(lane):
             await self._pass_on(Passed(replace(gap, reason="expired")))
@@ -95,7 +94,9 @@ class GapRepair:
                 elif self._precedes_start(gap, part, declared=not jump):
                     await self._pass_on(Passed(replace(part.gap, reason="expired")))
                 else:
-                    await self._report(part)
+                    # A relay that is behind cannot confirm that a lane's beginning has expired.
+                    is_start = jump is not None and lane not in place.check.checkpoints
+                    await self._report(part, quietly=is_start and part.disputed)
         return found
 
     async def recheck(self, lane: NamespaceId, relays: list[ReadRelay]) -> Recovered | None:
@@ -142,13 +143,13 @@ class GapRepair:
         found.last, found.newest_ms = header.seq, max(found.newest_ms, header.timestamp)
         return found
 
-    async def _report(self, rest: Unfilled) -> None:
+    async def _report(self, rest: Unfilled, *, quietly: bool) -> None:
         gap = rest.gap
         if gap.final and not rest.unconfirmed:
             self._place.gaps.close(gap.namespace_id, gap.first, gap.last)
         elif self._relays.several:  # so that a message which the stream brings is taken as late
             self._place.gaps.tell(gap.namespace_id, gap.first, gap.last)
-        await self._pass_on(Unconfirmed(gap) if rest.unconfirmed else gap)
+        await self._pass_on(Unconfirmed(gap, quietly) if rest.unconfirmed or quietly else gap)
 
     def _was_dropped(self, gap: Gap) -> bool:
         progress = self._position.progress

@@ -36,6 +36,8 @@ class Unfilled(NamedTuple):
     gap: Gap
     unconfirmed: bool = False
     """Its reason is final, but a relay that was silent may still have it."""
+    disputed: bool = False
+    """Some relays call it deleted, and others do not."""
 
 
 class _Part(NamedTuple):
@@ -59,7 +61,7 @@ class _Part(NamedTuple):
         elif agreed and not declared:
             reason = "expired"
         part = replace(gap, first=self.first, last=self.last, reason=reason)
-        return Unfilled(part, part.final and None in self.deleted)
+        return Unfilled(part, part.final and None in self.deleted, {True, False} <= {*self.deleted})
 
 
 def _not_deleted(gap: Gap, head: Head) -> SeqRanges:

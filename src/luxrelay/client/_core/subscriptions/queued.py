@@ -35,9 +35,14 @@ class Passed:
 
 @dataclass(frozen=True, slots=True)
 class Unconfirmed:
-    """A gap that all answering relays call deleted; it stays open for one that was silent."""
+    """A gap that relays call deleted; it stays open for one that has not said so.
+
+    Its end is not reported.
+    """
 
     gap: Gap
+    quietly: bool = False
+    """Nor is the gap itself."""
 
 
 Queued = Event | Reached | Passed | Unconfirmed

@@ -385,10 +385,10 @@ class ClientSubscription(Activity):
                 else:
                     self._pass_gap(passed)
                 return []
-            case Unconfirmed(gap):
+            case Unconfirmed(gap, quietly):
                 parts = self._pass_gap(replace(gap, reason="unanswered"))
                 self._reported.tell(gap.namespace_id, gap.first, gap.last)
-                return [replace(each, reason=gap.reason) for each in parts]
+                return [replace(each, reason=gap.reason) for each in parts if not quietly]
             case Gap(lane):
                 known = self._reported.ranges.get(lane, ()) if event.final else ()
                 return [x for x in self._pass_gap(event) if not inside(known, x.first)]

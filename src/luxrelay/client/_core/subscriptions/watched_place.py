@@ -18,6 +18,8 @@ from luxrelay.client._wire.events import Began
 from luxrelay.client.session import Jump, Place
 from luxrelay.client.values import Event, Message
 
+CLOCK_ERROR_MS: Final = 60_000
+"""By how much a message's timestamp may differ from the client's clock."""
 _RECENT_MS: Final = 600_000
 """No relay's horizon makes a reader believe that it has read a message as young as this."""
 _WAITING_MAX: Final = 4096
@@ -59,6 +61,9 @@ class WatchedPlace(Place):
         """What the last gap was made of; None if the relay has declared it."""
         self.began = Began({})
         """The times of the stream's relay."""
+        self.has_begun = False
+        self.expired_ms = 0
+        """That relay has declared that it lacks what is dated up to here."""
         self.waiting: dict[NamespaceId, int] = {}
         """Up to where it has declared that it lacks the ends of lanes."""
         self.doubted: OrderedDict[NamespaceId, Gap] = OrderedDict()
@@ -74,6 +79,11 @@ class WatchedPlace(Place):
     def read_ms(self) -> int:
         """The horizon, as far as the client's own clock makes it plausible."""
         return min(self.horizon_ms, self._clock_ms() - _RECENT_MS)
+
+    @property
+    def latest_ms(self) -> int:
+        """No relay accepts a message now that is dated later."""
+        return self._clock_ms() + CLOCK_ERROR_MS
 
     def _named_timestamps(self) -> dict[NamespaceId, int]:
         # What is read again is compared by `ResumeCheck`, which works with every release.
@@ -105,6 +115,7 @@ class WatchedPlace(Place):
             return seen
         if isinstance(event, Began):
             self.began, self.waiting = replace(event, positions={}, timestamps={}), {}
+            self.has_begun, self.expired_ms = True, min(event.expired_ms, self._clock_ms())
             self._on_began(self, event)
         elif isinstance(event, Gap):
             self.before_gap, self.jump = self.positions.get(event.namespace_id, 0), None

@@ -34,17 +34,16 @@ _PROVEN_MAX: Final = 1024
 
 
 async def proof_of(witness: ReadRelay, end: ReportedHead) -> Message | None:
-    """Return the verified message of a head; the caller checks its topic.
+    """Return the verified message of a head; the caller checks its topic, and gets a call's errors.
 
     The timestamp has to match too. Otherwise a witness could claim a lane's next sequence in
     advance, and show the message a moment before the reader's relay delivers it.
     """
-    with suppress(*FAULTS):
-        query = Query(namespace_id=end.lane, after_seq=max(0, end.seq - 1), to_seq=end.seq, limit=4)
-        for message in (await witness.page(query)).messages:
-            header = message.header
-            if (header.namespace_id, header.seq, header.timestamp) == (end.lane, *end[2:]):
-                return message
+    query = Query(namespace_id=end.lane, after_seq=max(0, end.seq - 1), to_seq=end.seq, limit=4)
+    for message in (await witness.page(query)).messages:
+        header = message.header
+        if (header.namespace_id, header.seq, header.timestamp) == (end.lane, *end[2:]):
+            return message
     return None
 
 
@@ -115,7 +114,7 @@ class LagCheck:
         for witness in witnesses:
             unmet = self._unmet(witness)
             lacking = await self._lacking(unmet) if self._stream else []
-            for claim in unmet:
+            for claim in (each for each in unmet if each not in lacking):
                 self._claims.drop(witness, claim, self._runtime.now())
             if lacking and await self._proof(witness, lacking[0]) and await self._may_take(witness):
                 await self._move(witness, f"it is behind in lane {lacking[0].end.lane.hex()[:12]}")
@@ -152,9 +151,14 @@ class LagCheck:
     async def _proof(self, witness: int, claim: HeadClaim) -> Message | None:
         """Return the claimed message if the witness shows it, and it is of the reader's topics."""
         probe, end = self._relays.probes[witness], claim.end
-        message = await proof_of(probe, end)
-        if message is not None and not await self._is_wanted(probe, message):
-            message = None
+        try:
+            message = await proof_of(probe, end)
+            if message is not None and not await self._is_wanted(probe, message):
+                message = None
+        except FAULTS:
+            # The claim stays: an honest witness does not repeat a head that has not changed.
+            self._claims.judge(witness, proven=False, ignored_until=self._runtime.now())
+            return None
         now = self._runtime.now()
         self._claims.drop(witness, claim, now)
         until = now + TURN_PERIODS * self._period_s

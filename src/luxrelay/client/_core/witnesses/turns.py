@@ -37,8 +37,11 @@ TURN_PERIODS: Final = 12
 _POLL_PERIODS: Final = 3
 """Between two polls: as long as the 30 s for a relay that is behind allow by default."""
 _REPORTS_MAX: Final = 1024
-_HEADS_MAX: Final = 1_000_000
-"""Frames and heads of one stream in one period; more than a listing of the largest store has."""
+"""Frames of one stream in one period."""
+_LISTED_MAX: Final = 1_000_000
+"""Heads in the first listing of a stream."""
+_HEADS_PER_S: Final = 10_000
+"""Heads afterwards; no relay stores so many messages."""
 
 
 @dataclass(slots=True, eq=False)
@@ -53,6 +56,7 @@ class _Turn:
     poll_s: float = 0.0
     """The interval of polls; 0 while the witness pushes."""
     polled_at: float = -math.inf
+    has_failed: bool = False
 
 
 def _packed(readers: Iterable[HeadClaims], witness: int) -> Iterator[list[HeadClaims]]:
@@ -107,7 +111,6 @@ class Witnesses:
             turn.polled_at = now
             try:
                 await self._polls[turn.witness].run(readers, now + self._period_s)
-                self._failures.pop(turn.witness, None)
             except LuxRelayError:
                 self._fail(turn)
 
@@ -144,8 +147,10 @@ class Witnesses:
     def _turn(self, source: int, now: float) -> _Turn | None:
         """Return the current turn; None while all other relays have failed."""
         turn = self._turns.get(source)
-        if turn is not None and now < turn.ends_at:
+        if turn is not None and now < turn.ends_at and not turn.has_failed:
             return turn
+        if turn is not None and not turn.has_failed:  # it has lasted a whole turn
+            self._failures.pop(turn.witness, None)
         count, last = len(self._probes), self._last if turn is None else turn.witness
         following = ((last + step) % count for step in range(1, count + 1))
         ready = (x for x in following if x != source and self._failures.get(x, (0, now))[1] <= now)
@@ -154,17 +159,17 @@ class Witnesses:
         self._last = witness
         self._turns[source] = _Turn(witness, now + TURN_PERIODS * self._period_s)
         if turn is not None:
-            self._turns[source].polled_at = turn.polled_at if turn.ends_at > 0 else -math.inf
+            self._turns[source].polled_at = -math.inf if turn.has_failed else turn.polled_at
             for task in turn.streams:
                 task.cancel()
         return self._turns[source]
 
     def _fail(self, turn: _Turn) -> None:
-        if turn.ends_at > 0:
+        if not turn.has_failed:
             count = self._failures.get(turn.witness, (0, 0.0))[0] + 1
             pause_s = doubled(_POLL_PERIODS, count, TURN_PERIODS) * self._period_s
             self._failures[turn.witness] = count, self._runtime.now() + pause_s
-        turn.ends_at = -math.inf
+        turn.has_failed = True
         for task in turn.streams:
             task.cancel()
 
@@ -201,7 +206,7 @@ class Witnesses:
         except Exception:  # noqa: BLE001  also a token callback's, which the readers meet too
             self._fail(turn)
         finally:
-            wanted = (x for x in self._turns.values() if x.ends_at > 0 and x.streams)
+            wanted = (x for x in self._turns.values() if not x.has_failed and x.streams)
             if not any(each.witness == turn.witness for each in wanted):
                 await probe.end_watching()
 
@@ -209,28 +214,30 @@ class Witnesses:
         accounts = [each.accounts[turn.witness] for each in readers]
         for account in accounts:
             account.lost_claims = False
+        _, cursor = min((each.cursor or (-math.inf, "") for each in accounts), default=(0, ""))
         named = {
             "topics": list({x: None for each in readers for x in each.names}),
             "namespaces": list({x.hex(): None for each in readers for x in each.topics}),
             "patterns": readers[0].patterns if readers else (),
-            "cursor": min((each.cursor or (-math.inf, "") for each in accounts), default=(0, ""))[
-                1
-            ],
+            "cursor": cursor,
         }
         every_ms = min(max(100, int(1000 * self._period_s)), 3_600_000)
         return {"type": "heads", "everyMs": every_ms, **{k: v for k, v in named.items() if v}}
 
     async def _receive(self, turn: _Turn, readers: list[HeadClaims], stream: Stream) -> None:
         """Pass on a stream's heads until it fails."""
-        period_ends_at, reports, heads = -math.inf, 0, 0
+        period_ends_at, reports, heads, is_listing = -math.inf, 0, 0, True
         while True:
             events = [each for each in await stream.receive() if isinstance(each, HeadsReported)]
             if (now := self._runtime.now()) >= period_ends_at:
-                period_ends_at, reports, heads = now + self._period_s, 0, 0
+                period_ends_at, reports, heads = now + self._period_s, 0, heads * is_listing
             reports += max(1, len(events))
             heads += sum(len(each.ends) for each in events)
-            if reports > _REPORTS_MAX or heads > _HEADS_MAX:
+            heads_max = _LISTED_MAX if is_listing else _HEADS_PER_S * max(1.0, self._period_s)
+            if reports > _REPORTS_MAX or heads > heads_max:
                 raise ClientRemoteError("more heads were sent than asked for")
+            if is_listing and any(each.cursor for each in events):
+                heads, is_listing = 0, False
             for report in events:
                 self._distribute(turn, readers, report, now)
 
@@ -245,5 +252,3 @@ class Witnesses:
             reader.add(turn.witness, report.ends if reader.patterns else own, now)
             if report.cursor and not (account := reader.accounts[turn.witness]).lost_claims:
                 account.cursor = now, report.cursor
-        if now >= turn.ends_at - self._period_s or report.cursor:
-            self._failures.pop(turn.witness, None)
