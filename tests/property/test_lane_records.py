@@ -30,6 +30,7 @@ from luxrelay.errors import GatewayError
 from luxrelay.store import Durability, RelayStore, RelayStoreConfig
 from luxrelay.sync import PublishItem
 from luxrelay.testing.cases._policy_sync import version
+from luxrelay.testing.cases._validity import header as late_header
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
 START_MS = 1_704_067_200_000
@@ -104,7 +105,7 @@ class Story:
 
     def __init__(self, seed, relays):
         self.rng, self.relays, self.versions = random.Random(seed), relays, []
-        self.now_ms, self.sent = START_MS, []
+        self.now_ms, self.sent, self.late = START_MS, [], []
         self.change_settings()
 
     def items(self):
@@ -156,7 +157,19 @@ class Story:
 
     def close_lanes(self):
         if len(self.versions) > 1 and self.versions[-1].activation_ms < self.now_ms - 70_000:
-            closure = Closure(self.versions[-1].policy.policy_hash, 0, {}, frozenset())
+            # Of two late messages of each sender, the owner lists the first.
+            earlier, last = self.versions[-2:]
+            seqs = [3_000 + len(self.sent) * 2 + each for each in (0, 1)]
+            late = [
+                late_header(x, earlier, last.activation_ms - 1, seq)
+                for x in (2, 3, 4)
+                for seq in seqs
+            ]
+            self.late = [
+                PublishItem(header=x.encode(), blob=b"hello", parent_id=NAMESPACE) for x in late
+            ]
+            listed = frozenset(each.content_id for each in late[::2])
+            closure = Closure(last.policy.policy_hash, 0, {}, listed)
             parts = [x.encode() for x in closure.sign(signing_key(number=1), "test", NAMESPACE)]
             for each in self.relays:
                 each.chains.publish(NAMESPACE, parts, self.now_ms, backdate=True)
@@ -194,6 +207,8 @@ def test_records_change_no_verdict(tmp_path, monkeypatch, seed):
                 story.change()
             source = story.rng.choice(CALLERS + PEERS)
             sent = source, story.items(), story.rng.choice([[NAME], []])
+            if story.late:
+                sent, story.late = ("listed history", story.late, []), []
             with monkeypatch.context() as patch:
                 patch.setattr(LaneRecord, "clear", lambda *_: None)  # every rule, every time
                 expected = none.take(*sent)

@@ -623,7 +623,7 @@ def _charge_sums(
     if weighed is None:
         return False
     proven = [each for row, each in weighed.items() if verdicts[row].accepted]
-    return not proven or rates.charge_all(proven, trusted=runs[next(iter(weighed))].trusted)
+    return not proven or rates.charge_all(proven, trusted=runs[min(weighed)].trusted)
 
 
 def _ascends(headers: Iterable[MsgHeader]) -> bool:
