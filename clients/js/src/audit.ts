@@ -55,6 +55,7 @@ function keyOf({ lane, latestSeq, latestTimestamp }: LaneEnd): string {
 
 export class Audit implements Reader {
   readonly relays: Failover;
+  readonly lanes: Reader["lanes"];
   readonly #claims = new Map<Gateway, Claims>();
   /** Heads that were proven and have not moved their lane, so that each is asked for once. */
   readonly #proven = new Set<string>();
@@ -63,6 +64,7 @@ export class Audit implements Reader {
 
   constructor(private readonly parts: AuditParts) {
     this.relays = parts.relays;
+    this.lanes = parts.position.lanes;
   }
 
   claimsOf(witness: Gateway): Claims {

@@ -12,15 +12,21 @@ import type { SocketStream } from "./socket-stream.js";
 
 const TOPICS_MAX = 256;
 const HEADS_OF_A_FRAME = 1000;
-/** Frames of a stream between two calls of `follow`: a listing of twice the lanes that a relay has by default. */
+/**
+ * A witness must not keep the client busy. A stream may begin with a listing of twice the lanes that a relay has by
+ * default. Each call of `follow` then allows a few more frames, and enough for twice the lanes that its readers have.
+ */
 const FRAMES_MAX = 512;
-const EVERY_MS_MIN = 100;
+const FRAMES_OF_A_PERIOD = 8;
+const [EVERY_MS_MIN, EVERY_MS_MAX] = [100, 3_600_000];
 
 /** A subscriber, as one witness sees it. */
 export interface Watched {
   readonly relays: Failover;
   readonly gateway: Gateway;
   readonly claims: Claims;
+  /** Its position. */
+  readonly lanes: { readonly size: number };
 }
 
 /** Returns the items in lists of at most so many. */
@@ -52,6 +58,7 @@ function requestOf(pack: readonly Watched[], everyMs: number): JsonObject {
 
 interface Followed {
   readonly pack: readonly Watched[];
+  /** How many more the stream may have. */
   frames: number;
 }
 
@@ -82,14 +89,16 @@ export class HeadStreams {
     );
     for (const [stream] of needless) this.#streams.delete(stream);
     for (const followed of this.#streams.values()) {
-      followed.frames = 0;
+      const lanes = followed.pack.reduce((sum, each) => sum + each.lanes.size + each.claims.lanes.size, 0);
+      const more = FRAMES_OF_A_PERIOD + (2 * lanes) / HEADS_OF_A_FRAME;
+      followed.frames = Math.min(followed.frames, FRAMES_MAX) + more;
       for (const { claims } of followed.pack) wanted.delete(claims);
     }
     if (!this.#socket?.isOpen) this.#socket = new RelaySocket(http.openSocket(token, true), http, token, true);
-    const everyMs = Math.max(EVERY_MS_MIN, Math.round(http.connection.timeoutMs));
+    const everyMs = Math.min(Math.max(EVERY_MS_MIN, Math.round(http.connection.timeoutMs)), EVERY_MS_MAX);
     for (const pack of packed(watched.filter(({ claims }) => wanted.has(claims)))) {
       const stream = this.#socket.add(http, token, "heads", requestOf(pack, everyMs), []);
-      const followed = { pack, frames: 0 };
+      const followed = { pack, frames: FRAMES_MAX };
       for (const { claims } of pack) claims.lossy = false;
       this.#streams.set(stream, followed);
       this.#read(stream, followed).catch((error: unknown) => {
@@ -115,7 +124,7 @@ export class HeadStreams {
     for (const each of pack) byTopic.set(each.relays.namespace, [...(byTopic.get(each.relays.namespace) ?? []), each]);
     for await (const frame of stream.frames()) {
       if (!this.#streams.has(stream)) return;
-      if (++followed.frames > FRAMES_MAX) throw new RemoteError(`${url} sends too many heads`);
+      if (--followed.frames < 0) throw new RemoteError(`${url} sends too many heads`);
       parsing(url, () => {
         const { type, heads, cursor } = object(JSON.parse(string(frame)));
         if (type !== "heads") return;
@@ -130,7 +139,7 @@ export class HeadStreams {
       });
     }
     // After a new token the relay ends a stream, and the next `follow` opens it again.
-    if (this.#streams.delete(stream) && !followed.frames && !this.hasListed) {
+    if (this.#streams.delete(stream) && !this.hasListed) {
       throw new UnreachableError(`${url} has ended the stream of heads`);
     }
   }

@@ -13,13 +13,15 @@ type Deleted = readonly [expired: number, any: number];
 /** Returns the holes of each lane; the records are in the order of a page. */
 function holesOf(records: readonly MessageRecord[]): Map<string, Range[]> {
   const [last, holes] = [new Map<string, number>(), new Map<string, Range[]>()];
-  for (const { namespaceId: lane, seq } of records.map(({ header }) => header)) {
+  // Several keys write to a topic's own namespace, and their timestamps have no order.
+  const headers = records.flatMap(({ header, topic }) => (header.namespaceId === topic.namespace ? [] : header));
+  for (const { namespaceId: lane, seq } of headers) {
     const before = last.get(lane) ?? seq;
     if (seq > before + 1) holes.set(lane, add(holes.get(lane) ?? [], before + 1, seq - 1));
     last.set(lane, seq);
   }
   // A sender's clock may have gone back, so that its messages are not in the order of their sequences.
-  for (const { namespaceId: lane, seq } of records.map(({ header }) => header)) {
+  for (const { namespaceId: lane, seq } of headers) {
     const ranges = holes.get(lane);
     if (ranges && covers(ranges, seq)) holes.set(lane, subtract(ranges, seq));
   }

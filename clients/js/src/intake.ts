@@ -108,9 +108,10 @@ export class Intake {
     const findings = hole.first <= hole.last ? this.search.search({ ...hole, reason: "expired" }, sources) : [];
     for await (const found of findings) {
       if (found.type === "record") await take(found);
-      // The reader's own relay has not been asked, and may yet get these.
-      else if (isDeleted(found)) await inbox.put({ ...found, silent: atBeginning, unconfirmed: true });
-      else await inbox.put({ ...hole, first: found.first, last: found.last });
+      // The reader's own relay has not been asked. If it only lags, it may yet get what a witness calls deleted.
+      else if (isDeleted(found) && (atBeginning || !end)) {
+        await inbox.put({ ...found, silent: atBeginning, unconfirmed: true });
+      } else await inbox.put({ ...hole, first: found.first, last: found.last });
     }
     if (end) await take(end);
     return fetched;

@@ -1,7 +1,7 @@
 /** Keeps a subscription open at some relay, and fills the inbox from it. */
 
 import type { SocketStream } from "./socket-stream.js";
-import { logWarning, RefusedError, RemoteError } from "./errors.js";
+import { logWarning, RefusedError, RemoteError, UnreachableError } from "./errors.js";
 import { type Failover, isRelayError, type Move } from "./failover.js";
 import {
   type MoreStarts,
@@ -21,12 +21,15 @@ import { CLOCKS_APART_MS, LANES_LIMIT_MAX, type LaneStart, type Position } from 
 import { verifiedRecords } from "./records.js";
 import { latestDate, latestStarts } from "./relay-heads.js";
 import type { StartMembers } from "./start.js";
+import { after } from "./wait.js";
 import type { Witnesses } from "./witnesses.js";
 
 /** Whatever horizon a relay names, a lane is kept for so many timeouts by this clock, up to ten minutes. */
 const KEPT_TIMEOUTS = 120;
 const KEPT_MS_MAX = 600_000;
 const WAITING_MAX = 4096;
+/** With several relays, the first subscription must be taken within so many timeouts; later the audit notices. */
+const OPENING_TIMEOUTS = 3;
 
 /** Merges the frames that list the lanes' starts. They apply only together, since a lane without one is read from 0. */
 function withStarts(head: Subscribed | undefined, event: StreamEvent | undefined, url: string): Subscribed {
@@ -54,6 +57,8 @@ export class Stream {
   #dropsLanes = false;
   #stream: SocketStream | undefined;
   #outage = false;
+  /** It doubles, so that many positions get through a slow link. */
+  #openingTimeouts = OPENING_TIMEOUTS;
   readonly #omitted = new Set<string>();
 
   constructor(
@@ -144,6 +149,12 @@ export class Stream {
     }
     const [request, rest] = subscribeFrames(this.relays, this.position, this.start, omitted);
     const stream = (this.#stream = await openStream(http, "subscribe", request, rest));
+    const waitMs = this.relays.opened || all.length < 2 ? Infinity : this.#openingTimeouts * http.timeoutMs;
+    const stopWaiting = after(waitMs, () => {
+      if (this.relays.opened) return;
+      this.#openingTimeouts *= 2;
+      stream.close(new UnreachableError(`${http.url} has not taken the subscription within ${waitMs} ms`));
+    });
     try {
       if (gateway !== this.relays.current) return; // `moveTo` was called meanwhile
       let subscribed: Subscribed | undefined;
@@ -167,6 +178,7 @@ export class Stream {
         this.#handledBytes += frame.length;
       }
     } finally {
+      stopWaiting();
       this.isHandling = false;
       stream.close();
     }
@@ -224,12 +236,10 @@ export class Stream {
     const dateOf = ({ seq, timestamp }: LaneStart): number => seq && (timestamp || (nowMs ? earlyMs : Infinity));
     const claimedMs = lanes.reduce((most, [, each]) => Math.max(most, dateOf(each)), since);
     const latestMs = relays.all.length > 1 ? await latestDate(relays, claimedMs) : undefined;
+    const believed = (each: LaneStart, latestMs: number): number =>
+      each.timestamp > latestMs ? earlyMs : Math.min(dateOf(each), latestMs);
     for (const [name, each] of lanes.filter(([name]) => start ?? !position.lanes.has(name))) {
-      position.begin(
-        name,
-        latestMs ? { ...each, timestamp: Math.max(0, Math.min(dateOf(each), latestMs)) } : each,
-        since,
-      );
+      position.begin(name, latestMs ? { ...each, timestamp: Math.max(0, believed(each, latestMs)) } : each, since);
     }
     position.noteUnlisted();
     if (!start) return;

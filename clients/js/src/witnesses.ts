@@ -23,6 +23,7 @@ const POLLED_MS = 300_000;
 
 export interface Reader {
   readonly relays: Failover;
+  readonly lanes: Watched["lanes"];
   claimsOf(witness: Gateway): Claims;
   moveTo(gateway: Gateway): void;
 }
@@ -185,7 +186,7 @@ class Rotation {
   async #watched({ index }: Witness): Promise<Watched[]> {
     const watched = [...this.readers].flatMap((reader) => {
       const gateway = reader.relays.all[index];
-      return gateway ? [{ relays: reader.relays, gateway, claims: reader.claimsOf(gateway) }] : [];
+      return gateway ? [{ relays: reader.relays, lanes: reader.lanes, gateway, claims: reader.claimsOf(gateway) }] : [];
     });
     const check = ({ relays, gateway }: Watched): Promise<unknown> =>
       relays.knownLimits(gateway).catch((error: unknown) => {

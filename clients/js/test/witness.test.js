@@ -142,6 +142,44 @@ test("a witness with false heads gets a few questions, and loses its turn", asyn
   assert.deepEqual(subscriber.eventsOf("withheld"), []);
 });
 
+test("a witness that floods with true heads loses its turn", async (t) => {
+  await both(...lineOf(t, 1));
+  const tap = tapped((frame) => Array(frame.type === "heads" ? 600 : 1).fill(frame));
+  await take(await openSubscriber(t, { relay: tap.relay }), 1);
+  await eventually(() => tap.sockets.some(({ relay, real }) => relay === b && real.readyState > 1));
+});
+
+test("a relay that never takes the subscription is left", async (t) => {
+  await both(...lineOf(t, 1));
+  const { relay } = tapped((frame, from) => (from === b || ["hello", "pong"].includes(frame.type) ? [frame] : []));
+  assert.deepEqual(await take(await openSubscriber(t, { relay }), 1), ["message 1"]);
+});
+
+test("a start that is dated tomorrow hides no later message", async (t) => {
+  const message = signed(t, alice, 1, "later", { timestamp: Date.now() + 20_000 });
+  const lane = message.header.namespaceId;
+  const start = { positions: { [lane]: 1000 }, timestamps: { [lane]: Date.now() + 86_400_000 } };
+  const tap = tapped((frame, from) =>
+    from === a && frame.type === "subscribed" ? [{ ...frame, ...start }] : withoutMessages(frame, from),
+  );
+  const subscriber = await openSubscriber(t, { relay: tap.relay, start: "latest" });
+  await both(message);
+  assert.deepEqual(await take(subscriber, 1), ["later"]);
+});
+
+test("a witness alone cannot call deleted what the reader's relay has yet to get", async (t) => {
+  const [[one, two, three], network] = [lineOf(t, 3), new Network()];
+  await both(one);
+  await put(b, three);
+  network.onRequest = (url, relay) => (isHead(url) && relay === b ? headOf(url, 3, { floorSeq: 2 }) : undefined);
+  const subscriber = await openSubscriber(t, { relay: network.connect([a, b], { timeoutMs: PERIOD_MS }) });
+  await take(subscriber, 2);
+  await put(a, two);
+
+  assert.deepEqual(await take(subscriber, 1), ["message 2"]);
+  assert.ok(subscriber.eventsOf("gap").every(({ reason }) => reason === "missing"));
+});
+
 test("a start is not refuted by a clock that is behind", async (t) => {
   await both(...lineOf(t, 1));
   const { now } = Date;
