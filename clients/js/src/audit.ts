@@ -55,7 +55,7 @@ function keyOf({ lane, latestSeq, latestTimestamp }: LaneEnd): string {
 
 export class Audit implements Reader {
   readonly relays: Failover;
-  readonly lanes: Reader["lanes"];
+  readonly lanes: Position["lanes"];
   readonly #claims = new Map<Gateway, Claims>();
   /** Heads that were proven and have not moved their lane, so that each is asked for once. */
   readonly #proven = new Set<string>();

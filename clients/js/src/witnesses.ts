@@ -23,7 +23,8 @@ const POLLED_MS = 300_000;
 
 export interface Reader {
   readonly relays: Failover;
-  readonly lanes: Watched["lanes"];
+  /** Those of its position, if it has one. */
+  readonly lanes?: Watched["lanes"];
   claimsOf(witness: Gateway): Claims;
   moveTo(gateway: Gateway): void;
 }
@@ -186,7 +187,9 @@ class Rotation {
   async #watched({ index }: Witness): Promise<Watched[]> {
     const watched = [...this.readers].flatMap((reader) => {
       const gateway = reader.relays.all[index];
-      return gateway ? [{ relays: reader.relays, lanes: reader.lanes, gateway, claims: reader.claimsOf(gateway) }] : [];
+      return gateway
+        ? [{ relays: reader.relays, lanes: reader.lanes ?? { size: 0 }, gateway, claims: reader.claimsOf(gateway) }]
+        : [];
     });
     const check = ({ relays, gateway }: Watched): Promise<unknown> =>
       relays.knownLimits(gateway).catch((error: unknown) => {
