@@ -84,6 +84,17 @@ PARTS: dict[str, Part] = {
     "history-fleet": Part("history SEEDS=1-10 'ARGS=--workloads fleet'", "SEEDS=1"),
     "history-flood": Part("history SEEDS=1-8 'ARGS=--workloads flood'", "SEEDS=1"),
     "history-node": Part("npm history SEEDS=1-8 'ARGS=--workloads node'", "SEEDS=1"),
+    "history-liar": Part("npm history SEEDS=1-6 'ARGS=--workloads liar --seconds 150'", "SEEDS=1"),
+    "history-liar-fails": Part(
+        "npm history SEEDS=1-2 'ARGS=--workloads liar --without witness,proof "
+        "--must-break reaches,numbers --seconds 0 --settle 50'",
+        None,
+    ),
+    "history-liar-uncounted": Part(
+        "npm history SEEDS=1-2 'ARGS=--workloads liar --without count "
+        "--must-break reaches --seconds 0 --settle 50'",
+        None,
+    ),
     "history-lines": Part("npm history SEEDS=1-4 'ARGS=--workloads lines'", "SEEDS=1"),
     **{
         f"history-{proxy}": Part(

@@ -21,7 +21,7 @@ from random import Random
 
 from tests.interop.test_old_node import source_of
 
-from . import progress, workloads
+from . import alarms, progress, workloads
 from .events import Finding
 from .faults import FAULTS, repair_if_damaged
 from .relays import Cluster, StuckError
@@ -61,7 +61,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--without",
         type=names,
         default=[],
-        help="defences to take out: record, displaced, fitness, id, delay",
+        help="defences to take out: record, displaced, fitness, id, delay, count, witness, proof",
     )
     add("--must-break", type=names, help="a word of each promise that a seed must break to pass")
     add("--turnover", type=int, default=100, help="times lanes_max that pass through `life`")
@@ -128,6 +128,8 @@ def judge(run: Run, now: float) -> tuple[list[Finding], list[str]]:
         if timed := progress.longest(workload.waits(history), run.outages(), now):
             found += progress.check(history, timed, workload.bound_s)
             lines.append(f"{name}: waited at most {progress.summary(timed)}")
+    found += alarms.check(history, run.cluster.site_of)
+    lines += alarms.summary(history)
     return found, lines
 
 

@@ -16,6 +16,7 @@ import urllib.request
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from http.client import HTTPException
+from itertools import product
 from pathlib import Path
 
 from forked import ForkedCommand, run_command
@@ -190,6 +191,7 @@ class Cluster:
         """With which a client trusts the relays."""
         self._ports: dict[int, int] = defaultdict(held_port)
         self._links: dict[tuple[int, int, int], Link] = {}
+        self._fronts: dict[tuple[int, int], int] = {}
         self.relays = [self._relay(folder / f"relay-{site + 1}", site) for site in range(3)]
 
     def _relay(self, folder: Path, site: int) -> Relay:
@@ -207,7 +209,7 @@ class Cluster:
 
     def _port(self, source: int, site: int, listener: int) -> int:
         """Return the port at which one site reaches a listener of another, or its own."""
-        port = self._ports[site * _STEP + listener]
+        port = self._fronts.get((site, listener)) or self._ports[site * _STEP + listener]
         if source == site:
             return port
         if (source, site, listener) not in self._links:
@@ -218,6 +220,16 @@ class Cluster:
         """Return the relays as a client at a site lists them, its own first."""
         ports = (self._port(site, (site + n) % 3, _GATEWAY) for n in range(3))
         return [f"{'https://' * bool(self.tls)}127.0.0.1:{port}" for port in ports]
+
+    def put_in_front(self, site: int, port: int) -> None:
+        """Before the start, give clients another port in place of the gateway of a site."""
+        self._fronts[site, _GATEWAY] = port
+
+    def site_of(self, address: str) -> int | None:
+        """Return the site of an address of `gateways`."""
+        port = int(address.rpartition(":")[2])
+        ways = product(range(3), repeat=2)
+        return next((to for at, to in ways if self._port(at, to, _GATEWAY) == port), None)
 
     def links(self, *sites: int) -> list[Link]:
         """Return the links that have each of these sites at one end."""

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from . import progress, readings
+from . import alarms, progress, readings
 from .applications import repeated_jobs
 from .clients import ROOT
 from .events import Event
@@ -203,3 +203,42 @@ def test_only_a_long_absence_of_its_worker_excuses_a_repeated_job(away, excused)
     absences = [progress.Outage({who}, began, ended) for who, began, ended in away]
 
     assert bool(repeated_jobs(history, absences)) != excused
+
+
+@pytest.mark.parametrize(
+    ("step", "at", "seq", "broken"),
+    [
+        (("kill", {"relay": "relay-1"}), 20, 2, []),
+        (("cut", {"sites": [1, 2]}), 20, 2, []),
+        (("cut", {"sites": [3]}), 20, 2, []),
+        (("lie", {"relay": "relay-1"}), 90, 2, []),
+        (("kill", {"relay": "relay-1"}), 90, 2, ["healthy"]),
+        (("kill", {"relay": "relay-2"}), 20, 2, ["healthy"]),
+        (("cut", {"sites": [2, 3]}), 20, 2, ["healthy"]),
+        (("kill", {"relay": "relay-1"}), 20, 3, ["in hand"]),
+    ],
+)
+def test_a_relay_is_blamed_only_with_a_cause(step, at, seq, broken):
+    blame = {"relay": "first", "lane": "a", "first": seq, "last": seq}
+    history = [Event(0, "faults", 0, "fault"), Event(1, "faults", 0, *step)]
+    history += [Event(10, "faults", 0, "fault"), Event(at, *delivered(2))]
+    history += [Event(at, "reader", 1, "withheld", blame)]
+
+    found = list(alarms.check(history, {"first": 0}.get))
+
+    assert all(word in each.promise for word, each in zip(broken, found, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("told", "broken"),
+    [
+        ([gap(1, "missing"), gap(2, "expired")], False),
+        ([gap(1, "missing"), gap(2, "missing")], True),
+        ([gap(1, "missing"), gap(2, "missing"), ("faults", 0, "lie")], False),
+    ],
+)
+def test_without_a_liar_a_fault_excuses_one_gap(told, broken):
+    fault = "faults", 0, "fault"
+    history = [Event(at, *line) for at, line in enumerate([fault, *told, fault])]
+
+    assert bool(list(alarms.check(history, {}.get))) == broken

@@ -66,7 +66,7 @@ async function visit() {
 
 async function subscribe() {
   const onEvent = ({ type, ...fields }) => {
-    if (type === "gap" || type === "dropped") tell(type, fields);
+    if (["gap", "dropped", "withheld"].includes(type)) tell(type, fields);
     if (type === "beyond" && fields.anew) tell("rewound", { lane: fields.lane, to: fields.held });
   };
   const subscriber = await Subscriber.open(pattern ? { pattern } : topic, { ...options, onEvent });

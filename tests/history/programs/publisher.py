@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 
 from luxrelay import Client, Publisher
-from luxrelay.client._core.lanes import sender
+from luxrelay.client._core.lanes import backlog, sender
 from luxrelay.errors import PublishError
 
 from .common import SETTINGS, asked_to_stop, described, relays, tell
@@ -49,6 +49,9 @@ def main():
     if "record" in SETTINGS["without"]:
         assert hasattr(sender, "guards_sequences")
         sender.guards_sequences = lambda _replicas: False
+    if "proof" in SETTINGS["without"]:
+        assert hasattr(backlog, "may_renumber")
+        backlog.may_renumber = lambda slot, **_: slot.name != "OWN"
     weights = {k: v for k, v in SIZES.items() if k <= SETTINGS.get("largest", k)}
     with opened() as (send, publish, flush):
         while not asked_to_stop():

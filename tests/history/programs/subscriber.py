@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
+import anyio
+
 from luxrelay import Client, Last, Subscriber
-from luxrelay.client import Beyond, Dropped, Gap
+from luxrelay.client import Beyond, Dropped, Gap, Withheld
+from luxrelay.client._core.subscriptions.holes import HoleFinder
+from luxrelay.client._core.witnesses.lag_check import LagCheck
 from luxrelay.client._state import position_log
 
 from .common import SETTINGS, described, relays, tell
@@ -17,9 +21,21 @@ def on_event(event):
             tell("rewound", lane=lane.hex(), to=held)
         case Dropped(lanes, late, blobs):
             tell("dropped", lanes=lanes, late=late, blobs=blobs)
+        case Withheld(relay, witness, lane, first, last):
+            tell("withheld", relay=relay, witness=witness, lane=lane.hex(), first=first, last=last)
+
+
+def take_out(defences):
+    if "count" in defences:
+        assert HoleFinder.split
+        HoleFinder.split = lambda _self, event: (event,)
+    if "witness" in defences:
+        assert LagCheck.run
+        LagCheck.run = lambda _self: anyio.sleep_forever()
 
 
 def main():
+    take_out(SETTINGS.get("without", ()))
     # A log keeps dropped lanes until it is compacted, which would take most of a run.
     position_log._LOG_BYTES_MIN = SETTINGS.get("log_bytes", position_log._LOG_BYTES_MIN)
     options = {"position": Path(SETTINGS["files"], "position"), "on_event": on_event}

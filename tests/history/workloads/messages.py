@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator, Sequence
 
-from .. import promises
+from .. import progress, promises
 from ..clients import Client, program
-from ..events import Finding, of_kind
+from ..events import Event, Finding, of_kind
 from ..relays import wait_for
 from ..stored import stored_at
 from ..workload import Workload
@@ -61,6 +62,14 @@ class Messages(Workload):
         names = {each.name for each in (*self.publishers, *self.subscribers)} | {"faults"}
         self.history = [each for each in self.run.history() if each.who in names]
         return promises.check(self.history, self.stores, [each.name for each in self.subscribers])
+
+    def waits_for_messages(self, history: Sequence[Event]) -> Iterator[progress.Wait]:
+        """Yield the waits for receipts and deliveries, for a workload that bounds them."""
+        publishers = [each.name for each in self.publishers]
+        for name in publishers:
+            yield from progress.answers(history, name)
+        for each in self.subscribers:
+            yield from progress.deliveries(history, publishers, each.name)
 
     def summary(self) -> str:
         store = next(iter(self.stores.values())).values()

@@ -108,10 +108,7 @@ class Progress(Messages):
 
     def waits(self, history: Sequence[Event]) -> Iterator[progress.Wait]:
         publishers = [each.name for each in self.publishers]
-        for name in publishers:
-            yield from progress.answers(history, name)
-        for each in self.subscribers:
-            yield from progress.deliveries(history, publishers, each.name)
+        yield from self.waits_for_messages(history)
         for each in self.workers:
             yield from progress.deliveries(
                 history, publishers, each.name, what="a job", got="finished"
