@@ -5,7 +5,11 @@ count what arrives, so that they are not the limit on two cores. Each message is
 sender and is delivered before the next is published. The relay has its default settings, except for
 two limits on one address, from which all listeners come. A row shows the median of `ROUNDS` rounds.
 
-Prints one JSON line a result. Usage: ``python bench/crowd.py``
+With the argument ``clients`` it measures, once, what idle end users cost a cluster of three relays.
+They are real TypeScript clients with default settings in one Node process, and each has a JWT,
+follows five quiet rooms and lists all relays; a third of them begins at each. Needs `make npm`.
+
+Prints one JSON line a result. Usage: ``python bench/crowd.py [clients]``
 """
 
 from __future__ import annotations
@@ -14,18 +18,22 @@ import json
 import os
 import re
 import resource
+import secrets
 import selectors
 import socket
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 
 import psutil
 from peers_nats import nats_server
-from relays import default_relay
+from relays import RelayProcess, default_relay
 from rounds import median_round
 
 from luxrelay import LaneSigner, RelayClient, SigningKey, Subscriber, connect
@@ -36,6 +44,9 @@ IDLE_LISTENERS = int(os.environ.get("LUXRELAY_BENCH_LISTENERS", "10000"))
 LISTENERS = IDLE_LISTENERS // 5
 IDLE_S = float(os.environ.get("LUXRELAY_BENCH_IDLE_S", "30"))
 """Longer than the interval of the relay's keep-alive, so that its cost is included."""
+CLIENTS, PLANNED_CLIENTS = LISTENERS, 10_000
+CLIENTS_IDLE_S = 4 * IDLE_S
+"""Two turns of a witness, so that the cost of changing it is included."""
 MESSAGES = 20
 READ_MESSAGES = 3_000
 FEW_SENDERS = 100
@@ -215,6 +226,87 @@ def subscriber_us(folder: Path, senders: int) -> float:
         return 1e6 * (time.process_time() - began) / READ_MESSAGES
 
 
+@contextmanager
+def cluster(folder: Path, secret: str) -> Iterator[dict[str, psutil.Process]]:
+    """Run the relays of ``cluster init`` for end users; yield the process of each gateway."""
+    port = str(20_000 + secrets.randbelow(10_000))  # below the ports of the clients' connections
+    options = ["--pattern", "/bench/**", "--port", port, "--out", str(folder)]
+    init = [sys.executable, "-m", "luxrelay", "cluster", "init", *options]
+    subprocess.run(init, check=True, stdout=subprocess.DEVNULL)
+    (key_file := folder / "jwt.key").touch(0o600)
+    key_file.write_text(secret)
+    gateway = {"jwt_issuer": "bench", "jwt_audience": "bench", "jwt_algorithm": "HS256"}
+    gateway |= {"jwt_key_file": str(key_file)}
+    gateway |= {"accepts_per_s": 10_000, "connections_per_address_max": 10_000}
+    more = "".join(f"{name} = {json.dumps(value)}\n" for name, value in gateway.items())
+    with ExitStack() as stack:
+        runtimes = []
+        for config in sorted(folder.glob("*/relay.toml")):
+            config.write_text(config.read_text().replace("[gateway]\n", f"[gateway]\n{more}"))
+            stack.callback((process := RelayProcess(config.parent)).stop)
+            runtimes.append(process.start()[0])
+        for each in runtimes:  # clients would leave a relay that is still refilling
+            wait_until_healthy(each.http)
+        yield {each.gateway: psutil.Process(each.pid) for each in runtimes}
+
+
+def wait_until_healthy(address: str) -> None:
+    """Return when a relay passes its health check."""
+    for _ in range(WAIT_S):
+        with closing(HTTPConnection(address, timeout=WAIT_S)) as connection:
+            connection.request("GET", "/healthz")
+            if connection.getresponse().status == 200:
+                return
+        time.sleep(1)
+    raise TimeoutError(f"the relay at {address} is not healthy")
+
+
+def usage(relays: list[psutil.Process], seconds: float) -> tuple[float, float]:
+    """Wait; return the relays' percent of a core meanwhile and their MiB at the end, in all."""
+    began, clock = sum(sum(each.cpu_times()[:2]) for each in relays), time.monotonic()
+    time.sleep(seconds)
+    cpu_s = sum(sum(each.cpu_times()[:2]) for each in relays) - began
+    resident = sum(each.memory_info().rss for each in relays)
+    return 100 * cpu_s / (time.monotonic() - clock), resident / 2**20
+
+
+def idle_clients(folder: Path) -> Iterator[tuple[str, float, str, str]]:
+    """Yield name, value, unit and comparison of each figure of `CLIENTS` idle clients."""
+    secret, pipe = secrets.token_hex(32), subprocess.PIPE
+    with cluster(folder, secret) as relays:
+        processes = list(relays.values())
+        given = {"relays": list(relays), "secret": secret, "clients": CLIENTS}
+        command = ["node", str(Path(__file__).with_suffix(".mjs")), json.dumps(given)]
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, bufsize=1) as node:
+
+            def step(name: str) -> dict[str, int]:
+                node.stdin.write(f"{name}\n")
+                return json.loads(node.stdout.readline())
+
+            step("publish")
+            time.sleep(IDLE_S / 3)
+            cpu_before, memory_before = usage(processes, IDLE_S)
+            step("join")
+            time.sleep(IDLE_S)  # the witnesses begin
+            before = step("count")
+            cpu, memory = usage(processes, CLIENTS_IDLE_S)
+            during = {name: count - before[name] for name, count in step("count").items()}
+            step("publish")  # every client is still served
+    per_minute = {name: 60 * count / CLIENTS / CLIENTS_IDLE_S for name, count in during.items()}
+    if during["events"]:
+        print(f"the idle clients had {during['events']} events, such as outages", file=sys.stderr)
+    for name, unit, without, value in (
+        ("CPU", "% of a core", cpu_before / 3, cpu / 3),
+        ("memory", "MiB", memory_before / 3, memory / 3),
+    ):
+        planned = without + (value - without) * PLANNED_CLIENTS / CLIENTS
+        yield f"{name} of a relay, {CLIENTS:,} clients", value, unit, f"without: {without:,.1f}"
+        yield f"{name} of a relay, scaled to {PLANNED_CLIENTS:,}", planned, unit, ""
+    yield "HTTP requests of a client", per_minute["requests"], "a minute", ""
+    yield "new sockets of a client", per_minute["sockets"], "a minute", ""
+    yield "frames that a client sends", per_minute["frames"], "a minute", ""
+
+
 def measure_round(folder: Path) -> dict[str, float]:
     """Return each figure once."""
     found = {}
@@ -235,6 +327,12 @@ def main() -> None:
     """Measure and print."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    if sys.argv[1:] == ["clients"]:
+        with tempfile.TemporaryDirectory() as folder:
+            for name, value, unit, against in idle_clients(Path(folder, "cluster")):
+                row = {"name": name, "value": value, "unit": unit, "against": against}
+                print(json.dumps({**row, "ratio": None, "aim": None}), flush=True)
+        return
     rounds = []
     for _ in range(ROUNDS):
         with tempfile.TemporaryDirectory() as folder:

@@ -23,6 +23,7 @@ PARTS = {
     "release": ("release",),
     "group": ("group",),
     "crowd": ("crowd",),
+    "crowd-clients": ("crowd clients",),
     "fleet": ("fleet",),
     "growth": ("growth",),
     "many-senders": ("many_senders",),
@@ -41,7 +42,7 @@ PARTS = {
     "archive-growth": ("archive_growth",),
     "archive-stream": ("archive_stream",),
 }
-"""Each part's programs."""
+"""Each part's programs, with their arguments."""
 ON_REQUEST = {"archive-spark", "archive-growth", "archive-stream", "whole"}
 """Parts that are measured only when they are named: each takes ten minutes or more."""
 TIMEOUT_S = 5_400
@@ -50,9 +51,10 @@ TIMEOUT_S = 5_400
 
 def measure(program: str) -> tuple[list[dict[str, Any]], str]:
     """Return the results of one program, and how it failed; empty when it did not."""
+    name, *arguments = program.split()
     try:
         done = subprocess.run(
-            [sys.executable, "-W", "ignore", str(FOLDER / f"{program}.py")],
+            [sys.executable, "-W", "ignore", str(FOLDER / f"{name}.py"), *arguments],
             capture_output=True,
             text=True,
             timeout=TIMEOUT_S,

@@ -30,7 +30,7 @@ def measure() -> ModuleType:
 
 def test_every_part_has_its_programs(measure: ModuleType) -> None:
     """A part that is named is a file, and no program is left out."""
-    named = {program for programs in measure.PARTS.values() for program in programs}
+    named = {program.split()[0] for programs in measure.PARTS.values() for program in programs}
     assert all((BENCH / f"{program}.py").exists() for program in named)
     programs = {path.stem for path in BENCH.glob("*.py") if "json.dumps(row)" in path.read_text()}
     assert programs <= named, sorted(programs - named)
