@@ -83,8 +83,9 @@ lint: $(STAMPS)/packages  ## style, spelling, import layers and dependencies
 test-all: test test-rest  ## make test, then the slow and the integration tests
 
 .PHONY: js
-js: $(STAMPS)/packages npm $(STAMPS)/chromium  ## lint and test the TypeScript client, and its tutorial in Chromium
+js: $(STAMPS)/packages npm $(STAMPS)/chromium  ## lint and test the TypeScript client, its tutorial in Chromium, and both clients against the table of lies
 	@$(MAKE) --no-print-directory -j $(JOBS) js-tutorial js-tests js-lint
+	$(PYTEST) tests/lies
 
 .PHONY: docs
 docs: $(STAMPS)/packages  ## regenerate the reference pages that are made from code
@@ -93,6 +94,10 @@ docs: $(STAMPS)/packages  ## regenerate the reference pages that are made from c
 .PHONY: history
 history: $(STAMPS)/packages  ## three relays and their clients under faults; SEEDS=1-20, ARGS=--help
 	PYTHONPATH=tests/support $(BIN)/python -m tests.history --seeds $(SEEDS) $(ARGS)
+
+.PHONY: lies
+lies: $(STAMPS)/packages npm  ## both clients against a relay that lies, by the table in vectors/lies; ARGS=--help
+	PYTHONPATH=tests/support $(BIN)/python -m tests.lies $(ARGS)
 
 ##@ Parts of the test
 .PHONY: types
@@ -169,7 +174,7 @@ bench-short:  ## six parts at a small size, to show that they still run; their f
 	  $(MAKE) --no-print-directory bench PART="defaults shapes crowd growth bus sync"
 
 .PHONY: bench
-bench: setup $(if $(filter archive-spark,$(PART)),s3) $(STAMPS)/peers $(STAMPS)/interop-sds/peer.mjs $(if $(filter $(or $(PART),net),net),bench-peers)  ## benchmarks, ratios against a limit or a peer of the same run; PART=store for one
+bench: setup $(if $(filter archive-spark,$(PART)),s3) $(if $(filter crowd-clients,$(or $(PART),crowd-clients)),npm) $(STAMPS)/peers $(STAMPS)/interop-sds/peer.mjs $(if $(filter $(or $(PART),net),net),bench-peers)  ## benchmarks, ratios against a limit or a peer of the same run; PART=store for one
 	$(BIN)/python bench/measure.py $(PART)
 
 # The other makes of gossipsub: what cannot be built here is named in its rows and stops nothing.

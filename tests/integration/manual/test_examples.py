@@ -35,6 +35,22 @@ def test_drive_the_router() -> None:
     assert said.count("\n") == 1
 
 
+def test_catch_a_liar():
+    """Each lie is caught and the liar is named, and the README shows what is printed."""
+    said = run("catch_a_liar.py")
+
+    (shown,) = re.findall(
+        r"```text\n(.*?)```", (EXAMPLES.parent / "README.md").read_text(), re.DOTALL
+    )
+    assert numbered_ports(said) == numbered_ports(shown)
+
+
+def numbered_ports(text):
+    """Return a text in which each port is replaced by its place among the ports."""
+    ports = {}
+    return re.sub(r"(?<=127.0.0.1:)\d+", lambda x: str(ports.setdefault(x[0], len(ports))), text)
+
+
 def test_custom_policy() -> None:
     """The policy has one encoding, and its hash is shown."""
     assert "policy hash" in run("custom_policy.py")
