@@ -28,7 +28,7 @@ from luxrelay._relay.commit.request import CommitOutcome, PublishRequest, Reques
 from luxrelay._relay.commit.scheduler import CommitScheduler, QueueLimits, RequestKind
 from luxrelay._relay.fitness.assessment import Fitness
 from luxrelay._relay.limits.load import PublishLoad
-from luxrelay._relay.limits.threads import start_in_thread
+from luxrelay._relay.limits.threads import AtEndOfTurn, start_in_thread
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus import NamespaceId
@@ -85,6 +85,7 @@ class CommitQueue:
         # Slow requests leave some of the threads to reads.
         slow_at_once = max(1, work.at_once_max // 2)
         self._scheduler = CommitScheduler(limits, load, slow_at_once, self._start, self._finish)
+        self._at_end_of_turn = AtEndOfTurn()
         self._refusing = WorkerPool(_REFUSING_THREADS, _REFUSING_MAX, work.meter)
         """Apart from ``work``, whose threads may be waiting for the disk."""
 
@@ -115,7 +116,12 @@ class CommitQueue:
         group = _Group(requests, ended)
         if kind >= RequestKind.SLOW:
             trio.lowlevel.spawn_system_task(self._commit_alone, group)
-            return
+        elif len(requests) == 1:
+            self._at_end_of_turn.add(partial(self._start_worker, group))
+        else:  # under load, its write and sync overlap the answers to the last group
+            self._start_worker(group)
+
+    def _start_worker(self, group: _Group) -> None:
         try:
             start_in_thread(partial(self._store, group), partial(self._on_stored, group))
         except RuntimeError as error:  # the system has no thread left
@@ -158,8 +164,9 @@ class CommitQueue:
         try:
             for requests in by_caller.values():
                 parts += self._check(group, requests, named, shared=shared)
-                began, now = now, clock()
-                requests[0].cpu_s += now - began
+                if len(by_caller) > 1 or not parts:  # else all of the time is this caller's anyway
+                    began, now = now, clock()
+                    requests[0].cpu_s += now - began
             if parts:
                 group.publication = self._ingest.prepare(self._ingest.commit(parts))
         except StoreError:

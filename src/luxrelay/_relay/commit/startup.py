@@ -75,7 +75,8 @@ class StartupBarrier:
 
     def left_ms(self) -> int:
         """Return for how long it stays shut at most, milliseconds; 0 when it is open."""
-        return 0 if self.passed else max(0, math.ceil(1000 * (self._until - self._clock())))
+        left_s = 0.0 if self.passed else self._until - self._clock()
+        return math.ceil(1000 * left_s) if left_s > 0 else 0
 
     def open(self) -> None:
         """The node has caught up."""

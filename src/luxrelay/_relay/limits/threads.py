@@ -29,6 +29,30 @@ def start_in_thread(call: Callable[[], Result], done: Callable[[Outcome[Result]]
     trio.lowlevel.start_thread_soon(call, deliver)
 
 
+class AtEndOfTurn(trio.abc.Instrument):
+    """Calls functions, which must not raise, just before the loop waits for I/O.
+
+    A worker that is woken earlier finds the GIL taken, and then passes it back and forth with the
+    loop at each system call.
+    """
+
+    def __init__(self) -> None:
+        self._calls: list[Callable[[], None]] = []
+        self._installed = False
+
+    def add(self, call: Callable[[], None]) -> None:
+        """Call a function at the end of this turn; on the loop."""
+        if not self._installed:
+            trio.lowlevel.add_instrument(self)
+            self._installed = True
+        self._calls.append(call)
+
+    def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002  trio's signature
+        """See `trio.abc.Instrument`."""
+        while self._calls:
+            self._calls.pop(0)()
+
+
 async def in_thread(call: Callable[[], Result]) -> Result:
     """Return what ``call`` returns, which sees the task's context variables.
 
