@@ -13,7 +13,7 @@ from luxrelay._relay.access.auth import Caller, Scope
 from luxrelay._relay.access.topic_limit import TopicLimit
 from luxrelay._relay.caller_request import CallerRequest
 from luxrelay._relay.commit.batch import Batch, Origin
-from luxrelay._relay.commit.lanes import RECORDS_MAX, LaneRecord
+from luxrelay._relay.commit.lanes import RECORDS_MAX, LaneTerms
 from luxrelay._relay.commit.rates import NodeRates
 from luxrelay._relay.commit.validate import StoreKnowledge, ValidatorConfig
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -210,7 +210,7 @@ def test_records_change_no_verdict(tmp_path, monkeypatch, seed):
             if story.late:
                 sent, story.late = ("listed history", story.late, []), []
             with monkeypatch.context() as patch:
-                patch.setattr(LaneRecord, "clear", lambda *_: None)  # every rule, every time
+                patch.setattr(LaneTerms, "clear", lambda *_: None)  # every rule, every time
                 expected = none.take(*sent)
             assert kept.take(*sent) == few.take(*sent) == expected, (step, source)
             codes.update(code for code, _ in expected)

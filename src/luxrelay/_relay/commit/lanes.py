@@ -67,7 +67,7 @@ PEER_HISTORY: Final = RuleTable(PEER_SYNC_RULES, live=False, vouched=True)
 
 
 @dataclass(slots=True, eq=False)
-class LaneRecord:
+class LaneTerms:
     """The terms on which one sender writes to one lane."""
 
     history: PolicyHistory
@@ -103,14 +103,14 @@ class LaneRecords:
 
     def __init__(self, records_max: int = RECORDS_MAX) -> None:
         self._records_max = records_max
-        self._records: OrderedDict[tuple[object, ...], LaneRecord] = OrderedDict()
+        self._records: OrderedDict[tuple[object, ...], LaneTerms] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._records)
 
     def get(
         self, header: MsgHeader, history: PolicyHistory, rules: RuleTable, reached: int, now_ms: int
-    ) -> LaneRecord:
+    ) -> LaneTerms:
         """Return the record for a header; ``reached`` is the contiguous head of its lane."""
         name = header.namespace_id
         # A policy may start at a sequence of the topic itself; a sender's lane counts for itself.
@@ -136,7 +136,7 @@ class LaneRecords:
         current = None if rules.vouched else history.admitting(next_seq, today_ms)
         policy = policies.get(header.policy_hash)
         rate = None if policy is None else policy_rate(policy)
-        record = LaneRecord(history, period, frozenset(named), policies, current, rate)
+        record = LaneTerms(history, period, frozenset(named), policies, current, rate)
         self._records[key] = record
         if len(self._records) > self._records_max:
             self._records.popitem(last=False)

@@ -8,7 +8,7 @@ shared among threads, because verification releases the GIL.
 Every message must be valid. Those of clients and unlisted peers must also be admitted: by today's
 fees, writers and settings, and by the provider. A configured peer has done that itself.
 
-Rules that ask only about lane and sender are asked once, and a `LaneRecord` keeps the answer. Rates
+Rules that ask only about lane and sender are asked once, and `LaneRecords` keeps the answer. Rates
 are checked by their sums; if those do not fit, each message is checked by itself.
 
 Source: LP-6411 §3.2; G8, G9, G20, H29; docs/reference/verdicts.md.
@@ -31,8 +31,8 @@ from luxrelay._relay.commit.lanes import (
     RELAYED,
     SUBMITTED,
     UNLISTED_HISTORY,
-    LaneRecord,
     LaneRecords,
+    LaneTerms,
     RuleTable,
 )
 from luxrelay._relay.commit.rates import NodeRates, size_of
@@ -93,7 +93,7 @@ _GROUP_MIN: Final = 32
 class _LaneRun:
     """Neighbours of one lane and source, under one record and behind one predecessor."""
 
-    record: LaneRecord
+    record: LaneTerms
     context: ValidationContext
     rules: RuleTable
     new: bool
@@ -356,7 +356,7 @@ class Validator:
     def _context(
         self,
         header: MsgHeader,
-        record: LaneRecord,
+        record: LaneTerms,
         origin: Origin,
         now_ms: int,
         position: tuple[int, Before],
@@ -434,7 +434,7 @@ class Validator:
 
         """
         history = self.history(parent)
-        record = LaneRecord(history, None, history.unsigned, {}, None)
+        record = LaneTerms(history, None, history.unsigned, {}, None)
         context = self._context(header, record, Origin.SYNC, header.timestamp, (position, None))
         context = replace(
             context, now_ms=MAX_U64, predecessor_ms=before_ms, predecessor_seq=position
