@@ -30,6 +30,7 @@ from luxrelay.client import Event, Gap, LaneSigner, Outgoing, TopicMessage
 from luxrelay.client._core.groups import member as _member
 from luxrelay.client._core.groups import prefetch as _prefetch
 from luxrelay.client._core.groups import state as _state
+from luxrelay.client._io import multiplexed_relay
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.errors import (
     ClientArgumentError,
@@ -649,7 +650,7 @@ def test_a_relay_without_groups_is_no_plain_subscription(
         raise GatewayError("expected type subscribe, publish or ping", where="type")
 
     monkeypatch.setattr(sessions.WebSocketSession, "_subscribe", as_released)
-    monkeypatch.setattr("luxrelay.client._io.multiplexed_relay.OFFERED", "luxrelay.v1")
+    monkeypatch.setattr(multiplexed_relay._Dialler.__init__, "__defaults__", ("luxrelay.v1",))
     assert "without consumer groups" in refusal(relay.member).what
 
 

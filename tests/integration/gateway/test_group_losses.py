@@ -29,7 +29,7 @@ def pair(works, monkeypatch):
     small, large = works("small", namespace_quota_bytes=20_000), works("large")
     small.check_losses = GroupRunner._check_losses
     monkeypatch.setattr(GroupRunner, "_check_losses", lambda _: None)
-    small.group._state.has_peers = lambda: True
+    small.group._state._has_peers = lambda: True
     one = sender()
     for _ in range(5):
         copy(large, small.send(one, bytes(6000)))

@@ -76,11 +76,15 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
     )
     lanes = GroupLaneTable(saved.lanes, saved.forgotten, now)
     epoch_ms = parts.clock_ms() - round(1000 * now)
-    state = GroupMachine(
-        record.topic, record.settings, limits, lanes, saved.counts, epoch_ms=epoch_ms
+    return GroupMachine(
+        record.topic,
+        record.settings,
+        limits,
+        lanes,
+        saved.counts,
+        epoch_ms=epoch_ms,
+        has_peers=lambda: peers.connected()[0] > 0,
     )
-    state.has_peers = lambda: peers.connected()[0] > 0
-    return state
 
 
 class GroupRunner:

@@ -93,6 +93,7 @@ class GroupMachine:
         lanes: Its saved state.
         counts: Its saved numbers.
         epoch_ms: The Unix milliseconds at which the monotonic clock was 0; saved delays need it.
+        has_peers: Returns whether a peer is connected, which may have what is deleted here.
 
     """
 
@@ -105,8 +106,9 @@ class GroupMachine:
         counts: Counts,
         *,
         epoch_ms: int = 0,
+        has_peers: Callable[[], bool] = bool,
     ) -> None:
-        self.topic, self._limits = topic, limits
+        self.topic, self._limits, self._has_peers = topic, limits, has_peers
         self.counts = counts
         self.dispatcher = Dispatcher(settings, counts, self._job_changed)
         self._ids = JobIds(limits.id_window_ms)
@@ -117,8 +119,6 @@ class GroupMachine:
         self._rejoin_by: float | None = None
         self.doubted: dict[NamespaceId, list[Arrival]] = {}
         """The lanes that may have begun again, with the notices that wait for their comparison."""
-        self.has_peers: Callable[[], bool] = bool
-        """Returns whether a peer is connected, which may have what is deleted here."""
         self._load(lanes, epoch_ms)
 
     def _load(self, lanes: GroupLaneTable, epoch_ms: int) -> None:
@@ -516,7 +516,7 @@ class GroupMachine:
         if not gaps:
             return gaps
         losses = [self.losses.of(gap) for gap in gaps if gap.expired]
-        if losses and self.has_peers():
+        if losses and self._has_peers():
             losses = [excess for each in losses for excess in self.losses.defer(each)]
         others = [replace(gap, topic=self.topic) for gap in gaps if not gap.expired]
         reported = self.report_losses(losses)
