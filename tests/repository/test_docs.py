@@ -76,6 +76,7 @@ TYPED = {
     "docs/how-to/simulate.md": "manual/test_docs_commands.py",
     "docs/how-to/announce-blocks.md": "node/test_blocks.py",
     "docs/tutorial/three-relays.md": "cluster/test_cluster_init.py",
+    "docs/tutorial/spark.md": "manual/test_spark_tutorial.py",
     "docs/tutorial/two-organisations.md": "manual/test_two_organisations.py",
     "docs/how-to/troubleshoot.md": "health/test_doctor.py",
     "docs/how-to/upgrade.md": "../interop/test_old_node.py",
