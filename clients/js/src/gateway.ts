@@ -1,6 +1,6 @@
 /** The HTTP calls of one relay for one topic. */
 
-import { randomHex } from "./bytes.js";
+import { randomHex, toHex } from "./bytes.js";
 import { Congestion } from "./congestion.js";
 import { type ExceededBudget, RefusedError } from "./errors.js";
 import type { Header } from "./header.js";
@@ -63,6 +63,8 @@ export interface Verdict {
   readonly stored: boolean;
   /** The trusted relays whose storage receipts are valid, if replicas were asked for. */
   readonly storedBy: readonly string[];
+  /** Those receipts, as a proof file has them. */
+  readonly storage?: JsonObject;
   /** False for a message that the relay had already. */
   readonly accepted: boolean;
   readonly code: number;
@@ -291,7 +293,12 @@ export class Gateway {
       if (array(receipts).length !== contentIds.length) throw new TypeError("expected one receipt for each message");
       const trusted = replication?.trustedRelays.length ? replication.trustedRelays : array(relays ?? []).map(string);
       const signers = replication ? signersOf(storageReceipts, nonce, contentIds, trusted) : [];
-      return array(receipts).map((receipt, index) => verdictOf(object(receipt), signers[index] ?? []));
+      const signed = array(replication ? storageReceipts : []).map(object);
+      return array(receipts).map((receipt, index) => {
+        const verdict = verdictOf(object(receipt), signers[index] ?? []);
+        const own = verdict.storedBy.map((relay) => signed.find((each) => each["relay"] === relay));
+        return own.length ? { ...verdict, storage: { nonce: toHex(nonce), contentIds, receipts: own } } : verdict;
+      });
     });
   }
 

@@ -470,6 +470,11 @@ export class LaneWriter {
     return [{ stored: false, storedBy: [], accepted: false, code: Code.blobTooLarge, reason, retryAfterMs: 0 }];
   }
 
+  /** The name that its signatures cover; empty if they are not bound. */
+  get boundNetwork(): string {
+    return this.#limits.boundNetwork;
+  }
+
   /** The highest sequence that needs no proof. */
   get #knownSeq(): number {
     const { usedSeq, entries } = this.outbox;

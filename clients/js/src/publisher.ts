@@ -20,6 +20,7 @@ import { LaneWriter, type LaneWriterOptions, REFUSED_PAUSE_MS } from "./lane-wri
 import type { MessageOptions } from "./message-options.js";
 import { Orphans } from "./orphans.js";
 import type { Entry, Outcome } from "./outbox.js";
+import { prover } from "./proof-file.js";
 import { hasAnswered } from "./relay-state.js";
 import { replicationOf } from "./replicas.js";
 import { Spool } from "./spool.js";
@@ -76,6 +77,8 @@ export interface Receipt {
   readonly contentId: string;
   /** The peer ids of the relays that have signed for it; empty unless replicas were asked for. */
   readonly storedBy: readonly string[];
+  /** Returns a file for `luxrelay verify`, with the storage receipts. Give it the payload, or null to leave that out. */
+  proof(payload: Uint8Array | string | null): string;
 }
 
 /** This publisher's messages by outcome; `pending` ones have none yet. */
@@ -194,7 +197,14 @@ export class Publisher {
     }
     if (entry.outcome !== "stored" || !entry.header) throw this.#failure([entry], "the message");
     const { header } = entry;
-    return { header, seq: header.seq, contentId: header.contentId, storedBy: entry.verdict?.storedBy ?? [] };
+    const receipt = { header, seq: header.seq, contentId: header.contentId, storedBy: entry.verdict?.storedBy ?? [] };
+    const members = {
+      topic: this.topic,
+      boundNetwork: this.#writer.boundNetwork || null,
+      storage: entry.verdict?.storage,
+    };
+    // Not enumerable, so that a receipt can still be cloned and posted to another thread.
+    return Object.defineProperty(receipt, "proof", { value: prover(header, entry.payload, members) }) as Receipt;
   }
 
   /** Queues a payload, also in the store, and waits while the queue is full. Throws if an earlier one failed. */
