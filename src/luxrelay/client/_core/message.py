@@ -12,7 +12,7 @@ from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import unwrap
 from luxrelay.bus._pack import decode_attributes, layout, unpack
 from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.proof import ProofParts
+from luxrelay.client._core.proof_file import ProofParts
 from luxrelay.errors import ClientArgumentError
 
 

@@ -37,7 +37,7 @@ from luxrelay.client._core.lanes.backlog import QueuedMessage, row_bytes
 from luxrelay.client._core.lanes.courier import Courier
 from luxrelay.client._core.lanes.intake import Intake
 from luxrelay.client._core.lanes.sender import PublisherStats, SenderContext
-from luxrelay.client._core.proof import provable
+from luxrelay.client._core.proof_file import provable
 from luxrelay.client.values import checked_payload
 from luxrelay.errors import (
     BusArgumentError,
