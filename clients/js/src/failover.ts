@@ -230,7 +230,8 @@ export class Failover {
 
   /** Prepares the next attempt. Throws once every relay has failed in a way that will not pass. */
   async failed(error: unknown): Promise<void> {
-    if (!isRelayError(error) || (error instanceof RefusedError && error.problem["code"] === LOGGED_OUT)) throw error;
+    // By identity, since a relay could send that code.
+    if (!isRelayError(error) || (error instanceof RefusedError && error.problem === LOGGED_OUT)) throw error;
     const askedMs = error instanceof RefusedError ? error.retryAfterMs : 0;
     const allowedMs = Math.max(this.#connectMs, askedMs && BUSY_MS_MAX);
     const overdue = !this.opened && performance.now() - this.#startedAt > allowedMs;
@@ -243,14 +244,18 @@ export class Failover {
       if (this.current.http.discardToken()) return;
     }
 
-    // Relays pass a revocation on, so it stands for all with that token. Otherwise one that is down would hide it.
-    const isRevoked = error instanceof RefusedError && isRevocation(error.problem);
-    if (isRevoked) this.#revokedAt ??= performance.now();
-    const revoked = isRevoked && this.all.every(({ http }) => http.tokenSource === this.current.http.tokenSource);
     if (!(error instanceof RefusedError) || error.status >= 500) this.current.http.state.probe.outdated = true;
     this.#round.set(this.current, error);
-    const errors = revoked ? [error] : [...this.#round.values()];
-    const whole = revoked || errors.length === this.all.length;
+    // Relays pass a revocation on, so it stands for all with that token. Otherwise one that is down would hide it.
+    const revocation = [...this.#round.values()].find(
+      (each) => each instanceof RefusedError && isRevocation(each.problem),
+    );
+    const revoked = this.all.every(({ http }) => http.tokenSource === this.current.http.tokenSource) && revocation;
+    const errors = revoked ? [revoked] : [...this.#round.values()];
+    // A reader asks the others first, or one relay could end it.
+    const reads = this.service === "subscribe" || this.service === "history";
+    const whole = (revoked && !reads) || this.#round.size === this.all.length;
+    if (whole && revocation) this.#revokedAt ??= performance.now();
     if (whole) this.#round.clear();
     const next = this.all.indexOf(this.current) + 1;
     const untried = [...this.all.slice(next), ...this.all.slice(0, next)].filter((each) => !this.#round.has(each));
@@ -258,7 +263,7 @@ export class Failover {
     if (!whole) return this.pause(0);
     const passing = errors.find((each) => this.#mayPass(each));
     if (!passing) this.#renewed = false;
-    if (!passing || (overdue && (limited || !this.#waitsOutOutages))) throw passing ?? error;
+    if (!passing || (overdue && (limited || !this.#waitsOutOutages))) throw passing ?? (revoked || error);
     this.#outage = passing;
     this.#roundFailed.notify();
     const backoffMs = Math.min(PAUSE_MS_MIN * 2 ** this.#failedRounds++, PAUSE_MS_MAX) * (1 + Math.random() / 2);

@@ -10,7 +10,7 @@ import { abortable } from "./wait.js";
 export type TokenCallback = () => string | null | Promise<string | null>;
 
 /** The code in the problem of a logout. */
-export const LOGGED_OUT = "client.logged_out";
+export const LOGGED_OUT = Object.freeze({ code: "client.logged_out" });
 const FORM = "a token is text of letters, digits and _ . ~ + -";
 
 /** These characters fit both a header and a WebSocket subprotocol. */
@@ -101,5 +101,5 @@ export class TokenSource {
 }
 
 function loggedOut(): RefusedError {
-  return new RefusedError("the user has logged out", 401, { code: LOGGED_OUT });
+  return new RefusedError("the user has logged out", 401, LOGGED_OUT);
 }

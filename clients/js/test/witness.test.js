@@ -155,6 +155,16 @@ test("a relay that never takes the subscription is left", async (t) => {
   assert.deepEqual(await take(await openSubscriber(t, { relay }), 1), ["message 1"]);
 });
 
+for (const problem of [{ code: "gateway.token", where: "revoked user" }, { code: "client.logged_out" }]) {
+  test(`one relay's ${problem.where ?? problem.code} ends no reader`, async (t) => {
+    await put(b, ...lineOf(t, 1));
+    const network = new Network();
+    network.onRequest = (_, relay) => (relay === a ? Response.json(problem, { status: 401 }) : undefined);
+    assert.deepEqual(await take(await openSubscriber(t, { relay: network.connect([a, b]) }), 1), ["message 1"]);
+    assert.equal((await new Client(network.connect([a, b])).history(topicOf(t))).messages.length, 1);
+  });
+}
+
 test("a start that is dated tomorrow hides no later message", async (t) => {
   const message = signed(t, alice, 1, "later", { timestamp: Date.now() + 20_000 });
   const lane = message.header.namespaceId;
