@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 from luxrelay.bus._envelope import MARKER, MessageEnvelope, unwrap, wrap
+from luxrelay.client import TopicMessage
 
 _VECTORS = Path(__file__).parents[2] / "vectors" / "attributes"
 
@@ -15,6 +16,19 @@ def blobs() -> list[bytes]:
     many = MessageEnvelope({f"n{x}": "é" * x * 3 for x in range(64)}, "ü", 2**38)
     own = [b"plain", wrap(b"text", many), wrap(MARKER), wrap(b"\xff", MessageEnvelope({"a": ""}))]
     return [bytes.fromhex(case["blob"][2:]) for case in cases] + own
+
+
+def pack_blobs() -> list[bytes]:
+    """Return the blobs of the vectors of packs, between plain messages."""
+    files = (json.loads(path.read_text()) for path in sorted(_VECTORS.glob("../pack/*.json")))
+    found = [bytes.fromhex(case["given"]["blob"][2:]) for each in files for case in each["cases"]]
+    return [b"plain", *found, wrap(b"text", MessageEnvelope({"a": "1"}))]
+
+
+def record_rows(given: list[bytes]) -> list[tuple[int, bytes, dict[str, str] | None]]:
+    """Return the index, payload and attributes of their records."""
+    messages = (TopicMessage._of(blob, None, "", "") for blob in given)
+    return [(x.index, x.payload, x.attributes or None) for each in messages for x in each.records]
 
 
 def columns(blob: bytes) -> tuple[bytes, dict[str, str] | None, str | None, float | None]:

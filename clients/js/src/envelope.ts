@@ -13,6 +13,7 @@ import { PAYLOAD_BYTES_MAX } from "./header.js";
 import type { MessageOptions } from "./message-options.js";
 
 const MARKER = Uint8Array.of(0xff, ...utf8("lux.envelope.1"), 0);
+export const FLAGS_AT = MARKER.length;
 const FIXED_BYTES = MARKER.length + 9;
 const ATTRIBUTES_MAX = 64;
 const ID_BYTES_MAX = 255;
@@ -90,7 +91,7 @@ export function unwrap(blob: Uint8Array): [Uint8Array, MessageOptions?] {
     const names = Object.keys(attributes).filter((name) => NAME.test(name));
     if (names.length !== pairs.length || pairs.length > ATTRIBUTES_MAX || delayMs > DELAY_MS_MAX) return [blob];
     // In a retry, this names the groups that run it, and is not the sender's.
-    if (view.getUint8(MARKER.length) & 1) delete attributes["luxrelay.groups"];
+    if (view.getUint8(FLAGS_AT) & 1) delete attributes["luxrelay.groups"];
     return [blob.subarray(at), { attributes, ...(id && { id }), ...(delayMs > 0 && { delayMs }) }];
   } catch {
     return [blob];

@@ -20,7 +20,17 @@ import { HeadClaims } from "./head-claims.js";
 import { signHeader } from "./header.js";
 import type { SigningKey } from "./key.js";
 import { laneOf } from "./namespace.js";
-import { Code, type Entry, isRelayTrouble, type LaneView, Outbox, type Sign, type Signed } from "./outbox.js";
+import {
+  Code,
+  type Entry,
+  isRelayTrouble,
+  type LaneView,
+  Outbox,
+  packed,
+  type Sign,
+  type Signed,
+  unpacked,
+} from "./outbox.js";
 import { probeRelay } from "./probe.js";
 import { isExcused } from "./proof.js";
 import { encodeRecord } from "./records.js";
@@ -114,7 +124,6 @@ export class LaneWriter {
   #keepMs = KEEP_MS_UNKNOWN;
   /** How many messages the next batch may have. */
   #window = BATCH_MAX;
-  #largestStored = -1;
   /** What a message of the last batch took besides its payload. */
   #recordBytes = 0;
   /** Whether the last request was refused for the caller's budget. */
@@ -192,7 +201,7 @@ export class LaneWriter {
     try {
       await storing(this.#name, this.#load.bind(this));
       const resumes = this.outbox.entries.length > 0;
-      if (!resumes && spools[0]) this.#take(spools[0], this.#batchLength(spools[0].entries));
+      if (!resumes && spools[0]) this.#takeBatch(spools[0]);
       if (resumes || this.outbox.entries.some(({ outcome }) => outcome)) await this.#settle();
       while (this.outbox.entries.length) await this.#attempt();
     } finally {
@@ -206,7 +215,7 @@ export class LaneWriter {
     const saved = await this.#options.store.get(this.#name);
     if (outbox.entries.length && saved === this.#saved) return;
     const queued = new Set(this.#spools.flatMap(({ entries }) => entries));
-    const abandoned = outbox.abandon();
+    const abandoned = unpacked(outbox.abandon());
     for (const entry of abandoned) if (queued.has(entry)) entry.outcome = undefined;
     this.#handedOver(abandoned.filter((entry) => !queued.has(entry)));
     if (saved !== undefined) outbox.restore(saved);
@@ -220,10 +229,20 @@ export class LaneWriter {
     if (entries.length) this.#options.handedOver(entries);
   }
 
-  #take(spool: Spool, count: number): void {
+  #waiting(spool: Spool): Entry[] {
     const taken = this.outbox.taken.get(spool.id) ?? 0;
-    const entries = spool.entries.filter(({ number }) => number > taken).slice(0, count);
+    return spool.entries.filter(({ number }) => number > taken);
+  }
+
+  #take(spool: Spool, entries: Entry[]): void {
     if (entries.length) this.outbox.take(spool.id, entries);
+  }
+
+  #takeBatch(spool: Spool): void {
+    const totalMax = Math.min(BATCH_BYTES, this.#relays.current.http.state.uplink.window);
+    const { packBytesMax } = this.outbox;
+    const queue = packed(this.#waiting(spool), packBytesMax, totalMax + 2 * packBytesMax);
+    this.#take(spool, queue.slice(0, this.#batchLength(queue)));
   }
 
   /** Returns how many of the first messages the link has room for, one at least, and about their size. */
@@ -248,7 +267,7 @@ export class LaneWriter {
       count++;
       bytes += payload.length;
       // If a policy refuses this size, nothing must be stored above it.
-      if (bytes >= BATCH_BYTES || payload.length > this.#largestStored) break;
+      if (bytes >= BATCH_BYTES || payload.length > this.outbox.largestStored) break;
     }
     return count;
   }
@@ -336,7 +355,7 @@ export class LaneWriter {
 
   /** Every relay refuses to take messages, so whatever is queued fails, and later ones may try again. */
   async #refused(refusal: RefusedError): Promise<void> {
-    for (const spool of this.#spools) this.#take(spool, Infinity);
+    for (const spool of this.#spools) this.#take(spool, this.#waiting(spool));
     // A message that a relay may have waits for a better token, if one can come.
     const { code } = refusal.problem;
     const renewable = this.#relays.all.some(({ http }) => http.tokenSource.renewable);
@@ -413,8 +432,8 @@ export class LaneWriter {
     for (const entry of batch) {
       const { outcome, verdict, holders } = entry;
       if (outcome || !verdict) continue;
-      // It followed a refused message, whose sequence it now takes.
-      if (verdict.code === Code.sequenceGap && !(entry as Entry).header) continue;
+      // It followed a refused message, whose sequence it takes unless another relay stores that.
+      if (verdict.code === Code.sequenceGap && (!(entry as Entry).header || this.outbox.disputed.length)) continue;
       if (verdict.stored && holders.size) {
         const reason = `${verdict.storedBy.length} of ${this.#options.replication?.replicas ?? 1} relays have signed for the message`;
         // Without an earlier sign of overload, the relay is taken to be cut off from its peers.
@@ -528,11 +547,11 @@ export class LaneWriter {
     await this.#save();
     const ended = this.outbox.drain();
     for (const { outcome, payload } of ended) {
-      if (outcome === "stored") this.#largestStored = Math.max(this.#largestStored, payload.length);
+      if (outcome === "stored") this.outbox.largestStored = Math.max(this.outbox.largestStored, payload.length);
     }
     if (ended.length) {
       [this.#overloaded, this.congestion.storedAt] = [undefined, performance.now()];
-      this.#options.settled(ended);
+      this.#options.settled(unpacked(ended));
     }
     await this.#save(); // without those that were given back
   }

@@ -14,6 +14,7 @@ import { fromHex, toHex } from "./bytes.js";
 import type { Head, Verdict } from "./gateway.js";
 import { decodeHeader, type Header } from "./header.js";
 import { array, integer, object, string } from "./json.js";
+import { fitting, PACK_BYTES_MAX, packOf, type Row, rowsOf } from "./pack.js";
 import { hasDeleted, mayRenumber, type Slot } from "./proof.js";
 import { covers, type Range } from "./ranges.js";
 
@@ -86,12 +87,55 @@ export class Entry {
   outcome: Outcome | undefined;
   /** What refused it, if that was no verdict. */
   cause: Error | undefined;
+  /** Of a pack: the entries of its records, as they were queued. */
+  parts: Entry[] | undefined;
 
   constructor(
     readonly payload: Uint8Array,
     /** Its place in a queue; 0 for one of a saved outbox. */
     readonly number = 0,
   ) {}
+}
+
+/** Returns the entries, with those of adjacent records joined in packs; stops after about `totalMax` bytes. */
+export function packed(entries: readonly Entry[], bytesMax: number, totalMax = Infinity): Entry[] {
+  const made: Entry[] = [];
+  let [parts, rows, total]: [Entry[], Row[], number] = [[], [], 0];
+  const cut = (isAll: boolean): void => {
+    for (let first = 0; first < rows.length;) {
+      const end = first + fitting(rows, first, bytesMax);
+      if (end === rows.length && first && !isAll) break; // it may yet become full
+      const entry = new Entry(packOf(rows.slice(first, end)), parts[end - 1]?.number);
+      entry.parts = parts.slice(first, (first = end));
+      made.push(entry);
+    }
+    [parts, rows] = [[], []];
+  };
+  for (const entry of entries) {
+    if (total > totalMax) {
+      cut(false);
+      return made;
+    }
+    total += entry.payload.length;
+    const [row, more] = (entry.outcome ? undefined : rowsOf(entry.payload)) ?? [];
+    if (row && !more) {
+      parts.push(entry);
+      rows.push(row);
+    } else {
+      cut(true);
+      made.push(entry);
+    }
+  }
+  cut(true);
+  return made;
+}
+
+/** Returns the entries as they were queued; each record gets the outcome of its pack. */
+export function unpacked(entries: readonly Entry[]): Entry[] {
+  return entries.flatMap((entry) => {
+    const { outcome, verdict, cause, holders } = entry;
+    return entry.parts?.map((part) => Object.assign(part, { outcome, verdict, cause, holders })) ?? entry;
+  });
 }
 
 export type Signed = Entry & { header: Header };
@@ -127,6 +171,10 @@ export class Outbox {
   shared: boolean | undefined;
   /** Messages that relays have called duplicates of another publisher's. */
   twins = 0;
+  /** The size of the largest payload that was stored. */
+  largestStored = -1;
+  /** Lowered when a pack is refused for its size, since relays do not announce all their limits. */
+  packBytesMax = PACK_BYTES_MAX;
   /** The sequence of the first message that waits for a new header. It keeps that, as the head may be its old one. */
   #resumeSeq = 0;
   /** Of the last message that is stored. */
@@ -232,12 +280,15 @@ export class Outbox {
   /** Returns what to send next. Messages get sequences only when no earlier one is open. */
   batch(countMax: number, leadMs = 0): Signed[] {
     if (!this.entries.some(isSigned)) {
+      if (this.packBytesMax < PACK_BYTES_MAX) this.entries = this.entries.flatMap((entry) => this.#cutAgain(entry));
       let seq = 0;
       for (const entry of this.entries.slice(0, countMax)) {
         const keeps = entry.earlier.at(-1)?.seq === this.#resumeSeq;
         seq = keeps ? this.#resumeSeq : Math.max(seq, this.usedSeq) + 1;
         this.#resumeSeq = keeps ? seq + 1 : 0;
         this.#sign(entry, seq, leadMs);
+        // If its size is refused, nothing must be stored above it.
+        if (entry.parts && entry.payload.length > this.largestStored) break;
       }
     }
     const batch = this.entries.filter(isSigned).slice(0, countMax);
@@ -280,7 +331,7 @@ export class Outbox {
       const { seq } = entry.header;
       // A budget refuses all that follows in a request, also smaller messages that would fit.
       if (seq > freeSeq && entry.verdict?.code === Code.rateLimited) continue;
-      if (!this.#isOutdated(entry, view)) entry.outcome = "refused";
+      if (!this.#isOutdated(entry, view) && (seq <= fixedSeq || !this.#shrinks(entry))) entry.outcome = "refused";
       else if (seq <= fixedSeq) this.#sign(entry, seq);
       if (seq > fixedSeq) freeSeq = Math.min(freeSeq, seq);
     }
@@ -342,6 +393,22 @@ export class Outbox {
       }
       this.entries.push(entry);
     }
+  }
+
+  /** Returns whether a refused pack is to be cut again; later ones are then as small. */
+  #shrinks({ payload, verdict }: Signed): boolean {
+    const isRate = verdict?.code === Code.rateLimited;
+    if (!isRate && verdict?.code !== Code.blobTooLarge) return false;
+    const shrinks = !!rowsOf(payload)?.[1] && payload.length > this.largestStored;
+    if (shrinks) this.packBytesMax = Math.min(payload.length, PACK_BYTES_MAX) >> 1;
+    else if (isRate) this.packBytesMax = PACK_BYTES_MAX; // a budget is used up, which says nothing of later packs
+    return shrinks;
+  }
+
+  #cutAgain(entry: Entry): Entry[] {
+    const rows = entry.payload.length > this.packBytesMax && !entry.outcome ? rowsOf(entry.payload) : undefined;
+    if (!rows?.[1]) return [entry];
+    return packed(entry.parts ?? rows.map((row) => new Entry(packOf([row]))), this.packBytesMax);
   }
 
   #isStored(entry: Signed): void {

@@ -1,7 +1,7 @@
 /** `Publisher`: payloads in, stored messages out, in order and once. */
 
 import { connect, type Connection } from "./connection.js";
-import { blobOf, unwrap } from "./envelope.js";
+import { blobOf } from "./envelope.js";
 import {
   ArgumentError,
   describe,
@@ -21,6 +21,7 @@ import type { MessageOptions } from "./message-options.js";
 import { Orphans } from "./orphans.js";
 import type { Entry, Outcome } from "./outbox.js";
 import { prover } from "./proof-file.js";
+import { callsOf, lonePack } from "./pack.js";
 import { hasAnswered } from "./relay-state.js";
 import { replicationOf } from "./replicas.js";
 import { Spool } from "./spool.js";
@@ -32,6 +33,8 @@ const WAIT_MS = 60_000;
 /** How long moving bytes or busy refusals count as progress while nothing is stored. */
 const IN_TRANSIT_MS_MAX = 256_000;
 const QUEUE_MAX = 4096;
+/** With packs; it holds dozens of full ones. */
+const RECORDS_MAX = 16_384;
 const QUEUE_BYTES_MAX = 32 * 1024 * 1024;
 /** A message that has not reached the saved outbox by then is saved with the queue. */
 const UNSAVED_MS_MAX = 20;
@@ -64,6 +67,8 @@ export interface PublisherOptions {
    * topics of a `Client` once a relay has answered.
    */
   offline?: boolean;
+  /** Has `send` put the records that are waiting into one signed message; readers use `message.records`. */
+  pack?: boolean;
   /** Aborts `open`; it has no effect afterwards. */
   signal?: AbortSignal;
 }
@@ -115,6 +120,7 @@ export class Publisher {
   #recovered = false;
   #cancelSave: (() => void) | undefined;
   #closing = false;
+  #packs = false;
   #ended: { cause: unknown } | undefined;
   /** The last failure of the store, or malformed answer, that a second attempt did not overcome. */
   #fault: Error | undefined;
@@ -137,6 +143,7 @@ export class Publisher {
       if (!options.store) storesOfKeys.set(key, store);
       const writing = { key, keyIsShared: !!options.key, replication, store, clock, warn: onWarning };
       const publisher = new Publisher(topic, stop, waitMs, relays, !!options.store, writing);
+      publisher.#packs = !!options.pack;
       try {
         await (options.offline && hasAnswered(relay) ? publisher.#openOrQueue() : publisher.#open(options));
         publisher.#sweeping = sweep(store, clock, stop.signal);
@@ -214,7 +221,7 @@ export class Publisher {
     await this.#spool.save().catch((cause: unknown) => {
       throw this.#error(`${describe(cause)}; ${STILL_QUEUED}`, 0, { cause });
     });
-    await this.#until(() => this.#pending.size < QUEUE_MAX && this.#pendingBytes < QUEUE_BYTES_MAX, STILL_QUEUED);
+    await this.#until(() => this.#pending.size < this.#queueMax && this.#pendingBytes < QUEUE_BYTES_MAX, STILL_QUEUED);
   }
 
   /** Resolves once every queued message is stored. */
@@ -237,10 +244,15 @@ export class Publisher {
     this.#report();
   }
 
+  get #queueMax(): number {
+    return this.#packs ? RECORDS_MAX : QUEUE_MAX;
+  }
+
   #enqueue(payload: Uint8Array | string, options: MessageOptions | undefined, awaited: boolean): Entry {
     if (this.#closing) throw new ArgumentError("the publisher is closed");
     this.#requireRunning();
-    const entry = this.#spool.add(blobOf(payload, options));
+    const isRecord = this.#packs && !awaited && options?.id === undefined && !options?.delayMs;
+    const entry = this.#spool.add(isRecord ? lonePack(payload, options?.attributes) : blobOf(payload, options));
     if (options?.id ?? options?.delayMs) this.#warnOfEarlierRelay();
     this.#pending.set(entry, awaited);
     this.#pendingBytes += entry.payload.length;
@@ -403,7 +415,7 @@ export class Publisher {
       if (entry.outcome === "stored" || awaited) continue;
       // At once, because the store forgets it now, and the next call may never come.
       this.#warn(this.#failure([entry], awaited === undefined ? "a message of an earlier run" : "a message"));
-      if (awaited === false && this.#unreported.length < QUEUE_MAX) this.#unreported.push(entry);
+      if (awaited === false && this.#unreported.length < this.#queueMax) this.#unreported.push(entry);
     }
     this.#progressAt = performance.now();
     this.#progress.notify();
@@ -449,7 +461,7 @@ export class Publisher {
     const fate = outcome === "refused" ? "was refused" : `may have been stored${doubt}`;
     const why = cause?.message ?? verdict?.reason ?? "";
     const error = this.#error(`${which} ${fate}: ${why}${remark}`, verdict?.code, cause && { cause });
-    const given = [...entries.map(({ payload }) => payload), ...(own ? [own] : [])].map(unwrap);
+    const given = [...entries.map(({ payload }) => payload), ...(own ? [own] : [])].flatMap(callsOf);
     error.budget = verdict?.budget;
     error.payloads = given.map(([payload]) => payload);
     error.options = given.map(([, options = {}]) => options);

@@ -8,6 +8,7 @@ import { blobOf, unwrap } from "../dist/envelope.js";
 import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
 import { ArgumentError, RemoteError, SigningKey } from "../dist/index.js";
 import { laneOf, topicNamespace } from "../dist/namespace.js";
+import { attributesOf, lonePack, packOf, rowsOf } from "../dist/pack.js";
 import { signersOf } from "../dist/replicas.js";
 import { addressOf } from "../dist/schemes.js";
 
@@ -88,5 +89,26 @@ test("envelopes are read and written as the vectors say", () => {
     assert.deepEqual([Object.entries(attributes), id, delayMs], [expect.attributes, expect.id, expect.delayMs], name);
     // Only the command that puts dead letters back sets `retry`.
     if (!expect.retry) assert.equal(prefixed(blobOf(payload, envelope)), expect.written, name);
+  }
+});
+
+test("packs", () => {
+  const cases = casesOf("pack");
+  assert.ok(cases.length >= 20);
+  for (const { name, given, expect } of cases) {
+    const rows = rowsOf(fromHex(given.blob));
+    assert.deepEqual(
+      rows?.map(([payload]) => prefixed(payload)),
+      expect.payloads,
+      name,
+    );
+    if (expect.attributes)
+      assert.deepEqual(
+        rows.map(([, cell]) => Object.entries(attributesOf(cell))),
+        expect.attributes,
+        name,
+      );
+    const again = rows?.flatMap(([payload, cell]) => rowsOf(lonePack(payload, attributesOf(cell))));
+    assert.equal(again && prefixed(packOf(again)), expect.written, name);
   }
 });

@@ -76,16 +76,32 @@ def packs(rows: Sequence[Row], bytes_max: int) -> Iterator[tuple[bytes, int]]:
         yield pack(rows[first:]), len(rows) - first
 
 
+def counts(start: bytes, size: int) -> tuple[int, int] | None:
+    """Return the numbers of records and of cells in a payload of a size; None if it is no pack."""
+    if not start.startswith(PACK_MARKER) or len(start) < ENDS_AT:
+        return None
+    count, columns = _COUNTS.unpack_from(start, len(PACK_MARKER))
+    is_valid = 0 < count <= RECORDS_MAX and columns in {1, 2}
+    fits = ENDS_AT + END_BYTES * count * columns <= size
+    return (count, count * columns) if is_valid and fits else None
+
+
 def layout(payload: bytes) -> tuple[int, tuple[int, ...]] | None:
     """Return the number of records and the ends of all cells; None unless it is well-formed."""
-    if not payload.startswith(PACK_MARKER) or len(payload) < ENDS_AT:
+    if (found := counts(payload, len(payload))) is None:
         return None
-    count, columns = _COUNTS.unpack_from(payload, len(PACK_MARKER))
-    data_bytes = len(payload) - ENDS_AT - END_BYTES * count * columns
-    if not 0 < count <= RECORDS_MAX or columns not in {1, 2} or data_bytes < 0:
+    count, cells = found
+    ends = struct.unpack_from(f">{cells}I", payload, ENDS_AT)
+    is_whole = ENDS_AT + END_BYTES * cells + ends[-1] == len(payload)
+    return (count, ends) if is_whole and list(ends) == sorted(ends) else None
+
+
+def first_record(start: bytes, size: int) -> tuple[int, bytes] | None:
+    """Return a pack's count, and what the start of its payload has of the first record."""
+    if (found := counts(start, size)) is None:
         return None
-    ends = struct.unpack_from(f">{count * columns}I", payload, ENDS_AT)
-    return (count, ends) if ends[-1] == data_bytes and list(ends) == sorted(ends) else None
+    data = start[ENDS_AT + END_BYTES * found[1] :]
+    return found[0], data[: int.from_bytes(start[ENDS_AT : ENDS_AT + END_BYTES])]
 
 
 def unpack(payload: bytes) -> list[Row] | None:

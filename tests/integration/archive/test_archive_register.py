@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from archives import archive_of
 from deltalake import DeltaTable
-from enveloped_blobs import blobs, chat_row
+from enveloped_blobs import blobs, chat_row, pack_blobs, record_rows
 
 from luxrelay.archive import register_tables
 from luxrelay.archive.jars import find_jars, jar_folders
@@ -55,7 +55,11 @@ def test_tables_are_registered_once_and_the_archive_is_untouched(spark, tmp_path
     try:
         names = register_tables(spark.spark, path, schema="history")
 
-        assert names == [*(f"history.{table.name}" for table in TABLES), "history.chat"]
+        assert names == [
+            *(f"history.{table.name}" for table in TABLES),
+            "history.records",
+            "history.chat",
+        ]
         assert register_tables(spark.spark, path, schema="history") == names
         assert tuple(sql("SELECT room, text FROM history.chat WHERE seq = 1").first()) == (
             ROOM,
@@ -68,6 +72,16 @@ def test_tables_are_registered_once_and_the_archive_is_untouched(spark, tmp_path
     finally:
         sql("DROP SCHEMA IF EXISTS history CASCADE")
     assert versions(path) == before
+
+
+def test_the_view_of_records_reads_packs_as_the_clients_do(spark, tmp_path):
+    sql = spark.spark.sql
+    try:
+        register_tables(spark.spark, archive(tmp_path / "a", pack_blobs()), schema="packs")
+        query = "SELECT index, payload, attributes FROM packs.records WHERE seq > 1 ORDER BY seq, 1"
+        assert list(map(tuple, sql(query).collect())) == record_rows(pack_blobs())
+    finally:
+        sql("DROP SCHEMA IF EXISTS packs CASCADE")
 
 
 def test_spark_sql_finds_what_the_command_has_registered(tmp_path):

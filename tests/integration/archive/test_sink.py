@@ -24,6 +24,7 @@ from luxrelay.archive.jvm_errors import recover
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.bus._envelope import MARKER, MessageEnvelope, wrap
+from luxrelay.bus._pack import rows_of
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import (
     ArchiveArgumentError,
@@ -128,6 +129,12 @@ def test_tasks_that_may_run_together_have_lanes_of_their_own(relay, topic):
     lanes = relay.lanes(topic)
     assert sorted(lanes.values()) == [flat(part) for part in parts]
     assert relay.key.public_field not in lanes
+
+
+def test_rows_are_packed_on_request(relay, topic):
+    Task().run(batch(relay, topic=topic, pack="true"), given := rows(b"a", 500))
+    (blobs,) = relay.lanes(topic).values()
+    assert [payload for blob in blobs for payload, _ in rows_of(blob)] == flat(given)
 
 
 def test_micro_batches_and_named_writes_continue_their_lanes(relay, topic):

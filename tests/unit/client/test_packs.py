@@ -3,11 +3,14 @@
 import copy
 import pickle
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 import trio
 
-from luxrelay.bus import Code, SigningKey, VerdictKind, topic_namespace
+from luxrelay._api.http.dashboard.state import preview_json
+from luxrelay._relay.feed import Preview
+from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, topic_namespace
 from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes, pack
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner, TopicMessage
@@ -153,6 +156,13 @@ def test_reading_a_pack_as_one_payload_warns_once(caplog):
     assert caplog.text.count("use message.records") == 1
     for other in (copy.copy(message), pickle.loads(pickle.dumps(message))):  # noqa: S301
         assert other.records == message.records
+
+
+def test_the_dashboards_live_view_shows_the_count_and_the_first_record():
+    blob, parent = pack([(b"first", b""), (b"second", b"")]), topic_namespace(TOPIC)
+    header = MsgHeader.decode(LaneSigner(SigningKey.generate(), parent).sign(blob, 1).header)
+    shown = preview_json(Preview(header, parent, 1, blob, SimpleNamespace(value="")), str)
+    assert (shown["text"], shown["envelope"]["records"]) == ("first", 2)
 
 
 def test_a_malformed_pack_is_a_plain_payload(caplog):

@@ -66,6 +66,7 @@ class SinkOptions:
     attributes_column: str | None = None
     id_column: str | None = None
     delay_column: str | None = None
+    pack: bool = False
 
     @classmethod
     def parse(cls, options: Mapping[str, str]) -> SinkOptions:
@@ -176,6 +177,7 @@ _TABLE: Final[tuple[tuple[str, str, Callable[[str], object]], ...]] = (
     ("trustedRelays", "trusted_relays", _list),
     ("outageTimeoutMs", "outage_ms", _number(1_000, OUTAGE_MAX_MS)),
     ("skipInvalidRows", "skip_invalid", _flag),
+    ("pack", "pack", _flag),
     ("quotaFile", "quota_file", _path),
     ("feeFile", "fee_file", _path),
     ("payerKeyFile", "payer_key_file", _path),

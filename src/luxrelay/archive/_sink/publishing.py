@@ -51,6 +51,7 @@ class Sender:
     trusted_relays: tuple[str, ...]
     open_s: float
     """Seconds to wait for a relay that is away when the client opens, beyond the usual few."""
+    pack: bool = False
 
     def open(self) -> Client:
         """Return an open client."""
@@ -73,6 +74,7 @@ class Sender:
             fee=self.fee,
             replicas=self.replicas,
             trusted_relays=self.trusted_relays,
+            pack=self.pack,
         )
 
 

@@ -73,6 +73,7 @@ class _Writer:
             replicas=options.replicas,
             trusted_relays=options.trusted_relays,
             open_s=(outage_ms or 0) / 1000,
+            pack=options.pack,
         )
 
     def _key(self, task: TaskContext, writer_id: str | None) -> SigningKey:

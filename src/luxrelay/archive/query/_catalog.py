@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
-from luxrelay.archive.query.names import CHAT_IN_SPARK
+from luxrelay.archive.query.names import _VIEWS_IN_SPARK
 from luxrelay.archive.rows.schema import MESSAGES, PEOPLE, TABLES, TOPICS, Table
 from luxrelay.archive.tables.commits import spark_errors
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder
@@ -21,7 +21,7 @@ _SCHEMA: Final = re.compile(r"(?:[A-Za-z0-9_]{1,128}\.)?[A-Za-z0-9_]{1,128}")
 
 
 def register_tables(spark: SparkSession, out: Root, *, schema: str = DEFAULT_SCHEMA) -> list[str]:
-    """Register an archive's tables and the view ``chat`` in a catalog; return their names.
+    """Register an archive's tables and views in a catalog; return their names.
 
     The archive is not changed, and dropping a table leaves its files. Calling it again adds what
     is missing.
@@ -68,8 +68,9 @@ def registration(out: Root, schema: str) -> dict[str, str]:
             f"LOCATION {_literal(spark_path(folder.table(table)))}"
         )
     if all(table in tables for table in (MESSAGES, TOPICS, PEOPLE)):
-        query = re.sub(r"\b(FROM|JOIN) ", rf"\1 {quoted}.", " ".join(CHAT_IN_SPARK.split()))
-        statements[f"{schema}.chat"] = f"CREATE VIEW IF NOT EXISTS {quoted}.chat AS {query}"
+        for name, text in _VIEWS_IN_SPARK.items():
+            query = re.sub(r"\b(FROM|JOIN) ", rf"\1 {quoted}.", " ".join(text.split()))
+            statements[f"{schema}.{name}"] = f"CREATE VIEW IF NOT EXISTS {quoted}.{name} AS {query}"
     return statements
 
 

@@ -1,4 +1,4 @@
-"""Reads the message envelope (`luxrelay.bus._envelope`) in SQL, for the view ``chat``.
+"""Reads the message envelope (`luxrelay.bus._envelope`) in SQL, for the views of an archive.
 
 The tables keep the blob as it was signed, so no table changes and proofs verify. A view in a
 catalog cannot call Python, and delta-rs takes no functions, so each engine gets the parser as an
@@ -11,7 +11,14 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Final
 
-from luxrelay.bus._envelope import ATTRIBUTES_MAX, DELAY_MS_MAX, ENVELOPE_BYTES_MAX, MARKER
+from luxrelay.bus._envelope import (
+    ATTRIBUTES_MAX,
+    DELAY_MS_MAX,
+    ENVELOPE_BYTES_MAX,
+    MARKER,
+    PACK_FLAG,
+)
+from luxrelay.bus._pack import BEFORE_ATTRIBUTES, END_BYTES, ENDS_AT, PACK_MARKER, RECORDS_MAX
 
 TOO_FEW_STEPS: Final = "luxrelay: more attributes than steps: "
 _DELAY_AT: Final = len(MARKER) + 2
@@ -48,6 +55,40 @@ def in_spark(blob: str, length: str) -> str:
     head = f"substring({blob}, 1, CAST(least({length}, {ENVELOPE_BYTES_MAX}) AS INT))"
     marked = f"substring({blob}, 1, {len(MARKER)}) = X'{MARKER.hex()}'"
     return f"(CASE WHEN {marked} THEN transform(array({head}), b -> {parsed})[0] END)"
+
+
+def records_in_spark(blob: str, length: str) -> str:
+    """Return an array of structs: each record's payload, and an envelope for `in_spark`."""
+
+    def number(data: str, at: object, size: int) -> str:
+        return f"try_cast(conv(hex(substring({data}, {at}, {size})), 16, 10) AS BIGINT)"
+
+    def cell(index: str) -> str:
+        start, size = f"{data_at} + 1 + e[{index}]", f"e[{index} + 1] - e[{index}]"
+        return f"substring(q, CAST({start} AS INT), CAST({size} AS INT))"
+
+    count, columns = f"CAST({number('q', ENDS_AT - 2, 2)} AS INT)", number("q", ENDS_AT, 1)
+    data_at = f"({ENDS_AT} + {END_BYTES} * (size(e) - 1))"
+    end = number("q", f"{ENDS_AT + 1} + {END_BYTES} * (n - 1)", END_BYTES)
+    ends = f"""CASE WHEN z > 0 AND ({number("w", len(MARKER) + 1, 1)} & {PACK_FLAG}) > 0
+        AND substring(q, 1, {len(PACK_MARKER)}) = X'{PACK_MARKER.hex()}'
+        AND {count} BETWEEN 1 AND {RECORDS_MAX} AND {columns} IN (1, 2)
+        THEN transform(sequence(0, CAST({count} * {columns} AS INT)), n -> IF(n = 0, 0, {end}))
+        END"""
+    records = f"""CASE WHEN e = sort_array(e) AND {data_at} + element_at(e, -1) = length(q)
+        THEN transform(sequence(0, {count} - 1), n -> named_struct('payload', {cell("n")},
+            'envelope', CASE WHEN {columns} = 2
+                THEN concat(X'{BEFORE_ATTRIBUTES.hex()}', {cell(f"n + {count}")}) END))
+        ELSE array(named_struct('payload', q, 'envelope', substring(w, 1, z))) END"""
+    # Each value is bound to a name, or Spark would compute it again for every record.
+    for name, value in (
+        ("e", ends),
+        ("q", "substring(w, z + 1)"),
+        ("z", f"coalesce({in_spark('w', 'length(w)')}.size, 0)"),
+        ("w", f"substring({blob}, 1, CAST({length} AS INT))"),
+    ):
+        records = f"transform(array({value}), {name} -> {records})[0]"
+    return records
 
 
 def in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:

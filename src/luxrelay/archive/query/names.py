@@ -63,6 +63,18 @@ CHAT_IN_SPARK: Final = _CHAT.format(
     envelope=_ENVELOPE,
     messages="messages",
 )
+_RECORDS_IN_SPARK: Final = f"""
+SELECT timestamp_millis(m.timestamp) AS sent_at,
+       coalesce(t.topic, lower(hex(coalesce(m.parent_id, m.namespace_id)))) AS topic,
+       coalesce(p.name, lower(hex(m.sender_address))) AS sender, r.record.payload AS payload,
+       {_envelope_sql.in_spark("r.record.envelope", "length(r.record.envelope)")}.attributes
+       AS attributes, m.date, m.seq, m.content_id, r.index
+FROM messages m
+LEFT JOIN topics t ON t.namespace_id = coalesce(m.parent_id, m.namespace_id)
+LEFT JOIN people p ON p.sender_address = m.sender_address
+LATERAL VIEW posexplode({_envelope_sql.records_in_spark("m.blob", "m.blob_len")}) r AS index, record
+"""  # noqa: S608  no text of users
+_VIEWS_IN_SPARK: Final = {"records": _RECORDS_IN_SPARK, "chat": CHAT_IN_SPARK}
 _OVER_OPENED: Final = _CHAT.format(
     sent_at="to_timestamp_millis(m.timestamp)",
     room="encode(coalesce(m.parent_id, m.namespace_id), 'hex')",
@@ -219,11 +231,13 @@ def addresses_of(out: Root, senders: Iterable[str]) -> list[bytes]:
 
 
 def create_views(spark: SparkSession, out: Root) -> None:
-    """Make each table of an archive, and ``chat``, a temporary view of a Spark with Delta.
+    """Make an archive's tables, ``chat`` and ``records`` temporary views of a Spark with Delta.
 
     ``chat`` has ``sent_at`` (TIMESTAMP), ``room``, ``sender``, ``text``, ``date``, ``seq``,
     ``content_id``, ``attributes``, ``id`` and ``delay_s``. What has no name is shown in hex;
-    ``text`` is null unless the payload is UTF-8.
+    ``text`` is null unless the payload is UTF-8. ``records`` has a row for each record of a pack
+    and each plain message: ``sent_at``, ``topic``, ``sender``, ``payload``, ``attributes``,
+    ``date``, ``seq``, ``content_id`` and ``index``.
 
     Raises:
         ArchiveArgumentError: ``out`` is a URI of another scheme than ``s3``.
@@ -237,4 +251,5 @@ def create_views(spark: SparkSession, out: Root) -> None:
         else:  # an older archive, and a reader changes nothing
             frame = spark.createDataFrame([], table.plain_ddl())
         frame.createOrReplaceTempView(table.name)
-    spark.sql(CHAT_IN_SPARK).createOrReplaceTempView("chat")
+    for name, query in _VIEWS_IN_SPARK.items():
+        spark.sql(query).createOrReplaceTempView(name)

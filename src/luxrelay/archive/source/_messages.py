@@ -19,6 +19,7 @@ from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus._envelope import MARKER, MessageEnvelope, unwrap
 from luxrelay.errors import ArchiveError
 
+_LOG: Final = logging.getLogger("luxrelay.archive")
 _TIME: Final = pa.timestamp("us", "UTC")
 MESSAGE_ROWS: Final = pa.schema(
     [
@@ -60,6 +61,7 @@ def messages(options: SourceOptions, raw: Iterable[pa.RecordBatch]) -> Iterator[
     valid: set[tuple[bytes, int]] = set()
     invalid: dict[tuple[bytes, int], str] = {}
     bare: list[pa.RecordBatch] = []  # headers alone; another relay may have the payload
+    has_warned = False
     for batch in raw:
         checked = check_batch(batch, rules)
         names = ("namespace_id", "served_seq", "code", "reason")
@@ -70,6 +72,9 @@ def messages(options: SourceOptions, raw: Iterable[pa.RecordBatch]) -> Iterator[
                 invalid[name, seq] = reason
         good = _decoded(checked.filter(pc.equal(checked["code"], 0)))
         good = _opened(good, with_columns=options.include_attributes)
+        if options.rows == "messages" and not has_warned and pc.any(good["pack"]).as_py():
+            has_warned = True
+            _LOG.warning("source luxrelay: a pack of records is one row: give rows=records")
         whole = good["payload"].is_valid()
         bare.append(good.filter(pc.invert(whole)))
         yield from _new(good.filter(whole), seen)
@@ -85,7 +90,7 @@ def messages(options: SourceOptions, raw: Iterable[pa.RecordBatch]) -> Iterator[
         )
         if options.fail_on_data_loss:
             raise error
-        logging.getLogger("luxrelay.archive").warning("source luxrelay: %s", error.what)
+        _LOG.warning("source luxrelay: %s", error.what)
 
 
 def _decoded(good: pa.RecordBatch) -> pa.RecordBatch:
@@ -113,9 +118,11 @@ def _opened(rows: pa.RecordBatch, *, with_columns: bool) -> pa.RecordBatch:
         bodies = pa.array([body for _, body in opened], payloads.type)
         place = rows.schema.get_field_index("payload")
         rows = rows.set_column(place, "payload", pc.replace_with_mask(payloads, marked, bodies))
+    envelopes = [envelope or MessageEnvelope() for envelope, _ in opened]
+    flags = pa.array([each.pack for each in envelopes], pa.bool_())
+    rows = rows.append_column("pack", pc.replace_with_mask(marked, marked, flags))
     if not with_columns:
         return rows
-    envelopes = [envelope or MessageEnvelope() for envelope, _ in opened]
     values = {
         "attributes": [list(each.attributes.items()) or None for each in envelopes],
         "id": [each.id for each in envelopes],

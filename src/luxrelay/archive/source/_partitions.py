@@ -23,6 +23,7 @@ from luxrelay.archive.source._position import Content, Newness, Position
 from luxrelay.archive.source._ranges import readable
 from luxrelay.archive.source._raw_rows import raw_rows
 from luxrelay.archive.source._reading import Window, read_spans
+from luxrelay.archive.source._records import records
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source.offsets import (
     Span,
@@ -167,7 +168,9 @@ def read_partition(
     task = RelayTask(options, partition)
     if options.deliver == "tasks":
         return deliver(task)
-    found = _messages_of(task) if options.rows == "messages" else task.rows()
+    found = _messages_of(task) if options.rows != "raw" else task.rows()
+    if options.rows == "records":
+        found = (each for rows in found for each in records(rows))
     return (_shaped(rows, columns, partition) for rows in found)
 
 

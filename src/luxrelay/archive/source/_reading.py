@@ -419,7 +419,7 @@ class _Readers:
         name, holes = answer.chunk.namespace, answer.holes()
         down, strict = list(self._down), self._options.fail_on_data_loss
         fault = next((self._down[relay] for relay in down if relay not in self._unplanned), None)
-        if self._exact and self._options.rows == "messages" and answer.bare and down and strict:
+        if self._exact and self._options.rows != "raw" and answer.bare and down and strict:
             raise fault or held_back([Span(name, seq, seq) for seq in sorted(answer.bare)], down)
         if not holes:
             return

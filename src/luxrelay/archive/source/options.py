@@ -44,6 +44,7 @@ _EXCLUSIVE: Final = (
     ("topicPattern", "namespaces"),
     ("startingTimestamp", "startingOffsets"),
 )
+_VERIFIED: Final = ("messages", "records")
 _OF_MESSAGES: Final = ("boundNetwork", "includeAttributes")
 _OF_TABLE: Final = "option."
 """The prefix that Spark's catalog adds to each key of a table's OPTIONS."""
@@ -81,7 +82,7 @@ class SourceOptions:
     """``startingTimestamp``: begin each namespace at its first message signed then or later."""
     ending: Offsets | None = None
     """``endingOffsets``: the last sequence of each namespace in a batch read; None for latest."""
-    rows: Literal["raw", "messages"] = "raw"
+    rows: Literal["raw", "messages", "records"] = "raw"
     """``rows``: as relays serve them, or ``messages``: verified, decoded and each once."""
     bound_network: str = ""
     """``boundNetwork``: with ``rows=messages``, the network whose signatures are bound."""
@@ -156,7 +157,7 @@ class SourceOptions:
     @property
     def needs_names(self) -> bool:
         """Whether relays are asked for the names of topics."""
-        shown = self.topic_column or self.rows == "messages" or self.deliver == "tasks"
+        shown = self.topic_column or self.rows != "raw" or self.deliver == "tasks"
         return bool(self.patterns) or (shown and not self.scope)
 
     @classmethod
@@ -184,9 +185,9 @@ class SourceOptions:
             if one.lower() in given and other.lower() in given:
                 raise _wrong(one, given[one.lower()], f"either {one} or {other}")
         for option in _OF_MESSAGES:
-            if given.get("rows") != "messages" and option.lower() in given:
-                raise _wrong(option, given[option.lower()], "it with rows=messages")
-        if given.get("rows") == "messages" and given.get("deliver") == "tasks":
+            if given.get("rows") not in _VERIFIED and option.lower() in given:
+                raise _wrong(option, given[option.lower()], "it with rows=messages or rows=records")
+        if given.get("rows") in _VERIFIED and given.get("deliver") == "tasks":
             raise _wrong("deliver", "tasks", "it with rows=raw")
         values: dict[str, object] = {}
         for key, value in given.items():
@@ -396,7 +397,7 @@ _TABLE: Final = (
     ("startingOffsets", _starting),
     ("startingTimestamp", _timestamp),
     ("endingOffsets", _ending),
-    ("rows", _ChoiceOption("rows", ("raw", "messages"))),
+    ("rows", _ChoiceOption("rows", ("raw", *_VERIFIED))),
     ("boundNetwork", _network),
     ("maxRowsPerTrigger", _Number("rows_max", ROWS_MAX)),
     ("readMode", _ChoiceOption("read_mode", ("all", "any"))),

@@ -8,9 +8,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from enveloped_blobs import blobs, columns
+from enveloped_blobs import blobs, columns, pack_blobs, record_rows
 from pyspark.sql.types import StructType
 
+from luxrelay.archive.source import _records
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.bus import SigningKey, sender_address, topic_namespace
 from luxrelay.client import LaneSigner
@@ -60,6 +61,28 @@ def test_a_message_is_one_decoded_row() -> None:
     assert (first["topic"], first["payload"], first["seq"]) == ("/b", b"/b1", 1)
     assert first["sender"] == sender_address(KEY.public_field).hex()
     assert first["timestamp"] == datetime(2024, 1, 1, tzinfo=UTC) + timedelta(seconds=1)
+
+
+def test_records_are_rows_in_batches_of_bounded_size(relays, monkeypatch, caplog) -> None:
+    signer = LaneSigner(KEY, topic_namespace("/e"))
+    relays.parents[bytes(signer.namespace_id)] = bytes(topic_namespace("/e"))
+    for one in (signer.sign(blob, T0) for blob in pack_blobs()):
+        relays.put("a:1", WireMessage(header=one.header, blob=one.blob, received_at=T0))
+    monkeypatch.setattr(_records, "BATCH_BYTES", 500)
+    made = source(topics="/e", rows="records", includeAttributes="true", numPartitions="1")
+    reader = made.reader(made.schema())
+
+    batches = [got for part in reader.partitions() for got in reader.read(part)]
+
+    found = [row for batch in batches for row in batch.to_pylist()]
+    assert [
+        (x["index"], x["payload"], x["attributes"] and dict(x["attributes"])) for x in found
+    ] == record_rows(pack_blobs())
+    assert len(batches) > 3
+    assert len(rows(topics="/e", rows="records")) == len(found)
+    assert "rows=records" not in caplog.text
+    assert len(rows(topics="/e")) == len(pack_blobs())
+    assert "give rows=records" in caplog.text
 
 
 def test_the_payload_is_the_applications_and_attributes_come_on_request(relays: Any) -> None:

@@ -30,6 +30,7 @@ from luxrelay._relay.reports import peer_rows
 from luxrelay._relay.topics.hosted import HostedNamespace
 from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, read_envelope
+from luxrelay.bus._pack import first_record
 from luxrelay.gossip import PeerId
 from luxrelay.net import NetStats
 from luxrelay.store import RelayStore
@@ -203,7 +204,10 @@ def groups_state(statuses: Sequence[GroupStatus]) -> dict[str, Any]:
 def preview_json(message: Preview, name_of: Callable[[NamespaceId], str]) -> dict[str, Any]:
     """Return a stored message as the live view shows it: text where it is text."""
     envelope, size = read_envelope(message.preview or b"") or (None, 0)
-    preview = message.preview and message.preview[size : size + PREVIEW_BYTES]
+    payload, is_pack = message.preview and message.preview[size:], envelope and envelope.pack
+    packed = first_record(payload, message.header.blob_len - size) if payload and is_pack else None
+    preview = payload and (packed[1] if packed else payload)[:PREVIEW_BYTES]
+    records = {"records": packed[0]} if packed else {}
     text: str | None = None
     if preview is not None:
         try:
@@ -226,7 +230,7 @@ def preview_json(message: Preview, name_of: Callable[[NamespaceId], str]) -> dic
         "text": text,
         "hex": None if preview is None or text is not None else preview[:32].hex(),
         "door": message.origin.value,
-        **({"envelope": _envelope_json(envelope)} if envelope else {}),
+        **({"envelope": _envelope_json(envelope) | records} if envelope else {}),
     }
 
 

@@ -54,7 +54,7 @@ from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MIN_HEADER_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.bus.sidecar import CiphertextType, TFHECiphertext, TFHESidecar
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client._core.lanes.proof import EXCUSED, Slot, has_deleted, may_renumber
+from luxrelay.client._core.lanes.proof import EXCUSED, ShownSlot, has_deleted, may_renumber
 from luxrelay.client.lane import LaneSigner
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import HeaderError, LuxRelayError, QuotaError
@@ -113,7 +113,7 @@ class QueuedMessage:
     """The relays that have got this header, and said that they did not store it."""
     asked: frozenset[int] = frozenset()
     """Since a refusal without proof: the relays that have answered this header, or failed to."""
-    slot: Slot = Slot.FREE
+    slot: ShownSlot = ShownSlot.FREE
     """What the last of them has shown."""
     vacancy: Receipt | None = None
     """The refusal of one that found the slot free."""
@@ -156,7 +156,7 @@ class QueuedMessage:
             if header and self.refused_by:
                 self.earlier = (*self.earlier[: _EARLIER_MAX - 1], (self.header, self.sidecar))
             self.refused_by = self.asked = frozenset()
-            self.slot, self.vacancy = Slot.FREE, None
+            self.slot, self.vacancy = ShownSlot.FREE, None
         self.sidecar = sidecar
         self.header, self.seq, self.sendings, self.in_doubt = header, seq, 0, False
         self.recorded = False
@@ -421,7 +421,7 @@ class PublishBacklog:
                 message.holders.add(relay)
             if receipt.stored and receipt.verdict != VerdictKind.ACCEPT and self._is_twin(message):
                 message.receipt = replace(receipt, stored=False, code=Code.CONTENTION)
-                message.slot = Slot.TWIN
+                message.slot = ShownSlot.TWIN
                 unclear.append(message)
             elif receipt.stored and len(receipt.stored_by) < self.signers_min:
                 self._lacks_receipts(message)
@@ -431,7 +431,7 @@ class PublishBacklog:
             else:
                 message.refused_by |= {relay}
                 if not receipt.retry_after_ms:
-                    message.slot = Slot.FREE
+                    message.slot = ShownSlot.FREE
                     unclear.append(message)
         return unclear
 
@@ -461,10 +461,12 @@ class PublishBacklog:
             taken = message.seq <= head.latest_seq and not inside(holes, message.seq)
             code = message.receipt.code
             # A relay that takes nothing now says later whose the slot is.
-            if message.slot is Slot.TWIN or (code in _TRANSIENT and message.in_doubt):
+            if message.slot is ShownSlot.TWIN or (code in _TRANSIENT and message.in_doubt):
                 continue
             if taken or code == Code.CONTENTION:
-                message.slot = Slot.DELETED if has_deleted(head, message.seq) else Slot.UNSHOWN
+                message.slot = (
+                    ShownSlot.DELETED if has_deleted(head, message.seq) else ShownSlot.UNSHOWN
+                )
                 seqs |= {header.seq for header, _ in message.headers()}
         return seqs
 
@@ -479,22 +481,22 @@ class PublishBacklog:
             if last is None or each.seq < last.seq or each.timestamp >= last.timestamp
         }
         for message in refused:
-            if message.slot not in {Slot.DELETED, Slot.UNSHOWN}:
+            if message.slot not in {ShownSlot.DELETED, ShownSlot.UNSHOWN}:
                 continue
             for header, sidecar in message.headers():
                 # Not by its bytes: a relay can change those that the signature does not cover.
                 same = found.get(header.content_id)
                 if same and (not sidecar or same.tfhe_sidecar == header.tfhe_sidecar):
                     message.header, message.sidecar = header.encode(), sidecar
-                    message.seq, message.slot = header.seq, Slot.OWN
+                    message.seq, message.slot = header.seq, ShownSlot.OWN
                     break
             else:
                 if message.seq in current:
-                    message.slot = Slot.OTHER
+                    message.slot = ShownSlot.OTHER
                 elif headers is None:
-                    message.slot = Slot.UNREADABLE
+                    message.slot = ShownSlot.UNREADABLE
                 elif any(each.seq == message.seq for each in found.values()):
-                    message.slot = Slot.DELETED
+                    message.slot = ShownSlot.DELETED
         self.signed.sort(key=lambda each: each.seq)
 
     def unasked(self) -> list[int]:
@@ -544,10 +546,10 @@ class PublishBacklog:
         """Return whether a message is to get another sequence, and note that this one is spent."""
         assert message.receipt is not None
         slot, code = message.slot, message.receipt.code
-        if slot is Slot.FREE or message.holders - {relay}:
+        if slot is ShownSlot.FREE or message.holders - {relay}:
             return False
         # A relay refuses an old message before it looks at the slot, which it may have itself.
-        if message.in_doubt and code != Code.CONTENTION and slot is not Slot.OTHER:
+        if message.in_doubt and code != Code.CONTENTION and slot is not ShownSlot.OTHER:
             return False
         unanimous = self.is_unanimous(message, relay) and message.vacancy is None
         if not may_renumber(
@@ -555,14 +557,14 @@ class PublishBacklog:
         ):
             return False
         self.spent = max(self.spent, message.seq)
-        message.unproven += slot is not Slot.OTHER
+        message.unproven += slot is not ShownSlot.OTHER
         message.earlier, message.refused_by = (), frozenset()
-        if slot is Slot.TWIN:
+        if slot is ShownSlot.TWIN:
             self.twins += 1
             later_ms = self._rng.randint(1, _TWIN_SPREAD_MS) if self._rng else 0
             signed_ms = max(now_ms, MsgHeader.decode(message.header).timestamp)
             self.signer.follow(self.signer.next_seq - 1, signed_ms + later_ms)
-        elif slot is not Slot.DELETED and self.shared is None:
+        elif slot is not ShownSlot.DELETED and self.shared is None:
             self.shared = True
         return True
 
@@ -570,24 +572,26 @@ class PublishBacklog:
         """Return whether no relay has a message and its slot is free; handle every other case."""
         assert message.receipt is not None
         slot, code = message.slot, message.receipt.code
-        if slot is Slot.TWIN:
+        if slot is ShownSlot.TWIN:
             message.remark = "the relay reported a duplicate again: does a proxy repeat requests?"
             self._end(message, "unknown")
             return False
-        if code in _TRANSIENT and slot not in {Slot.OWN, Slot.OTHER}:
+        if code in _TRANSIENT and slot not in {ShownSlot.OWN, ShownSlot.OTHER}:
             return False
         # Unless it says that another message has the slot, this one may have had it and expired.
-        if slot in {Slot.FREE, Slot.OTHER} or (slot in EXCUSED and code == Code.CONTENTION):
+        if slot in {ShownSlot.FREE, ShownSlot.OTHER} or (
+            slot in EXCUSED and code == Code.CONTENTION
+        ):
             message.holders.discard(relay)
-        if slot is Slot.FREE:
+        if slot is ShownSlot.FREE:
             message.vacancy = message.receipt
         last_word = self.is_unanimous(message, relay)
         message.asked |= {relay}
-        if slot is not Slot.OWN and message.holders and relay not in message.holders:
+        if slot is not ShownSlot.OWN and message.holders and relay not in message.holders:
             self._awaits_holder(message, relay, now_ms)
         elif not last_word:
             message.sendings -= 1  # asking another relay has not made it old
-        elif slot is Slot.OWN:
+        elif slot is ShownSlot.OWN:
             self._found(message)
         elif message.vacancy is None or message.holders:
             why = "its response was lost" if message.in_doubt else "no relay shows another message"

@@ -27,7 +27,7 @@ _LEAD_MAX: Final = 65_536
 """How far one relay's head may be ahead of the others, when none has proof."""
 
 
-class Slot(Enum):
+class ShownSlot(Enum):
     """What a relay that has not accepted a message shows of its slot."""
 
     FREE = auto()
@@ -45,11 +45,11 @@ class Slot(Enum):
     """Taken, it says, and it has no reason to show nothing."""
 
 
-EXCUSED: Final = frozenset({Slot.UNREADABLE, Slot.DELETED})
+EXCUSED: Final = frozenset({ShownSlot.UNREADABLE, ShownSlot.DELETED})
 """What an honest relay may say of a slot that is taken."""
 
 
-def may_renumber(slot: Slot, *, unanimous: bool, unproven: int, shared: bool | None) -> bool:
+def may_renumber(slot: ShownSlot, *, unanimous: bool, unproven: int, shared: bool | None) -> bool:
     """Return whether a payload that a relay has got may be signed with another sequence.
 
     Args:
@@ -58,17 +58,17 @@ def may_renumber(slot: Slot, *, unanimous: bool, unproven: int, shared: bool | N
         unproven: Times that the payload was renumbered without proof.
         shared: Whether another process signs in the lane; None if that is not known.
     """
-    if slot is Slot.OTHER:
+    if slot is ShownSlot.OTHER:
         return True
     if shared is False:
         return False
     # The other relays have the bytes by now, whoever sent them first. If there are any, the sender
     # goes on at one of them after the second time.
-    if slot is Slot.TWIN:
+    if slot is ShownSlot.TWIN:
         return unproven < (TWINS_MAX if shared else 1 if unanimous else 2)
-    if slot is Slot.DELETED:  # the slot after a head has not had the time to expire
+    if slot is ShownSlot.DELETED:  # the slot after a head has not had the time to expire
         return unanimous and (bool(shared) or not unproven)
-    return slot is Slot.UNREADABLE and unanimous
+    return slot is ShownSlot.UNREADABLE and unanimous
 
 
 def believed_end(proven: int, claims: Collection[int]) -> int:
