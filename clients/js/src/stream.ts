@@ -18,7 +18,7 @@ import type { Inbox } from "./inbox.js";
 import type { Fetched, Intake } from "./intake.js";
 import { openStream } from "./relay-socket.js";
 import { CLOCKS_APART_MS, LANES_LIMIT_MAX, type LaneStart, type Position } from "./position.js";
-import { verifiedRecords } from "./records.js";
+import { type MessageRecord, verifiedRecords } from "./records.js";
 import { latestDate, latestStarts } from "./relay-heads.js";
 import type { StartMembers } from "./start.js";
 import { after } from "./wait.js";
@@ -48,6 +48,7 @@ export class Stream {
   isHandling = false;
   /** Of the last progress that the current relay has sent. */
   completeMs = 0;
+  #awaitsOldest = false;
   /** The current relay's clock minus `performance.now`; 0 if it does not say. */
   #clockMs = 0;
   #handledBytes = 0;
@@ -171,6 +172,7 @@ export class Stream {
         if (typeof frame !== "string") {
           if (!topic) throw new RemoteError(`${http.url}: a message came before the name of its topic`);
           for (const record of verifiedRecords(frame, topic, boundNetwork)) {
+            if (this.#awaitsOldest) await this.#noteOldest(record);
             await this.#blameFor(gateway, await this.intake.message(record, gateway));
           }
         }
@@ -182,6 +184,17 @@ export class Stream {
       this.isHandling = false;
       stream.close();
     }
+  }
+
+  /**
+   * Counts a new reader as up to date until the first message of its topic's backlog. It gets no progress before the end
+   * of that backlog, and a relay that restarts meanwhile cannot vouch for the time to live before its start.
+   */
+  async #noteOldest({ header, late }: MessageRecord): Promise<void> {
+    this.#awaitsOldest = false;
+    const completeMs = Math.min(header.timestamp - CLOCKS_APART_MS, this.position.beganMs);
+    if (late || completeMs <= this.position.completeMs) return;
+    await this.inbox.put({ type: "progress", completeMs, horizonMs: 0 });
   }
 
   async #blameFor(gateway: Gateway, fetched: Fetched | undefined): Promise<void> {
@@ -260,6 +273,7 @@ export class Stream {
       position.passedMs = expiredMs;
       position.completeMs = this.#startsAtLatest ? nowMs : Math.max(forgottenMs, expiredMs, 1);
     }
+    this.#awaitsOldest = !!start && !this.relays.patterns;
     this.start = undefined;
     this.horizonMs = horizonMs;
     position.beganMs = nowMs;

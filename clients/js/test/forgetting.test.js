@@ -226,6 +226,20 @@ test("a reader that was away for longer than the relay remembers is told so once
   assert.deepEqual(missed, [[], [], [2000], []]);
 });
 
+test("a restart of the relay during a reader's first backlog is no loss", async (t) => {
+  const [store, missed, nowMs] = [memoryStore(), [], Date.now()];
+  await put(a, signed(t, alice, 1, "oldest"));
+  for (const forgottenMs of [nowMs - DAY_MS, nowMs - DAY_MS / 2]) {
+    const relay = telling({ nowMs, expiredMs: nowMs - DAY_MS, forgottenMs }).connect([a]);
+    const subscriber = await openSubscriber(t, { store, relay });
+    if (!missed.length) await take(subscriber, 1);
+    await untilEvent(subscriber, "live");
+    await subscriber.close();
+    missed.push(subscriber.eventsOf("missed").length);
+  }
+  assert.deepEqual(missed, [0, 0]);
+});
+
 test("an open gap ends when its lane is behind the horizon", async (t) => {
   const continued = signed(t, alice, 8, "continued");
   await put(a, continued);

@@ -245,6 +245,18 @@ async def test_a_reader_that_never_caught_up_misses_only_what_was_there(file, fo
     assert reading.events == missed
 
 
+@pytest.mark.parametrize(("forgotten_ms", "is_missed"), [(T - 70_000, False), (T - 50_000, True)])
+@virtual
+async def test_a_restart_during_the_first_backlog_is_no_loss(file, forgotten_ms, is_missed):
+    relay = ScriptedRelay(began=Began({}, now_ms=T, expired_ms=T - 86_400_000))
+    async with run(relay, file) as reading:
+        await reading.gets(message(1, T))
+    relay.began = replace(relay.began, forgotten_ms=forgotten_ms)
+    async with run(relay, file) as reading:
+        await reading.gets()
+    assert any(isinstance(each, Missed) for each in reading.events) == is_missed
+
+
 @virtual
 async def test_a_topic_that_is_left_out_keeps_its_lanes_and_no_others(file):
     async with run(relay := ScriptedRelay(began=FLEETING), file, [A, B]) as reading:

@@ -79,7 +79,7 @@ class StreamFeed:
         """Up to where the stream has reported lanes as evicted, which a head does not say."""
         self._answered_at = core.runtime.now()
         """Opening counts from the last page of heads, since many lanes take long to list."""
-        self.subscribed = self._outage_reported = False
+        self.subscribed = self._outage_reported = self._awaits_oldest = False
         self._place: WatchedPlace
         self._gaps: GapRepair
         self._audit: StreamAudit
@@ -187,6 +187,8 @@ class StreamFeed:
     def _began(self, place: WatchedPlace, began: Began) -> None:
         first, self.subscribed = not self.subscribed, True
         self._outage_reported = False
+        # Only the stored messages of one topic come oldest first.
+        self._awaits_oldest = first and not self._resumes and len(self.topics.named) == 1
         if first and (self._wanted.last or self._wanted.since_ms or self._latest):
             self._note_start(place.check, began)
         if first and self._wanted.last:
@@ -292,6 +294,8 @@ class StreamFeed:
     async def _take(self, event: Event | Progress) -> None:
         place = self._place
         if isinstance(event, Message):
+            if self._awaits_oldest:
+                self._note_oldest(event)
             if not self._search.has_delivered(event):
                 await self._pass_on(event)
         elif isinstance(event, Live) and event.not_carried:
@@ -307,6 +311,18 @@ class StreamFeed:
             # The new relay is no witness any more, so it will not report what it has of them.
             for lane in list(place.doubted) if isinstance(event, Reconnected) else ():
                 await self._gaps.recheck(lane, list(self.relays.probes))
+
+    def _note_oldest(self, message: Message) -> None:
+        """Count a new reader as up to date until the first message of its topic's backlog.
+
+        It gets no notice of progress before the end of that backlog. A relay that has restarted
+        meanwhile cannot vouch for the time to live before its start, and `Missed` would follow.
+        """
+        place, self._awaits_oldest = self._place, False
+        complete_ms = min(message.header.timestamp - CLOCK_ERROR_MS, place.began.now_ms)
+        if complete_ms > place.complete_ms and not message.late:
+            place.complete_ms = complete_ms
+            self._into.put_now([Reached(Progress(complete_ms, 0), self._parents)])
 
     async def _pass_on(self, event: Queued) -> None:
         check = self._place.check
