@@ -61,6 +61,12 @@ class IngestStore(SlotStore, Protocol):
     def keep_losers(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[bool]:
         """Keep messages that have lost their slot; return of which anything was new."""
 
+    def sync_messages(self, content_ids: Sequence[ContentId], now_ms: int) -> list[int]:
+        """Return the positions of those messages that are whole, once they are on the disk."""
+
+    def has(self, content_id: ContentId) -> bool:
+        """Return True when the content is stored."""
+
     def why_full(self, message: IncomingMessage) -> str:
         """Return which limit a message with the outcome FULL has met."""
 
@@ -198,6 +204,7 @@ class Ingest:
             finally:
                 for lock in locks:
                     lock.release()
+            self._sync_repeated(batch, verdicts, now_ms)
         elif self.fitness.current.troubles.get(DISK_FULL):
             # What is left of a full disk is for deleting, and for saving the progress of groups.
             verdicts = [_DISK_FULL if verdict.accepted else verdict for verdict in verdicts]
@@ -234,9 +241,7 @@ class Ingest:
                 displaced = batch.select([rows[at] for at in compress(lost, kept)])
         except StoreError as error:
             for row in rows:
-                verdicts[row] = ignore(
-                    Code.LOCAL_FAULT, str(error)
-                )  # the fault is not the sender's
+                verdicts[row] = ignore(Code.LOCAL_FAULT, str(error))  # not the sender's fault
             return NO_MESSAGES
         for row, message, outcome in zip(rows, incoming, outcomes, strict=True):
             if outcome is PutOutcome.FULL:
@@ -247,6 +252,25 @@ class Ingest:
             else:
                 verdicts[row] = _OUTCOMES[outcome]
         return displaced
+
+    def _sync_repeated(self, batch: Batch, verdicts: list[Verdict], now_ms: int) -> None:
+        """Sync the refused rows that the store has, because their receipts will say ``stored``.
+
+        Such a row may be of a commit that still waits for the disk, or of one that has failed.
+        """
+        refused = {
+            row: batch.headers[row].content_id
+            for row, verdict in enumerate(verdicts)
+            if not verdict.accepted and verdict.code is not Code.LOCAL_FAULT
+        }
+        if not refused:
+            return
+        try:
+            self._store.sync_messages(list(refused.values()), now_ms)
+        except StoreError as error:
+            for row, content_id in refused.items():
+                if self._store.has(content_id):
+                    verdicts[row] = ignore(Code.LOCAL_FAULT, str(error))
 
     def _settle(self, reserved: Sequence[tuple[MsgHeader, bool]]) -> None:
         """Charge the fees of what was stored, and release the other reservations."""

@@ -14,6 +14,7 @@ from luxrelay.gossip import MessageType, RelayMessage
 from luxrelay.node.logs import start_logging
 from luxrelay.store import PutOutcome
 from luxrelay.store.durability.sync import Durable
+from luxrelay.store.rocks import Database
 from luxrelay.sync import PublishItem, WireMessage
 
 ACCEPT, IGNORE, REJECT = VerdictKind.ACCEPT, VerdictKind.IGNORE, VerdictKind.REJECT
@@ -439,3 +440,29 @@ def test_a_message_whose_sync_has_failed_is_not_answered_as_stored(bench, monkey
         (receipt,) = bench.client_ingest.publish([item])
     assert bench.store.has(header.content_id)
     assert (receipt.code, receipt.stored) == (Code.LOCAL_FAULT, False)
+
+
+def test_a_repeated_message_is_answered_as_stored_only_once_it_is_synced(bench, monkeypatch):
+    """A group takes two writes here. The second fails, and leaves the first without a sync."""
+    bench.client_ingest.publish([item(bench, 1)])
+    appended, placed = item(bench, 2), item(bench, 1, namespace_id=bench.parent)
+    write, writes = Database.write, []
+
+    def failing(*_):
+        raise StoreError("the disk is gone")
+
+    def write_once(database, batch):
+        writes.append(batch)
+        (write if len(writes) == 1 else failing)(database, batch)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Database, "write", write_once)
+        first = bench.client_ingest.publish([appended, placed])
+    with monkeypatch.context() as patch:
+        patch.setattr(Database, "sync", failing)
+        again = bench.client_ingest.publish([appended])
+        bench.now += 60_000  # the clock rule now refuses it before the rule on duplicates
+        late = bench.client_ingest.publish([appended])
+
+    assert bench.store.head(bench.namespace_id).latest_seq == 2
+    assert {(x.code, x.stored) for x in first + again + late} == {(Code.LOCAL_FAULT, False)}
