@@ -118,6 +118,10 @@ PARTS: dict[str, Part] = {
     "history-neighbours-faults": Part(
         "history SEEDS=1-5 'ARGS=--workloads neighbours,flood'", "SEEDS=1"
     ),
+    "history-scaling": Part(
+        "history SEEDS=1-4 'ARGS=--workloads scaling --seconds 200'",
+        "SEEDS=1 'ARGS=--workloads scaling --faults zero-short,restart --seconds 40'",
+    ),
     "history-ids": Part("history SEEDS=1-6 'ARGS=--workloads ids'", "SEEDS=1"),
     "history-archive": Part(
         "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'", "SEEDS=1"

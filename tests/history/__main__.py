@@ -34,6 +34,17 @@ from luxrelay.store.displaced.changes import DisplacedChanges
 assert DisplacedChanges.keep
 DisplacedChanges.keep = lambda self, row: False
 """
+PRELUDES["attempts"] = """
+from luxrelay._relay.groups.peer_failures import PeerFailures
+assert PeerFailures.merge
+async def ignore(self, failures): return [], []
+PeerFailures.merge = ignore
+"""
+PRELUDES["handover"] = """
+from luxrelay._relay.groups.losses import GroupLosses
+assert GroupLosses.kept
+GroupLosses.kept = lambda self, name, ranges: None
+"""
 PRELUDES["fitness"] = """
 from luxrelay._relay.fitness.rules import RULES
 assert RULES
@@ -61,7 +72,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--without",
         type=names,
         default=[],
-        help="defences to take out: record, displaced, fitness, id, delay, count, witness, proof",
+        help="defences to take out: record, displaced, fitness, id, delay, count, witness, proof, "
+        "attempts, handover",
     )
     add("--must-break", type=names, help="a word of each promise that a seed must break to pass")
     add("--turnover", type=int, default=100, help="times lanes_max that pass through `life`")

@@ -5,6 +5,7 @@ import time
 import zlib
 
 from luxrelay import Client, Group
+from luxrelay.client import Gap
 
 from .common import SETTINGS, described, relays, tell
 
@@ -22,20 +23,35 @@ def handle(job):
     place |= {"group": SETTINGS["group"], "id": header.content_id.hex()}
     tell("started", **fields, **place, attempt=job.attempt)
     outcome = 99 if SETTINGS.get("reliable") else fate(fields["word"])
-    if outcome < 2 or fields["word"].partition(".")[0] == SETTINGS.get("failing"):
+    fails = outcome < SETTINGS.get("failing_percent", 2)
+    if fails or fields["word"].partition(".")[0] == SETTINGS.get("failing"):
+        tell("failed", **fields, **place)
         raise ValueError("this job always fails")
     slow = outcome == 2 and not SETTINGS["ordered"]
     time.sleep(ACK_WAIT_S + 1 if slow else 0.002)
     tell("finished", **fields, **place)
 
 
+def on_event(event):
+    if isinstance(event, Gap) and event.expired:
+        tell("lost", lane=event.namespace_id.hex(), first=event.first, last=event.last)
+
+
 def main():
     logging.getLogger("luxrelay.client").addFilter(lambda record: not record.exc_info)
-    group = Group(SETTINGS["group"], ordered=SETTINGS["ordered"], ack_wait_s=ACK_WAIT_S)
+    rules = {"ordered": SETTINGS["ordered"], "max_attempts": SETTINGS.get("max_attempts")}
+    group = Group(SETTINGS["group"], ack_wait_s=ACK_WAIT_S, **rules)
     with Client(relays()) as client:
         tell("opened")
         delays_s = [SETTINGS.get("retry_s", 0.05)]
-        client.work(SETTINGS["topic"], handle, group=group, concurrency=4, retry_delays_s=delays_s)
+        client.work(
+            SETTINGS["topic"],
+            handle,
+            group=group,
+            concurrency=4,
+            retry_delays_s=delays_s,
+            on_event=on_event,
+        )
 
 
 if __name__ == "__main__":
