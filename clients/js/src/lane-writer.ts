@@ -52,6 +52,8 @@ const ADOPTED_TIME_MS = 30_000;
 const OVERLOAD_TIMEOUTS = 3;
 /** So that the next relay still accepts the timestamps, and a caller still waits. */
 const OVERLOAD_MS_MAX = 15_000;
+/** After a 429 that names no time. */
+const LIMITED_PAUSE_MS = 2000;
 /** How long a visited relay may take to get the message that is said to have a slot. */
 const GOSSIP_MS = 2000;
 const GOSSIP_PAUSE_MS = 50;
@@ -281,7 +283,7 @@ export class LaneWriter {
     try {
       const askedMs = await this.#sendBatch(relays.current);
       relays.succeeded();
-      if (askedMs) await relays.pause(askedMs);
+      if (askedMs) await this.#waitWhileLimited(askedMs);
     } catch (error) {
       if (!isRelayError(error)) throw error;
       if (isBusy(error) && (await this.#waitWhileBusy(error))) return;
@@ -289,6 +291,7 @@ export class LaneWriter {
       if (!limited) this.#surveyed = undefined;
       const first = !this.trouble;
       this.trouble = error.message;
+      if (limited && relays.all[1]) return this.#waitWhileLimited(error.retryAfterMs || LIMITED_PAUSE_MS);
       try {
         await relays.failed(error);
       } catch (refusal) {
@@ -331,12 +334,27 @@ export class LaneWriter {
     return true;
   }
 
+  /** Pauses as a relay asks, which it may do for ever; so one that stores nothing is left like an overloaded one. */
+  async #waitWhileLimited(askedMs: number): Promise<void> {
+    const relays = this.#relays;
+    const { current: from, all } = relays;
+    if (this.#stays(performance.now(), this.congestion.storedAt)) {
+      return relays.pause(all[1] ? Math.min(askedMs, this.#patienceMs) : askedMs);
+    }
+    const to = all[(all.indexOf(from) + 1) % all.length] ?? from;
+    relays.move({ from, to, reason: this.trouble }, this.#options.warn);
+  }
+
+  get #patienceMs(): number {
+    return Math.min(OVERLOAD_TIMEOUTS * this.#relays.failoverMs, OVERLOAD_MS_MAX);
+  }
+
   /** Returns whether to wait on for an overloaded relay, which has had a request `since`. */
   #stays(since: number, storedAt = -Infinity): boolean {
-    const { current, all, failoverMs } = this.#relays;
+    const { current, all } = this.#relays;
     if (this.#overloaded?.[0] !== current) this.#overloaded = [current, since];
     const waitedMs = performance.now() - Math.max(this.#overloaded[1], storedAt);
-    if (all[1] && waitedMs >= Math.min(OVERLOAD_TIMEOUTS * failoverMs, OVERLOAD_MS_MAX)) this.#overloaded = undefined;
+    if (all[1] && waitedMs >= this.#patienceMs) this.#overloaded = undefined;
     return !!this.#overloaded;
   }
 

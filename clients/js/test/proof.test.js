@@ -72,6 +72,22 @@ test("a duplicate at the next relay is ours if the first has got the bytes", asy
   assert.deepEqual(numbers(network), [1]);
 });
 
+for (const status of [200, 429]) {
+  test(`a relay that limits the rate for ever is left, status ${status}`, async (t) => {
+    const network = new Network();
+    const publisher = await open(t, network, [a, b]);
+    const refusal = { verdict: "ignore", code: 1006, reason: "rate", retryAfterMs: 1 };
+    const body = status === 200 ? { receipts: [refusal] } : { code: "gateway.rate", retryAfterMs: 1 };
+    const now = performance.now.bind(performance);
+    network.onPublish.push(
+      () => Response.json(body, { status }),
+      () => (t.mock.method(performance, "now", () => now() + 15_000), Response.json(body, { status })),
+    );
+    await publisher.publish("order");
+    assert.deepEqual([numbers(network), await storedIn(b, publisher.lane)], [[1], [[1, "order"]]]);
+  });
+}
+
 test("a relay that keeps reporting duplicates is left", async (t) => {
   const network = new Network();
   const publisher = await open(t, network, [a, b]);

@@ -101,6 +101,28 @@ async def test_without_proof_the_same_bytes_go_to_the_next_relay(code, reads, st
     assert len({each for each in (*liar.sent, *honest.sent) if each.blob_len == 5}) == 1
 
 
+@pytest.mark.parametrize("whole_request", [False, True])
+@pytest.mark.parametrize("pause_ms", [500, 86_400_000])
+@virtual
+async def test_a_relay_that_limits_the_rate_for_ever_is_left(pause_ms, whole_request):
+    honest = Relay()
+    liar = Relay(honest.log)
+
+    def store_and_refuse(outgoing):
+        honest._store(outgoing)
+        if whole_request:
+            error = refusal(429, "gateway.rate")
+            error.retry_after = pause_ms / 1000
+            raise error
+        return Receipt(verdict=VerdictKind.IGNORE, code=Code.RATE_LIMITED, retry_after_ms=pause_ms)
+
+    liar._store = store_and_refuse
+    lane, _ = await with_key_file(liar, honest)
+    await lane.publish(b"order")
+    assert 15 <= trio.current_time() < 17
+    assert (numbers(liar, honest), len(honest.log)) == ([1], 1)
+
+
 @virtual
 async def test_a_channel_or_a_command_does_the_same():
     honest = Relay()

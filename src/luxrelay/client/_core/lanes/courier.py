@@ -19,8 +19,8 @@ Unless its key is new too, its first batch is stored only on the condition that 
 
 *A batch* is no larger than the relay's rate (`LanePace`), the link (`Uplink`) and the last answers
 (`Submitter`, `Congestion`) allow. `LaneEnd` finds its first sequence, and `Timestamps` dates it.
-*An overloaded relay* is kept, unless it stores nothing for `_OVERLOAD_FAILOVERS` times
-``failover_s``.
+*A relay that is overloaded, or limits the rate,* is kept, unless it stores nothing for
+`_OVERLOAD_FAILOVERS` times ``failover_s``.
 
 Source: docs/reference/publishing.md.
 """
@@ -273,10 +273,22 @@ class Courier:
         if self._overloaded is None or self._overloaded[0] is not self._relay:
             self._overloaded = self._relay, since
         waited_s = self._runtime.now() - max(self._overloaded[1], progress_at)
-        limit_s = min(_OVERLOAD_FAILOVERS * self.relays.failover_s, _OVERLOAD_MAX_S)
-        if self.relays.several and waited_s >= limit_s:
+        if self.relays.several and waited_s >= self._patience_s:
             self._overloaded = None
         return self._overloaded is not None
+
+    @property
+    def _patience_s(self) -> float:
+        return min(_OVERLOAD_FAILOVERS * self.relays.failover_s, _OVERLOAD_MAX_S)
+
+    def _limited(self, pause_s: float) -> float | None:
+        """Return what `attempt` returns when a relay asks for a pause, which it may do for ever."""
+        if not self.relays.several:
+            return pause_s
+        if self._stays(self._runtime.now(), progress_at=self._sender.progress_at):
+            return min(pause_s, self._patience_s)
+        self.relays.leave(self._relay, self.trouble)
+        return None
 
     def _busy(self, refusal: ClientRefusedError) -> float | None:
         """Return what `attempt` returns after a busy refusal."""
@@ -327,7 +339,9 @@ class Courier:
                 return self._busy(fault)
             self._failing.add(self._index)
             self.recorder.look_soon()  # a process with this key may have died with the relay
-            return None if self._park() else self._failed(fault)
+            pause_s = None if self._park() else self._failed(fault)
+            is_rate = isinstance(fault, ClientRefusedError) and fault.status == 429
+            return self._limited(pause_s) if is_rate and pause_s is not None else pause_s
 
     async def _send_batch(self) -> float | None:
         runtime = self._runtime
@@ -444,7 +458,8 @@ class Courier:
             return self._failed(
                 ClientUnreachableError(reason, where=self.relays.places[self._index])
             )
-        return refused[0].retry_after_ms / 1000 if refused else 0.0
+        pause_s = refused[0].retry_after_ms / 1000 if refused else 0.0
+        return pause_s and self._limited(pause_s)
 
     def _stay_here(self) -> None:
         """Move the client, if the relay that has stored a message was only visited."""

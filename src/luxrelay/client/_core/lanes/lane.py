@@ -52,7 +52,7 @@ _STILL_QUEUED: Final = (
     "they stay queued: call flush() to wait again, and do not publish them a second time"
 )
 _CLOSING: Final = "closing gives them up, and its error has their payloads"
-_WITHDRAWN: Final = "no relay will store it: it is safe to publish it again"
+_WITHDRAWN: Final = "any relay that got it says that it has not stored it: publish it again"
 _OVERTIME_S: Final = 0.25
 """Most time, and a tenth of a call's timeout, for the answer that is under way at its end."""
 _IN_TRANSIT_S: Final = MAX_BLOB_BYTES / MIN_BYTES_PER_S
