@@ -6,8 +6,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Client, connect } from "../clients/js/dist/index.js";
 
 const { relays, secret, clients } = JSON.parse(process.argv[2]);
-const [ROOMS, ROOMS_EACH, JOINING_MAX, WAIT_MS] = [50, 5, 10, 120_000];
-const counts = { requests: 0, sockets: 0, frames: 0, events: 0, messages: 0 };
+const [ROOMS, ROOMS_EACH, JOINING_MAX, WAIT_MS] = [50, 5, 25, 120_000];
+const counts = { requests: 0, sockets: 0, closed: 0, frames: 0, events: 0, messages: 0 };
 const room = (number) => `/bench/1/room-${number % ROOMS}`;
 let [joined, lines] = [0, 0];
 
@@ -21,6 +21,7 @@ function client(number) {
     const socket = connect().webSocket(url, protocols);
     const send = socket.send.bind(socket);
     socket.send = (data) => (counts.frames++, send(data));
+    socket.addEventListener("close", () => counts.closed++);
     counts.sockets++;
     return socket;
   };
@@ -36,14 +37,11 @@ async function follow(reader, topic) {
   })();
 }
 
+const writer = client(clients);
 const steps = {
   count() {},
   async publish() {
-    for (let number = 0; number < ROOMS; number++) {
-      const writer = client(clients + number);
-      await writer.publish(room(number), "hello");
-      await writer.close();
-    }
+    for (let number = 0; number < ROOMS; number++) await writer.publish(room(number), "hello");
     lines++;
   },
   async join() {

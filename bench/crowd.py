@@ -45,8 +45,8 @@ LISTENERS = IDLE_LISTENERS // 5
 IDLE_S = float(os.environ.get("LUXRELAY_BENCH_IDLE_S", "30"))
 """Longer than the interval of the relay's keep-alive, so that its cost is included."""
 CLIENTS, PLANNED_CLIENTS = LISTENERS, 10_000
-CLIENTS_IDLE_S = 4 * IDLE_S
-"""Two turns of a witness, so that the cost of changing it is included."""
+CLIENTS_IDLE_S = 2 * IDLE_S
+"""One turn of a witness, so that the cost of changing it is included."""
 MESSAGES = 20
 READ_MESSAGES = 3_000
 FEW_SENDERS = 100
@@ -284,17 +284,14 @@ def idle_clients(folder: Path) -> Iterator[tuple[str, float, str, str]]:
                 return json.loads(node.stdout.readline())
 
             step("publish")
-            time.sleep(IDLE_S / 3)
-            cpu_before, memory_before = usage(processes, IDLE_S)
+            cpu_before, memory_before = usage(processes, IDLE_S / 2)
             step("join")
             time.sleep(IDLE_S)  # the witnesses begin
             before = step("count")
             cpu, memory = usage(processes, CLIENTS_IDLE_S)
-            during = {name: count - before[name] for name, count in step("count").items()}
+            after = step("count")
             step("publish")  # every client is still served
-    per_minute = {name: 60 * count / CLIENTS / CLIENTS_IDLE_S for name, count in during.items()}
-    if during["events"]:
-        print(f"the idle clients had {during['events']} events, such as outages", file=sys.stderr)
+    per_minute = {x: 60 * (after[x] - before[x]) / CLIENTS / CLIENTS_IDLE_S for x in after}
     for name, unit, without, value in (
         ("CPU", "% of a core", cpu_before / 3, cpu / 3),
         ("memory", "MiB", memory_before / 3, memory / 3),
@@ -303,8 +300,10 @@ def idle_clients(folder: Path) -> Iterator[tuple[str, float, str, str]]:
         yield f"{name} of a relay, {CLIENTS:,} clients", value, unit, f"without: {without:,.1f}"
         yield f"{name} of a relay, scaled to {PLANNED_CLIENTS:,}", planned, unit, ""
     yield "HTTP requests of a client", per_minute["requests"], "a minute", ""
+    yield "open sockets of a client", (after["sockets"] - after["closed"]) / CLIENTS, "", ""
     yield "new sockets of a client", per_minute["sockets"], "a minute", ""
     yield "frames that a client sends", per_minute["frames"], "a minute", ""
+    yield "outages and other events of a client", per_minute["events"], "a minute", ""
 
 
 def measure_round(folder: Path) -> dict[str, float]:
