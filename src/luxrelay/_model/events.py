@@ -36,7 +36,7 @@ class Dropped:
 class Missed:
     """Messages may have been deleted unread, in lanes of which the relay knows no gap any more.
 
-    A client raises it once, when it resumes after an absence beyond the time to live.
+    A client raises it once, after it or its relay was away beyond the time to live.
     """
 
     since_ms: int

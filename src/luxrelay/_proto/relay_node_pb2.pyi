@@ -1123,17 +1123,24 @@ class DeletedMark(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     ARRIVED_MS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_ID_FIELD_NUMBER: _builtins.int
+    LAST_SEQ_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     arrived_ms: _builtins.int
+    namespace_id: _builtins.bytes
+    """that lane, 20 bytes; empty if it is not known"""
+    last_seq: _builtins.int
     def __init__(
         self,
         *,
         key: _builtins.bytes = ...,
         arrived_ms: _builtins.int = ...,
+        namespace_id: _builtins.bytes = ...,
+        last_seq: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrived_ms", b"arrived_ms", "key", b"key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrived_ms", b"arrived_ms", "key", b"key", "last_seq", b"last_seq", "namespace_id", b"namespace_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

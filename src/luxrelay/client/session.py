@@ -39,7 +39,7 @@ from luxrelay.client._core.subscriptions.sweeps import Sweeps
 from luxrelay.client._wire.events import Began, EventDecoder, StreamEvent
 from luxrelay.client._wire.websocket import WebSocketFrames
 from luxrelay.client.values import Checks, Event, Message, Outgoing
-from luxrelay.errors import ClientArgumentError
+from luxrelay.errors import ClientArgumentError, ClientUnreachableError
 
 LANES_MAX: Final = 100_000
 """Lanes of one place, unless its relay takes more."""
@@ -395,6 +395,7 @@ class StreamSession:
         """Begin after the handshake; ``received`` came behind it, errors name ``where``."""
         self._frames = WebSocketFrames(received, where)
         self._decoder = decoder(checks, where)
+        self._closed: ClientUnreachableError | None = None
         self.progress = 0
         """Rises with whole messages, and with a sign of life while no answer is waited for."""
 
@@ -442,15 +443,27 @@ class StreamSession:
             ClientRefusedError: the relay refused what was asked.
             ClientRemoteError: the bytes are no frames of a gateway.
         """
+        self._raise_if_closed()
         self._frames.receive(data)
         return self.pending()
 
     def pending(self) -> list[StreamEvent]:
         """Return the events that have already arrived; errors are those of `receive`."""
-        return self._decoder.decode(self._messages())
+        events = self._decoder.decode(self._messages())
+        # A relay sets the progress back directly before it closes, if it has learned of a loss.
+        if not (events and isinstance(events[-1], Progress)):
+            self._raise_if_closed()
+        return events
+
+    def _raise_if_closed(self) -> None:
+        if self._closed is not None:
+            raise self._closed
 
     def _messages(self) -> Iterator[str | bytes]:
-        for message in self._frames.messages():
-            self.progress += message is not None or not self._decoder.unanswered
-            if message is not None:
-                yield message
+        try:
+            for message in self._frames.messages():
+                self.progress += message is not None or not self._decoder.unanswered
+                if message is not None:
+                    yield message
+        except ClientUnreachableError as error:
+            self._closed = error

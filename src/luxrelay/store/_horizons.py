@@ -16,11 +16,13 @@ certainly lost messages.
 
 A relay that was apart from a peer raises its marks, in memory, to those of the lanes that the peer
 has deleted meanwhile. It has never listed these lanes, so it can name no gap of them either.
+If it never had the last message of such a lane, its readers were not up to date, whatever it said
+to them meanwhile. The mark then rises to the time at which it has learned that (`KnownLoss`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from hashlib import sha3_256
 from itertools import accumulate
 from struct import Struct
@@ -59,6 +61,22 @@ class ForgottenLane(NamedTuple):
     arrived_ms: int
 
 
+class DeletedMark(NamedTuple):
+    """A mark for a peer, with the lane that it stands for; that is empty if it is not known."""
+
+    arrived_ms: int
+    namespace_id: bytes = b""
+    last_seq: int = 0
+
+
+class KnownLoss(NamedTuple):
+    """A peer has deleted messages that this relay never had; Unix milliseconds, zeros for none."""
+
+    learned_ms: int = 0
+    since_ms: int = 0
+    """From when the two were apart."""
+
+
 class Horizons:
     """Horizons and forgotten marks; any thread may read them, and only the writer changes them."""
 
@@ -76,6 +94,7 @@ class Horizons:
         self.last_arrival_ms = 0
         """The latest arrival before that."""
         self._heard: Mapping[bytes, int] = {}
+        self._losses: Mapping[bytes, KnownLoss] = {}
 
     def load(self, database: Database) -> None:
         """Read the marks."""
@@ -110,31 +129,63 @@ class Horizons:
                 shared_ms = self._shared_at_start.get(topic, 0)
             mark = max(mark_of(topic), shared_ms)
         # What had expired at the start may have come and gone at the peers, or on a lost disk.
-        return max(mark, self.opened_ms - self._ttl_ms(topic))
+        unknown_ms = self.opened_ms - self._ttl_ms(topic)
+        return max(mark, unknown_ms, self.last_loss(topic, beginning).learned_ms)
+
+    def last_loss(self, topic: NamespaceId | None, beginning: str) -> KnownLoss:
+        """Return the latest loss among the topics that `forgotten_ms` covers."""
+        if not self._losses:
+            return KnownLoss()
+        if topic is not None:
+            own = topic in self._config.topic_rules.exempt
+            return self._loss_of(topic if own else topic[:_SHARED_BYTES])
+        shared = map(self._loss_of, (_BY_PATTERN, *_keys_of_name(beginning)))
+        return max(min(shared), self._loss_of(_UNNAMED))
+
+    def _loss_of(self, key: bytes) -> KnownLoss:
+        return self._losses.get(key, KnownLoss())
 
     def _mark_of(self, key: bytes) -> int:
         return max(self._marks.get(key, 0), self._heard.get(key, 0))
 
     def deleted_since(
         self, database: Database, states: Iterable[NamespaceState], since_ms: int, now_ms: int
-    ) -> dict[bytes, int]:
+    ) -> dict[bytes, DeletedMark]:
         """Return the marks after a time, with the listed lanes whose last message is gone."""
-        marks = {k: x for k, x in self._marks.copy().items() if x > since_ms and k != _UNREAD}
-        topics: dict[NamespaceId, int] = {}
-        for state in (each for each in states if each.arrived_ms > since_ms):
-            if not state.messages or state.newest_ms + self._ttl_ms(state.parent) <= now_ms:
-                topics[state.parent] = max(state.arrived_ms, topics.get(state.parent, 0))
-        for topic, time_ms in topics.items():
-            marks |= {x: max(time_ms, marks.get(x, 0)) for x in self._keys_of(database, topic)}
+        times = {k: x for k, x in self._marks.copy().items() if x > since_ms and k != _UNREAD}
+        rows = (database.get(layout.META, layout.MARKED_PREFIX + key) for key in times)
+        lanes = [ForgottenLane(*_LANE.unpack(x)) for x in rows if x and len(x) == _LANE.size]
+        lanes += (
+            ForgottenLane(*_LANE.unpack(_row_of(x)))
+            for x in states
+            if x.arrived_ms > since_ms
+            and (not x.messages or x.newest_ms + self._ttl_ms(x.parent) <= now_ms)
+        )
+        topics = {x.parent_id: x for x in sorted(lanes, key=lambda lane: lane.arrived_ms)}
+        marks = {key: DeletedMark(time_ms) for key, time_ms in times.items()}
+        for topic, lane in topics.items():
+            mark = DeletedMark(lane.arrived_ms, lane.namespace_id, lane.last_seq)
+            for key in self._keys_of(database, NamespaceId(topic)):
+                marks[key] = max(mark, marks.get(key, mark))
         return marks
 
-    def hear(self, marks: Mapping[bytes, int]) -> None:
-        """Take the result of a peer's `deleted_since`; one thread at a time may call it."""
+    def hear(self, marks: Mapping[bytes, int], lacked: Container[bytes], loss: KnownLoss) -> None:
+        """Take the times of a peer's `deleted_since`; one thread at a time may call it.
+
+        Args:
+            marks: Each key's time.
+            lacked: The keys of the marks whose message this store never had.
+            loss: What to record for these.
+
+        """
         own = self._config.topic_rules.exempt
         # Only keys that a question can name, so that the table is bounded as that of the marks is.
-        known = (x for x in marks if len(x) <= _SHARED_BYTES + 1 or x == _UNNAMED or x in own)
+        known = [x for x in marks if len(x) <= _SHARED_BYTES + 1 or x == _UNNAMED or x in own]
         raised = {x: marks[x] for x in known if marks[x] > self._mark_of(x)}
         self._heard = {**self._heard, **raised} if raised else self._heard
+        # A loss counts once. One from before the start concerns no reader that has come since.
+        new = (x for x in known if marks[x] > max(self.opened_ms, self._loss_of(x).learned_ms))
+        self._losses = {**self._losses, **{x: loss for x in new if x in lacked}}
 
     def last_forgotten(self, database: Database, topic: NamespaceId) -> ForgottenLane | None:
         """Return the topic's lane that last raised its mark, unless another topic has since."""

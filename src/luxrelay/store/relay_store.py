@@ -25,7 +25,7 @@ from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.store import layout
 from luxrelay.store._documents import Documents
-from luxrelay.store._horizons import Horizons
+from luxrelay.store._horizons import DeletedMark, Horizons
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._queues import QueueReleases
@@ -528,7 +528,7 @@ class RelayStore(StoreReading):
         trusted = self.believes(now_ms, time.monotonic())
         return self._ledger.horizons.horizon_ms(topic, now_ms) if trusted else 0
 
-    def _deleted_marks(self, since_ms: int, now_ms: int) -> dict[bytes, int]:
+    def _deleted_marks(self, since_ms: int, now_ms: int) -> dict[bytes, DeletedMark]:
         """Return `Horizons.deleted_since`, for a peer that has been away since a time."""
         with self._gate.passage():
             horizons, states = self._ledger.horizons, [*self._ledger.states.values()]

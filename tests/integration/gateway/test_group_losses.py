@@ -5,6 +5,9 @@ The tests carry the frames between two relays.
 
 from __future__ import annotations
 
+import time
+from contextlib import closing
+
 import pytest
 import trio
 
@@ -12,6 +15,8 @@ from luxrelay._relay.groups import exchange
 from luxrelay._relay.groups.absence import ASKING_S, Absence
 from luxrelay._relay.groups.exchange import Frame
 from luxrelay._relay.groups.runner import GroupRunner
+from luxrelay._relay.subscriptions import horizon
+from luxrelay.client import Live, Message, Missed, Place, RelayClient, Subscribe, subscribe
 
 from .conftest import PARENT, TTL_MS, now_ms
 from .test_group_lanes import copy, sender, works
@@ -103,12 +108,50 @@ def test_a_relay_that_was_away_reports_what_expired_meanwhile_and_nothing_else(w
     absence.look(float("inf"), 1.0)
     away.clock[0] += 10_000
     peer.send(sender(), b"missed", b"missed")
-    missed_ms = now_ms()
     peer.pass_time(TTL_MS + 1000)
     assert peer.status().expired == 3
 
     for now in (ASKING_S + 10, ASKING_S + 20):
         meet(away, absence, peer, now)
-    assert (away.status().expired, away.stand.store.forgotten_ms(PARENT)) == (2, missed_ms)
+    assert (away.status().expired, away.stand.store.forgotten_ms(PARENT)) == (2, now_ms() + 1)
     assert away.work(1) == [b"both have it"]
     assert [(x.first, x.last, x.reason) for x in away.gaps] == [(1, 2, "expired")]
+
+
+@pytest.mark.parametrize("apart_ms", [TTL_MS + 1000, 3 * TTL_MS])
+@pytest.mark.parametrize("lost", [True, False], ids=["lost", "through-a-third"])
+def test_a_reader_that_stays_connected_learns_what_its_relay_has_missed(
+    works, monkeypatch, lost, apart_ms
+):
+    monkeypatch.setattr(horizon, "IDLE_INTERVAL_S", (0.01, 0.01))
+    away, peer, place, seen = works("away"), works("peer"), Place(), []
+    (absence := Absence(away.stand.store, now_ms)).look(0.0, 0.0)
+    absence.look(float("inf"), 1.0)
+    cut_ms = now_ms()
+
+    def read_until_new_message():
+        time.sleep(0.1)  # for notices of progress
+        away.send(sender(), b"new")
+        while not isinstance(event := next(events), Message):
+            seen.append(event)
+
+    with (
+        RelayClient(f"http://{away.stand.address}") as client,
+        closing(subscribe(client, Subscribe(namespaces=[PARENT]), place=place)) as events,
+    ):
+        assert isinstance(next(events), Live)
+        away.clock[0] += 10_000
+        signed = peer.send(sender(), b"at the peer")
+        if not lost:
+            copy(away, signed)
+            assert next(events).blob == b"at the peer"
+        peer.pass_time(apart_ms)
+        away.pass_time(0)
+        read_until_new_message()
+        assert place.complete_ms > cut_ms + TTL_MS
+        for now in (ASKING_S + 10, ASKING_S + 20):
+            meet(away, absence, peer, now)
+            read_until_new_message()
+        read_until_new_message()
+    missed = [each.since_ms <= cut_ms for each in seen if isinstance(each, Missed)]
+    assert (missed, bool(seen)) == ([True] * lost, lost)

@@ -195,7 +195,8 @@ class Streams:
     ) -> None:
         error = group.exceptions[0]
         if isinstance(error, GatewayError) and error.code == "gateway.busy":
-            await socket.close(CROWDED, f"gateway.busy: the stream has outgrown {error.where}")
+            why = f"the stream has outgrown {error.where}" if error.where else error.what
+            await socket.close(CROWDED, f"gateway.busy: {why}")
             return
         if isinstance(error, GatewayError) and error.code == IMPAIRED:
             await socket.close(CROWDED, f"{IMPAIRED}: {error.what}")

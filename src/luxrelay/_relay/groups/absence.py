@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -17,8 +17,11 @@ from typing import Final
 from luxrelay._relay.groups.exchange import MARKS_MAX, Frame, GroupOffer
 from luxrelay._relay.groups.runner import GroupRunner
 from luxrelay._relay.limits.threads import in_thread
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.errors import StoreError
 from luxrelay.store import RelayStore
+from luxrelay.store._horizons import DeletedMark, KnownLoss
 
 # ruff: noqa: SLF001  the marks are no part of the store's public interface
 
@@ -63,16 +66,31 @@ class Absence:
         """Ask the peer if that is due, and send it the losses that it has asked for."""
         if self._ask_at <= now and (since_ms := self._missed_ms(now)):
             marks = (await call(Frame(missed_ms=since_ms))).marks
-            self._ask_at, now_ms = now + AGAIN_S, self._clock_ms()
-            self._store._horizons.hear(
-                {k: min(x, now_ms) for k, x in marks.items() if x > since_ms}
-            )
+            self._ask_at = now + AGAIN_S
+            with suppress(StoreError):
+                await self._hear(marks, since_ms)
         since_ms, self._owed_since_ms = self._owed_since_ms, 0
         for runner in list(runners) if since_ms else ():
             if losses := runner.progress.losses_since(since_ms):
                 await call(Frame([runner.offer()._replace(losses=losses)]))
 
-    async def answer(self, missed_ms: int) -> dict[bytes, int]:
+    async def _hear(self, marks: Mapping[bytes, DeletedMark], since_ms: int) -> None:
+        lacked = await in_thread(partial(self._lacked, marks)) if marks else set()
+        now_ms = self._clock_ms()
+        times = {k: min(x.arrived_ms, now_ms) for k, x in marks.items() if x.arrived_ms > since_ms}
+        # Later than any progress that a reader has got, even within this millisecond.
+        self._store._horizons.hear(times, lacked, KnownLoss(now_ms + 1, since_ms))
+
+    def _lacked(self, marks: Mapping[bytes, DeletedMark]) -> set[bytes]:
+        """Return the keys of the marks whose message never came, not even through a third relay."""
+        return {
+            key
+            for key, (_, lane, last_seq) in marks.items()
+            if len(lane) == NAMESPACE_BYTES
+            and self._store.head(NamespaceId(lane)).latest_seq < last_seq
+        }
+
+    async def answer(self, missed_ms: int) -> dict[bytes, DeletedMark]:
         """Return the marks of what was deleted since a time; `send` is due for the losses."""
         self._owed_since_ms = missed_ms
         with suppress(StoreError):

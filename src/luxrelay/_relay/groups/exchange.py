@@ -39,6 +39,7 @@ from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import FrameError
+from luxrelay.store._horizons import DeletedMark
 from luxrelay.store._runs import ReleasedRun
 
 GROUPS: Final = "/lux/relay/groups/1.0.0"
@@ -55,7 +56,7 @@ FAILURES_MAX: Final = 512
 """Failed jobs of one group in a frame."""
 RETRIED_MAX: Final = 8192
 """Runs of retried dead letters in a frame."""
-MARKS_MAX: Final = 16_384
+MARKS_MAX: Final = 12_288
 """Marks of deleted lanes in a frame; the latest are sent."""
 _NUMBER_MAX: Final = 2**53
 _REASONS: Final = frozenset({"", "nak", "reject", "timeout", "disconnect"})
@@ -102,14 +103,14 @@ class Frame(NamedTuple):
     refused: bool = False
     retried: Sequence[RetriedRun] = ()
     missed_ms: int = 0
-    marks: Mapping[bytes, int] = {}
+    marks: Mapping[bytes, DeletedMark] = {}
 
 
 def encode(frame: Frame, now_ms: int = 0) -> bytes:
     """Return the bytes of a frame; waits are sent as what is left of them at ``now_ms``."""
     fields = frame._asdict() | {"groups": (_from_group(x, now_ms) for x in frame.groups)}
     fields["retried"] = (pb.RetriedLetters(**each._asdict()) for each in frame.retried)
-    fields["marks"] = (pb.DeletedMark(key=key, arrived_ms=x) for key, x in frame.marks.items())
+    fields["marks"] = (pb.DeletedMark(key=k, **x._asdict()) for k, x in frame.marks.items())
     return pb.GroupExchange(format=1, **fields).SerializeToString()
 
 
@@ -176,7 +177,7 @@ def decode(data: bytes, now_ms: int = 0) -> Frame:
         raise _malformed()
     groups = [_to_group(each, now_ms) for each in frame.groups]
     retried = list(map(_to_retried, frame.retried)) or ()
-    marks = {each.key: each.arrived_ms for each in frame.marks}
+    marks = {x.key: DeletedMark(x.arrived_ms, x.namespace_id, x.last_seq) for x in frame.marks}
     state = frame.last, frame.asks, frame.answers, frame.refused
     return Frame(groups, *state, retried, frame.missed_ms, marks)
 

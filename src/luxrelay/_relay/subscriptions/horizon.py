@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from luxrelay._model.requests import positions_max
 from luxrelay.bus import NamespaceId
 from luxrelay.store import RelayStore
+from luxrelay.store._horizons import KnownLoss
 
 INTERVAL_S: Final = 0.25, 10.0
 """The shortest and longest interval between checks of the horizon while messages flow."""
@@ -37,7 +38,7 @@ class StartTimes(NamedTuple):
 class Horizon:
     """The horizon of ``topics``, or of the topics that a pattern ``selects``."""
 
-    __slots__ = ("_confined", "_selects", "_store", "_topics")
+    __slots__ = ("_beginnings", "_confined", "_loss_at_start", "_selects", "_store", "_topics")
 
     def __init__(
         self,
@@ -49,6 +50,8 @@ class Horizon:
     ) -> None:
         self._store, self._selects, self._confined = store, selects, confined
         self._topics = topics
+        self._beginnings: Sequence[str] = ()
+        self._loss_at_start = KnownLoss()
 
     def _scopes(self) -> Iterable[NamespaceId | None]:
         if self._selects is None:
@@ -66,13 +69,24 @@ class Horizon:
         self, now_ms: int, ttl_ms: int, beginnings: Sequence[str] = ("",)
     ) -> StartTimes:
         """Return the times for topics that begin so, and live for ``ttl_ms`` at most."""
-        horizon_ms = self.at(now_ms)
+        self._beginnings = beginnings
+        self._loss_at_start, horizon_ms = self._last_loss(), self.at(now_ms)
         forgotten_ms = max(starmap(self._store.forgotten_ms, product(self._scopes(), beginnings)))
         if self._confined:
             rounded_ms = forgotten_ms + -forgotten_ms % _step_ms(now_ms - horizon_ms)
             forgotten_ms = max(horizon_ms, min(now_ms, rounded_ms))
         most = positions_max(self._store.config.listed_heads_max())
         return StartTimes(now_ms, horizon_ms, forgotten_ms, max(0, now_ms - ttl_ms), most)
+
+    def lost_since_ms(self) -> int:
+        """Return from when messages are lost that `start_times` did not know of; 0 if none are."""
+        loss = self._last_loss()
+        return loss.since_ms if loss > self._loss_at_start else 0
+
+    def _last_loss(self) -> KnownLoss:
+        last_loss = self._store._horizons.last_loss  # noqa: SLF001
+        losses = starmap(last_loss, product(self._scopes(), self._beginnings))
+        return max(losses, default=KnownLoss())
 
 
 def interval_s(span_ms: int, *, idle: bool = False) -> float:

@@ -56,6 +56,7 @@ from luxrelay._relay.subscriptions.values import (
 )
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
+from luxrelay.errors import GatewayError
 from luxrelay.store import NamespaceHead, RelayStore
 
 LANES_AT_ONCE: Final = 32, 256
@@ -183,6 +184,8 @@ class SubscriptionDriver:
         self._tick_at, self._busy_s = 0.0, 0.0
         self._quiet = False
         """Nothing has happened since the time of the last `Progress`."""
+        self._has_lost = False
+        """It ends after its next `Progress`, which goes back to before a loss."""
         self._wake, self._timer = trio.Event(), trio.CancelScope()
         self._asleep = False
         """`run` waits with nothing to send, and has not been woken."""
@@ -282,6 +285,13 @@ class SubscriptionDriver:
                 more = await self._send_late(wanted)
             await self._send_contested()
             await self._send()
+            if self._has_lost and state.progress is None:
+                # Clients compare their progress with the forgotten mark only when they resume.
+                raise GatewayError(
+                    "messages were deleted at a peer while this relay was apart from it",
+                    hint="resume the subscription",
+                    code="gateway.busy",
+                )
             await self._sleep()
 
     async def _tick(self) -> None:
@@ -304,6 +314,9 @@ class SubscriptionDriver:
         if not wanted:
             return None
         await self._settle()
+        if since_ms := self._horizon.lost_since_ms():
+            self._has_lost = True
+            return Progress(since_ms, 0)
         return Progress(now_ms, horizon_ms)
 
     def _end_quiet(self) -> None:

@@ -117,6 +117,7 @@ class SocketStream:
 
     async def receive(self) -> Sequence[StreamEvent]:
         """Send the request or a pong if one waits, then read once."""
+        self._session._raise_if_closed()  # noqa: SLF001
         await self._flush()
         before = self._session.progress
         found = self._session.receive(data := await self._line.receive_frames())
