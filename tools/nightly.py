@@ -123,6 +123,7 @@ PARTS: dict[str, Part] = {
         "SEEDS=1 'ARGS=--workloads scaling --faults zero-short,restart --seconds 40'",
     ),
     "history-ids": Part("history SEEDS=1-6 'ARGS=--workloads ids'", "SEEDS=1"),
+    "history-packs": Part("npm history SEEDS=1-6 'ARGS=--workloads packs'", "SEEDS=1"),
     "history-archive": Part(
         "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'", "SEEDS=1"
     ),

@@ -1,0 +1,47 @@
+"""Writes records in packs or plainly, or reads them from a position file or as a worker."""
+
+import time
+from itertools import count
+from pathlib import Path
+from random import Random
+
+from luxrelay import Client
+from luxrelay.errors import PublishError
+
+from .common import SETTINGS, asked_to_stop, relays, tell
+
+TOPIC = SETTINGS["topic"]
+
+
+def write():
+    name, run, pack = SETTINGS["name"], SETTINGS["run"], SETTINGS["pack"]
+    rng, numbers = Random(f"{SETTINGS['seed']} {name} {run}"), count(1)
+    with Client(relays(), key=Path(SETTINGS["home"], "key.pem"), replicas=2, pack=pack) as client:
+        while not asked_to_stop():
+            size = rng.choice((1, 30, 800) if pack else (2,))
+            words = [f"{name}.{run}.{next(numbers)}" for _ in range(size)]
+            try:
+                for word in words:  # one with an id is a plain message between two packs
+                    client.send(TOPIC, f"{word:100}", id=word if word.endswith("00") else None)
+                client.flush()
+            except PublishError as error:
+                tell("error", text=str(error)[:300])
+            else:
+                tell("acknowledged", words=words)
+            time.sleep(0.5)
+
+
+def read():
+    group = SETTINGS.get("group")
+    options = {"group": group} if group else {"position": Path(SETTINGS["files"], "position")}
+    with Client(relays()) as client, client.subscribe(TOPIC, **options) as reader:
+        tell("opened")
+        for message in reader:
+            words = [each.text.strip() for each in message.records]
+            tell("records", words=words, late=message.late or bool(group))
+            if group:
+                message.ack()
+
+
+if __name__ == "__main__":
+    write() if "pack" in SETTINGS else read()
