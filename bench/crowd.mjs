@@ -3,6 +3,7 @@ import { createHmac } from "node:crypto";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { WebSocket } from "../clients/js/node_modules/ws/wrapper.mjs";
 import { Client, connect } from "../clients/js/dist/index.js";
 
 const { relays, secret, clients } = JSON.parse(process.argv[2]);
@@ -11,22 +12,25 @@ const counts = { requests: 0, sockets: 0, closed: 0, frames: 0, events: 0, messa
 const room = (number) => `/bench/1/room-${number % ROOMS}`;
 let [joined, lines] = [0, 0];
 
+// With the option `webSocket` a client would give its first stream a socket of its own, so this counts in the library.
+const [send, known] = [WebSocket.prototype.send, new WeakSet()];
+WebSocket.prototype.send = function (...data) {
+  counts.frames++;
+  if (!known.has(this)) {
+    known.add(this.once("close", () => counts.closed++));
+    counts.sockets++;
+  }
+  return send.apply(this, data);
+};
+
 function client(number) {
   const claims = { iss: "bench", aud: "bench", sub: `user-${number}`, exp: Math.round(Date.now() / 1000) + 3000 };
   const parts = [{ alg: "HS256" }, { ...claims, scope: "read publish", topic_prefixes: ["/bench/"] }];
   const signed = parts.map((each) => Buffer.from(JSON.stringify(each)).toString("base64url")).join(".");
   const token = `${signed}.${createHmac("sha256", secret).update(signed).digest("base64url")}`;
   const listed = relays.map((_, place) => relays[(number + place) % relays.length]);
-  const webSocket = (url, protocols) => {
-    const socket = connect().webSocket(url, protocols);
-    const send = socket.send.bind(socket);
-    socket.send = (data) => (counts.frames++, send(data));
-    socket.addEventListener("close", () => counts.closed++);
-    counts.sockets++;
-    return socket;
-  };
   const counted = (url, init) => (counts.requests++, fetch(url, init));
-  return new Client(connect(listed, token, { connectMs: WAIT_MS, fetch: counted, webSocket }));
+  return new Client(connect(listed, token, { connectMs: WAIT_MS, fetch: counted }));
 }
 
 async function follow(reader, topic) {
