@@ -124,6 +124,7 @@ PARTS: dict[str, Part] = {
     ),
     "history-ids": Part("history SEEDS=1-6 'ARGS=--workloads ids'", "SEEDS=1"),
     "history-packs": Part("npm history SEEDS=1-6 'ARGS=--workloads packs'", "SEEDS=1"),
+    "history-erasure": Part("history SEEDS=1-4 'ARGS=--workloads erasure'", "SEEDS=1"),
     "history-archive": Part(
         "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'", "SEEDS=1"
     ),

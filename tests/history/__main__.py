@@ -92,7 +92,7 @@ def prepare(seed: int, folder: Path, options: argparse.Namespace) -> Run:
     run.turnover = options.turnover
     if options.release:
         cluster.relays[2].source = source_of(options.release)
-        cluster.relays[2].set("node", network_id=None)
+        cluster.relays[2].set("node", network_id=None, erase_keys=None)
     for relay in cluster.relays:
         relay.prelude = "".join(PRELUDES.get(each, "") for each in options.without)
     run.workloads = {name: module.WORKLOAD(run) for name, module in modules.items()}

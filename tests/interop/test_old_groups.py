@@ -18,7 +18,7 @@ def test_each_relay_serves_its_members_and_the_new_one_reports_the_split(tmp_pat
     with closing(Cluster(tmp_path / "cluster", [TOPIC])) as cluster:
         new, _, old = cluster.relays
         old.source = source_of("f31dd203")
-        old.set("node", network_id=None)
+        old.set("node", network_id=None, erase_keys=None)
         cluster.start()
 
         def is_split():

@@ -74,6 +74,7 @@ TYPED = {
     "docs/how-to/follow-many-topics.md": "manual/test_docs_commands.py",
     "docs/how-to/read-history.md": "manual/test_docs_commands.py",
     "docs/how-to/simulate.md": "manual/test_docs_commands.py",
+    "docs/how-to/erase.md": "manual/test_docs_commands.py",
     "docs/how-to/announce-blocks.md": "node/test_blocks.py",
     "docs/tutorial/three-relays.md": "cluster/test_cluster_init.py",
     "docs/tutorial/spark.md": "manual/test_spark_tutorial.py",

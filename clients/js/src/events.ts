@@ -17,6 +17,8 @@ export interface Gap {
   readonly topic?: string | undefined;
   /** No deleted message of the lane is dated later, if the relay has said so. */
   readonly newestMs?: number;
+  /** Beside the reason `evicted`: an operator has erased them. */
+  readonly erased?: boolean;
 }
 
 /** Returns whether the relay has deleted the messages of a gap. */

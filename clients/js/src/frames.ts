@@ -132,7 +132,8 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
       const gap = { type, lane: lane(), first: number("first"), last: number("last"), topic };
       if (frame["reason"] !== "expired") return { ...gap, reason: string(frame["reason"]) };
       // On the wire the reason stays "expired", because clients of earlier releases keep asking for any other.
-      return { ...gap, reason: frame["evicted"] === true ? "evicted" : "expired", newestMs: optional("newestMs") };
+      const reason = frame["evicted"] === true ? "evicted" : "expired";
+      return { ...gap, reason, newestMs: optional("newestMs"), ...(frame["erased"] === true && { erased: true }) };
     }
     case "waiting":
       return { type, lane: lane(), first: number("first"), last: number("last") };

@@ -31,7 +31,13 @@ export function judged(gap: JudgedGap, answers: readonly Answer[]): JudgedGap {
   if (answers.includes("deleted") && !answers.includes("lacking")) {
     return { ...gap, unconfirmed: answers.includes("silent") };
   }
-  return { ...gap, reason: "unanswered", evicted: gap.reason === "evicted", unconfirmed: true };
+  return {
+    ...gap,
+    ...(gap.erased && { erased: false }),
+    reason: "unanswered",
+    evicted: gap.reason === "evicted",
+    unconfirmed: true,
+  };
 }
 
 export class GapSearch {

@@ -213,7 +213,7 @@ class PublishReceipt(_message.Message):
     retry_after_ms: _builtins.int
     """the same message may be taken after so long; 0 = time alone changes nothing"""
     fate: _builtins.str
-    """stored, superseded, expired, thinned, evicted; empty = never stored, or not remembered"""
+    """stored, superseded, expired, thinned, evicted, erased; empty = never stored, or not remembered"""
     superseded_by: _builtins.bytes
     """content id of the message that has won its slot, 32 bytes"""
     def __init__(
@@ -832,6 +832,7 @@ class FollowedGap(_message.Message):
     EVICTED_FIELD_NUMBER: _builtins.int
     PARENT_ID_FIELD_NUMBER: _builtins.int
     NEWEST_MS_FIELD_NUMBER: _builtins.int
+    ERASED_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     first: _builtins.int
@@ -849,6 +850,8 @@ class FollowedGap(_message.Message):
     """the lane's topic, 20 bytes; empty from an older node"""
     newest_ms: _builtins.int
     """no deleted message of the lane is dated later; 0 if unknown"""
+    erased: _builtins.bool
+    """beside evicted: an operator has erased them"""
     def __init__(
         self,
         *,
@@ -861,10 +864,11 @@ class FollowedGap(_message.Message):
         evicted: _builtins.bool = ...,
         parent_id: _builtins.bytes = ...,
         newest_ms: _builtins.int = ...,
+        erased: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["coming", b"coming", "evicted", b"evicted", "expired", b"expired", "first", b"first", "last", b"last", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "parent_id", b"parent_id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coming", b"coming", "erased", b"erased", "evicted", b"evicted", "expired", b"expired", "first", b"first", "last", b"last", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "parent_id", b"parent_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

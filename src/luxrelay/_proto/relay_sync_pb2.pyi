@@ -490,6 +490,7 @@ class NamespaceHeadResponse(_message.Message):
     NEWEST_TIMESTAMP_FIELD_NUMBER: _builtins.int
     FLOOR_MS_FIELD_NUMBER: _builtins.int
     EVICTED_SEQ_FIELD_NUMBER: _builtins.int
+    ERASED_FIELD_NUMBER: _builtins.int
     earliest_seq: _builtins.int
     """0 when nothing is held"""
     contiguous_seq: _builtins.int
@@ -526,6 +527,10 @@ class NamespaceHeadResponse(_message.Message):
     def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceHeadResponse]:
         """ListHeads with batched: heads, and no other field"""
 
+    @_builtins.property
+    def erased(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """first and last sequence of each range that an operator has erased"""
+
     def __init__(
         self,
         *,
@@ -548,10 +553,11 @@ class NamespaceHeadResponse(_message.Message):
         newest_timestamp: _builtins.int = ...,
         floor_ms: _builtins.int = ...,
         evicted_seq: _builtins.int = ...,
+        erased: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "watermark", b"watermark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "batch", b"batch", "contiguous_seq", b"contiguous_seq", "earliest_seq", b"earliest_seq", "evicted_seq", b"evicted_seq", "finalized_seq", b"finalized_seq", "floor_ms", b"floor_ms", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "network", b"network", "newest_timestamp", b"newest_timestamp", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "batch", b"batch", "contiguous_seq", b"contiguous_seq", "earliest_seq", b"earliest_seq", "erased", b"erased", "evicted_seq", b"evicted_seq", "finalized_seq", b"finalized_seq", "floor_ms", b"floor_ms", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "network", b"network", "newest_timestamp", b"newest_timestamp", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__watermark: _TypeAlias = _typing.Literal["watermark"]  # noqa: Y015
     _WhichOneofArgType__watermark: _TypeAlias = _typing.Literal["_watermark", b"_watermark"]  # noqa: Y015

@@ -199,6 +199,11 @@ class CommitFeed:
                 if not found:
                     self._listeners.pop(each, None)
 
+    def forget_previews(self) -> None:
+        """Drop the remembered payloads, because one of them may be erased."""
+        with self._lock:
+            self._recent.clear()
+
     def since(self, seen: int) -> tuple[int, list[Preview]]:
         """Return the number of stored messages, and the newest ones after the first ``seen``."""
         with self._lock:

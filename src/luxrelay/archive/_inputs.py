@@ -33,7 +33,7 @@ from luxrelay.archive.tables._checkpoint import (
 from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables.batches import BatchWriter
 from luxrelay.archive.tables.commits import Run, Txn, append
-from luxrelay.archive.tables.delta import erased
+from luxrelay.archive.tables.delta import erased, erasure_orders
 from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position
 from luxrelay.archive.tables.root import Location, require_local
 from luxrelay.archive.upkeep.refetching import Retried, retry
@@ -118,7 +118,9 @@ class RelayInput:
             announce(self._surveyor)  # before the first read, so that nothing goes meanwhile
         position, planned_ms = _committed_position(folder.checkpoint)
         self._recorded = position if planned_ms else Position.parse(start or {}), planned_ms
-        return self._options() | ({} if start is None else {"startingOffsets": json.dumps(start)})
+        # Only an archive that has taken orders believes the relays that a message is erased.
+        options = self._options() | {"passErasures": str(bool(erasure_orders(folder))).lower()}
+        return options | ({} if start is None else {"startingOffsets": json.dumps(start)})
 
     def writer(self, folder: ArchiveFolder, rules: ArchiveRules) -> BatchWriter:
         """Return the writer of batches for the archive as it is now."""

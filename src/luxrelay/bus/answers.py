@@ -70,6 +70,8 @@ class Head:
     """On the sync port: no deleted message is dated later, Unix milliseconds; 0 if not known."""
     evicted_seq: int = field(default=0, compare=False)
     """On the sync port: the highest sequence that was deleted before it expired."""
+    erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
+    """On the sync port: the ranges of sequences that an operator has erased."""
 
     @property
     def newest_ms(self) -> int:
@@ -139,7 +141,7 @@ class Gap:
     """Why they are missing.
 
     - ``expired``: the relay has deleted them at the end of their time to live.
-    - ``evicted``: it has deleted them earlier, because a quota or its store was full.
+    - ``evicted``: it has deleted them earlier, because a quota or its store was full, or `erased`.
     - ``unanswered``: it has deleted them, but its archive or another relay may have them, and has
       not said otherwise.
     - ``coming``: a catch-up may still fetch them; they then arrive out of order.
@@ -154,6 +156,8 @@ class Gap:
     """The id of that topic; None if it is not known."""
     newest_ms: int = field(default=0, compare=False)
     """No deleted message of the lane is dated later, Unix milliseconds; 0 if it is not known."""
+    erased: bool = field(default=False, compare=False)
+    """Beside the reason ``evicted``: an operator has erased them."""
 
     @property
     def expired(self) -> bool:
@@ -174,6 +178,7 @@ class Gap:
         """Return it as JSON; what is not known is left out."""
         known = {
             "evicted": self.reason == "evicted",
+            "erased": self.erased,
             "parentId": self.parent_id and _hex(self.parent_id),
             "topic": self.topic,
             "newestMs": self.newest_ms,
@@ -199,6 +204,7 @@ class Gap:
             None if topic is None else str(topic),
             None if parent is None else NamespaceId(from_hex(parent)),
             int(value.get("newestMs", 0)),
+            reason == "expired" and value.get("erased") is True,
         )
 
 

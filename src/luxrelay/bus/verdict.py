@@ -106,6 +106,8 @@ class Code(IntEnum):
     """The policy needs a balance or identity that this relay cannot look up (LP-6410 §4)."""
     CATCHING_UP = 1215
     """The relay has just started, or is impaired, and has stored nothing; publish again."""
+    ERASED = 1216
+    """An operator's erasure order covers the message; do not sign it again."""
 
 
 class ExceededBudget(NamedTuple):
@@ -199,8 +201,8 @@ class Receipt(_Evidence):
     fate: str = ""
     """What has since happened to the message.
 
-    ``stored``, ``superseded``, ``expired``, ``thinned`` or ``evicted``. Empty if the relay never
-    stored it, does not remember it, or does not report this.
+    ``stored``, ``superseded``, ``expired``, ``thinned``, ``evicted`` or ``erased``. Empty if the
+    relay never stored it, does not remember it, or does not report this.
     """
     superseded_by: bytes = b""
     """Content id of the message that won its slot, 32 bytes; sign again at ``expected_seq``."""

@@ -55,7 +55,7 @@ def register(actions: SubParsers) -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     config = load_config(arguments.config, os.environ)
-    _require_owner(config)
+    require_owner(config)
     deadline, waits_for = Deadline(arguments.wait_s), ""
     try:
         finish_swap(config.data_dir / STORE_FOLDER)
@@ -90,7 +90,8 @@ def _run(arguments: argparse.Namespace) -> int:
     return 1 if waits_for else 0
 
 
-def _require_owner(config: NodeConfig) -> None:
+def require_owner(config: NodeConfig) -> None:
+    """Raise `UsageError` unless this process runs as the owner of the data folder."""
     with suppress(OSError):  # the repair says that there is no store
         if config.data_dir.stat().st_uid != os.geteuid():
             raise UsageError(

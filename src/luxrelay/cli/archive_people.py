@@ -44,7 +44,7 @@ def register_people(actions: SubParsers) -> None:
     erase = add_action(
         actions,
         "erase",
-        "permanently delete the messages of senders or of a namespace",
+        "permanently delete the messages of senders, of a namespace or of erasure orders",
         " --namespace HEX --yes",
         _erase,
     )
@@ -60,6 +60,16 @@ def register_people(actions: SubParsers) -> None:
     )
     what.add_argument(
         "--list", type=local_path, metavar="FILE", help="file with one --sender value per line"
+    )
+    what.add_argument(
+        "--orders", type=local_path, metavar="FILE", help="erasures.jsonl of a relay's data folder"
+    )
+    erase.add_argument(
+        "--signer",
+        action="append",
+        default=[],
+        metavar="HEX",
+        help="with --orders: a key of node.erase_keys; repeatable",
     )
     erase.add_argument("--dry-run", action="store_true", help="only count what would be deleted")
     erase.add_argument("--yes", action="store_true", help="confirm permanent deletion")
@@ -92,8 +102,12 @@ def _erase(arguments: argparse.Namespace) -> int:
     namespace, senders = None, []
     if arguments.namespace is not None:
         namespace = hex_bytes(arguments.namespace, 20, "--namespace")
-    else:
+    elif arguments.orders is None:
         senders = addresses_of(arguments.out, arguments.sender or _lines(arguments.list))
+    signers = [hex_bytes(each, None, "--signer") for each in arguments.signer]
+    if bool(signers) != (arguments.orders is not None):
+        hint = "give the key of node.erase_keys, so that no relay can forge an order"
+        raise UsageError("--orders and --signer belong together", where="--signer", hint=hint)
     if not (arguments.yes or arguments.dry_run):
         raise UsageError(
             "erasing cannot be undone", where="--yes", hint="confirm with --yes, or try --dry-run"
@@ -105,6 +119,8 @@ def _erase(arguments: argparse.Namespace) -> int:
             namespace_id=namespace,
             senders=senders,
             dry_run=arguments.dry_run,
+            orders=arguments.orders,
+            signers=signers,
         )
     more = {"senders": len(senders), "dryRun": arguments.dry_run, "runId": done.run_id}
     show(arguments, removed(done) | more)

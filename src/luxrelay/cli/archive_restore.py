@@ -16,6 +16,7 @@ from luxrelay.cli.archive_common import add_out, add_rules, rules_of, show
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.output import ProgressDisplay, printable
 from luxrelay.errors import ArchiveError, UsageError
+from luxrelay.node._erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import RelayStore
 from luxrelay.store.config import tool_config
@@ -122,6 +123,7 @@ def _restore(arguments: argparse.Namespace) -> int:
             raise UsageError(
                 "the store is not empty", where=str(arguments.store), hint="name a new folder"
             )
+        store.eraser.enforce(OrderFile(arguments.store.parent / ORDERS_FILE).orders())
         store.topic_rows.restore(reader.names(TOPICS).values())
         done = restore(
             reader,

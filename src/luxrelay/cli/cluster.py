@@ -43,6 +43,7 @@ from luxrelay.node._cluster.plan import (
     plan_relays,
 )
 from luxrelay.node._config.retention import bounds_text
+from luxrelay.node._erasure.order_file import ERASE_KEY_FILE
 from luxrelay.node.config import NodeConfig, load_config
 from luxrelay.node.folder import IDENTITY_FILE, peer_id_of
 
@@ -308,7 +309,8 @@ def _write_whole(
 
 
 def _write(plan: ClusterPlan, out: Path, lone: _LoneRelay | None) -> dict[str, str]:
-    peer_ids = {}
+    erase_key = read_or_create(out / ERASE_KEY_FILE).public_field
+    plan, peer_ids = replace(plan, erase_keys=[erase_key.hex()]), {}
     first, *others = (out / relay.name / KEYS_FOLDER for relay in plan.relays)
     if lone is not None:
         make_folder(first)
@@ -392,6 +394,7 @@ def _report(
     lines += ["  luxrelay context use cluster"]
     topic = [*plan.topics, *(re.sub(r"\*+", "first", x) for x in plan.patterns), "TOPIC"][0]
     lines += [f"  luxrelay pub {shlex.quote(topic)} hello --replicas 2"]
+    lines += [f"{out / ERASE_KEY_FILE} is for `luxrelay node erase`; keep it off the relays."]
     if plan.tls:
         lines += _cluster_certificates.spark_lines(spark)
         lines.append(

@@ -24,7 +24,9 @@ from luxrelay.cli.loading import lasting_imports
 from luxrelay.client.connection import Contexts, RelayContext, file_errors
 from luxrelay.errors import GatewayError, LuxRelayError, UsageError
 from luxrelay.gate import is_loopback
+from luxrelay.keyfile import read_or_create
 from luxrelay.node._config.retention import A_DAY, bounds_text
+from luxrelay.node._erasure.order_file import ERASE_KEY_FILE
 from luxrelay.node.config import NodeConfig, load_config, unknown_variables
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.store._topic_rules import TopicRule, TopicRules
@@ -117,7 +119,9 @@ def _run(arguments: argparse.Namespace) -> int:
     def read() -> NodeConfig:
         config = _with_every_name(_with_local_pages(load_config(path, os.environ)))
         network_id = config.network_id or _network_id(path.with_name(_NETWORK_ID_FILE))
-        return replace(config, kzg=config.kzg or "auto", network_id=network_id)
+        # Not in the file, which earlier versions must still read.
+        keys = config.erase_keys or (read_or_create(path.with_name(ERASE_KEY_FILE)).public_field,)
+        return replace(config, kzg=config.kzg or "auto", network_id=network_id, erase_keys=keys)
 
     config = read()
     if not config.gateway.listen:

@@ -1,4 +1,4 @@
-"""node init, id, check, run, repair and token: one relay from its configuration file."""
+"""node init, id, check, run, repair, erase and token: one relay from its configuration file."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay._relay.clock import wall_ms
-from luxrelay.cli import _node_repair, token
+from luxrelay.cli import _node_erase, _node_repair, token
 from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.loading import lasting_imports
 from luxrelay.cli.output import print_json, printable
@@ -85,6 +85,7 @@ def register(commands: SubParsers) -> None:
     )
     show.add_argument("--json", action="store_true", help="print JSON")
     _node_repair.register(actions)
+    _node_erase.register(actions)
     token.register(actions)
 
 

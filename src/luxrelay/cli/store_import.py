@@ -44,6 +44,7 @@ from luxrelay.cli._input import stdin_chunks
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import ProgressDisplay, print_json, printable
 from luxrelay.errors import InputError, LuxRelayError
+from luxrelay.node._erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore
 from luxrelay.store.config import tool_config
@@ -125,6 +126,7 @@ def _import(arguments: argparse.Namespace) -> int:
         with suppress(ValueError):  # a damaged line is reported with the others
             _check_version(parse_json(first), source)
         store = stack.enter_context(RelayStore.open(folder, tool_config(), now_ms=now_ms))
+        store.eraser.enforce(OrderFile(arguments.folder / ORDERS_FILE).orders())
         state = ImportedState(store, believed=arguments.with_state)
         names: list[object] = []
         found = proven(
@@ -178,6 +180,8 @@ def _import(arguments: argparse.Namespace) -> int:
             f"already present, {outcomes[PutOutcome.EXPIRED]:,} too old, "
             f"{outcomes[PutOutcome.LOST_SLOT]:,} from full slots, {refused.count:,} refused"
         )
+    if erased := outcomes[PutOutcome.ERASED]:
+        print(f"{erased:,} erased messages were left out", file=sys.stderr)
     if expired := outcomes[PutOutcome.EXPIRED]:
         hint = "to restore them, import into a new folder with a --ttl-hours that covers their age"
         print(f"{expired:,} messages have expired and were left out; {hint}", file=sys.stderr)

@@ -57,6 +57,9 @@ from luxrelay.node._catch_up.revocations import RevocationStreams
 from luxrelay.node._catch_up.side import CatchUpSide
 from luxrelay.node._catch_up.state import CatchUpState
 from luxrelay.node._certificates.in_use import Certificates
+from luxrelay.node._erasure.assembly import erasure_of
+from luxrelay.node._erasure.eraser import Eraser
+from luxrelay.node._erasure.streams import ErasureStreams
 from luxrelay.node._health.assembly import health_parts_of, network_health_of, start_problems
 from luxrelay.node._health.disk import DiskWatch
 from luxrelay.node._health.displacements import Displacements
@@ -115,6 +118,8 @@ class Parts:
     policy_streams: PolicyStreams
     revocations: Revocations
     revocation_streams: RevocationStreams
+    eraser: Eraser
+    erasure_streams: ErasureStreams
     hosted: HostedNamespaces
     names: TopicDirectory
     links: PeerLinks
@@ -216,6 +221,19 @@ def assemble(
     server = sync_server_of(base, client_ingest, subscriptions, replicas, blobs.uplink)
     streams = reconcile_streams_of(base, server)
 
+    refill = refill_of(
+        base,
+        first,
+        catch_up,
+        catch_up_due,
+        streams=streams,
+        policies=policy_streams,
+        links=links,
+        wanted=blobs.wanted,
+        rounds=rounds,
+    )
+    eraser, erasure_streams = erasure_of(base, feed, refill)
+
     parts = Parts(
         identity=identity,
         store=store,
@@ -250,17 +268,9 @@ def assemble(
         client_ingest=client_ingest,
         server=server,
         streams=streams,
-        refill=refill_of(
-            base,
-            first,
-            catch_up,
-            catch_up_due,
-            streams=streams,
-            policies=policy_streams,
-            links=links,
-            wanted=blobs.wanted,
-            rounds=rounds,
-        ),
+        refill=refill,
+        eraser=eraser,
+        erasure_streams=erasure_streams,
         health=checks.health,
         fitness=checks.fitness,
         peer_fitness=checks.peers,

@@ -26,6 +26,7 @@ from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus._topic_names import TopicNames
 from luxrelay.errors import CATALOGUE, KeyFileError, NodeError
 from luxrelay.keyfile import create_key_file, read_or_create
+from luxrelay.node._erasure.order_file import ORDERS_FILE, ORDERS_LOCK
 from luxrelay.store.durability.folder import MARKER, holds_no_store
 
 IDENTITY_FILE: Final = "identity.pem"
@@ -233,7 +234,9 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
         ) from error
     if IDENTITY_FILE in names:
         return f"{path} keeps its identity"
-    if names != {STORE_FOLDER}:  # a node makes all of its folder private, whoever's it is
+    if names - {ORDERS_FILE} != {
+        STORE_FOLDER
+    }:  # a node makes all of its folder private, whoever's it is
         return f"{path} holds other files and no {IDENTITY_FILE}: no node starts on it as it is"
     read_or_create(path / IDENTITY_FILE)
     DataFolder(path)
@@ -242,7 +245,7 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
 
 def _is_saved_state(folder: Path) -> bool:
     """Return whether a running relay has written a folder again after its data was deleted."""
-    if folder.name in {LANES_FILE, REVOKED_FILE, REVOKED_LOCK}:
+    if folder.name in {LANES_FILE, REVOKED_FILE, REVOKED_LOCK, ORDERS_FILE, ORDERS_LOCK}:
         return True
     suffixes = {GROUPS_FOLDER: (SUFFIX, DELETED_FILE), CHAINS_FOLDER: tuple(SUFFIXES)}
     if folder.name not in suffixes or not folder.is_dir():

@@ -349,10 +349,13 @@ class Node:
     ) -> None:
         modules = self._modules(folder, parts)
         parts.health.add(partial(lifecycle_problems, self._readiness, modules))
+        await parts.eraser.start()
         parts.fitness.look()  # before any port opens
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._faults.keep, "fitness", parts.fitness.keep)
             nursery.start_soon(self._faults.keep, "disk", parts.disk.keep)
+            nursery.start_soon(self._faults.keep, "erasure", parts.eraser.keep_sweeping)
+            nursery.start_soon(self._faults.keep, "erased files", parts.eraser.keep_purging)
             if self._config.gateway.listen:
                 nursery.start_soon(watch_tokens, self._tokens)
             await nursery.start(self._run_modules, modules)
@@ -393,11 +396,13 @@ class Node:
         async def gossip(ready: ReadyReport[None]) -> None:
             parts.streams.listen()
             parts.revocation_streams.listen()
+            parts.erasure_streams.listen()
             async with trio.open_nursery() as nursery:
                 with named("gossip", "listen"):
                     self._gossip = tuple(await nursery.start(parts.host.run))
                 await nursery.start(parts.driver.run)
                 nursery.start_soon(self._faults.keep, "revocations", parts.revocation_streams.run)
+                nursery.start_soon(self._faults.keep, "erasure orders", parts.erasure_streams.run)
                 await nursery.start(parts.replicas.links.run)
                 exchange = partial(parts.peer_fitness.run, partial(self._offered, parts))
                 nursery.start_soon(self._faults.keep, "peer fitness", exchange)
@@ -409,6 +414,8 @@ class Node:
                 ready.started(None)
 
         async def gateway(ready: ReadyReport[None]) -> None:
+            if parts.store.lanes:  # an empty store has nothing that was erased meanwhile
+                await parts.erasure_streams.wait_for_peers()
             relay = relay_of(self._config, parts, views, self._tokens)
             served = self._gateway = gateway_of(self._config, parts, views, relay)
             with parts.health.added(*health_checks_of(relay)):

@@ -20,6 +20,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.node._blobs.fetching import MissingBlobs
 from luxrelay.node._catch_up.policies import exchange_over_grpc
 from luxrelay.node._catch_up.sink import StoreSink
+from luxrelay.node._erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.node._parts.certificates import client_tls_of
 from luxrelay.node._parts.ingest import validator_of
 from luxrelay.node._parts.message_limits import make_guards
@@ -118,6 +119,7 @@ def offline_node(config: NodeConfig, clients: Sequence[RelaySyncClient]) -> Iter
     with ExitStack() as stack:
         store = RelayStore.open(folder.store, store_config_of(config), now_ms=wall_ms())
         stack.callback(store.close)
+        store.eraser.enforce(OrderFile(folder.path / ORDERS_FILE).orders())
         policies.attach(hosted_of(config))
         exchange_over_grpc(policies.store, clients)
         guards = make_guards(config, store, load_provider(config.provider), meters=None)

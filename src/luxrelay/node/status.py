@@ -135,6 +135,7 @@ def views_of(
             "store": _store_view(parts.store),
             "topics": parts.names.numbers(),
             "catch_up": catch_up,
+            "erasure": parts.erasure_streams.view(),
             "rounds": rounds.view(),
             "network_health": parts.network.view(),
             "blocks": parts.blobs.topics.blocks.view(),

@@ -1,4 +1,4 @@
-"""Records of the finished jobs that a queue has deleted above a lane's floor.
+"""Records of what was deleted above a lane's floor: a queue's finished jobs, and erased messages.
 
 The floor cannot pass an unfinished job, so what is deleted behind one needs a record. One row
 stands for a *run* of consecutive sequences, and neighbouring runs are joined. Between two runs lies
@@ -23,6 +23,7 @@ from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.seq_ranges import inside
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store._runs import ReleasedRun
@@ -76,7 +77,7 @@ class ReleasedRuns:
         while key := next(database.keys(layout.META, start, end), None):
             lane = layout.split_slot(key[len(_PREFIX) :])[0]
             start, state = layout.after(_PREFIX + lane), states.get(lane)
-            highest = state.latest if state is not None and state.messages else 0
+            highest = state.latest if state is not None and (state.messages or state.erased) else 0
             if highest:
                 self.lanes.add(lane)
             for above in database.keys(layout.META, layout.after(_key(lane, highest)), start):
@@ -133,7 +134,7 @@ class RunChanges:
                 return
             for run in runs:
                 self._delete(lane, run)
-                state.delete_to(run.last, run.newest_ms, evicted=True)
+                state.delete_to(run.last, run.newest_ms, evicted=not inside(state.erased, run.last))
         self._emptied.append(lane)
 
     def publish(self) -> None:

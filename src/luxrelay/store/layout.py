@@ -52,6 +52,8 @@ default               ``layout``                             version, u32
                       ``mark/``…, ``marked/``…               see `luxrelay.store._horizons`
                       ``hold/``…                             see `luxrelay.store._handoff`
                       ``released/``…                         see `luxrelay.store._released`
+                      ``erased/`` ‖ namespace (20)           first and last sequence (8 each) of
+                                                             each range that was erased
                       ``displaced``…                         see `luxrelay.store.displaced.rows`
 slice-indexed         no rows                                exists while the ``topics`` rows are
                                                              complete: `maintenance.topic_index`
@@ -73,6 +75,7 @@ Source: LP-6421 §1.2; decisions P5, P6, P9, P10, P11, P12, P38, J4, J6, J8; ADR
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 from hashlib import sha3_256
 from struct import Struct
@@ -121,6 +124,7 @@ MARK_PREFIX: Final = b"mark/"
 MARKED_PREFIX: Final = b"marked/"
 HOLD_PREFIX: Final = b"hold/"
 RELEASED_PREFIX: Final = b"released/"
+ERASED_PREFIX: Final = b"erased/"
 
 SLOT_BYTES: Final = c.NAMESPACE_BYTES + 8
 MESSAGE_KEY_BYTES: Final = SLOT_BYTES + c.HASH_BYTES
@@ -545,6 +549,18 @@ def decode_state(key: bytes, value: bytes, past: bytes | None = None) -> Namespa
         newest_ms=max(newest_ms, stamp),
         arrived_ms=arrived_ms,
     )
+
+
+def encode_ranges(ranges: Iterable[tuple[int, int]]) -> bytes:
+    """Return the value of an ``erased/`` row."""
+    return b"".join(_SPAN.pack(*each) for each in ranges)
+
+
+def decode_ranges(value: bytes) -> tuple[tuple[int, int], ...]:
+    """Return the ranges of an ``erased/`` row; raises `StoreError` (``store.corrupt``)."""
+    if len(value) % _SPAN.size:
+        raise _corrupt("a row of erased ranges", value)
+    return tuple(_SPAN.iter_unpack(value))
 
 
 def encode_share(share: SliceShare) -> bytes:

@@ -283,9 +283,12 @@ class Ledger:
 
 
 def read_state(database: Database, namespace: bytes, value: bytes) -> NamespaceState:
-    """Return the state of a ``namespaces`` or ``forgotten`` row, with its ``lane/`` row."""
+    """Return the state of a ``namespaces`` or ``forgotten`` row, with its other rows."""
     past = database.get(layout.META, layout.PAST_PREFIX + namespace)
-    return layout.decode_state(namespace, value, past)
+    state = layout.decode_state(namespace, value, past)
+    if erased := database.get(layout.META, layout.ERASED_PREFIX + namespace):
+        state.erased = layout.decode_ranges(erased)
+    return state
 
 
 def read_heads(

@@ -50,6 +50,8 @@ class PutOutcome(IntEnum):
     FULL = 4
     """The namespace's quota, `max_storage_bytes` or `namespaces_max` is reached, and no older
     message could be evicted for it."""
+    ERASED = 5
+    """An erasure order covers it."""
 
 
 class Fate(StrEnum):
@@ -64,6 +66,8 @@ class Fate(StrEnum):
     """It was deleted early, because its namespace keeps only a ratio of its messages."""
     EVICTED = "evicted"
     """It was evicted to free space."""
+    ERASED = "erased"
+    """An operator has erased it."""
 
 
 class MessageTrace(NamedTuple):

@@ -15,12 +15,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap, Head
+from luxrelay.bus.seq_ranges import inside, minus, union, within, without
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store._runs import HeldRuns
+
+ERASED_RANGES_MAX: Final = 1024
+"""Of one lane. Lower ones stay erased, but readers learn only that they were deleted."""
 
 
 @dataclass(slots=True, kw_only=True, unsafe_hash=True)
@@ -58,15 +63,23 @@ class NamespaceHead:
     """Highest sequence that was deleted before it expired; in a queue it may be above the floor."""
     newest_ms: int = field(default=0, compare=False)
     """The newest timestamp of any message, which need not be that of the latest."""
+    erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
+    """The ranges of sequences that an operator has erased."""
 
-    def deleted(self, after: int, last: int) -> list[Gap]:
-        """Return the gaps from above ``after`` to ``last``, which were all deleted."""
-        evicted = min(max(after, self.evicted_seq), last)
-        parts = (after + 1, evicted, "evicted"), (evicted + 1, last, "expired")
+    def deleted(self, after: int, last: int, run_ms: int | None = None) -> list[Gap]:
+        """Return the gaps from above ``after`` to ``last``, which were all deleted.
+
+        ``run_ms`` is the newest timestamp of a released run, if they are one.
+        """
+        erased = within(self.erased, after + 1, last)
+        others = minus([(after + 1, last)], erased) if after < last else []
+        evicted, newest_ms = (self.evicted_seq, self.floor_ms) if run_ms is None else (last, run_ms)
+        parts = [(*x, "evicted", True) for x in erased]
+        parts += [(*x, "evicted", False) for x in within(others, 1, evicted)]
+        parts += [(*x, "expired", False) for x in within(others, evicted + 1, last)]
         return [
-            Gap(self.namespace_id, first, end, reason, None, self.parent, self.floor_ms)
-            for first, end, reason in parts
-            if first <= end
+            Gap(self.namespace_id, first, end, reason, None, self.parent, newest_ms, is_erased)
+            for first, end, reason, is_erased in sorted(parts)
         ]
 
     def answer(self, watermark: int | None, window_start_ms: int = 0) -> Head:
@@ -117,6 +130,7 @@ class NamespaceState:
     arrived_ms: int = field(default=0, compare=False)
     """When the last message arrived, by this relay's clock. It is saved only once the lane has a
     floor; until then a restart puts the newest timestamp in its place."""
+    erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
 
     def copy(self) -> NamespaceState:
         """Return an independent copy."""
@@ -139,6 +153,7 @@ class NamespaceState:
             evicted=self.evicted,
             newest_ms=self.newest_ms,
             arrived_ms=self.arrived_ms,
+            erased=self.erased,
         )
 
     def holds(self, seq: int) -> bool:
@@ -155,10 +170,18 @@ class NamespaceState:
             self.runs.add(seq)
         else:
             self.gone = None
+        if self.erased and inside(self.erased, seq):
+            self.erased = tuple(without(self.erased, seq))
+
+    def mark_erased(self, ranges: Iterable[tuple[int, int]]) -> None:
+        """Record why some sequences are about to be released."""
+        self.erased = tuple(union(self.erased, ranges)[-ERASED_RANGES_MAX:])
 
     def stop_expecting(self, first: int, last: int) -> None:
-        """Count a range without messages as held, because a queue has released it."""
-        self.gone, self.evicted = None, max(self.evicted, last)
+        """Count a range without messages as held, because it was released or erased."""
+        self.gone = None
+        if not inside(self.erased, last):
+            self.evicted = max(self.evicted, last)
         if last > self.contiguous:
             self.runs.add_run(first, last)
             self.contiguous = self.runs.take_from(self.contiguous)
@@ -198,6 +221,7 @@ class NamespaceState:
         # saw them reported as expired would not accept them.
         self.floor = self.contiguous = seq - 1 if self.messages else 0
         self.evicted, self.gone = min(self.evicted, self.floor), None
+        self.erased = tuple(within(self.erased, 1, self.floor))
         if self.watermark is not None:
             self.watermark = min(self.watermark, self.floor)
         if not self.messages:
@@ -224,6 +248,7 @@ class NamespaceState:
             floor_ms=self.floor_ms,
             evicted_seq=self.evicted,
             newest_ms=self.newest_ms,
+            erased=self.erased,
         )
 
 

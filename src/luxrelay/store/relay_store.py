@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.finality import FinalityRow
@@ -42,6 +42,7 @@ from luxrelay.store.durability._recovery import Recovery
 from luxrelay.store.durability.folder import DATABASE, Folder
 from luxrelay.store.durability.marks import HighWaterMark, Loss, MarkWriter
 from luxrelay.store.durability.sync import Durable, PutReceipt
+from luxrelay.store.erasure.eraser import StoreEraser
 from luxrelay.store.ledger import Ledger, read_state
 from luxrelay.store.maintenance import _ttl, audit
 from luxrelay.store.maintenance._beside_writer import open_beside_writer
@@ -119,7 +120,8 @@ class RelayStore(StoreReading):
         self._rate = HitRate()
         self._rate_lock = threading.Lock()
         self._deleting = threading.Lock()
-        """Keeps `expire` from dropping a table that `make_room` rewrites."""
+        """Keeps `expire` from dropping a table that is being rewritten."""
+        self.eraser = StoreEraser(self._gate, lambda: (self._ledger, self._writer), self._deleting)
 
     def _start_marker(self) -> MarkWriter:
         interval_s = self.config.mark_interval_ms / 1000
@@ -332,6 +334,10 @@ class RelayStore(StoreReading):
             new = self._writer.record_losses(losses)
             self._make_durable()
         return new
+
+    def is_erased(self, header: MsgHeader, parent: NamespaceId) -> bool:
+        """Return whether an enforced erasure order covers a message; reads no disk."""
+        return self._writer.is_erased(header, parent, None)
 
     def why_full(self, message: IncomingMessage) -> str:
         """Explain which limit made a message FULL, with the numbers."""

@@ -18,7 +18,9 @@ from typing import Final
 from rocksdict import (
     AccessType,
     BlockBasedOptions,
+    BottommostLevelCompaction,
     Cache,
+    CompactOptions,
     DBCompressionType,
     Options,
     Rdict,
@@ -176,6 +178,11 @@ class RocksTable:
     def file_bytes(self) -> int:
         """Return the size of its files, deleted rows included."""
         return self.rows.property_int_value("rocksdb.live-sst-files-size") or 0
+
+    def has_deletions(self) -> bool:
+        """Return whether its files have a deleted row's marker, and so perhaps its value."""
+        properties = self.rows.property_value("rocksdb.aggregated-table-properties") or ""
+        return "# deletions=0;" not in properties
 
     def detach(self) -> None:
         """Nothing is read from the table any more; the last to do so frees its files."""
@@ -500,11 +507,20 @@ class Database:
             except Exception as error:
                 raise _ours(error, self._path) from error
 
-    def compact(self, table: RocksTable) -> None:
-        """Rewrite a table's files without its deleted rows; other threads run meanwhile."""
-        rows = table.rows
+    def compact(self, table: RocksTable, start: bytes = b"", stop: bytes = b"") -> None:
+        """Rewrite a table, or a range, without its deleted rows; other threads run meanwhile."""
+        rows, options = table.rows, CompactOptions()
+        # A file that is only moved to the last level would keep its markers.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
         try:
-            rows.compact_range(None, None)
+            rows.compact_range(start or None, stop or None, options)
+        except Exception as error:
+            raise _ours(error, self._path) from error
+
+    def live_files(self) -> set[str]:
+        """Return the names of the table files that belong to the present state."""
+        try:
+            return {Path(each["name"]).name for each in self._root.live_files()}
         except Exception as error:
             raise _ours(error, self._path) from error
 

@@ -9,6 +9,7 @@ Source: decisions P22, P25, P26, J6.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from luxrelay.bus import answers
@@ -60,6 +61,15 @@ def missing_up_to(own: PeerHead | None, gaps: Sequence[SeqRange], latest: int) -
     if latest > reached:
         holes.append(SeqRange(reached + 1, latest))
     return holes
+
+
+def without_erased_end(head: PeerHead) -> PeerHead:
+    """Return a head that ends below its last erased range, for which no catch-up should wait."""
+    if not (head.erased and head.erased[-1][0] <= head.latest_seq <= head.erased[-1][1]):
+        return head
+    last = head.erased[-1][0] - 1
+    contiguous = min(head.contiguous_seq, last)
+    return replace(head, latest_seq=last, contiguous_seq=contiguous, latest_header_hash=b"")
 
 
 def disagreements(heads: Mapping[str, PeerHead]) -> list[Disagreement]:

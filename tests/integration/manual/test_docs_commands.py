@@ -752,3 +752,18 @@ def _shows(page: str, metric: str) -> bool:
         return False
     found = re.search(rf"^{metric}(?:{{.*}})? ([0-9.]+)$", text, re.MULTILINE)
     return found is not None and float(found[1]) > 0
+
+
+@pytest.mark.long
+def test_how_to_erase(terminal: Terminal, eventually: Callable[..., Any]) -> None:
+    """The relay's commands, on the folder of `luxrelay dev`."""
+    order, look, _ = typed("docs/how-to/erase.md")
+    terminal.begin("luxrelay dev --port 0 --dir .")
+    eventually(lambda: "ready" in (terminal.folder / "log").read_text())
+    terminal.type("luxrelay pub /chat/1/room secret harmless")
+    secret = json.loads(terminal.type("luxrelay sub /chat/1/room --last 2 --count 1 --json"))
+
+    terminal.type(f"{order.replace('ID', secret['contentId'])} --yes")
+
+    assert "all relays have confirmed" in terminal.type(look)
+    assert terminal.type("luxrelay sub /chat/1/room --last 2 --count 1").split() == ["harmless"]

@@ -49,6 +49,9 @@ class Watched:
     store: RelayStore
     looks: list[bytes]
 
+    def is_erased(self, *_: Any) -> bool:
+        return False
+
     def has_payload(self, content_id: Any, *, sidecar: bool) -> bool:
         """Return what the store says."""
         self.looks.append(content_id)

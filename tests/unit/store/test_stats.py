@@ -30,6 +30,7 @@ def test_every_number_is_that_of_the_rows(
     assert stats.oldest_timestamp == min(row.timestamp for row in rows)
     assert stats.namespaces == 2
     assert stats.outcomes == {
+        PutOutcome.ERASED: 0,
         PutOutcome.STORED: 62,
         PutOutcome.DUPLICATE: 1,
         PutOutcome.LOST_SLOT: 0,

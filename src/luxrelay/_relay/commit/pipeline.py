@@ -23,7 +23,7 @@ from luxrelay._relay.commit.batch import NO_MESSAGES, Batch, Checked, Commit, Or
 from luxrelay._relay.commit.fees import FeeCollector
 from luxrelay._relay.commit.slot_guard import SlotGuard, SlotStore
 from luxrelay._relay.commit.tracing import Traces
-from luxrelay._relay.commit.validate import DUPLICATE, Validator
+from luxrelay._relay.commit.validate import DUPLICATE, ERASED, Validator
 from luxrelay._relay.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.fitness.rules import DISK_FULL
@@ -45,6 +45,7 @@ log = field_log(logging.getLogger("luxrelay.node.ingress"))
 _OUTCOMES: Final = {
     PutOutcome.STORED: ACCEPTED,
     PutOutcome.DUPLICATE: DUPLICATE,
+    PutOutcome.ERASED: ERASED,
     PutOutcome.LOST_SLOT: ignore(Code.CONTENTION, "another message has won the slot"),
     PutOutcome.EXPIRED: ignore(Code.EXPIRED, "the message is past its time to live"),
 }

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from luxrelay._relay.commit.batch import Commit
 from luxrelay._relay.commit.receipt_cache import ReceiptCache
-from luxrelay._relay.commit.validate import DUPLICATE
+from luxrelay._relay.commit.validate import DUPLICATE, ERASED
 from luxrelay.bus import (
     Code,
     ContentId,
@@ -32,6 +32,7 @@ _GONE: Final = {
     Fate.EXPIRED: (Code.EXPIRED, "its time to live is over"),
     Fate.THINNED: (Code.EXPIRED, "it was deleted early because its namespace is thinned"),
     Fate.EVICTED: (Code.STORE_FULL, "it was evicted for newer messages; peers may still have it"),
+    Fate.ERASED: (Code.ERASED, "an operator has erased it"),
 }
 """Code and reason of the receipt of a message that is no longer stored."""
 _WRONG_SEQUENCE: Final = frozenset({Code.CONTENTION, Code.SEQUENCE_GAP})
@@ -41,6 +42,9 @@ _STORED: Final = Fate.STORED.value
 
 class ReceiptStore(Protocol):
     """What receipts need of a store."""
+
+    def is_erased(self, header: MsgHeader, parent: NamespaceId) -> bool:
+        """Return True when an erasure order covers a message."""
 
     def fate(self, trace: MessageTrace, now_ms: int) -> tuple[Fate, bytes]:
         """Return what has become of a message, and the content id that superseded it."""
@@ -85,6 +89,9 @@ class ReceiptIssuer:
             if (topic := commit.batch.parents[row]) not in peers and verdict.accepted:
                 peers[topic] = linked(topic)
             receipt = self._receipt(header, verdict, peers[topic] if verdict.accepted else 0)
+            # Whatever else is wrong with it: for its age or its slot a sender would sign it again.
+            if not receipt.stored and self._store.is_erased(header, topic):
+                receipt = self._receipt(header, ERASED, 0)
             receipts.append(self.cache.note(receipt, MessageTrace.of(header, commit.at_ms)))
         return receipts
 

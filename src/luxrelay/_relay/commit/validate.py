@@ -72,6 +72,11 @@ from luxrelay.bus.verdict import ignore, reject
 from luxrelay.store import RelayStore
 
 DUPLICATE: Final = ignore(Code.DUPLICATE, "the message is stored already (LP-6421 §3.2)")
+ERASED: Final = ignore(
+    Code.ERASED,
+    "an operator has erased the messages up to a time that includes this one's timestamp; if it is "
+    "a new message, check the sender's clock",
+)
 UNSIGNED_SIDECAR: Final = ignore(
     Code.SIDECAR_INVALID,
     "this network's signatures leave out the reference to a TFHE sidecar, so any relay could swap "

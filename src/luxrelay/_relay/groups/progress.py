@@ -117,6 +117,7 @@ class LaneProgress:
 
     def lose(self, gone: SeqRanges, head: NamespaceHead) -> list[Gap]:
         """Record sequences as deleted; return the gaps of those that were never finished."""
+        gone = minus(gone, head.erased)  # an erased job counts as finished
         self.lost = _bounded(self.lost, gone)
         # A lane that the store had forgotten goes on with a hole, and the floor passes that hole
         # with the first message above it. Nothing shows that the hole was ever a job.

@@ -122,7 +122,7 @@ class GroupRunner:
             is_queue=is_queue,
         )
         self.saver = Saver(file, self._waiting, self._to_save, self._on_saved)
-        self._store_id = saved.store_id
+        self._store_id, self._erasures_seen = saved.store_id, parts.store.eraser.changes
         self._unchecked_since: int | None = saved.checked_ms
         """Since when notices may be missing, Unix milliseconds; None after the comparison."""
         self._search = False
@@ -266,6 +266,8 @@ class GroupRunner:
     def step(self) -> None:
         """Deliver what can be delivered, and wake the tasks that have something to do."""
         state, now = self._state, trio.current_time()
+        if self._erasures_seen != self._parts.store.eraser.changes:
+            self._close_erased(now)
         # Two relays that both deliver would repeat each other's work.
         hands_over = now < self._handover_until and self._peers.members(self.record.key)
         if waits := bool(self._members) and (hands_over or not self._may_deliver()):
@@ -285,6 +287,15 @@ class GroupRunner:
                 self._timer.deadline = wake_at
         if self._next_use() is not None:
             self._work_due.set()
+
+    def _close_erased(self, now: float) -> None:
+        """End the erased jobs in memory; those on disk are never read again."""
+        eraser, jobs = self._parts.store.eraser, self._state.jobs
+        if not self._store_lock.locked():  # a read that is under way may bring more of them
+            self._erasures_seen, self._expiry_at = eraser.changes, now
+        for job in list(jobs.values()):
+            if eraser.orders.covers(job.message.header, self._topic, job.message.blob):
+                jobs.close(job.content_id, now)
 
     def _tell_peers(self) -> None:
         state = self._state

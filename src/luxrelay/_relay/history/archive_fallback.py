@@ -19,12 +19,15 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, Literal, TypeVar, get_args
 
+from luxrelay._relay.history.erased_filter import ErasedFilter
 from luxrelay._relay.log import field_log
 from luxrelay.bus import MsgHeader, kzg_available, sender_address, sha3_commitment, verify_headers
 from luxrelay.bus import constants as c
+from luxrelay.bus._erasure import Erasures
 from luxrelay.bus._kzg_blob import claims, proves, unverifiable
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import (
@@ -45,6 +48,8 @@ QUIET_S: Final = 10.0
 """Time for which an archive that failed is not asked, seconds."""
 SLOTS_MAX: Final = 16
 """Slots asked for at once."""
+_ERASED_PAGES_MAX: Final = 64
+"""Pages of nothing but erased messages that one call reads past."""
 
 Call = Literal["page", "descending", "search", "slots", "blob"]
 Outcome = Literal["answered", "failed", "quiet"]
@@ -79,6 +84,7 @@ class OlderMessages:
         network: Name of a network whose signatures are bound; empty for LP-6411's own.
         config: How long it may take to answer.
         clock: Monotonic seconds.
+        erasures: What is not served, although the archive may still have it.
 
     """
 
@@ -90,9 +96,11 @@ class OlderMessages:
         network: str = "",
         config: SyncClientConfig = PATIENCE,
         clock: Callable[[], float] = time.monotonic,
+        erasures: Erasures | None = None,
     ) -> None:
         self._client = RelaySyncClient(address, config=config, tls=tls)
         self._network = network
+        self._erased = ErasedFilter(erasures or Erasures(), self._client)
         self._clock = clock
         self._lock = threading.Lock()
         self._quiet_until: dict[Call, float] = {}
@@ -128,7 +136,24 @@ class OlderMessages:
 
         """
         span = span_below(query, earliest_seq)
-        return None if span is None else self._ask("page", lambda: self._before(query, *span))
+        if span is None:
+            return None
+        return self._ask("page", lambda: self._unerased(query, lambda x: self._before(x, *span)))
+
+    def _unerased(
+        self, query: NamespaceQuery, read: Callable[[NamespaceQuery], OlderPage | None]
+    ) -> OlderPage | None:
+        """Return the first page that has a message which is not erased, without the erased ones."""
+        for _ in range(_ERASED_PAGES_MAX):
+            if (page := read(query)) is None:
+                return None
+            if kept := self._erased.without_erased(page.messages):
+                return replace(page, messages=kept)
+            if not page.has_more:
+                return None
+            from_time = max(query.from_time, self._erased.lane_until_ms(page.messages[-1]) + 1)
+            query = replace(query, cursor=page.next_cursor, from_time=from_time)
+        raise self._away("it still has many erased messages; give it the erasure orders")
 
     def _before(self, query: NamespaceQuery, from_seq: int, to_seq: int) -> OlderPage | None:
         # A cursor from below the beginning says nothing; an archive would refuse it.
@@ -168,7 +193,8 @@ class OlderMessages:
             SyncUnreachableError: it does not answer, or knows no such order.
 
         """
-        return self._ask("descending", lambda: self._descending(query, to_seq, known=known))
+        read = partial(self._descending, to_seq=to_seq, known=known)
+        return self._ask("descending", lambda: self._unerased(query, read))
 
     def _descending(self, query: NamespaceQuery, to_seq: int, *, known: bool) -> OlderPage | None:
         began = int.from_bytes(query.cursor[:8], "big")
@@ -235,9 +261,8 @@ class OlderMessages:
             last = place
         if page.next_cursor and last and _follows(query, last, page.next_cursor):
             raise self._bad("a search that goes on before its end")
-        return IndexPage(
-            messages=messages, has_more=bool(page.next_cursor), next_cursor=page.next_cursor
-        )
+        kept, more = self._erased.without_erased(messages), bool(page.next_cursor)
+        return IndexPage(messages=kept, has_more=more, next_cursor=page.next_cursor)
 
     def slots(self, ids: Sequence[bytes]) -> list[StoredMessage]:
         """Return the archived candidates of slots.
@@ -252,14 +277,15 @@ class OlderMessages:
         assert len(ids) <= SLOTS_MAX
 
         def ask() -> list[StoredMessage]:
-            return self._verified(
-                self._client.get_messages(ids, deadline_s=self._client.config.page_s)[0]
-            )
+            found = self._client.get_messages(ids, deadline_s=self._client.config.page_s)[0]
+            return self._erased.without_erased(self._verified(found))
 
         return self._ask("slots", ask)
 
-    def blob(self, commitment: bytes) -> bytes | None:
+    def blob(self, commitment: bytes, has_header: Callable[[], bool] = bool) -> bytes | None:
         """Return the archived blob of a commitment; None without one.
+
+        ``has_header`` says whether a stored message refers to it.
 
         Raises:
             SyncUnreachableError: it does not answer.
@@ -277,7 +303,7 @@ class OlderMessages:
                 raise self._bad("a blob of another commitment")
             return blob
 
-        return self._ask("blob", ask)
+        return self._ask("blob", ask) if self._erased.allows(commitment) or has_header() else None
 
     def _ask(self, call: Call, work: Callable[[], _Answer]) -> _Answer:
         if self._clock() < self._quiet_until.get(call, float("-inf")):

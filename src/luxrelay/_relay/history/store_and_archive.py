@@ -312,9 +312,13 @@ class StoreAndArchive:
         if self._older is None:
             return None
         try:
-            return await self._aside.run(partial(self._older.blob, commitment))
+            has_header = partial(self._has_header, commitment)
+            return await self._aside.run(partial(self._older.blob, commitment, has_header))
         except SyncUnreachableError:
             return None
+
+    def _has_header(self, commitment: bytes) -> bool:
+        return bool(self._store.blob_namespaces(commitment))
 
     async def replay(self, query: NamespaceQuery, page: QueryPage, head: NamespaceHead) -> ReadPage:
         """Return a subscriber's page: what the archive has below the store's, then the store's.

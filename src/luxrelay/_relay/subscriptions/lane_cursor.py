@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from luxrelay._relay.subscriptions.gaps import ReportedGaps
 from luxrelay._relay.subscriptions.lane_table import LaneHead
@@ -94,9 +94,9 @@ class LaneCursor:
         gaps = self._skip_to_floor(page, last)
         run = self.next_released(page)
         if run is not None and run.first <= self.position + 1 <= last:
-            gap = self.skip_to(min(run.last, last), "evicted")
+            after, gap = self.position, self.skip_to(min(run.last, last), "evicted")
             self.newest_ms = max(self.newest_ms, run.newest_ms)
-            gaps.append(replace(gap, newest_ms=run.newest_ms))
+            gaps += page.head.deleted(after, gap.last, run.newest_ms) if page.head else [gap]
         return gaps
 
     def next_released(self, page: ReadPage) -> ReleasedRun | None:

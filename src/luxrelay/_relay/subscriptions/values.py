@@ -138,13 +138,15 @@ class ReadPage(NamedTuple):
     expired_seq: int = 0
     """In a merged read: the highest sequence that was skipped as expired."""
     released: Sequence[ReleasedRun] = ()
-    """In a merged read: what a queue has deleted among the page's sequences, above the floor."""
+    """What was erased, and in a merged read what a queue has deleted, above the floor."""
 
     @classmethod
     def of(cls, page: QueryPage, head: NamespaceHead) -> ReadPage:
         """Convert a page of the store; ``head`` must have been read after it."""
         latest_seq = max(head.latest_seq, head.floor)
-        return cls(page.messages, page.next_cursor, head.floor, latest_seq=latest_seq, head=head)
+        erased = [ReleasedRun(*each, 0) for each in head.erased]
+        fields = page.messages, page.next_cursor, head.floor
+        return cls(*fields, latest_seq=latest_seq, head=head, released=erased)
 
 
 class MergedPages(NamedTuple):

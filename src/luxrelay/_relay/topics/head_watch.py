@@ -28,6 +28,7 @@ from luxrelay._relay.topics.listing import selected
 from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus.seq_ranges import inside
 
 PAGE_LANES: Final = 1000
 """Lanes that one step of a listing looks at, and that are kept between two reports."""
@@ -93,11 +94,24 @@ class HeadWatch:
                 return list(changed.values()), ""
             self._listing, self._needs_listing = self._list(), False
         listing = self._listing
-        page = await self._work.wait_and_run(lambda: list(islice(listing, PAGE_LANES)))
+        page = await self._work.wait_and_run(
+            lambda: list(map(self._stored, islice(listing, PAGE_LANES)))
+        )
         if len(page) == PAGE_LANES:
             return list(filter(None, page)), ""
         self._listing = None
         return list(filter(None, page)), self._cursors.seal(self._position)
+
+    def _stored(self, head: ReportedHead | None) -> ReportedHead | None:
+        """Replace an erased head by the message before it, because readers ask for proof."""
+        store = self._parts.store
+        if head is None or not store.eraser.orders.count:
+            return head
+        lane, topic, seq, _ = head
+        if not inside(store.head(lane).erased, seq):
+            return head
+        before = store.predecessor(lane, seq)
+        return None if before is None else ReportedHead(lane, topic, *before)
 
     def _list(self) -> Iterator[ReportedHead | None]:
         """Yield the changed lanes, and None for each other step, so that a page is bounded."""

@@ -55,12 +55,13 @@ from luxrelay.archive.rows.schema import (
 )
 from luxrelay.bus import Code, MsgHeader, check_sidecar, sender_address, verify_headers
 from luxrelay.bus import constants as c
+from luxrelay.bus._erasure import LETTER_MARK, Erasures
 from luxrelay.bus._signatures import verify_signatures
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.schemes import SCHEMES
 from luxrelay.bus.structure import structure_verdict
 from luxrelay.bus.structure_batch import HASHES, decode_columns
-from luxrelay.errors import BusArgumentError
+from luxrelay.errors import BusArgumentError, HeaderError
 
 KEPT_MAX: Final = 4096
 """Addresses and lanes remembered from batch to batch; a key has 2,593 bytes at most."""
@@ -111,9 +112,8 @@ def check_batch(batch: pa.RecordBatch, rules: ArchiveRules | None = None) -> pa.
     columns["parent_id"] = _parents(batch.column("parent"), columns)
     columns |= {name: batch.column(name) for name in _KEPT_AS_READ}
     columns["served_seq"] = seqs = batch.column("seq")
-    if rules is not None and rules.erased:
-        gone = [claimed_sender(header) in rules.erased for header in _values(heads.headers)]
-        erased = np.array([*gone, False])[heads.places]
+    if rules is not None and (rules.erased or rules._erasures.count):  # noqa: SLF001
+        erased = _erased(batch, heads, columns["parent_id"], code, rules)
         # A forged row must not claim a sequence: it would hide the gap of a real message.
         columns["served_seq"] = _if_any(erased & (code > 0), pa.scalar(None, pa.int64()), seqs)
         code[erased] = CODE_ERASED
@@ -125,6 +125,33 @@ def check_batch(batch: pa.RecordBatch, rules: ArchiveRules | None = None) -> pa.
         [_as(columns[field.name], field.type) for field in _CHECKED_SCHEMA],
         schema=_CHECKED_SCHEMA,
     )
+
+
+def _erased(
+    batch: pa.RecordBatch, heads: _Heads, parents: pa.Array, code: np.ndarray, rules: ArchiveRules
+) -> np.ndarray:
+    """Return which rows are erased; ``parents`` has the topics that the headers prove."""
+    gone = [claimed_sender(header) in rules.erased for header in _values(heads.headers)]
+    erased: np.ndarray = np.array([*gone, False])[heads.places]
+    erasures, blobs = rules._erasures, batch.column("blob")  # noqa: SLF001
+    letters = _bools(pc.starts_with(blobs, LETTER_MARK).fill_null(fill_value=False))
+    # Decoding each header would be slow, so only possible matches are looked at.
+    times = pc.binary_slice(batch.column("header"), c.OFFSET_TIMESTAMP, c.OFFSET_COMMITMENT)
+    edge = pa.scalar(erasures.dated_until_ms.to_bytes(8), times.type)
+    early = _bools(pc.less_equal(times, edge).fill_null(fill_value=False))
+    for row in np.flatnonzero((letters | early) & ~erased & (heads.places >= 0)).tolist():
+        parent = (batch.column("parent") if code[row] else parents)[row].as_py()
+        blob = blobs[row].as_py() if letters[row] else None
+        erased[row] = is_erased(erasures, batch.column("header")[row].as_py(), parent, blob)
+    return erased
+
+
+def is_erased(erasures: Erasures, header: bytes, parent: bytes | None, blob: bytes | None) -> bool:
+    """Return whether a row is erased; one whose header is broken is no message of anybody."""
+    try:
+        return erasures.covers(MsgHeader.decode(bytes(header)), bytes(parent or b""), blob)
+    except HeaderError:
+        return False
 
 
 _KEPT_AS_READ: Final = ("relay", "header", "received_at", "expires_at", "finality")

@@ -24,6 +24,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from luxrelay.bus import Code, MsgHeader, NamespaceId, lane
+from luxrelay.bus._erasure import Erasures
 from luxrelay.bus._validity import UNKNOWN_POLICY, PolicyHistory, judge, judge_fee
 from luxrelay.bus.authorization import Access, authorize_write
 from luxrelay.bus.constants import NAMESPACE_BYTES
@@ -34,7 +35,7 @@ from luxrelay.bus.signed_policy import SignedPolicy
 CODE_EPHEMERAL: Final = -2
 """``CHECKED.code`` of a valid message that is never archived because its class is Ephemeral."""
 CODE_ERASED: Final = -3
-"""``CHECKED.code`` of a row, valid or not, whose header has the key of an erased sender."""
+"""``CHECKED.code`` of a row, valid or not, that is erased."""
 PASSED_CODES: Final = (CODE_EPHEMERAL, CODE_ERASED)
 """Rows with these codes are not archived; the table ``passed`` keeps only their sequences."""
 REMEMBERED_MAX: Final = 65_536
@@ -91,6 +92,8 @@ class ArchiveRules:
     """Relays that may have versions which the registry lacks, each with the reason."""
     _histories: dict[NamespaceId, PolicyHistory] = field(default_factory=dict)
     """Histories that include the relays' documents; they take precedence over the registry."""
+    _erasures: Erasures = field(default_factory=Erasures, compare=False)
+    """All that is erased, with its dead letters; filled in like ``erased``."""
 
     @classmethod
     def of(

@@ -291,7 +291,7 @@ REJECTS: Final = Table(
 
 PASSED: Final = Table(
     "passed",
-    "A range of sequences that were read and are not archived: Ephemeral, or of an erased sender.",
+    "A range of sequences that were read and are not archived: Ephemeral, or erased.",
     (
         Column("namespace_id", ColumnKind.BINARY, "namespace, 20 bytes", required=True),
         Column("first", ColumnKind.LONG, "lowest sequence", required=True),
@@ -482,6 +482,17 @@ ERASED_SENDERS: Final = Table(
     key=("sender_address",),
 )
 
+ERASURES: Final = Table(
+    "erasures",
+    "An erasure order: its messages and their dead letters are deleted and never archived again.",
+    (
+        Column("scope", ColumnKind.STRING, "message, lane, topic or sender", required=True),
+        Column("target", ColumnKind.BINARY, "its id or address", required=True),
+        Column("until_ms", ColumnKind.LONG, "latest timestamp that it covers, ms", required=True),
+    ),
+    key=("scope", "target", "until_ms"),
+)
+
 RUNS: Final = Table(
     "runs",
     "The record of one command that changed a table; its commits carry its id.",
@@ -531,6 +542,7 @@ TABLES: Final = (
     FINALITY,
     RETIRED,
     ERASED_SENDERS,
+    ERASURES,
     RUNS,
     TOPICS,
     PEOPLE,

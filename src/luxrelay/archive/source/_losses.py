@@ -1,10 +1,12 @@
-"""The errors of a read whose messages no relay serves."""
+"""The errors of a read whose messages no relay serves, and which of those were erased."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
 from luxrelay.archive.source.offsets import Span, lane_text
+from luxrelay.bus.answers import Head
+from luxrelay.bus.seq_ranges import minus, union, within
 from luxrelay.errors import (
     ArchiveError,
     SyncUnreachableError,
@@ -18,6 +20,7 @@ def data_loss(
     evicted: int = 0,
     *,
     at_least: bool = False,
+    erased: int = 0,
 ) -> ArchiveError:
     """Return the error for ranges that no relay still has; ``topics`` has names by lane."""
     first = lost[0]
@@ -25,12 +28,22 @@ def data_loss(
     namespaces = len({span.namespace for span in lost})
     silent = f"; {', '.join(down)} did not answer and may still have them" if down else ""
     early = f"; {evicted} were evicted because a quota or a store was full" if evicted else ""
+    if erased:
+        early += f"; {erased} were erased, which passErasures or `archive erase --orders` accepts"
     return ArchiveError(
         f"{messages} messages in {namespaces} namespaces were deleted from the relays before the "
         f"archive read them, the first are sequences {first.first} to {first.last}{early}{silent}",
         where=f"namespace {lane_text(first.namespace, topics)}",
         code="archive.data_loss",
     )
+
+
+def erased_parts(span: Span, heads: Sequence[Head]) -> list[Span]:
+    """Return what of a span is erased at some relay, and at all whose lane reaches that far."""
+    found = within(union(*(head.erased for head in heads)), span.first, span.last)
+    for head in heads if found else ():
+        found = minus(found, minus([(0, head.latest_seq)], head.erased))
+    return [Span(span.namespace, *each) for each in found]
 
 
 def held_back(spans: Sequence[Span], down: Sequence[str]) -> SyncUnreachableError:

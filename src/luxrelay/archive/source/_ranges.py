@@ -59,7 +59,10 @@ def readable(
         for span in spans
     }
     lenient = frozenset(name for name, how in stands.items() if how is not Newness.KNOWN)
-    unheld, expired = lost_spans(spans, reach), expired_spans(spans, reach)
+    erased = survey.erased(spans)
+    passed = erased if options.pass_erasures else []
+    wanted = beside(spans, passed) if passed else spans
+    unheld, expired = lost_spans(wanted, reach), expired_spans(wanted, reach)
     reached = [Span(name, 1, reach[name.hex()].last) for name in stands if name.hex() in reach]
     ahead = beside(unheld, reached)
     holes = beside(unheld, [*expired, *ahead])
@@ -70,14 +73,16 @@ def readable(
         # A read that waits for absent relays does not call lost what they may still have.
         if survey.down and (not too_late or options.outage_ms):
             raise held_back(lost, survey.down)
-        evicted = sum(span.size for span in survey.evicted(too_late))
-        raise data_loss(lost, survey.down, survey.names_of(lost), evicted)
+        evicted = sum(span.size for span in beside(survey.evicted(too_late), erased))
+        ordered = sum(span.size for span in survey.erased(too_late))
+        raise data_loss(lost, survey.down, survey.names_of(lost), evicted, erased=ordered)
     added = {name for name, how in stands.items() if how is Newness.ADDED}
     expired_owed = [span for span in expired if span.namespace not in added]
     holes_owed = [span for span in holes if span.namespace not in added]
     log = logging.getLogger("luxrelay.archive")
     early, topics = survey.evicted(expired_owed), survey.names_of([*expired_owed, *holes_owed])
-    for how, some in (("expired", beside(expired_owed, early)), ("evicted", early)):
+    causes = {"expired": beside(expired_owed, early), "evicted": beside(early, erased)}
+    for how, some in (causes | {"erased": erased}).items():
         if some:
             log.warning(
                 "source luxrelay: %s before they were read: %s", how, described(some, topics)
@@ -88,5 +93,5 @@ def readable(
         )
     # An added namespace begins at the first message that a task finds.
     owed = (x._replace(first=x.last + 1) if x.namespace in added else x for x in spans)
-    planned = Planned(tuple(owed), sum(span.size for span in expired_owed))
-    return Readable(beside(spans, [*expired, *holes]), lenient, planned)
+    planned = Planned(tuple(owed), sum(span.size for span in expired_owed), passed=tuple(passed))
+    return Readable(beside(wanted, [*expired, *holes]), lenient, planned)

@@ -25,11 +25,12 @@ from typing import Final, NamedTuple, Self
 import pyarrow as pa
 
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._losses import data_loss, held_back
+from luxrelay.archive.source._losses import data_loss, erased_parts, held_back
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._raw_rows import BATCH_BYTES, RawRows
 from luxrelay.archive.source.offsets import (
     Span,
+    beside,
     described,
     joined,
 )
@@ -427,10 +428,17 @@ class _Readers:
             raise fault or SyncUnreachableError("no relay is left to try", where=", ".join(down))
         if down and not answer.passed and (fault or strict):
             raise fault or held_back([Span(name, *hole) for hole in holes], down)
-        if strict and name not in self._lenient and (lost := answer.forgotten()):
+        if strict and name not in self._lenient and (lost := self._unexcused(answer.forgotten())):
             if down and self._options.outage_ms:
                 raise fault or held_back(lost, down)
             raise fault or data_loss(lost, down, self._topics)
+
+    def _unexcused(self, lost: list[Span]) -> list[Span]:
+        """Leave out what was erased since the plan was made, if the options allow that."""
+        if not (lost and self._options.pass_erasures) or self._down:
+            return lost
+        heads = [client.get_head(lost[0].namespace) for client in self._clients.values()]
+        return beside(lost, (part for span in lost for part in erased_parts(span, heads)))
 
 
 def _without(served: Served, headers: set[bytes] | None) -> Served:

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._listing import Listing
+from luxrelay.archive.source._losses import erased_parts
 from luxrelay.archive.source.offsets import Reach, Span, union_reach
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import SURVEY_THREADS
@@ -73,6 +74,13 @@ class Survey(NamedTuple):
             if (evicted := min((x.evicted_seq for x in having), default=0)) >= first:
                 found.append(Span(name, first, min(last, evicted)))
         return found
+
+    def erased(self, spans: Sequence[Span]) -> list[Span]:
+        """Return what of some spans is erased; a relay that is down may still have them."""
+        heads = {} if self.down else self.by_lane({span.namespace.hex() for span in spans})
+        return [
+            x for span in spans for x in erased_parts(span, heads.get(span.namespace.hex(), ()))
+        ]
 
     def names_of(self, spans: Iterable[Span]) -> dict[bytes, str]:
         """Return the known names of the topics of some spans, by lane."""

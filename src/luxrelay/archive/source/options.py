@@ -134,6 +134,8 @@ class SourceOptions:
     """``handoff``: the reader sets holds and watermarks, as `ingest` may."""
     starting_position: Position = field(default_factory=Position)
     """The dates, restarts and horizon of a stream's offset in ``startingOffsets``."""
+    pass_erasures: bool = False
+    """``passErasures``: with ``failOnDataLoss``, go on where the relays have erased messages."""
     ending_position: Position = field(default_factory=Position)
     """The same of ``endingOffsets``."""
     include_attributes: bool = False
@@ -404,6 +406,7 @@ _TABLE: Final = (
     ("heads", _ChoiceOption("heads", ("contiguous", "latest"))),
     ("holePatienceMs", _Number("hole_patience_ms", PATIENCE_MAX_MS)),
     ("failOnDataLoss", _Flag("fail_on_data_loss")),
+    ("passErasures", _Flag("pass_erasures")),
     ("numPartitions", _Number("partitions", PARTITIONS_MAX)),
     ("timeoutMs", _Number("timeout_ms", TIMEOUT_MAX_MS, TIMEOUT_MIN_MS)),
     ("outageTimeoutMs", _Number("outage_ms", OUTAGE_MAX_MS, 0)),

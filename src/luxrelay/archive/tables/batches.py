@@ -39,7 +39,7 @@ from luxrelay.archive.tables._checkpoint import may_repeat
 from luxrelay.archive.tables._copies import merge_messages, without_copies
 from luxrelay.archive.tables._staging import Note, StagingTask, notes_in, stage_of
 from luxrelay.archive.tables.commits import WRITING, Txn, append, configured, spark_errors
-from luxrelay.archive.tables.delta import erased_senders, txn_version
+from luxrelay.archive.tables.delta import erased_senders, erasures, txn_version
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import names_in, remove_folder
 from luxrelay.errors import LuxRelayError
@@ -132,7 +132,9 @@ class BatchWriter:
         """The tables and settings with which its batches are written."""
         return BatchTables(
             folder=self.folder,
-            rules=replace(self.rules, erased=erased_senders(self.folder)),
+            rules=replace(
+                self.rules, erased=erased_senders(self.folder), _erasures=erasures(self.folder)
+            ),
             barred=tuple(self.barred),
             again=self.again,
             several=self.several,

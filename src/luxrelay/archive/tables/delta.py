@@ -22,6 +22,7 @@ from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.rows.schema import (
     ERASED,
     ERASED_SENDERS,
+    ERASURES,
     MESSAGES,
     RETIRED,
     TABLES,
@@ -33,6 +34,8 @@ from luxrelay.archive.tables._committer import Committer
 from luxrelay.archive.tables._scan import TableScan
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.archive.tables.root import S3Path, delta_options, remedy
+from luxrelay.bus._erasure import Erasures, Order, OrderScope
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.errors import ArchiveError
 
 if TYPE_CHECKING:
@@ -232,6 +235,21 @@ def erased(folder: ArchiveFolder) -> list[bytes]:
 def erased_senders(folder: ArchiveFolder) -> frozenset[bytes]:
     """Return the addresses of the senders that were erased."""
     return frozenset(row["sender_address"] for row in all_rows(folder, ERASED_SENDERS))
+
+
+def erasure_orders(folder: ArchiveFolder) -> list[Order]:
+    """Return the erasure orders that the archive has taken."""
+    return [
+        Order(OrderScope(x["scope"]), x["target"], x["until_ms"])
+        for x in all_rows(folder, ERASURES)
+    ]
+
+
+def erasures(folder: ArchiveFolder) -> Erasures:
+    """Return all that is erased: by orders, and the senders and namespaces that are for ever."""
+    senders = (Order(OrderScope.SENDER, each, MAX_U64) for each in erased_senders(folder))
+    lanes = (Order(OrderScope.LANE, each, MAX_U64) for each in erased(folder))
+    return Erasures([*erasure_orders(folder), *senders, *lanes])
 
 
 def rows_of(folder: ArchiveFolder, table: Table, names: Collection[bytes] | None) -> list[Row]:

@@ -25,6 +25,7 @@ import re
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
@@ -38,6 +39,7 @@ from luxrelay.archive.rows.schema import (
     CONTENTION,
     ERASED,
     ERASED_SENDERS,
+    ERASURES,
     FINALITY,
     GAPS,
     MAX_I64,
@@ -82,6 +84,9 @@ from luxrelay.archive.tables.derived import refresh
 from luxrelay.archive.tables.folder import reaching
 from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
 from luxrelay.archive.tables.root import Root, files_below
+from luxrelay.archive.upkeep._erased_rows import ErasedRows, signed_orders
+from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
@@ -282,11 +287,13 @@ def erase(
     senders: Collection[bytes] = (),
     dry_run: bool = False,
     now_ms: int | None = None,
+    orders: Path | None = None,
+    signers: Collection[bytes] = (),
 ) -> RetainReport:
-    """Delete a namespace or senders from every table and from the disk; never archive them again.
+    """Delete messages from every table and from the disk, and never archive them again.
 
-    Older versions of the tables cannot be read afterwards. May run again after a crash. The table
-    ``runs`` gets a receipt.
+    The dead letters that hold copies of them go too. Older versions of the tables cannot be read
+    afterwards. May run again after a crash. The table ``runs`` gets a receipt.
 
     Args:
         session: A running Spark.
@@ -296,26 +303,31 @@ def erase(
             namespaces that they share with others, and their names.
         dry_run: Count, and change no row.
         now_ms: The time, Unix milliseconds; the clock's when not given.
+        orders: A relay's file of erasure orders. Each covers messages up to its own time.
+        signers: The key fields of which one must have signed each order.
 
     Raises:
         ArchiveArgumentError: a value is out of range.
         ArchiveError: ``archive.foreign``, ``archive.busy``, or ``archive.failed``.
     """
     named = [] if namespace_id is None else [namespace_id]
-    if {len(each) for each in (*named, *senders)} != {20} or len(senders) > SENDERS_MAX:
+    given = [] if orders is None else signed_orders(orders, signers)
+    sizes = {len(each) for each in (*named, *senders)}
+    if (sizes != {20} and (sizes or orders is None)) or len(senders) > SENDERS_MAX:
         raise ArchiveArgumentError(
             f"name a namespace or 1 to {SENDERS_MAX:,} addresses, of 20 bytes each", where="erase"
         )
     began = time.monotonic()
     with running(session.spark, out, "erase", now_ms=now_ms) as run:
         drain(run)  # staged files are in no table, and have headers and rejected payloads
-        erasure = _Erasure(run, named, frozenset(senders))
+        erasure = _Erasure(run, named, frozenset(senders), given)
         found = erasure.count()
         if not dry_run:
             _require_deletable(run)
             run.details |= found | {
                 "namespace_id": None if namespace_id is None else namespace_id.hex(),
                 "senders": sorted(each.hex() for each in senders),
+                "orders": len(given),
             }
             run.announce()  # first: after a crash the rows are not to be counted
             erasure.bar()
@@ -325,10 +337,12 @@ def erase(
 
 
 class _Erasure:
-    """The rows of some namespaces and senders, in all tables."""
+    """The rows of some namespaces, senders and orders, in all tables."""
 
-    def __init__(self, run: Run, namespaces: list[bytes], senders: frozenset[bytes]) -> None:
-        self._run, self._senders = run, senders
+    def __init__(
+        self, run: Run, namespaces: list[bytes], senders: frozenset[bytes], orders: list[Order]
+    ) -> None:
+        self._run, self._senders, self._orders = run, senders, orders
         self._theirs = among("sender_address", senders)
         self._whole = [*namespaces, *(self._lanes() if senders else ())]
         self._inside = among("namespace_id", self._whole)
@@ -339,8 +353,11 @@ class _Erasure:
             among(NAMED, self._gone),  # a broken row may name it here alone
             among(_KEY_IN_HEADER, self._keys() if senders else ()),
         )
-        self._served = " OR ".join(served)
-        self._messages = f"{self._inside} OR {self._theirs}"
+        lasting = [Order(OrderScope.SENDER, each, MAX_U64) for each in senders]
+        lasting += [Order(OrderScope.LANE, each, MAX_U64) for each in self._gone]
+        self._single = ErasedRows(run, orders, lasting)
+        self._served = " OR ".join([*served, self._single.rejected])
+        self._messages = f"{self._inside} OR {self._theirs} OR {self._single.messages}"
 
     def _rows(self, table: Table) -> DataFrame:
         return read_table(self._run.spark, self._run.folder, table)
@@ -365,6 +382,8 @@ class _Erasure:
         """Return how much there is, by the names of `RetainReport`."""
         namespaces, messages = _count(self._run, MESSAGES, self._messages)
         others = sum(_count(self._run, each, self._served)[1] for each in (SERVED, REJECTS))
+        if (served := self._single.served()) is not None:
+            others += served.where(f"({self._served}) IS NOT TRUE").count()
         return {"messages": messages, "others": others, "namespaces": namespaces}
 
     def bar(self) -> None:
@@ -375,16 +394,24 @@ class _Erasure:
         known, whole = all_rows(run.folder, RETIRED), {"up_to": MAX_I64, "cause": ERASED}
         rows = ({"namespace_id": name, "retired_at": now, **whole} for name in self._whole)
         change_rows(run, RETIRED, known, [*known, *rows])
-        if self._senders:
-            shared = self._rows(MESSAGES).where(f"{self._theirs} AND NOT {self._inside}")
-            slots = shared.select("namespace_id", "seq").collect()
-            ranges = merged(PassedRow(bytes(name), seq, seq, now) for name, seq in slots)
+        known = all_rows(run.folder, ERASURES)
+        rows = (
+            {"scope": x.scope.value, "target": x.target, "until_ms": x.until_ms}
+            for x in self._orders
+        )
+        change_rows(run, ERASURES, known, [*known, *rows])
+        shared = self._rows(MESSAGES).where(f"({self._messages}) AND NOT {self._inside}")
+        slots = shared.select("namespace_id", "seq").toLocalIterator()
+        if ranges := merged(PassedRow(bytes(name), seq, seq, now) for name, seq in slots):
             known = all_rows(run.folder, PASSED)
             change_rows(run, PASSED, known, [*map(asdict, ranges), *known])
 
     def delete(self) -> None:
         """Delete the rows, and every file that held them."""
         run = self._run
+        if (served := self._single.served()) is not None:
+            keys = served.select(*SERVED.key).distinct()
+            merge(keys, run.folder, SERVED, (), "WHEN MATCHED THEN DELETE")
         _delete_messages(run, self._messages)
         for table in (SERVED, REJECTS):
             _delete(run, table, self._served)

@@ -102,7 +102,7 @@ def restore(
     restarted = restarts_of(reader._folder)  # noqa: SLF001
     read = refused = 0
     for name in reader.namespaces() if namespaces is None else namespaces:
-        losers = reader.contended_losers(name)
+        losers, erased = reader.contended_losers(name), set[bytes]()
         for page in _pages(reader, name):
             read += len(page)
             good = checked_messages(page, rules)
@@ -113,11 +113,13 @@ def restore(
                 good = kept
             if stay_ms:
                 good = _lasting(good, page, stay_ms)
-            for outcome in target.put_many(good, now_ms):
+            for message, outcome in zip(good, target.put_many(good, now_ms), strict=True):
                 counts[outcome] += 1
+                if outcome is PutOutcome.ERASED:
+                    erased.add(message.header.content_id)
             if progress is not None:
                 progress(read)
-        tree.xor_batch([x for x in reader.content_ids(name) if x not in losers])
+        tree.xor_batch([x for x in reader.content_ids(name) if x not in losers and x not in erased])
     return RestoreReport(
         read=read,
         stored=counts[PutOutcome.STORED] + counts[PutOutcome.DUPLICATE],

@@ -15,7 +15,7 @@ import logging
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
 import pyarrow as pa
@@ -23,7 +23,7 @@ import pyarrow as pa
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.rows.schema import MAX_I64, PASSED
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.source._arrivals import arrivals
 from luxrelay.archive.source._contests import Contests, Offer
@@ -41,14 +41,15 @@ from luxrelay.archive.tables._account import (
     note_late_starts,
     recount,
     restarts_of,
+    settle_account,
 )
 from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables.batches import BatchWriter
-from luxrelay.archive.tables.commits import Run, running
-from luxrelay.archive.tables.delta import erased
+from luxrelay.archive.tables.commits import Run, change_rows, running
+from luxrelay.archive.tables.delta import erased, erasure_orders
 from luxrelay.archive.tables.derived import refresh
 from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position
-from luxrelay.archive.tables.missing_reasons import rejected_spans
+from luxrelay.archive.tables.missing_reasons import PassedRow, rejected_spans
 from luxrelay.archive.tables.root import Root
 from luxrelay.archive.upkeep._contested import unarchived
 from luxrelay.errors import ArchiveError, LuxRelayError, SyncUnreachableError
@@ -142,6 +143,10 @@ def retry(
         with step("asking for the gaps"):
             survey = surveyor.survey()
             if not survey.down and note_late_starts(run, gaps, survey.reach):
+                gaps = fillable_gaps(run.folder)
+            if erasure_orders(run.folder) and (gone := survey.erased([x.span for x in gaps])):
+                change_rows(run, PASSED, (), (asdict(PassedRow(*x, run.now_ms)) for x in gone))
+                settle_account(run)
                 gaps = fillable_gaps(run.folder)
             if spans := [gap.span for gap in gaps]:
                 evicted = survey.evicted(expired_spans(spans, survey.reach))

@@ -25,6 +25,7 @@ from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
+from luxrelay.archive.tables.delta import erasures
 from luxrelay.archive.upkeep.comparison import Archived, RelayComparison, compare
 from luxrelay.archive.upkeep.recovery import checked_messages
 from luxrelay.errors import ArchiveError
@@ -103,7 +104,7 @@ def verify(
         reader=reader,
         reaches={reach.namespace_id: reach for reach in reaches},
         retired=reader.retired(),
-        rules=replace(rules, erased=reader.erased_senders()),
+        rules=replace(rules, erased=reader.erased_senders(), _erasures=erasures(reader._folder)),  # noqa: SLF001
         now_ms=int(time.time() * 1000) if now_ms is None else now_ms,
     )
     for relay in options.relays:

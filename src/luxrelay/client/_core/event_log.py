@@ -33,6 +33,7 @@ def describe(event: Event, topic: str = "") -> str:  # noqa: C901  one case for 
             words += " luxrelay[kzg]"
         case Gap(lane, first, last, reason):
             why = _EVICTED if reason == "evicted" else _escaped(reason)
+            why = "erased by an operator" if event.erased else why
             words = f"gap in lane {_short(lane)}: {first} to {last}, {why}"
         case Missed(since_ms):
             moment = datetime.fromtimestamp(min(since_ms, _TIME_MAX_MS) // 1000, UTC)

@@ -131,6 +131,10 @@ class MissingBlobs:
         for wanted in self._wanted.take(left, self._clock_ms()) if left > 0 else ():
             if stopping.is_set():
                 break
+            if self._store.is_erased(wanted.header, wanted.parent):
+                content = wanted.header.content_id
+                self._wanted.arrived(wanted.commitment, content, sidecar=wanted.sidecar)
+                continue
             if self._settled(wanted) or self._copied(wanted):
                 continue
             if self._wanted.coming(wanted.commitment):

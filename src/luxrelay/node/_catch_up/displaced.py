@@ -34,7 +34,7 @@ PAGES_MAX: Final = 2048
 """Pages from one peer in one round; a full list has about half as many."""
 AGAIN_MS: Final = 30_000
 """When a list is read from its start, because a message of it could not be taken yet."""
-_SETTLED: Final = frozenset({Code.CONTENTION, Code.DUPLICATE, Code.EXPIRED})
+_SETTLED: Final = frozenset({Code.CONTENTION, Code.DUPLICATE, Code.ERASED, Code.EXPIRED})
 
 
 @dataclass(slots=True)

@@ -29,6 +29,7 @@ _DECLINED: Final = frozenset(
     {
         Code.STORE_FULL,
         Code.EXPIRED,
+        Code.ERASED,
         Code.INVALID_NAMESPACE,
         Code.POLICY_VIOLATION,
         Code.FEE_TOO_LOW,

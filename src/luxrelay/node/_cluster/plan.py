@@ -135,6 +135,7 @@ class ClusterPlan:
     """Those of the topics that are queues, with their groups."""
     patterns: Sequence[str] = ()
     in_containers: bool = False
+    erase_keys: Sequence[str] = ()
 
     def url(self, relay: PlannedRelay) -> str:
         """Return the address of a relay's gateway."""
@@ -161,7 +162,7 @@ class ClusterPlan:
         files = {"tls_certificate": CERTIFICATE_FILE, "tls_key": CERTIFICATE_KEY_FILE}
         mutual = {**files, "tls_client_ca": AUTHORITY_FILE, "tls_peer_ca": AUTHORITY_FILE}
         node = {"name": relay.name, "network": self.network, "network_id": self.network_id}
-        yield "[node]", node | own["node"]
+        yield "[node]", node | own["node"] | {"erase_keys": list(self.erase_keys)}
         yield "[store]", dict(A_DAY)
         gossip = [f"{each.gossip_address()}/p2p/{peer_ids[each.name]}" for each in others]
         yield "[gossip]", own["gossip"] | {"peers": gossip}

@@ -72,6 +72,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
         prepaid_issuers=_key_fields(values["fees.prepaid_issuers"], document, "fees"),
         provider=build(ProviderConfig, folder=base),
         finality_signers=signers,
+        erase_keys=_key_fields(values["node.erase_keys"], document, "node"),
         gateway=_gateway(values, document, base),
         channel=build(
             ChannelSection,

@@ -216,6 +216,11 @@ class NodeConfig:
         5_000, key="finality.refresh_ms", unit="milliseconds", low=100, high=86_400_000
     )
     """Interval between checks of the file."""
+    erase_keys: tuple[bytes, ...] = setting(
+        (), key="node.erase_keys", unit="hex", check=list_of(KEY_FIELD, 64)
+    )
+    """Public key fields whose erasure orders this relay obeys; `luxrelay cluster init` makes one.
+    Give all relays the same, and keep a replaced key listed for the orders that it has signed."""
     gateway: GatewayConfig
     channel: ChannelSection = field(default_factory=ChannelSection)
     namespaces: tuple[NamespaceEntry, ...]

@@ -354,7 +354,7 @@ def judged(
     """
     taken, refused = 0, Counter[str]()
     for (origin, kind, code), count in verdicts.items():
-        if origin not in _PEER_ORIGINS or code is Code.DUPLICATE:
+        if origin not in _PEER_ORIGINS or code in {Code.DUPLICATE, Code.ERASED}:
             continue
         if kind is VerdictKind.ACCEPT:
             taken += count

@@ -23,6 +23,7 @@ from luxrelay.bus import (
     VerdictKind,
     topic_namespace,
 )
+from luxrelay.bus.seq_ranges import inside
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import PeerId
@@ -42,6 +43,7 @@ _SETTLED: Final = frozenset(
     {
         Code.CONTENTION,
         Code.DUPLICATE,
+        Code.ERASED,
         Code.EXPIRED,
         # Only a restart changes these, and a comparison follows it.
         Code.UNSUPPORTED_COMMITMENT,
@@ -250,6 +252,8 @@ class Receiver:
         # One that is newer than all that was deleted is of a lane that has begun again.
         if entry.seq > head.floor or entry.timestamp > (head.floor_ms or head.newest_ms):
             return True
+        if entry.timestamp <= head.floor_ms and inside(head.erased, entry.seq):
+            return False
         # What was evicted here would only evict something else.
         return store.keeps_older(entry.lane, entry.parent)
 

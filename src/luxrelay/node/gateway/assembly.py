@@ -24,6 +24,7 @@ from luxrelay._relay.parts import BannedPeer, GroupPeers, PeerControl, RelayPart
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.topics.hosted import HostedNamespace
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._erasure import Erasures
 from luxrelay.errors import AddressError
 from luxrelay.gossip import NodeRole, PeerId
 from luxrelay.net import GossipDriver
@@ -59,7 +60,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         identity=node.identity,
         groups_folder=config.data_dir / GROUPS_FOLDER,
         blob=node.catch_up.blobs.get,
-        older=older_of(config, node.certificates),
+        older=older_of(config, node.certificates, node.store.eraser.orders),
         net=node.driver.stats,
         explain=partial(_explain, node.driver),
         status=views.status,
@@ -127,12 +128,16 @@ def _key_file_problems(trouble: Callable[[], str]) -> list[Problem]:
     )
 
 
-def older_of(config: NodeConfig, certificates: Certificates) -> OlderMessages | None:
+def older_of(
+    config: NodeConfig, certificates: Certificates, erasures: Erasures
+) -> OlderMessages | None:
     """Return the archive that a configuration names; None without one."""
     if not config.gateway.archive:
         return None
     network = config.network if config.signing == "bound" else ""
-    return OlderMessages(config.gateway.archive, tls=certificates.peers, network=network)
+    return OlderMessages(
+        config.gateway.archive, tls=certificates.peers, network=network, erasures=erasures
+    )
 
 
 def _block_calls(config: NodeConfig, node: Parts) -> BlockCalls:

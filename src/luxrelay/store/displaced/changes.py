@@ -67,6 +67,11 @@ class DisplacedChanges:
             if (read := watermark(record.namespace_id)) is None or last <= read:
                 self._gone[key_of(record)] = record
 
+    def erase(self, content_ids: Iterable[ContentId]) -> None:
+        """Delete some messages, without a record of their loss."""
+        for entry in filter(None, map(self._index.message, content_ids)):
+            self._remove(entry)
+
     def stage(self, batch: RowBatch, store_bytes_max: int) -> None:
         """Apply the limits and put the rows into a batch."""
         if self._rows:

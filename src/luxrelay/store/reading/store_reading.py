@@ -379,6 +379,8 @@ class StoreReading:
             if entry is not None:
                 served = layout.decode_content(entry)[2] > now_ms
                 return (Fate.STORED if served else Fate.EXPIRED), b""
+            if inside(self._ledger.head(trace.namespace_id).erased, trace.seq):
+                return Fate.ERASED, b""
             holders = slot_holders(slices, trace.namespace_id, trace.seq)
             if trace.sender in holders:
                 return Fate.SUPERSEDED, holders[trace.sender]

@@ -356,6 +356,7 @@ class PendingWrite:
             state.raise_floor(old.floor)
             state.floor_ms = old.floor_ms or state.newest_ms
         state.evicted = max(state.evicted, old.evicted)
+        state.mark_erased(old.erased)
         state.finalized = max(state.finalized, old.finalized)
         if old.watermark is not None:
             state.watermark = max(old.watermark, state.watermark or 0)
@@ -430,6 +431,7 @@ class PendingWrite:
         """Delete the head of an unlisted namespace; the caller lowers `Ledger.forgotten`."""
         self._batch.delete(layout.FORGOTTEN, namespace)
         self._batch.delete(layout.META, layout.PAST_PREFIX + namespace)
+        self._batch.delete(layout.META, layout.ERASED_PREFIX + namespace)
 
     def commit(self) -> bool:
         """Everything decided is in the database and in the ledger; False when it was nothing.

@@ -19,13 +19,14 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from typing import Final, NamedTuple
 
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus._erasure import LETTER_MARK, Erasures
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.finality import FinalityRow
-from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.store._locks import FairLock
 from luxrelay.store._queues import QueueReleases
@@ -41,6 +42,7 @@ from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
 from luxrelay.store.writing._blob_cache import BlobCapacity, BlobGroup
 from luxrelay.store.writing._empty_heads import EmptyHeads
+from luxrelay.store.writing._erasing import EraseGroup
 from luxrelay.store.writing._finality import FinalGroup
 from luxrelay.store.writing._losers import LoserGroup
 from luxrelay.store.writing._releasing import ReleaseGroup, Releaser, Victims
@@ -159,6 +161,12 @@ class StoreWriter:
         """The newest equivocations (H17)."""
         self.recent = Recent()
         """The namespaces written last (`marks`)."""
+        self.erasures = Erasures()
+        """The messages that are refused."""
+        self.relay_keys: frozenset[bytes] = frozenset()
+        """The key fields that sign dead letters."""
+        self.letter_lanes: set[NamespaceId] = set()
+        """The lanes with dead letters; complete only after the first erasure."""
         self.read_only = False
         """True for a store that shows another process's database."""
         self.trusts_clock = True
@@ -170,6 +178,8 @@ class StoreWriter:
         """Take over the previous writer's counters, after the database was reopened."""
         self.counters, self.evidence = before.counters, before.evidence
         self.recent = before.recent
+        self.erasures, self.letter_lanes = before.erasures, before.letter_lanes
+        self.relay_keys = before.relay_keys
         self.trusts_clock, self.believed_ms = before.trusts_clock, before.believed_ms
 
     def put(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
@@ -181,8 +191,40 @@ class StoreWriter:
             messages, self._config.group_messages_max, self._config.group_bytes_max
         ):
             with self.lock:
-                outcomes += self._put(part, now_ms)
+                put = self._put_unless_erased if self.erasures.count else self._put
+                outcomes += put(part, now_ms)
         return outcomes
+
+    def is_erased(self, header: MsgHeader, parent: NamespaceId, blob: bytes | None) -> bool:
+        """Return whether a message is refused as erased; it takes no lock and reads no disk."""
+        if blob is None and header.sender_pub_key in self.relay_keys:
+            # Only its payload shows whose dead letter it is, and no peer may have that any more.
+            state = self._ledger.states.get(header.namespace_id)
+            if state and header.timestamp <= state.newest_ms and inside(state.erased, header.seq):
+                return True
+        return self.erasures.covers(header, parent, blob)
+
+    def _put_unless_erased(self, part: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
+        erased = [self.is_erased(each.header, each.parent, each.blob) for each in part]
+        if letters := [
+            x.header.namespace_id for x in part if x.blob and x.blob.startswith(LETTER_MARK)
+        ]:
+            if len(self.letter_lanes) > 2 * len(self._ledger.states):
+                self.letter_lanes.intersection_update(self._ledger.states)
+            self.letter_lanes.update(letters)
+        if not any(erased):
+            return self._put(part, now_ms)
+        # A refused client signs its next message with the same sequence, so that stays free.
+        if copies := [each for each in compress(part, erased) if each.replicated]:
+            group = self._begin_erase()
+            group.pass_over(copies)
+            self._commit(group)
+            self._limit_listing()
+        self.counters.outcomes[PutOutcome.ERASED] += sum(erased)
+        others = iter(
+            self._put([x for x, gone in zip(part, erased, strict=True) if not gone], now_ms)
+        )
+        return [PutOutcome.ERASED if gone else next(others) for gone in erased]
 
     def _put(self, part: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
         """Append all that can be, and decide the others one by one."""
@@ -279,7 +321,10 @@ class StoreWriter:
         with self.lock:
             self._require_changeable()
             group = LoserGroup(self._database, self._ledger, self._config)
-            kept = [group.keep(each, now_ms) for each in messages]
+            covers = self.erasures.covers
+            kept = [
+                not covers(x.header, x.parent, x.blob) and group.keep(x, now_ms) for x in messages
+            ]
             self._commit(group)
         return kept
 
@@ -410,6 +455,27 @@ class StoreWriter:
                 group.record(lane, runs)
                 self._commit(group)
 
+    def erase(self, keys: Sequence[bytes]) -> None:
+        """Delete up to PIECE_MAX erased messages; not yet durable."""
+        with self.lock:
+            group = self._begin_erase()
+            group.erase(keys)
+            self._commit(group)
+
+    def erase_displaced(self, content_ids: Sequence[ContentId]) -> None:
+        """Delete erased messages that have lost their slots; not yet durable."""
+        with self.lock:
+            group = self._begin()
+            group.displaced.erase(content_ids)
+            self._commit(group)
+
+    def close_erased_holes(self, lane: NamespaceId, erased: SeqRanges) -> None:
+        """Stop expecting what a peer has erased; not yet durable."""
+        with self.lock:
+            group = self._begin_erase()
+            group.close_holes(lane, erased)
+            self._commit(group)
+
     def unlist_heads(self, now_ms: int | None, limit: int) -> WriterRun:
         """Move up to ``limit`` empty heads to the disk; with None, only those above the limit."""
         with self.lock:
@@ -476,6 +542,10 @@ class StoreWriter:
     def _begin_release(self) -> ReleaseGroup:
         self._require_changeable()
         return ReleaseGroup(self._database, self._ledger, self._config)
+
+    def _begin_erase(self) -> EraseGroup:
+        self._require_changeable()
+        return EraseGroup(self._database, self._ledger, self._config)
 
     def _require_changeable(self) -> None:
         if self.read_only:

@@ -23,7 +23,7 @@ from luxrelay.bus.header import NamespaceId
 from luxrelay.errors import LuxRelayError, SyncUnreachableError
 from luxrelay.sync.actions import AskHeads, AskPage, Fault, Finished, SkipTo
 from luxrelay.sync.catchup import CatchUp
-from luxrelay.sync.heads import PeerHead, SeqRange
+from luxrelay.sync.heads import PeerHead, SeqRange, without_erased_end
 from luxrelay.sync.messages import LaneRange, PageFlow, SyncPage, WireMessage
 from luxrelay.sync.params import CatchUpConfig
 from luxrelay.sync.postponed import Spans
@@ -405,7 +405,7 @@ class _CatchUpRun:
             listed = []
             with closing(client.list_heads(ask.parent, scope=self._scope)) as heads:
                 for head in islice(heads, self._config.heads_max + 1):
-                    listed.append(head)
+                    listed.append(without_erased_end(head))
                     if not len(listed) % _HEADS_A_STEP and ask.request in self._due:
                         self._restart_watchdog(ask)
             return _Listed(ask.request, listed, self._held(ask, listed))

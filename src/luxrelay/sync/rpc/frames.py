@@ -18,6 +18,7 @@ from luxrelay._proto import relay_node_pb2 as node_pb
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
+from luxrelay.bus.seq_ranges import union
 from luxrelay.sync.heads import PeerHead, SeqRange
 from luxrelay.sync.messages import (
     HEADER_PEEK_BYTES,
@@ -394,7 +395,13 @@ def to_head(frame: pb.NamespaceHeadResponse, asked: bytes) -> PeerHead:
         newest_timestamp=frame.newest_timestamp,
         floor_ms=frame.floor_ms,
         evicted_seq=frame.evicted_seq,
+        erased=_ranges(frame.erased) if frame.erased else (),
     )
+
+
+def _ranges(ends: Sequence[int]) -> tuple[tuple[int, int], ...]:
+    pairs = zip(ends[::2], ends[1::2], strict=True)
+    return tuple(union(each for each in pairs if 0 < each[0] <= each[1]))
 
 
 def publish_frames(

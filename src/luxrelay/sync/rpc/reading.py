@@ -389,6 +389,7 @@ class SyncServicer(RelaySyncServicer):
     def _head(self, head: StoreHead, now_ms: int) -> pb.NamespaceHeadResponse:
         # `StoreHead` cannot ask for more than it did in the first release.
         newest_ms = getattr(head, "newest_ms", 0)
+        erased = [seq for each in getattr(head, "erased", ()) for seq in each]
         return pb.NamespaceHeadResponse(
             earliest_seq=head.earliest_seq,
             contiguous_seq=head.contiguous_seq,
@@ -405,7 +406,8 @@ class SyncServicer(RelaySyncServicer):
             floor_seq=head.floor,
             newest_timestamp=newest_ms if newest_ms > head.latest_timestamp else 0,
             floor_ms=getattr(head, "floor_ms", 0),
-            evicted_seq=getattr(head, "evicted_seq", 0),
+            evicted_seq=max([getattr(head, "evicted_seq", 0), *erased[-1:]]),
+            erased=erased,
         )
 
     def _open_store(self, call: ServedCall) -> KeyedStore:

@@ -132,7 +132,7 @@ def _from_event(event: FollowEvent) -> pb.SubscribeEvent:
             if reason == "evicted":  # clients before 0.3.0 ask for a gap of another reason again
                 gap.reason, gap.evicted = "expired", True
             gap.parent_id, gap.newest_ms = event.parent_id or b"", event.newest_ms
-            gap.expired, gap.coming = event.expired, event.coming
+            gap.expired, gap.coming, gap.erased = event.expired, event.coming, event.erased
             frame.gap.CopyFrom(gap)
         case FollowedLive(positions, not_carried):
             frame.live.CopyFrom(
@@ -167,7 +167,9 @@ def _to_event(frame: pb.SubscribeEvent) -> FollowEvent | None:
             flagged = "expired" if gap.expired else "coming" if gap.coming else "missing"
             reason = "evicted" if gap.evicted else gap.reason or flagged
             lane, topic = _id(gap.namespace_id), _id(gap.parent_id) if gap.parent_id else None
-            event = FollowedGap(lane, gap.first, gap.last, reason, None, topic, gap.newest_ms)
+            event = FollowedGap(
+                lane, gap.first, gap.last, reason, None, topic, gap.newest_ms, gap.erased
+            )
         case "live":
             positions = {_id(each.namespace_id): each.seq for each in frame.live.positions}
             event = FollowedLive(positions, frozenset(map(_id, frame.live.not_carried)))

@@ -20,6 +20,7 @@ from luxrelay.bus import (
     sender_address,
     sha3_commitment,
 )
+from luxrelay.bus._erasure import Erasures, Order, OrderScope
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.store import (
@@ -335,3 +336,22 @@ def test_no_cursor_of_a_caller_makes_the_archive_refuse(honest: OlderMessages) -
     assert _seqs(honest, 5, cursor=above) is None
     assert _seqs(honest, 0, from_seq=4, to_seq=2) is None
     assert ("page", "failed") not in honest.calls()
+
+
+def test_what_an_order_covers_is_not_served_in_any_way(serve: Serve) -> None:
+    """The archive has not taken the orders yet."""
+    headers = [KEY.sign_header(_header(seq)) for seq in range(1, 6)]
+    erasures = Erasures([Order(OrderScope.TOPIC, NS, NOW + 2)])
+    older = OlderMessages(serve(*map(_message, headers)), config=PATIENT, erasures=erasures)
+    assert _seqs(older, 0, limit=1) == [3]
+    assert older.blob(headers[2].blob_commitment) == b"text 3"
+
+    erasures.add([Order(OrderScope.MESSAGE, headers[2].content_id, NOW + 9)])
+
+    assert [older.blob(each.blob_commitment) for each in headers[:3]] == [None] * 3
+    assert _seqs(older, 0) == [4, 5]
+    assert _seqs(older, 4) is None
+    assert [x.seq for x in older.slots([each.message_id for each in headers])] == [4, 5]
+    assert older.descending(NamespaceQuery(namespace_id=NS, descending=True), 3, known=True) is None
+    assert older.blob(headers[3].blob_commitment) == b"text 4"
+    older.close()

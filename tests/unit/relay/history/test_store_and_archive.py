@@ -87,7 +87,7 @@ class Shelf(OlderMessages):
         wanted = [MessageId(each) for each in ids]
         return list(self._ask("slots", lambda: self._store.get_messages(wanted, T0)[0]))
 
-    def blob(self, commitment: bytes) -> bytes | None:
+    def blob(self, commitment: bytes, _has_header: object) -> bytes | None:
         """Return a blob."""
         found: bytes | None = self._ask("blob", lambda: self._store.get_blob(commitment, T0))
         return found

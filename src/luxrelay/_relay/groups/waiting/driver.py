@@ -38,7 +38,7 @@ from luxrelay._relay.parts import RelayParts
 from luxrelay._relay.subscriptions.reading import READ_BYTES
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Gap
-from luxrelay.bus.seq_ranges import SeqRanges, of_seqs, within
+from luxrelay.bus.seq_ranges import SeqRanges, of_seqs, union, within
 from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceHead, StoredMessage
 
@@ -343,7 +343,8 @@ class WaitingDriver:
                 # The store may have forgotten the lane by now.
                 if not head.messages and 0 < lane.progress.newest_ms <= horizon_ms:
                     head = replace(head, parent=self._topic, floor=lane.on_disk.last)
-                heads[name], gone = head, within([lane.on_disk.span], 1, gone_up_to(head))
+                deleted = union([(0, gone_up_to(head))], head.erased)
+                heads[name], gone = head, within(deleted, *lane.on_disk.span)
                 slots += self.table.slots(name, gone, TAKEN_MAX)
         return self._take(slots)
 

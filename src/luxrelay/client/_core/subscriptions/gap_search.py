@@ -60,7 +60,8 @@ class _Part(NamedTuple):
             reason = "unanswered"
         elif agreed and not declared:
             reason = "expired"
-        part = replace(gap, first=self.first, last=self.last, reason=reason)
+        erased = gap.erased and agreed
+        part = replace(gap, first=self.first, last=self.last, reason=reason, erased=erased)
         return Unfilled(part, part.final and None in self.deleted, {True, False} <= {*self.deleted})
 
 

@@ -1,0 +1,128 @@
+"""`ErasedRows`: the rows that erasure orders cover, and the dead letters of erased messages.
+
+Spark finds messages by their columns. A dead letter names its original only in its payload, and a
+rejected row has no columns, so the beginnings of those come to the driver.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from luxrelay._parsing.textfile import read_text
+from luxrelay.archive.rows.decode import is_erased
+from luxrelay.archive.rows.schema import MESSAGES, REJECTS, SERVED
+from luxrelay.archive.tables.commits import Run, read_table
+from luxrelay.archive.tables.delta import among, file_counts
+from luxrelay.bus import NamespaceId, lane
+from luxrelay.bus import constants as c
+from luxrelay.bus._erasure import LETTER_BYTES_READ, LETTER_MARK, Erasures, Order, OrderScope
+from luxrelay.errors import ArchiveArgumentError, BusArgumentError
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
+
+_FILE_BYTES_MAX: Final = 2**30
+_COLUMNS: Final = {
+    OrderScope.MESSAGE: ("content_id", "message_id"),
+    OrderScope.LANE: ("namespace_id",),
+    OrderScope.TOPIC: ("namespace_id", "parent_id"),
+    OrderScope.SENDER: ("sender_address",),
+}
+_IS_LETTER: Final = f"substring(blob, 1, {len(LETTER_MARK)}) = X'{LETTER_MARK.hex()}'"
+_LETTER: Final = f"IF({_IS_LETTER}, substring(blob, 1, {LETTER_BYTES_READ}), NULL)"
+_SIGNED: Final = f"substring(header, 1, {c.OFFSET_KEY_LEN}) AS signed"
+_NOTHING: Final = "false"
+
+
+def signed_orders(path: Path, signers: Collection[bytes]) -> list[Order]:
+    """Return the orders of a file.
+
+    Raises:
+        ArchiveArgumentError: it cannot be read, or has a line that none of the keys has signed.
+
+    """
+    try:
+        lines = read_text(Path(path), _FILE_BYTES_MAX).split("\n")
+    except OSError as error:
+        what = f"the orders cannot be read: {error.strerror}"
+        raise ArchiveArgumentError(what, where=str(path)) from error
+    orders = []
+    for number, line in enumerate(map(str.strip, lines), 1):
+        try:
+            orders += [Order.decode(line.encode())] if line else []
+        except ValueError:
+            raise ArchiveArgumentError("it is no erasure order", where=f"{path}:{number}") from None
+        if line and not orders[-1].is_signed_by(signers):
+            what, hint = (
+                "no given signer has signed this order",
+                "name every key of node.erase_keys",
+            )
+            raise ArchiveArgumentError(what, where=f"{path}:{number}", hint=hint)
+    return orders
+
+
+class ErasedRows:
+    """Looks for the rows when it is made.
+
+    Args:
+        run: Has the archive.
+        orders: Their messages and dead letters are found.
+        others: Only their dead letters are found.
+
+    """
+
+    def __init__(self, run: Run, orders: Sequence[Order], others: Sequence[Order]) -> None:
+        self._run, self._all = run, Erasures([*orders, *others])
+        parts = [*_conditions(Erasures(orders)), among("content_id", self._letters())]
+        self.messages = " OR ".join(x for x in parts if x != _NOTHING) or _NOTHING
+        """The condition on ``messages``."""
+        self.rejected = among("digest", self._rejects())
+        """The condition on ``rejects``, and on their rows in ``raw``."""
+
+    def served(self) -> DataFrame | None:
+        """Return the rows of ``raw`` that belong to the messages, while these exist."""
+        spark, folder = self._run.spark, self._run.folder
+        if self.messages == _NOTHING or not file_counts(folder, SERVED):
+            return None
+        signed = read_table(spark, folder, MESSAGES).where(self.messages).selectExpr(_SIGNED)
+        rows = read_table(spark, folder, SERVED).selectExpr("*", _SIGNED)
+        return rows.join(signed, "signed", "left_semi")
+
+    def _letters(self) -> set[bytes]:
+        if not file_counts(self._run.folder, MESSAGES):
+            return set()
+        letters = read_table(self._run.spark, self._run.folder, MESSAGES).where(_IS_LETTER)
+        rows = letters.selectExpr("content_id", "header", _LETTER).toLocalIterator()
+        return {bytes(x[0]) for x in rows if is_erased(self._all, x[1], None, bytes(x[2]))}
+
+    def _rejects(self) -> set[bytes]:
+        if not file_counts(self._run.folder, REJECTS):
+            return set()
+        topics = self._all.until_ms[OrderScope.TOPIC]
+
+        @cache
+        def topic_of(name: bytes, key: bytes) -> bytes:
+            return next((x for x in topics if lane(NamespaceId(x), key) == name), name)
+
+        found, table = set(), read_table(self._run.spark, self._run.folder, REJECTS)
+        for digest, row, blob in table.selectExpr("digest", "header", _LETTER).toLocalIterator():
+            header, start = bytes(row), c.OFFSET_KEY_LEN + 2
+            key = header[start : start + int.from_bytes(header[c.OFFSET_KEY_LEN : start])]
+            with suppress(BusArgumentError):  # a broken header may have no key
+                topic = topic_of(header[c.OFFSET_NAMESPACE : c.OFFSET_SEQ], key)
+                if is_erased(self._all, header, topic, blob and bytes(blob)):
+                    found.add(bytes(digest))
+        return found
+
+
+def _conditions(erasures: Erasures) -> Iterator[str]:
+    """Yield one condition for each column: thousands of alternatives would overflow the parser."""
+    for scope, until_ms in erasures.until_ms.items():
+        times = ", ".join(f"'{target.hex()}', {ms}L" for target, ms in until_ms.items())
+        for column in _COLUMNS[scope] if until_ms else ():
+            latest = f"try_element_at(map({times}), lower(hex({column})))"
+            yield f"({among(column, until_ms)} AND timestamp <= {latest})"

@@ -1,0 +1,176 @@
+"""Erasure orders, and which messages they cover. Pure.
+
+An order names a scope and a time, and covers the messages in that scope whose signed timestamp is
+not later. So it can be applied twice, late, or in any order, and never deletes more than it did at
+first. It also covers the dead letters that hold a copy of such a message, whatever their own date.
+
+Source: docs/reference/wire-formats.md.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from enum import StrEnum
+from hashlib import sha3_256
+from typing import Final, NamedTuple
+
+from luxrelay._parsing.text import parse_json
+from luxrelay._parsing.wire import from_hex
+from luxrelay.bus import constants as c
+from luxrelay.bus.header import MsgHeader
+from luxrelay.bus.keys import SigningKey, VerifyKey
+from luxrelay.bus.namespace import topic_namespace
+from luxrelay.errors import BusArgumentError, HeaderError, KeyFormatError
+
+ORDERS_MAX: Final = 250_000
+"""Orders of one relay. None is ever dropped, so further ones are refused."""
+LINE_BYTES_MAX: Final = 32 * 1024
+"""Of an encoded order; one with the largest key and signature has less than half."""
+UNTIL_MAX_MS: Final = 2**53 - 1
+LETTER_MARK: Final = b'{"deadLetter": '
+"""How the payload of every dead letter begins."""
+LETTER_BYTES_READ: Final = 256 * 1024
+"""The beginning of a payload in which the lines of dead letters are looked for."""
+_TAG: Final = b"luxrelay/erasure/1"
+
+
+class OrderScope(StrEnum):
+    """What the target of an order is."""
+
+    MESSAGE = "message"
+    """A content id, or the message id of a slot."""
+    LANE = "lane"
+    """One namespace, without lanes below it."""
+    TOPIC = "topic"
+    """A namespace and its lanes."""
+    SENDER = "sender"
+    """An address."""
+
+
+class Order(NamedTuple):
+    """An operator's statement that some messages are to be erased."""
+
+    scope: OrderScope
+    target: bytes
+    until_ms: int
+    network: str = ""
+    """Name and id of the network, so that a relay cannot replay an order of another one."""
+    key: bytes = b""
+    signature: bytes = b""
+
+    @property
+    def digest(self) -> bytes:
+        """What is signed; it identifies the order."""
+        fields = _TAG, self.scope.encode(), self.target, self.until_ms.to_bytes(8)
+        parts = (len(x).to_bytes(2) + x for x in (*fields, self.network.encode(), self.key))
+        return sha3_256(b"".join(parts)).digest()
+
+    def signed(self, key: SigningKey) -> Order:
+        """Return it with a key and that key's signature."""
+        order = self._replace(key=key.public_field)
+        return order._replace(signature=key.sign(order.digest))
+
+    def is_signed_by(self, keys: Collection[bytes]) -> bool:
+        """Return whether its key is one of some key fields, and its signature is valid."""
+        with suppress(KeyFormatError):
+            return self.key in keys and VerifyKey(self.key).verify(self.digest, self.signature)
+        return False
+
+    def encode(self) -> bytes:
+        """Return it as one line of JSON, without a line feed."""
+        return json.dumps(
+            {
+                "scope": self.scope,
+                "target": self.target.hex(),
+                "untilMs": self.until_ms,
+                "network": self.network,
+                "key": self.key.hex(),
+                "signature": self.signature.hex(),
+            }
+        ).encode()
+
+    @classmethod
+    def decode(cls, line: bytes) -> Order:
+        """Parse a line, without checking its signature; raises `ValueError`."""
+        match parse_json(line) if len(line) <= LINE_BYTES_MAX else None:
+            case {
+                "scope": str(scope),
+                "target": str(target),
+                "untilMs": int(until_ms),
+                "network": str(network),
+                "key": str(key),
+                "signature": str(signature),
+            } if 0 < until_ms <= UNTIL_MAX_MS and network.isascii():
+                size = c.HASH_BYTES if scope == OrderScope.MESSAGE else c.NAMESPACE_BYTES
+                signed = from_hex(key), from_hex(signature)
+                return cls(OrderScope(scope), from_hex(target, size), until_ms, network, *signed)
+        raise ValueError("it is no erasure order")
+
+
+class Erasures:
+    """The scopes of some orders. A question costs the same however many there are."""
+
+    __slots__ = ("_ids", "_lanes", "_senders", "_topics", "count", "dated_until_ms", "until_ms")
+
+    def __init__(self, orders: Iterable[Order] = ()) -> None:
+        self.until_ms: dict[OrderScope, dict[bytes, int]] = {scope: {} for scope in OrderScope}
+        """The latest time of each target."""
+        self._ids, self._lanes, self._topics, self._senders = self.until_ms.values()
+        self.count = 0
+        """How many orders were added."""
+        self.dated_until_ms = 0
+        """The latest time of all that have one; an archive also erases senders for ever."""
+        self.add(orders)
+
+    def add(self, orders: Iterable[Order]) -> None:
+        """Cover the messages of more orders."""
+        for order in orders:
+            targets = self.until_ms[order.scope]
+            targets[order.target] = max(order.until_ms, targets.get(order.target, 0))
+            if order.until_ms <= UNTIL_MAX_MS:
+                self.dated_until_ms = max(self.dated_until_ms, order.until_ms)
+            self.count += 1
+
+    def covers(self, header: MsgHeader, parent: bytes, blob: bytes | None = None) -> bool:
+        """Return whether a message is erased, or is a dead letter of one that is."""
+        return self.covered(header, parent, blob) is not None
+
+    def covered(self, header: MsgHeader, parent: bytes, blob: bytes | None) -> MsgHeader | None:
+        """Return the header for which a message is erased: its own, or one in its dead letter."""
+        if self._is_named(header, parent):
+            return header
+        if blob and blob.startswith(LETTER_MARK):
+            return next((x for x, topic in _originals(blob) if self._is_named(x, topic)), None)
+        return None
+
+    def lane_until_ms(self, header: MsgHeader, parent: bytes) -> int:
+        """Return up to when all that a header's sender has in its lane is covered; -1 for never."""
+        until_ms = max(self._topics.get(parent, -1), self._lanes.get(header.namespace_id, -1))
+        if self._senders:
+            try:
+                return max(until_ms, self._senders.get(header.sender_address, -1))
+            except BusArgumentError:  # a forged header may have a key without an address
+                return until_ms
+        return until_ms
+
+    def _is_named(self, header: MsgHeader, parent: bytes) -> bool:
+        timestamp, ids = header.timestamp, self._ids
+        if ids and timestamp <= max(ids.get(header.content_id, -1), ids.get(header.message_id, -1)):
+            return True
+        return timestamp <= self.lane_until_ms(header, parent)
+
+
+def _originals(blob: bytes) -> Iterator[tuple[MsgHeader, bytes]]:
+    """Yield header and topic of the message in a dead letter, which may be a dead letter again.
+
+    Nothing is verified: who forges such a line gets only the own message erased.
+    """
+    start = 0
+    with suppress(ValueError, TypeError, KeyError, AttributeError, HeaderError, BusArgumentError):
+        while blob.startswith(LETTER_MARK, start):
+            end = blob.index(b"\n", start, LETTER_BYTES_READ)
+            line = parse_json(blob[start:end])
+            yield MsgHeader.decode(from_hex(line["header"])), topic_namespace(line["topic"])
+            start = end + 1

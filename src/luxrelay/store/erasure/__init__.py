@@ -1,0 +1,1 @@
+"""Applies erasure orders to a store: finds their messages, deletes them, rewrites the files."""

@@ -1,0 +1,138 @@
+"""`StoreEraser`: the three steps by which a store obeys erasure orders.
+
+`enforce` keeps their messages out from now on, `sweep` deletes the stored ones, and `purge` takes
+the deleted bytes out of the files. Each may be repeated. The store keeps no order: its owner
+enforces all of them each time that it opens the store.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+
+from luxrelay.bus import NamespaceId
+from luxrelay.bus._erasure import Erasures, Order
+from luxrelay.bus.seq_ranges import SeqRanges, inside
+from luxrelay.errors import StoreError
+from luxrelay.store import layout
+from luxrelay.store._locks import CallBarrier
+from luxrelay.store.displaced.rows import MESSAGES
+from luxrelay.store.erasure import files
+from luxrelay.store.erasure.search import PAGE_ROWS, ErasedMessage, ErasedSearch
+from luxrelay.store.ledger import Ledger
+from luxrelay.store.writing.writer import StoreWriter
+
+_DISPLACED = MESSAGES.removesuffix(b"/")
+"""The prefix of all rows of the default table that have payloads."""
+
+
+class StoreEraser:
+    """Any thread may call it, one sweep at a time; its methods block, and raise `StoreError`.
+
+    Args:
+        gate: The store's.
+        parts: Returns the store's ledger and writer, which a failed write replaces.
+        deleting: Keeps tables from being dropped.
+
+    """
+
+    def __init__(
+        self,
+        gate: CallBarrier,
+        parts: Callable[[], tuple[Ledger, StoreWriter]],
+        deleting: threading.Lock,
+    ) -> None:
+        self._gate, self._parts, self._deleting = gate, parts, deleting
+        self.orders = parts()[1].erasures
+        """What is enforced; reading it takes no lock."""
+        self.changes = 0
+        """Grows with each `enforce` and `sweep`: copies in memory must then be checked."""
+        self._knows_letters = False
+
+    def name_relays(self, keys: Iterable[bytes]) -> None:
+        """Set the key fields of the cluster's relays, whose messages are dead letters."""
+        self._parts()[1].relay_keys = frozenset(keys)
+
+    def enforce(self, orders: Sequence[Order]) -> None:
+        """Refuse the messages that some orders cover; no write that began earlier is under way."""
+        self.orders.add(orders)
+        with self._gate.passage(), self._parts()[1].lock:
+            self.changes += 1
+
+    def find(self, orders: Iterable[Order]) -> Iterator[ErasedMessage]:
+        """Yield what `sweep` would delete."""
+        search = ErasedSearch(self._parts()[0], self._gate, Erasures(orders))
+        yield from chain.from_iterable(search.in_slots(search.letter_lanes()))
+        yield from search.displaced()
+
+    def sweep(self, orders: Iterable[Order]) -> int:
+        """Durably delete the messages of enforced orders; return their number."""
+        ledger, writer = self._parts()
+        search, count = ErasedSearch(ledger, self._gate, Erasures(orders)), 0
+        if not self._knows_letters:  # from now on the writer notes the new ones
+            writer.letter_lanes.update(search.letter_lanes())
+            self._knows_letters = True
+        for page in filter(None, search.in_slots(writer.letter_lanes.copy())):
+            with self._gate.passage():
+                self._require(writer).erase([each.key for each in page])
+            count += len(page)
+        # Last, because a message may lose its slot meanwhile.
+        losers = [each.header.content_id for each in search.displaced()]
+        with self._gate.passage():
+            self._require(writer).erase_displaced(losers)
+            ledger.slices.database.sync()
+        self.changes += 1
+        return count + len(losers)
+
+    def purge(self) -> None:
+        """Return once no file of the store has a payload that was deleted before the call."""
+        ledger, writer = self._parts()
+        database = ledger.slices.database
+        with self._gate.passage(), self._require(writer).lock:
+            logs = files.written_files(database, ".log")
+            database.flush()
+        files.wait_until_deleted(logs, self._live_files)
+        tables = files.written_files(database, ".sst")
+        with self._gate.passage():
+            meta = database.table(layout.META)
+            files.rewrite(database, meta, _DISPLACED, layout.after(_DISPLACED))
+        for each in ledger.slices.live:
+            with self._gate.passage(), self._deleting:
+                if each in ledger.slices.live:
+                    files.rewrite(database, each.table)
+        files.wait_until_deleted(tables, self._live_files)
+        self._require(writer)
+
+    def _live_files(self) -> set[str]:
+        with self._gate.passage():
+            return self._parts()[0].slices.database.live_files()
+
+    def lanes_with_holes(self) -> list[NamespaceId]:
+        """Return the lanes that lack a message below their latest; reads no disk."""
+        states = [*self._parts()[0].states.values()]
+        return [each.namespace_id for each in states if each.contiguous < each.latest]
+
+    def lanes_with_bare_letters(self) -> set[NamespaceId]:
+        """Return the lanes in which the header of a dead letter waits for its payload."""
+        return {layout.split_slot(key)[0] for key in self._bare_letters()}
+
+    def _bare_letters(self) -> list[bytes]:
+        ledger, writer = self._parts()
+        return ErasedSearch(ledger, self._gate, self.orders).without_payload(writer.relay_keys)
+
+    def close_holes(self, erased: Mapping[NamespaceId, SeqRanges]) -> None:
+        """Record as erased what a peer has erased and this store lacks; it deletes no payload."""
+        slots = {key: layout.split_slot(key) for key in self._bare_letters()}
+        if bare := [key for key, (lane, seq) in slots.items() if inside(erased.get(lane, ()), seq)]:
+            with self._gate.passage():
+                self._parts()[1].erase(bare[:PAGE_ROWS])
+        for lane, ranges in erased.items():
+            with self._gate.passage():
+                self._parts()[1].close_erased_holes(lane, ranges)
+
+    def _require(self, writer: StoreWriter) -> StoreWriter:
+        """Return the writer, unless the store was opened again and may have lost deletions."""
+        if self._parts()[1] is not writer:
+            raise StoreError("the store was opened again", where="erasure", code="store.io")
+        return writer

@@ -1,0 +1,71 @@
+"""`EraseGroup`: a batch that deletes erased messages, and records their sequences.
+
+An erased sequence becomes a released run (`luxrelay.store._released`), so that nobody waits for it
+and the lane keeps its head. `NamespaceState.erased` tells readers why it is gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.seq_ranges import SeqRanges, minus
+from luxrelay.store import layout
+from luxrelay.store._runs import ReleasedRun
+from luxrelay.store.messages import IncomingMessage
+from luxrelay.store.writing._releasing import ReleaseGroup
+
+
+class EraseGroup(ReleaseGroup):
+    """Each method is called once for a batch."""
+
+    def erase(self, keys: Sequence[bytes]) -> None:
+        """Delete those of some messages that are still in their slots."""
+        self.prefetch(keys)
+        emptied: dict[NamespaceId, list[ReleasedRun]] = {}
+        for key in keys:
+            slot, content = key[: layout.SLOT_BYTES], ContentId(key[layout.SLOT_BYTES :])
+            if content in (rows := self._touched.rows[slot]):
+                lane, seq = layout.split_slot(key)
+                timestamp = self._erase(self._known(lane), slot, rows, content)
+                self.changed.add(lane)
+                if not rows:
+                    emptied.setdefault(lane, []).append(ReleasedRun(seq, seq, timestamp))
+        for lane, runs in emptied.items():
+            self._record_erased(lane, runs)
+
+    def pass_over(self, messages: Sequence[IncomingMessage]) -> None:
+        """Record erased messages that another relay has accepted, as if they had been stored.
+
+        A dead letter is recognised by its payload, so its header may be stored already.
+        """
+        slots = [layout.slot_key(x.header.namespace_id, x.header.seq) for x in messages]
+        self.erase([x + y.header.content_id for x, y in zip(slots, messages, strict=True)])
+        empty: dict[NamespaceId, list[ReleasedRun]] = {}
+        for slot, message in zip(slots, messages, strict=True):
+            header, seq = message.header, message.header.seq
+            state = self._state(header.namespace_id, message.parent)
+            if self._touched.rows[slot] or state.holds(seq):
+                continue
+            if seq > state.latest:
+                state.latest, state.latest_hash = seq, header.header_hash
+                state.latest_timestamp = header.timestamp
+            state.saw(header.timestamp, message.received_at)
+            empty.setdefault(state.namespace_id, []).append(ReleasedRun(seq, seq, header.timestamp))
+        for lane, runs in empty.items():
+            self._record_erased(lane, runs)
+
+    def close_holes(self, lane: NamespaceId, erased: SeqRanges) -> None:
+        """Stop expecting the holes of a lane that a peer has erased."""
+        if (state := self._ledger.states.get(lane)) is not None:
+            holes = state.gaps(1, state.latest, self._config.gaps_max)
+            if closed := minus(holes, minus(holes, erased)):
+                self._record_erased(lane, [ReleasedRun(*each, 0) for each in closed])
+
+    def _record_erased(self, lane: NamespaceId, runs: Iterable[ReleasedRun]) -> None:
+        joined: list[ReleasedRun] = []
+        for run in sorted(runs):
+            before = joined.pop() if joined and joined[-1].last + 1 >= run.first else run
+            joined.append(ReleasedRun(before.first, run.last, max(before.newest_ms, run.newest_ms)))
+        self._known(lane).mark_erased(run[:2] for run in joined)
+        self.record(lane, joined)

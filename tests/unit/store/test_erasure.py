@@ -1,0 +1,248 @@
+"""A store deletes what orders cover, keeps it out, and takes it out of its files."""
+
+import sys
+from dataclasses import replace
+from itertools import cycle, islice
+from random import Random
+
+import pytest
+
+from luxrelay._model.dead_letter import DeadLetter
+from luxrelay.bus import lane, topic_namespace
+from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.store import NamespaceQuery, PutOutcome
+from luxrelay.store.rocks import Database, RocksTable
+
+TOPIC = "/store/1/tests/proto"
+LETTERS = topic_namespace("/elsewhere")
+SECRET = Random(1).randbytes(60)
+ROOMY = {"max_storage_bytes": 2**30, "namespace_quota_bytes": 2**30, "namespaces_max": 10_000}
+
+
+@pytest.fixture
+def store(open_store):
+    return open_store()
+
+
+@pytest.fixture
+def message(forge, parent):
+    def make(seq, blob=b"harmless", sender=1, **more):
+        return forge.message(
+            seq, sender=sender, blob=blob, namespace=forge.lane(sender), parent=parent, **more
+        )
+
+    return make
+
+
+@pytest.fixture
+def letter_of(forge, now):
+    def make(job, seq=1, topic=TOPIC, **more):
+        fields = {"group": "g", "attempts": 1, "reason": "reject"}
+        blob = DeadLetter(topic=topic, header=job.header, payload=job.blob, **fields).encode()
+        own = lane(LETTERS, forge.key(9).public_field)
+        return forge.message(
+            seq, sender=9, at=now + 5, blob=blob, namespace=own, parent=LETTERS, **more
+        )
+
+    return make
+
+
+def erase(store, *orders):
+    store.eraser.enforce(orders)
+    count = store.eraser.sweep(orders)
+    store.eraser.purge()
+    assert store.verify() == []
+    return count
+
+
+def order_for(message):
+    return Order(OrderScope.MESSAGE, message.header.content_id, message.header.timestamp)
+
+
+def files_with(folder, secret=SECRET):
+    return [x.name for x in folder.rglob("*") if x.is_file() and secret in x.read_bytes()]
+
+
+def seqs(store, name, now):
+    return [each.seq for each in store.query(NamespaceQuery(namespace_id=name), now).messages]
+
+
+@pytest.mark.parametrize("padding", [0, 70_000])
+@pytest.mark.parametrize("reopened", [False, True])
+def test_no_file_has_the_payload_its_dead_letter_or_a_displaced_copy(
+    open_store, message, letter_of, now, tmp_path, *, padding, reopened
+):
+    store, blob = open_store(max_storage_bytes=2**24), SECRET + bytes(padding)
+    rivals = [replace(message(2, blob, nonce=n), replicated=True) for n in (1, 2)]
+    loser, winner = sorted(rivals, key=lambda each: each.header.content_id, reverse=True)
+    letter = letter_of(winner)
+    nested = letter_of(letter, 3, "/elsewhere")
+    stored = [message(1), loser, winner, message(3), letter, letter_of(message(1), 2), nested]
+    assert set(store.put_many(stored, now)) == {PutOutcome.STORED}
+    assert store.displacements(now)
+    if reopened:
+        store.close()
+        store = open_store(max_storage_bytes=2**24)
+    assert files_with(tmp_path)
+
+    assert erase(store, Order(OrderScope.MESSAGE, winner.header.message_id, now)) == 4
+
+    assert files_with(tmp_path) == []
+    assert seqs(store, winner.header.namespace_id, now) == [1, 3]
+    assert seqs(store, letter.header.namespace_id, now) == [2]
+    assert set(store.put_many([loser, winner, letter], now)) == {PutOutcome.ERASED}
+    assert store.keep_losers([loser], now) == [False]
+    assert files_with(tmp_path) == []
+
+
+def test_the_bytes_of_a_message_that_was_deleted_before_its_order_go_too(
+    open_store, message, now, tmp_path
+):
+    with open_store() as store:
+        store.put_many([secret := message(1, SECRET), message(2, at=now + 1)], now)
+    store = open_store()
+    store.expire(now + store.config.ttl_ms_of(secret.parent))
+    assert not store.has(secret.header.content_id)
+    assert erase(store, order_for(secret)) == 0
+    assert files_with(tmp_path) == []
+
+
+@pytest.mark.parametrize("scope", [OrderScope.SENDER, OrderScope.TOPIC, OrderScope.LANE])
+def test_an_order_reaches_its_time_and_its_scope(store, forge, message, parent, now, *, scope):
+    targets = {OrderScope.TOPIC: parent, OrderScope.LANE: forge.lane(1)}
+    order = Order(scope, targets.get(scope, message(1).header.sender_address), now)
+    store.put_many([message(1), message(2), message(3, at=now + 1), message(1, sender=2)], now)
+
+    erase(store, order)
+
+    assert seqs(store, forge.lane(1), now) == [3]
+    assert seqs(store, forge.lane(2), now) == ([] if scope is OrderScope.TOPIC else [1])
+    (gap,) = store.head(forge.lane(1)).deleted(0, 2)
+    assert (gap.first, gap.last, gap.final, gap.erased) == (1, 2, True, True)
+    outcomes = store.put_many([message(4), message(4, at=now + 1)], now)
+    assert outcomes == [PutOutcome.ERASED, PutOutcome.STORED]
+
+
+def test_a_lane_keeps_its_head_and_what_expires_later_is_not_called_evicted(
+    open_store, forge, message, parent, now
+):
+    with open_store() as store:
+        store.put_many(stored := [message(seq) for seq in range(1, 5)], now)
+        erase(store, order_for(stored[1]), order_for(stored[3]))
+    store = open_store()
+    head = store.head(forge.lane(1))
+    assert (head.contiguous_seq, head.latest_header_hash) == (4, stored[3].header.header_hash)
+
+    store.expire(now + store.config.ttl_ms_of(parent))
+
+    gaps = [(x.first, x.reason, x.erased) for x in store.head(forge.lane(1)).deleted(0, 4)]
+    assert gaps[:3] == [(1, "expired", False), (2, "evicted", True), (3, "expired", False)]
+
+
+def test_a_copy_of_a_peer_leaves_no_hole_and_a_refused_client_no_trace(store, forge, message, now):
+    store.eraser.enforce([Order(OrderScope.LANE, forge.lane(x), now) for x in (1, 2)])
+    copies = [replace(message(seq), replicated=True) for seq in (2, 1)]
+    store.put_many([*copies, message(3, at=now + 1), message(1, sender=2)], now)
+
+    head = store.head(forge.lane(1))
+    assert (head.floor, head.contiguous_seq, head.erased) == (2, 3, ((1, 2),))
+    assert store.head(forge.lane(2)).latest_seq == 0
+    assert store.verify() == []
+
+
+def test_a_dead_letter_whose_payload_comes_later_is_erased_then(store, message, letter_of, now):
+    erase(store, order_for(job := message(1, SECRET)))
+    store.put_many([replace(letter_of(job, with_blob=False), replicated=True)], now)
+
+    assert store.put_many([replace(letter_of(job), replicated=True)], now) == [PutOutcome.ERASED]
+    assert store.stats().messages == 0
+
+
+def test_the_bare_header_of_a_letter_that_a_peer_has_erased_goes_and_stays_out(
+    store, forge, message, letter_of, now
+):
+    bare = replace(letter_of(message(1, SECRET), with_blob=False), replicated=True)
+    lanes = [bare.header.namespace_id, forge.lane(2)]
+    store.eraser.name_relays([bare.header.sender_pub_key])
+    store.eraser.enforce([order_for(message(1, SECRET))])
+    store.put_many([bare, message(1, sender=2, with_blob=False)], now)
+    assert store.eraser.lanes_with_bare_letters() == {lanes[0]}
+
+    store.eraser.close_holes({each: [(1, 1)] for each in lanes})
+
+    assert store.put_many([bare], now) == [PutOutcome.ERASED]
+    assert [seqs(store, each, now) for each in lanes] == [[], [1]]
+
+
+def test_a_peer_closes_only_holes_and_a_message_still_fills_them(store, forge, message, now):
+    name = forge.lane(1)
+    store.put_many([message(1), message(4)], now)
+    assert store.eraser.lanes_with_holes() == [name]
+
+    store.eraser.close_holes({name: [(1, 2**60)]})
+
+    head = store.head(name)
+    assert (head.contiguous_seq, head.latest_seq, head.erased) == (4, 4, ((2, 3),))
+    store.put_many([replace(message(2), replicated=True)], now)
+    assert (seqs(store, name, now), store.head(name).erased) == ([1, 2, 4], ((3, 3),))
+    assert store.verify() == []
+
+
+@pytest.fixture
+def work(monkeypatch):
+    """Lists the calls that reach RocksDB, and each row of a scan."""
+    calls = []
+
+    def count(owner, name):
+        real = getattr(owner, name)
+
+        def call(*arguments):
+            calls.append(name)
+            found = real(*arguments)
+            return (calls.append("row") or x for x in found) if name in {"scan", "keys"} else found
+
+        monkeypatch.setattr(owner, name, call)
+
+    for name in ("get", "scan", "keys"):
+        count(RocksTable, name)
+    for name in ("write", "sync", "compact"):
+        count(Database, name)
+    return calls
+
+
+def test_an_order_for_one_message_costs_the_same_in_ten_times_the_store(
+    open_store, message, now, work
+):
+    costs = []
+    for lanes, length in ((3, 10), (10, 30)):
+        store = open_store(f"{lanes}", **ROOMY)
+        stored = [message(y + 1, sender=x + 1) for x in range(lanes) for y in range(length)]
+        store.put_many(stored, now)
+        erase(store, order_for(stored[2]))  # the first looks for lanes of dead letters
+        work.clear()
+        store.eraser.enforce(orders := [order_for(stored[6])])
+        assert store.eraser.sweep(orders) == 1
+        store.eraser.purge()
+        costs.append(sorted(work))
+    assert costs[0] == costs[1]
+
+
+def test_a_put_makes_the_same_calls_beside_one_order_of_each_kind_and_100_000(
+    open_store, message, now
+):
+    rng, calls = Random(2), []
+    for count in (4, 100_000):
+        store = open_store(f"{count}")
+        scopes = islice(cycle(OrderScope), count)
+        store.eraser.enforce([Order(x, rng.randbytes(20), now) for x in scopes])
+        store.put_many([message(1)], now)
+        batch, made = [message(2)], []
+        sys.setprofile(lambda frame, *_, made=made: made.append(frame.f_code.co_filename))
+        try:
+            outcomes = store.put_many(batch, now)
+        finally:
+            sys.setprofile(None)
+        assert outcomes == [PutOutcome.STORED]
+        # The garbage collector and the store's background threads add calls of their own.
+        calls.append([x for x in made if "luxrelay" in x and "durability" not in x])
+    assert calls[0] == calls[1]
