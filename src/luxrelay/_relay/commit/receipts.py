@@ -91,9 +91,22 @@ class ReceiptIssuer:
             receipt = self._receipt(header, verdict, peers[topic] if verdict.accepted else 0)
             # Whatever else is wrong with it: for its age or its slot a sender would sign it again.
             if not receipt.stored and self._store.is_erased(header, topic):
-                receipt = self._receipt(header, ERASED, 0)
+                receipt = self._erased(header, commit)
             receipts.append(self.cache.note(receipt, MessageTrace.of(header, commit.at_ms)))
         return receipts
+
+    def _erased(self, header: MsgHeader, commit: Commit) -> Receipt:
+        """Refuse an erased message, or repeat the acknowledgement that this relay has given it.
+
+        A transport or proxy may repeat a request unnoticed, and its client would take a refusal for
+        proof that another message has the slot. But one that wants storage receipts would wait.
+        """
+        refusal = self._receipt(header, ERASED, 0)
+        claimed = any(header.content_id in claim.ids for claim in commit.batch.claims)
+        if claimed or self.cache.trace(header.digest) is None:
+            return refusal
+        accepted = replace(refusal, verdict=VerdictKind.ACCEPT, code=Code.OK, reason="")
+        return replace(accepted, stored=True, fate=Fate.ERASED.value)
 
     def look_up(self, digests: Sequence[bytes]) -> list[Receipt]:
         """Return the receipts of earlier messages, updated from the store."""
