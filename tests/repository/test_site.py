@@ -26,7 +26,7 @@ def test_every_page_is_in_an_index() -> None:
     docs = ROOT / "docs"
     indexes = [docs / "index.md", *docs.rglob("README.md")]
     named = {
-        index.parent / target
+        (index.parent / target).resolve()
         for index in indexes
         for target in re.findall(r"(?m)^- \[[^]]+\]\(([^)#]+)\)", index.read_text())
     }

@@ -31,7 +31,8 @@ def test_the_statements_are_printed_with_the_path_as_text(archive, capsys):
         main(["archive", "register", "--out", str(archive), "--schema", "a.b", "--print-sql"]) == 0
     )
 
-    schema, *tables, view = capsys.readouterr().out.splitlines()
+    schema, *tables, records, view = capsys.readouterr().out.splitlines()
+    assert records.startswith("CREATE VIEW IF NOT EXISTS `a`.`b`.records AS SELECT")
     assert schema == "CREATE SCHEMA IF NOT EXISTS `a`.`b`;"
     assert tables == [
         f"CREATE TABLE IF NOT EXISTS `a`.`b`.`{table.name}` USING delta "

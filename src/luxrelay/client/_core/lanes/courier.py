@@ -488,7 +488,7 @@ class Courier:
         if self.state.first_batch_is_void(status.head):
             backlog.unsign()
         if seqs := backlog.slots_to_read(refused, status.head, status.holes):
-            backlog.shown(refused, await self.end.signed_headers(relay, min(seqs), max(seqs)))
+            backlog.shown(refused, await self.end.proven_headers(relay, min(seqs), max(seqs)))
         head = await self.end.proven(relay, status.head)
         # A sender that has stored a message knows the lane, until all relays say otherwise.
         if (self.is_started and not self._has_stored) or any(

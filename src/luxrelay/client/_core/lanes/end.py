@@ -65,7 +65,7 @@ class LaneEnd:
         if self._sender.config.remember:
             self.first_mark = self._recorder.mark(self._core.network).read()
 
-    async def signed_headers(
+    async def proven_headers(
         self, relay: LaneRelay, first: int, last: int
     ) -> list[MsgHeader] | None:
         """Return the key's headers that a relay shows in a range; None if it refuses to be read."""
@@ -100,7 +100,7 @@ class LaneEnd:
             if not ready:  # one that is refilling contradicts nobody
                 del self.claims[index]
         else:
-            shown = await self.signed_headers(relay, claimed, claimed)
+            shown = await self.proven_headers(relay, claimed, claimed)
             if shown == [] and not has_deleted(head, claimed):
                 # It has no reason to show nothing, so it ends with the newest that it does show.
                 lane = self._backlog.signer.namespace_id
