@@ -19,7 +19,7 @@ from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import opening_s, patiently
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.groups.placement import Placement
+from luxrelay.client._core.groups.placement import Destination, Placement
 from luxrelay.client._core.ports import ReadRelay, Stream
 from luxrelay.client._core.relay_choice import FAULTS, Fault, may_retry
 from luxrelay.client._core.topics import Topics
@@ -67,11 +67,16 @@ class GroupConnector:
         """By a relay's index, until when it is avoided, and why."""
         self._request, self._holding = request, holding
         self._last = self._relays.clients[0]
+        self._moving: Destination | None = None
+        """Where `better` is joining."""
         self._opened = False
         self.needs_dead_letters = True
 
     async def connect(self) -> JoinedStream:
         """Join at the first relay that allows it; once that has worked, outages are waited out."""
+        # A join ends the member's earlier stream, and that end may come first and cancel `better`.
+        if link := await self._move():
+            return link
         stay_until, failures = self._runtime.now() + self._relays.failover_s, 0
         while True:
             faults: list[Fault] = []
@@ -180,10 +185,21 @@ class GroupConnector:
     async def better(self) -> JoinedStream:
         """Return a link to a better relay, once there is one."""
         while True:
-            relay, why = await self.placement.destination()
-            with suppress(*FAULTS):
-                return self._use(await self._join(relay), why)
+            self._moving = await self.placement.destination()
+            if link := await self._move():
+                return link
+
+    async def _move(self) -> JoinedStream | None:
+        """Join at the destination, if there is one and it takes the member."""
+        if self._moving is None:
+            return None
+        (relay, why), link = self._moving, None
+        try:
+            link = self._use(await self._join(relay), why)
+        except FAULTS:
             self.placement.avoid(relay, _REFUSED_PERIODS * self._relays.failover_s)
+        self._moving = None
+        return link
 
     def _use(self, link: JoinedStream, why: str) -> JoinedStream:
         request, joined = self._request, link.joined
