@@ -439,3 +439,24 @@ async def test_a_relay_that_never_begins_the_stream_is_left():
     with trio.fail_after(TURN_S + 2 * PERIOD_S):
         async with reading(core):
             assert core.relays.current is relays[1]
+
+
+@virtual
+async def test_a_worker_finishes_its_move_when_the_join_ends_its_earlier_stream():
+    class Lagging(MemoryRelay):
+        async def open_stream(self, request):
+            self.stream = await super().open_stream(request)
+            return self.stream
+
+    class Coordinating(MemoryRelay):
+        async def open_stream(self, request):
+            await a.stream.aclose()
+            await trio.sleep(1)
+            return await super().open_stream(request)
+
+    a, b = Lagging(pushes_heads=True), Coordinating(pushes_heads=True)
+    core, _ = await opened(a, b)
+    async with reading(core, group="workers") as worker:
+        b.log += Sender().signs()
+        assert (await take(worker.reader, 5 * PERIOD_S)).header.seq == 1
+    assert names([a]).count("join") == 1
