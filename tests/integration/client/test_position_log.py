@@ -15,7 +15,7 @@ import pytest
 from luxrelay import LaneSigner, Publisher, SigningKey, Subscriber
 from luxrelay._os.files import DISK
 from luxrelay.bus import topic_namespace
-from luxrelay.client import SubscriberConfig
+from luxrelay.client import Message, SubscriberConfig
 from luxrelay.client._blocking.loop_thread import LoopThread
 from luxrelay.client._core.subscriptions.position import SubscriberPosition
 from luxrelay.client._state.position_log import parse_log
@@ -76,13 +76,14 @@ def test_a_message_costs_one_append_and_a_batch_one_hop(
     relay, topic, lane, file, *, costs, eventually
 ):
     with Subscriber(topic, relay=relay, position=file) as subscriber:
-        eventually(lambda: len(subscriber._inner._reader._queue) >= COUNT)
+        eventually(lambda: len(subscriber._inner._reader._queue) > COUNT)
         costs.clear()
         assert read(subscriber, COUNT) == numbered(COUNT)
-        assert (costs["write"], costs["sync"], costs["call"]) == (COUNT - 1, 0, 1)
+        # All messages but the one in hand, and a new reader's first record of progress.
+        assert (costs["write"], costs["sync"], costs["call"]) == (COUNT, 0, 1)
         subscriber.ack()
         subscriber.ack()
-        assert (costs["write"], costs["sync"]) == (COUNT, 1)
+        assert (costs["write"], costs["sync"]) == (COUNT + 1, 1)
         assert saved(file.read_bytes()).sequences[lane] == COUNT
     assert costs["sync"] == 2
 
@@ -245,7 +246,8 @@ def test_the_bytes_read_ahead_are_bounded(relay, topic, eventually):
     config = SubscriberConfig(queue_bytes_max=3 * len(numbered(1)[0]))
     with Subscriber(topic, relay=relay, config=config) as subscriber:
         queue = subscriber._inner._reader._queue
+        queued = lambda: sum(isinstance(each, Message) for each in list(queue))  # noqa: E731
         for payload in numbered(10):
-            eventually(lambda: len(queue) >= 3)
-            assert len(queue) == 3
+            eventually(lambda: queued() >= 3)
+            assert queued() == 3
             assert next(subscriber).payload == payload

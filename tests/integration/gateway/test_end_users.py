@@ -157,7 +157,7 @@ def test_users_wait_for_replicas_as_one_caller(
         users.append(user)
         raise GatewayError("too many wait", code="gateway.busy")
 
-    monkeypatch.setattr(stand.relay.parts.replicas, "submit", busy)
+    monkeypatch.setattr(stand.relay.parts.replicas, "open", busy)
     for token in (issuer.token("alice"), issuer.token("bob"), stand.token("publish")):
         headers = {"Authorization": f"Bearer {token}", "Content_Type": "application/json"}
         stand.fetch("/v1/messages?replicas=1", method="POST", body=b"{}", admin=False, **headers)

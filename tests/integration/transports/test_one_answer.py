@@ -434,8 +434,9 @@ def json_names(value: Any, frame: Any, *frame_only: str) -> set[str]:
     """Return protobuf's JSON names of a value's fields, which are those of its frame."""
     found = {f.name: f.json_name for f in frame.DESCRIPTOR.fields if f.name not in frame_only}
     # The client derives `stored_by` from the storage receipts that it has verified, and `seq` and
-    # `content_id` from its header. A subscriber over gRPC has named its topics itself.
-    derived = {"stored_by", "seq", "content_id", "topic"}
+    # `content_id` from its header. A subscriber over gRPC has named its topics itself. Only the
+    # gateway's JSON has the fields of a budget.
+    derived = {"stored_by", "seq", "content_id", "topic", "budget"}
     assert set(found) - derived == {each.name for each in fields(value)} - derived
     return set(found.values())
 
@@ -453,7 +454,7 @@ def test_a_head_is_one_value_at_every_door(
     )
     shown += json.loads(capsys.readouterr().out)["largest"]
     names = json_names(Head, pb.NamespaceHeadResponse, "next_cursor", "network", "batch")
-    names -= {"floorMs", "evictedSeq"}  # for archives, on the sync port alone
+    names -= {"floorMs", "evictedSeq", "erased"}  # for archives, on the sync port alone
     optional = {"contiguousHead", "floor", "ready", "newestTimestamp"}
     assert [set(each) - optional for each in shown] == [names - optional] * len(shown)
     with RelayClient(relay.at.gateway) as client, RelaySyncClient(relay.at.sync) as rpc:
@@ -484,7 +485,7 @@ def test_a_receipt_and_a_gap_are_one_value_at_every_door(
     assert main([*words, "--namespace", relay.lanes["skipped"].hex()]) == 0
     gap = json.loads(capsys.readouterr().out.splitlines()[0])
     names = json_names(Gap, node_pb.FollowedGap, "expired", "coming", "evicted")
-    assert set(gap) == names - {"newestMs"} | {"gap"}  # a skipped range has no date
+    assert set(gap) == names - {"newestMs", "erased"} | {"gap"}  # a skipped range has no date
     assert pairs([gap]) == KINDS["skipped"][0]
 
 
