@@ -566,7 +566,7 @@ def test_a_child_that_has_closed_its_copies_takes_nothing_from_their_queues(run)
                 publisher.send(text)
         subscriber = Subscriber(topic, relay=relay, position="position")
         import time
-        while len(subscriber._inner._reader._queue) < 3:
+        while len(subscriber._inner._reader._queue) < 4:
             time.sleep(0.01)
         assert next(subscriber).text == "a"
 

@@ -232,7 +232,7 @@ def test_a_signal_handler_may_call_the_subscriber_in_the_middle_of_an_append(
 
     monkeypatch.setattr(DISK, "write", write)
     with Subscriber(topic, relay=relay, position=file) as subscriber:
-        eventually(lambda: len(subscriber._inner._reader._queue) >= 5)
+        eventually(lambda: len(subscriber._inner._reader._queue) > 5)
         found = read(subscriber, 2)
         pending.append(subscriber.ack)
         assert found + read(subscriber, 2) == numbered(4)
