@@ -78,6 +78,7 @@ def asking(parser: argparse.ArgumentParser) -> list[str]:
         if each.option_strings
         and each.metavar in ADDRESS_WORDS
         and MASTER not in each.option_strings
+        and each.dest != "sender"  # the address of a key
     ]
 
 

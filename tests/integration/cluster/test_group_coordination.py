@@ -222,7 +222,7 @@ def test_a_killed_coordinator_is_replaced_and_takes_nothing_back(jobs, eventuall
     worker = jobs.worker(1, member="worker", deadLetters=REJECTED).enter(window=2)
     given = worker.jobs(2)
     worker.report(reject=[given["dead"]], window=1)
-    eventually(lambda: jobs.status(1)["lag"] == 2)
+    eventually(lambda: jobs.status(1).get("lag") == 2)
     jobs.relays[0].end()
 
     assert worker.wait_until_ended() == "gateway.busy"

@@ -12,6 +12,7 @@ from relay_pages import get, is_ready
 from luxrelay import Client, Group, Publisher, Subscriber, connect
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.groups.file import read_group
+from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig, Query
 from luxrelay.client.calls import Call
@@ -200,7 +201,9 @@ def test_what_expires_at_a_relay_with_other_settings_is_not_finished(relays, eve
     config.write_text(text.replace("[store]", "[store]\nexpire_interval_ms = 200"))
     relays.start(2)
     relays.submit(2, range(5), replicas=2)
-    eventually(lambda: relays.groups(2)[0]["expired"] == 5)
+    with connect(relays.at(2).gateway, relays.token).client() as client:
+        eventually(lambda: [x.floor_seq for x in client.heads(topic_namespace(TOPIC))] == [5])
+    assert relays.groups(2)[0]["expired"] == 0  # its peers still have them
     relays.stop(2)
     assert relays.work(1, 5) == [str(each) for each in range(5)]
 
