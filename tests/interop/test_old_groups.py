@@ -61,6 +61,7 @@ def test_a_group_and_its_dead_letters_go_on_beside_a_relay_of_0_3(
     with closing(Cluster(tmp_path / "cluster", [TOPIC, f"{TOPIC}/dead-letters"])) as cluster:
         new, other, old = cluster.relays
         old.source = source_of("5c3ce7e3")
+        old.set("node", erase_keys=None)
         cluster.start()
         monkeypatch.setenv("LUXRELAY_TOKEN", cluster.token)
         with Client(connect(new.url, cluster.token), replicas=3) as client:

@@ -108,9 +108,9 @@ def test_the_page(run, tmp_path, eventually):
             with connect_as_spark(address, options) as client:
                 client.get_head(topic_namespace(TOPIC))
         cluster.stop(1)
+        runs = catch_up(2)["runs"]  # now, since a linked peer is listed only once when it is back
         cluster.start(1)  # relay 2 connects again, and must do so under the new authority
-        runs = catch_up(2)["runs"]
-        eventually(lambda: (now := catch_up(2))["runs"] > runs + 1 and now["complete"], every_s=0.5)
+        eventually(lambda: (now := catch_up(2))["runs"] > runs and now["complete"], every_s=0.5)
 
 
 def catch_up(number):
