@@ -68,7 +68,12 @@ job = spark.sql("SELECT 'job' AS payload, map('k', 'v') AS attributes, 'one' AS 
 names = {"attributesColumn": "attributes", "idColumn": "id", "delayColumn": "delay_s"}
 job.write.format("luxrelay").options(**sink, **names, topic="/jobs").mode("append").save()
 of_jobs = source | {"topics": "/jobs", "includeAttributes": "true"}
-(row,) = spark.read.format("luxrelay").options(**of_jobs).load().collect()
+jobs = spark.read.format("luxrelay").options(**of_jobs).load()
+(row,) = jobs.collect()
+for name, rows in ("copied", jobs), ("derived", jobs.withColumn("payload", jobs.id.substr(1, 2))):
+    seen[name] = outcome(
+        rows.write.format("luxrelay").options(**sink, topic="/jobs").mode("append").save
+    )
 seen["job"] = [row.payload.decode(), row.attributes, row.id, row.delay_s]
 seen["overwrite"] = outcome(lambda: publish(0, 1, "overwrite"))
 limited = copy("limited", maxRowsPerTrigger=5).trigger(availableNow=True)

@@ -133,15 +133,6 @@ def _adopt(
     arguments.token_in_clear |= context.token_in_clear
 
 
-class _TokenFiles(argparse.Action):
-    """Keeps the last file in ``token_file``, and all in ``token_files``."""
-
-    def __call__(
-        self, _: object, given: argparse.Namespace, file: object, __: object = None
-    ) -> None:
-        given.token_file, given.token_files = file, [*getattr(given, "token_files", ()), file]
-
-
 def add_token(
     parser: argparse.ArgumentParser,
     default: str = f"the context's token; with --gateway or no context, {TOKEN_VARIABLE}",
@@ -149,11 +140,10 @@ def add_token(
     """Add --token-file and --token-in-clear."""
     parser.add_argument(
         "--token-file",
-        action=_TokenFiles,
         type=local_path,
         metavar="FILE",
         help=(
-            "file that contains the token, or one for each gateway in their order (default: "
+            "file that contains the token, or one for each gateway, separated by commas (default: "
             f"{default}; a token is never an argument, which other users could see)"
         ),
     )
@@ -226,15 +216,21 @@ def chosen_relays(arguments: argparse.Namespace) -> Connection:
 
 def own_tokens(arguments: argparse.Namespace, urls: Sequence[str]) -> dict[str, str]:
     """Return the token of each relay; empty if they share `chosen_token`."""
-    files = getattr(arguments, "token_files", ())
-    if len(files) < 2 or len(urls) < 2:
+    if len(files := _token_files(arguments)) < 2:
         return getattr(arguments, "context_tokens", {})
     if not len(files) == len(urls) == len(set(urls)):
         raise UsageError(
             f"{len(files)} token files were given for {len(set(urls))} different relays",
-            hint="give --token-file once, or once for each relay in their order",
+            hint="give one file, or one for each relay in their order",
         )
     return {url: _read_token(arguments, file) for url, file in zip(urls, files, strict=True)}
+
+
+def _token_files(arguments: argparse.Namespace) -> list[Path]:
+    """Return the files that --token-file lists; a file may also have commas in its name."""
+    if (given := arguments.token_file) is None:
+        return []
+    return [given] if os.path.lexists(given) else [Path(each) for each in str(given).split(",")]
 
 
 def chosen_token(arguments: argparse.Namespace) -> str:
@@ -267,11 +263,7 @@ def _read_token(arguments: argparse.Namespace, file: Path) -> str:
 
 def chosen_source(arguments: argparse.Namespace) -> str:
     """Return in words where `chosen_token` takes the token from."""
-    if getattr(arguments, "context_tokens", None):
-        return OWN_TOKENS_SENT
-    if len(getattr(arguments, "token_files", ())) > 1 and "," in (
-        getattr(arguments, "gateway", "") or ""
-    ):
+    if getattr(arguments, "context_tokens", None) or len(_token_files(arguments)) > 1:
         return OWN_TOKENS_SENT
     if arguments.token_file is not None:
         return f"the token in {arguments.token_file} was sent"

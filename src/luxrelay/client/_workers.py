@@ -471,9 +471,10 @@ async def work_async(
 ) -> None:
     """Do as `work` does; the subscriber is not open yet."""
     if rules.timeout_s < math.inf and _never_awaits(handler):
-        what = "a handler that is not async blocks the event loop, and cannot be cancelled"
-        hint = "define it with async def, or use Client.work, which runs it in a thread"
-        raise ClientArgumentError(what, where="timeout_s", hint=hint)
+        LOG.warning(
+            "a handler that is not async cannot be cancelled, so timeout_s fails its job only when "
+            "it returns; define it with async def, or use Client.work"
+        )
     running = _Running(lambda: jobs.ack_wait_s, rules, run)
 
     async def handle(job: TopicMessage) -> None:

@@ -435,12 +435,13 @@ def test_a_fee_or_sidecar_that_cannot_be_used_is_named(relay, topic, options, wo
 
 
 def test_the_sources_envelope_columns_are_not_dropped_in_silence(relay, topic, caplog):
-    text_map = partial(MapType, StringType(), StringType())
-    copied = schema(payload=BinaryType, attributes=text_map, id=StringType, delay_s=LongType)
+    options = {"relays": "127.0.0.1:1", "topics": topic, "rows": "messages"}
+    copied = LuxRelaySource(options | {"includeAttributes": "true"}).schema()
 
     with pytest.raises(ArchiveArgumentError, match="attributesColumn=attributes, idColumn=id"):
         batch(relay, copied, topic=topic)
     batch(relay, copied, topic=topic, attributesColumn="attributes", delayColumn="delay_s")
     assert not caplog.text
-    batch(relay, schema(payload=BinaryType, attributes=text_map), topic=topic)
-    assert "attributes, so they would not be sent" in caplog.text
+    copied["payload"].metadata = {}  # as in a column that Spark has computed
+    batch(relay, copied, topic=topic)
+    assert "attributes, id, delay_s, so they would not be sent" in caplog.text

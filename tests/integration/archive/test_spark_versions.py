@@ -100,6 +100,7 @@ def test_source_and_sink(version, new_node, tmp_path):
     assert relay.lanes("/each").keys() <= of_query  # so few rows may be one partition
     assert relay.payloads("/each") == numbers
     assert seen["job"] == ["job", {"k": "v"}, "one", 1.5]
+    assert ("would not be sent" in seen["copied"], seen["derived"]) == (True, None)
     assert "a topic cannot be overwritten" in seen["overwrite"]
     if version == "4.2":
         assert relay.payloads("/limited") == numbers

@@ -111,7 +111,7 @@ def token_files(taps):
     for number, tap in enumerate(taps):
         Path(f"{number}.token").write_text(tap.token)
         Path(f"{number}.token").chmod(0o600)
-    return ",".join(each.url for each in taps), "--token-file=0.token", "--token-file=1.token"
+    return ",".join(each.url for each in taps), "--token-file=0.token,1.token"
 
 
 @pytest.mark.parametrize("saved", [False, True], ids=["flags", "context"])
@@ -129,6 +129,16 @@ def test_commands_take_a_token_file_for_each_relay(taps, capsys, saved):
     require_apart(taps)
 
 
+@pytest.mark.usefixtures("taps")
+def test_of_a_repeated_token_file_the_last_counts_even_with_a_comma_in_its_name():
+    for name in ("old", "new", "old,new"):
+        Path(name).write_text(name.replace(",", "-"))
+    files = "--token-file=old", "--token-file=old,new"
+
+    assert main(["context", "add", "both", "127.0.0.1:1,127.0.0.1:2", *files]) == 0
+    assert (connect().token, connect().tokens) == ("old-new", {})
+
+
 def test_a_context_keeps_its_tokens_apart(taps, capsys):
     """Also for an earlier release, which reads only ``token``."""
     assert main(["context", "add", "both", *token_files(taps)]) == 0
@@ -137,8 +147,9 @@ def test_a_context_keeps_its_tokens_apart(taps, capsys):
     assert json.loads(Contexts.path().read_text())["named"]["both"]["token"] == ""
     assert main(["pub", ROOM, "x", "--context=both", "--token-file=0.token"]) != 0
     assert "a token for each relay" in capsys.readouterr().err
-    assert main(["pub", ROOM, "x", "--gateway", *token_files(taps), "--token-file=0.token"]) != 0
-    assert "3 token files" in capsys.readouterr().err
+    urls, files = token_files(taps)
+    assert main(["pub", ROOM, "x", "--gateway", f"{urls},127.0.0.1:1", files]) != 0
+    assert "2 token files were given for 3" in capsys.readouterr().err
     assert not taps[0].seen + taps[1].seen
 
 

@@ -82,7 +82,8 @@ def test_a_generator_is_refused_and_its_job_keeps_all_attempts(relay, handler):
     assert one(relay.member()).attempt == 1
 
 
-def test_a_time_limit_is_refused_or_fails_a_handler_that_blocks_the_loop(relay):
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_time_limit_fails_a_handler_that_blocks_the_loop(relay, caplog, is_async):
     relay.publish(b"job")
     stop = threading.Event()
 
@@ -93,10 +94,20 @@ def test_a_time_limit_is_refused_or_fails_a_handler_that_blocks_the_loop(relay):
     async def blocks(job):
         plain(job)
 
-    with pytest.raises(ClientArgumentError, match="cannot be cancelled"):
-        work(relay, plain, timeout_s=0.05)
-    work(relay, blocks, timeout_s=0.05, stop=stop)
+    work(relay, blocks if is_async else plain, timeout_s=0.05, stop=stop)
     assert one(relay.member()).attempt == 2
+    assert ("cannot be cancelled" in caplog.text) != is_async
+
+
+def test_a_plain_handler_within_its_time_limit_finishes_its_job(relay):
+    relay.publish(b"job")
+    stop = threading.Event()
+
+    def plain(_job):
+        stop.set()
+
+    work(relay, plain, timeout_s=600, stop=stop)
+    assert relay.status().lag == 0
 
 
 def test_a_member_that_changes_a_setting_says_so(relay, caplog):

@@ -15,6 +15,7 @@ from luxrelay.archive._sink.envelopes import EnvelopeCells, EnvelopeColumns, env
 from luxrelay.archive._sink.options import SinkOptions, refusal
 from luxrelay.archive._sink.publishing import MessageContent
 from luxrelay.archive._sink.unpublishable import Unpublishable
+from luxrelay.archive.source._columns import UNWRAPPED
 from luxrelay.bus._envelope import MARKER, MessageEnvelope
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.namespace import MAX_PATH_BYTES
@@ -140,10 +141,10 @@ def _envelope_columns(schema: StructType, options: SinkOptions) -> EnvelopeColum
 
 
 def _check_unsent(schema: StructType, sent: Sequence[int | None]) -> None:
-    """Refuse a copy of the source's rows that would lose its envelopes, or warn of a part.
+    """Warn of envelope columns that are left out; refuse a copy of messages that loses all three.
 
-    The columns are not sent unasked: rows that a job derives from one message share its id, so
-    groups would skip all but one of them.
+    In such a copy, delayed jobs would run at once and repeated ones twice. The columns are not sent
+    unasked: several rows may share an id, and groups would skip all but one of them.
     """
     unsent = {
         name: _OF_SOURCE[name][0]
@@ -153,7 +154,7 @@ def _check_unsent(schema: StructType, sent: Sequence[int | None]) -> None:
     }
     what = f"no option names the columns {', '.join(unsent)}, so they would not be sent"
     hint = f"give {', '.join(f'{y}={x}' for x, y in unsent.items())}, or drop them"
-    if len(unsent) == len(_OF_SOURCE):
+    if len(unsent) == len(_OF_SOURCE) and any(UNWRAPPED in each.metadata for each in schema):
         raise refusal(what, hint)
     if unsent.keys() - {"id"}:  # many tables have a column id of their own
         logging.getLogger("luxrelay.archive").warning("sink luxrelay: %s; %s", what, hint)

@@ -15,6 +15,8 @@ from luxrelay.archive.source._records import INDEX
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.errors import ArchiveArgumentError
 
+UNWRAPPED: Final = "luxrelay.unwrapped"
+"""Metadata of a payload whose envelope is in other columns. Spark drops it from a computed one."""
 _TIMES: Final = ("received_at", "expires_at")
 _NEVER_NULL: Final = ("relay", "namespace", "seq")
 

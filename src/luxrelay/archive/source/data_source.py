@@ -45,7 +45,7 @@ from luxrelay.archive.source._arrivals import await_payloads
 from luxrelay.archive.source._batch_end import BatchEnd
 from luxrelay.archive.source._bounds import LATEST, first_offsets, last_offsets, require_known
 from luxrelay.archive.source._clock import Clock
-from luxrelay.archive.source._columns import chosen_columns, offered_columns
+from luxrelay.archive.source._columns import UNWRAPPED, chosen_columns, offered_columns
 from luxrelay.archive.source._contests import Contests, Offer
 from luxrelay.archive.source._filters import narrowed_by
 from luxrelay.archive.source._forgetting import (
@@ -148,7 +148,10 @@ class LuxRelaySource(DataSource):
         if self._checked.deliver == "tasks":
             return TASKS_DDL
         earlier = {"sidecar": "false"} if behaves_as("482efbd") else {}
-        columns = from_arrow_schema(offered_columns(SourceOptions.parse(earlier | self._given)))
+        options = SourceOptions.parse(earlier | self._given)
+        columns = from_arrow_schema(offered_columns(options))
+        if options.include_attributes:
+            columns["payload"].metadata = {UNWRAPPED: True}
         if self._of_table:
             columns[0].metadata = {_KEPT: json.dumps(self._of_table, sort_keys=True)}
         return columns
