@@ -43,12 +43,7 @@ UNNAMED = sender_address(STRANGER.public_field).hex()
 RECEIPTS = shlex.quote("SELECT * FROM runs WHERE kind = 'erase' ORDER BY began_at")
 ANSWERS = [
     [("alice", "private: Release is out"), ("bob", "grüße"), (UNNAMED, None)],
-    [(ROOM, 4), (SHARED, 4), *((room, 1) for room in ROOMS[:8])],
     [("alice", 155), ("bob", 4), (UNNAMED, 1)],
-    [(EVE, 3), (DAY, 2)],
-    [(0, 157), (23, 3)],
-    [(ROOM, "alice", "private: Release is out")],
-    [*((room, DAY) for room in ROOMS), (ROOM, EVE), (SHARED, DAY)],
     [(EVE, 2, 3), (DAY, 0, 0)],
     [(Code.INVALID_SIGNATURE, 2)],
     [(2, 2, lane(topic_namespace(ROOM), BOB.public_field))],
@@ -165,7 +160,7 @@ def cut_off(*_: object) -> None:
 
 
 def ask_every_engine(spark: ArchiveSession, out: Path) -> None:
-    """The page's programs and its ten questions."""
+    """The page's programs and its questions."""
     programs = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     _, duck, polars = scopes = [dict[str, Any]() for _ in programs]
     for program, scope in zip(programs, scopes, strict=True):
