@@ -5,8 +5,8 @@ the others. Its output goes to a file under ``build/nightly``, the summary to st
 ``summary.txt`` there. ``--short`` runs the parts at small settings. ``--go-on`` skips those that
 passed at this commit with the same settings, so that the run can be done in pieces.
 
-Usage: ``python tools/nightly.py [--make MAKE] [--short] [--go-on] [PART ...]``; exit code 1 when a
-part failed.
+Usage: ``python tools/nightly.py [--make MAKE] [--short] [--go-on] [--list] [PART ...]``; exit code
+1 when a part failed.
 """
 
 from __future__ import annotations
@@ -31,119 +31,250 @@ MUTANT_SHARDS, LAB_SHARDS = 4, 3
 
 
 class Part(NamedTuple):
-    """The arguments of make for one part."""
+    """One part of the nightly run."""
 
+    checks: str
+    """What must hold, and what the part needs beyond ``make setup``."""
     full: str
+    """The arguments of make."""
     short: str | None = ""
     """Variables that override those of `full` under ``--short``; None leaves the part out."""
 
 
 PARTS: dict[str, Part] = {
     # These two measure CPU and link time, so they come before anything that could leave load.
-    "strangers": Part("strangers STRANGERS_S=30", "SAMPLE=4"),
+    "strangers": Part(
+        "an address without a token costs a relay no more than its budget",
+        "strangers STRANGERS_S=30",
+        "SAMPLE=4",
+    ),
     **{
         f"netlab-{n}": Part(
-            f"netlab SHARD={n}/{LAB_SHARDS}", "SHARD=1/1 ARGS=--short" if n == 1 else None
+            "the scenarios of the network lab pass; needs root",
+            f"netlab SHARD={n}/{LAB_SHARDS}",
+            "SHARD=1/1 ARGS=--short" if n == 1 else None,
         )
         for n in range(1, LAB_SHARDS + 1)
     },
-    "demos": Part("demos DEMOS=3", "DEMOS=1"),
-    "first-hour": Part("first-hour", "'ARGS=--python 3.13 --no-demo'"),
-    "image": Part("image", None),
-    "deployment": Part("deployment"),
-    "adversary": Part("adversary SEQUENCES=100000", "SEQUENCES=600"),
-    "model": Part("model-short model HISTORIES=150", "HISTORIES=4"),
-    "history": Part("history SEEDS=1-15 'ARGS=--workloads messages'", "SEEDS=1"),
+    "demos": Part(
+        "the demonstration passes alone and beside two busy loops", "demos DEMOS=3", "DEMOS=1"
+    ),
+    "first-hour": Part(
+        "the wheels work on Python 3.11 to 3.14; fetches packages, needs those Pythons",
+        "first-hour",
+        "'ARGS=--python 3.13 --no-demo'",
+    ),
+    "image": Part(
+        "relays and the archive run from the images; fetches packages, needs root and micromamba",
+        "image",
+        None,
+    ),
+    "deployment": Part(
+        "the Compose and Kubernetes files upgrade under traffic; needs root and micromamba",
+        "deployment",
+    ),
+    "adversary": Part(
+        "a relay keeps serving through hostile sequences at each interface",
+        "adversary SEQUENCES=100000",
+        "SEQUENCES=600",
+    ),
+    "model": Part(
+        "relays do not differ from the model", "model-short model HISTORIES=150", "HISTORIES=4"
+    ),
+    "history": Part(
+        "nothing acknowledged is lost under faults",
+        "history SEEDS=1-15 'ARGS=--workloads messages'",
+        "SEEDS=1",
+    ),
     "history-links": Part(
+        "nothing is lost while the links between relays break and flap",
         "history SEEDS=1-5 'ARGS=--workloads messages,fleet --faults link,flap,kill,restart'",
         "SEEDS=1",
     ),
     "history-links-release": Part(
+        "the same beside a relay of the last release",
         "history SEEDS=1-5 'ARGS=--workloads messages,fleet --release 5c3ce7e3 "
         "--faults link,flap,kill,restart'",
         "SEEDS=1",
     ),
-    "history-progress": Part("npm history SEEDS=1-2 'ARGS=--workloads progress_node'", "SEEDS=1"),
+    "history-progress": Part(
+        "no client waits over 30 s while one relay is dead or impaired; needs Node",
+        "npm history SEEDS=1-2 'ARGS=--workloads progress_node'",
+        "SEEDS=1",
+    ),
     "history-progress-release": Part(
-        "history SEEDS=1-3 'ARGS=--release 5c3ce7e3 --faults full-disk,slow-refill,wipe'", "SEEDS=1"
+        "the same beside a relay of the last release, with a full disk and refills",
+        "history SEEDS=1-3 'ARGS=--release 5c3ce7e3 --faults full-disk,slow-refill,wipe'",
+        "SEEDS=1",
     ),
     "history-progress-fails": Part(
+        "clients stall if relays do not report their troubles",
         "history SEEDS=1-2 'ARGS=--without fitness --faults full-disk,slow-refill "
         "--must-break gets,short --settle 30'",
         None,
     ),
     "history-release": Part(
-        "history SEEDS=1-5 'ARGS=--workloads messages --release 5c3ce7e3'", "SEEDS=1"
+        "nothing is lost beside a relay of the last release",
+        "history SEEDS=1-5 'ARGS=--workloads messages --release 5c3ce7e3'",
+        "SEEDS=1",
     ),
     "history-release-0.1": Part(
+        "the same beside a relay of e2253339, with faults that leave its disk whole",
         "history SEEDS=1-5 'ARGS=--workloads messages --release e2253339 "
         "--faults kill,pause,restart,client'",
         "SEEDS=1",
     ),
-    "history-client": Part("history SEEDS=1-10 'ARGS=--workloads client'", "SEEDS=1"),
-    "history-fleet": Part("history SEEDS=1-10 'ARGS=--workloads fleet'", "SEEDS=1"),
-    "history-flood": Part("history SEEDS=1-8 'ARGS=--workloads flood'", "SEEDS=1"),
-    "history-node": Part("npm history SEEDS=1-8 'ARGS=--workloads node'", "SEEDS=1"),
-    "history-liar": Part("npm history SEEDS=1-6 'ARGS=--workloads liar --seconds 150'", "SEEDS=1"),
+    "history-client": Part(
+        "nothing is lost on the multiplexed WebSocket",
+        "history SEEDS=1-10 'ARGS=--workloads client'",
+        "SEEDS=1",
+    ),
+    "history-fleet": Part(
+        "nothing is lost of hundreds of new topics of a pattern",
+        "history SEEDS=1-10 'ARGS=--workloads fleet'",
+        "SEEDS=1",
+    ),
+    "history-flood": Part(
+        "while one end user floods, no other loses a message or is refused",
+        "history SEEDS=1-8 'ARGS=--workloads flood'",
+        "SEEDS=1",
+    ),
+    "history-node": Part(
+        "the TypeScript client loses nothing under faults; needs Node",
+        "npm history SEEDS=1-8 'ARGS=--workloads node'",
+        "SEEDS=1",
+    ),
+    "history-liar": Part(
+        "one lying relay of three delays a message by 75 s at most; needs Node",
+        "npm history SEEDS=1-6 'ARGS=--workloads liar --seconds 150'",
+        "SEEDS=1",
+    ),
     "history-liar-fails": Part(
+        "without witness and proof, a liar hides messages and repeats payloads",
         "npm history SEEDS=1-2 'ARGS=--workloads liar --without witness,proof "
         "--must-break reaches,numbers --seconds 0 --settle 50'",
         None,
     ),
     "history-liar-uncounted": Part(
+        "a reader that does not count sequences loses a dropped message",
         "npm history SEEDS=1-2 'ARGS=--workloads liar --without count "
         "--must-break reaches --seconds 0 --settle 50'",
         None,
     ),
-    "history-lines": Part("npm history SEEDS=1-4 'ARGS=--workloads lines'", "SEEDS=1"),
+    "history-lines": Part(
+        "clients lose nothing on connections that close, are slow or stall; needs Node",
+        "npm history SEEDS=1-4 'ARGS=--workloads lines'",
+        "SEEDS=1",
+    ),
     **{
         f"history-{proxy}": Part(
+            f"clients lose nothing behind a {proxy} that keeps reloading; needs Node and {proxy}",
             f"npm history SEEDS=1-2 'ARGS=--workloads {proxy} --seconds 180'",
             f"SEEDS=1 'ARGS=--workloads {proxy}'",
         )
         for proxy in ("nginx", "caddy")
     },
     "history-life": Part(
+        "tables level off while lanes come and go; needs Node",
         "npm history SEEDS=1-2 'ARGS=--workloads life'",
         "SEEDS=1 'ARGS=--workloads life --turnover 60'",
     ),
     "history-life-archive": Part(
-        "setup npm history SEEDS=1 'ARGS=--workloads life_archive --settle 600'", None
+        "the same with the archive; needs Node and Java, and takes over 30 minutes",
+        "setup npm history SEEDS=1 'ARGS=--workloads life_archive --settle 600'",
+        None,
     ),
-    "history-policies": Part("history SEEDS=1-5 'ARGS=--workloads policies'", "SEEDS=1"),
-    "history-workers": Part("history SEEDS=1-10 'ARGS=--workloads workers'", "SEEDS=1"),
+    "history-policies": Part(
+        "no history becomes invalid when policies, fees and providers change; needs Java",
+        "history SEEDS=1-5 'ARGS=--workloads policies'",
+        "SEEDS=1",
+    ),
+    "history-workers": Part(
+        "every job is finished or a dead letter, in order, while workers and relays fail",
+        "history SEEDS=1-10 'ARGS=--workloads workers'",
+        "SEEDS=1",
+    ),
     "history-neighbours": Part(
-        "history SEEDS=1-3 'ARGS=--workloads neighbours,flood --faults calm'", "SEEDS=1"
+        "behind a load balancer no job runs twice, and no producer holds up another",
+        "history SEEDS=1-3 'ARGS=--workloads neighbours,flood --faults calm'",
+        "SEEDS=1",
     ),
     "history-neighbours-faults": Part(
-        "history SEEDS=1-5 'ARGS=--workloads neighbours,flood'", "SEEDS=1"
+        "there, every job is finished in order while workers and relays fail",
+        "history SEEDS=1-5 'ARGS=--workloads neighbours,flood'",
+        "SEEDS=1",
     ),
     "history-scaling": Part(
+        "attempts and waits hold, and losses are reported, while workers scale to zero",
         "history SEEDS=1-4 'ARGS=--workloads scaling --seconds 200'",
         "SEEDS=1 'ARGS=--workloads scaling --faults zero-short,restart --seconds 40'",
     ),
-    "history-ids": Part("history SEEDS=1-6 'ARGS=--workloads ids'", "SEEDS=1"),
-    "history-packs": Part("npm history SEEDS=1-6 'ARGS=--workloads packs'", "SEEDS=1"),
-    "history-erasure": Part("history SEEDS=1-4 'ARGS=--workloads erasure'", "SEEDS=1"),
-    "history-archive": Part(
-        "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'", "SEEDS=1"
+    "history-ids": Part(
+        "a job with an id runs once, and a delayed job does not run early",
+        "history SEEDS=1-6 'ARGS=--workloads ids'",
+        "SEEDS=1",
     ),
-    "integration-long": Part("integration-long"),
-    "properties": Part("properties", "HYPOTHESIS_PROFILE=quick"),
-    "fuzz": Part("fuzz FUZZ_S=150", "FUZZ_S=3"),
-    "interop": Part("interop MESSAGES=1000", "MESSAGES=20"),
-    "browser": Part("browser"),
-    "firefox": Part("firefox"),
-    "bench": Part("bench-short"),
-    "cluster": Part("cluster"),
-    "spark-versions": Part("spark-versions"),
-    "archive-whole": Part("archive-whole", "LUXRELAY_ARCHIVE_MESSAGES=4000"),
-    "archive-upkeep": Part("archive-upkeep"),
-    "archive-faults": Part("archive-faults", "LUXRELAY_KILLS=1"),
-    "soak-stream": Part("soak-stream", None),
+    "history-packs": Part(
+        "every record of a pack arrives, in its sender's order; needs Node",
+        "npm history SEEDS=1-6 'ARGS=--workloads packs'",
+        "SEEDS=1",
+    ),
+    "history-erasure": Part(
+        "what is erased is in no file and reaches no reader, and all else arrives",
+        "history SEEDS=1-4 'ARGS=--workloads erasure'",
+        "SEEDS=1",
+    ),
+    "history-archive": Part(
+        "the archive has every acknowledged message once after faults and kills; needs Java",
+        "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'",
+        "SEEDS=1",
+    ),
+    "integration-long": Part("the tests marked long that need no Spark pass", "integration-long"),
+    "properties": Part(
+        "the unit and property tests pass in random order with new examples",
+        "properties",
+        "HYPOTHESIS_PROFILE=quick",
+    ),
+    "fuzz": Part("every decoder survives coverage-guided fuzzing", "fuzz FUZZ_S=150", "FUZZ_S=3"),
+    "interop": Part(
+        "other libp2p and SDS libraries and earlier releases work with ours; needs Node and Go",
+        "interop MESSAGES=1000",
+        "MESSAGES=20",
+    ),
+    "browser": Part(
+        "the chat page and the dashboard work in Chromium, and the dashboard is accessible",
+        "browser",
+    ),
+    "firefox": Part("the chat page works in Firefox; needs firefox-esr", "firefox"),
+    "bench": Part("the benchmarks still run; their figures are not judged", "bench-short"),
+    "cluster": Part(
+        "the archive works on a standalone Spark cluster and through Spark Connect", "cluster"
+    ),
+    "spark-versions": Part(
+        "the Spark source and sink work on PySpark 4.0, 4.1 and 4.2; fetches the older two",
+        "spark-versions",
+    ),
+    "archive-whole": Part(
+        "the archive agrees with an independent check, and the other long Spark tests pass",
+        "archive-whole",
+        "LUXRELAY_ARCHIVE_MESSAGES=4000",
+    ),
+    "archive-upkeep": Part("compaction, retention, erasure and finality work", "archive-upkeep"),
+    "archive-faults": Part(
+        "the archive survives killed drivers and failing relays",
+        "archive-faults",
+        "LUXRELAY_KILLS=1",
+    ),
+    "soak-stream": Part(
+        "a standing ingest keeps one JVM and flat memory, and has every message once",
+        "soak-stream",
+        None,
+    ),
     **{
         f"mutants-{n}": Part(
-            f"mutants SHARD={n}/{MUTANT_SHARDS}", "SHARD=1/1 SAMPLE=40" if n == 1 else None
+            "removing any defence fails its test",
+            f"mutants SHARD={n}/{MUTANT_SHARDS}",
+            "SHARD=1/1 SAMPLE=40" if n == 1 else None,
         )
         for n in range(1, MUTANT_SHARDS + 1)
     },
@@ -187,6 +318,11 @@ def arguments_of(name: str, *, short: bool = False) -> list[str]:
     """Return the arguments of make for a part; of two values of a variable it takes the last."""
     part = PARTS[name]
     return shlex.split(f"{part.full} {part.short or ''}" if short else part.full)
+
+
+def description_of(name: str, *, short: bool) -> str:
+    """Return what a part checks, and the command that runs it."""
+    return f"{name}: {PARTS[name].checks}\n    make {shlex.join(arguments_of(name, short=short))}"
 
 
 def run_part(name: str, command: Sequence[str], folder: Path, limit_s: float = PART_S) -> Result:
@@ -290,17 +426,22 @@ def main(words: Sequence[str]) -> int:
         "--go-on", action="store_true", help="leave out what passed at this commit before"
     )
     parser.add_argument("--short", action="store_true", help="at small settings")
+    parser.add_argument("--list", action="store_true", help="describe the parts, and run none")
     arguments = parser.parse_args(words)
     short = arguments.short
     unknown = sorted(set(arguments.parts) - set(PARTS))
     if unknown:
         print(f"no such part: {', '.join(unknown)}; there are {', '.join(PARTS)}")
         return 2
+    every = [name for name, part in PARTS.items() if not short or part.short is not None]
+    names = arguments.parts or every
+    if arguments.list:
+        print("\n".join(description_of(name, short=short) for name in names))
+        return 0
     arguments.folder.mkdir(parents=True, exist_ok=True)
     results: list[Result] = []
     passed = passed_before(arguments.folder, short=short) if arguments.go_on else {}
-    every = [name for name, part in PARTS.items() if not short or part.short is not None]
-    for name in arguments.parts or every:
+    for name in names:
         if name in passed:
             results.append(passed[name])
             continue

@@ -26,14 +26,22 @@ def nightly(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return module
 
 
-def test_each_part_is_a_target_and_a_row_for_contributors(nightly: ModuleType) -> None:
+def test_each_part_is_a_target(nightly: ModuleType) -> None:
     """What make is told is a target of the Makefile with a line of help."""
     targets = set(re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    rows = (ROOT / "CONTRIBUTING.md").read_text()
 
     for name in nightly.PARTS:
         assert {word for word in nightly.arguments_of(name) if "=" not in word} <= targets
-        assert f"| {re.sub(r'-[0-9]+$', '-N', name)} |" in rows
+
+
+def test_the_list_describes_the_parts_and_runs_none(nightly, tmp_path, capsys):
+    assert nightly.main(["--list", "--folder", str(tmp_path / "logs"), "--short", "fuzz"]) == 0
+
+    assert capsys.readouterr().out.splitlines() == [
+        "fuzz: every decoder survives coverage-guided fuzzing",
+        "    make fuzz FUZZ_S=150 FUZZ_S=3",
+    ]
+    assert not (tmp_path / "logs").exists()
 
 
 @pytest.fixture
