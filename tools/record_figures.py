@@ -11,6 +11,9 @@ pages are then written from that file, at these marks:
     <!-- row: PART/ROW --> …                         its cells, to the end of the line
     <!-- plan --> … <!-- /plan -->                   the machines for a fleet of devices
     <!-- source --> … <!-- /source -->               where the page's rows were measured
+
+A table has the values as they were recorded. Single values and rows are for users, and have two
+significant digits, since the machine's speed varies by more than that.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ PLAN: Final = re.compile(r"<!-- plan -->.*?<!-- /plan -->", re.DOTALL)
 SOURCE: Final = re.compile(r"<!-- source -->.*?<!-- /source -->")
 
 # The assumptions of the plan; the performance page states them.
-FLEETS: Final = (10_000, 100_000, 1_000_000)
+FLEETS: Final = (10_000, 100_000)
 INTERVAL_S: Final = 60
 RETENTION_S: Final = 3_600
 STORED_BYTES: Final = 100 + 700
@@ -60,7 +63,7 @@ def table(run: dict[str, Any]) -> str:
 def plan(runs: Runs) -> str:
     """Return the machines that fleets need, from the measured capacity of a cluster."""
     capacity = next(filter(None, (_find(runs, "shapes", name) for name in CAPACITY_ROWS)))
-    rate = capacity["value"] / 2
+    rate = float(f"{capacity['value']:.2g}") / 2
     rows = []
     for devices in FLEETS:
         load = devices / INTERVAL_S
@@ -71,7 +74,7 @@ def plan(runs: Runs) -> str:
         rows.append([f"{value:,.0f}" for value in values])
     heads = ["Devices", "Messages a second", "Clusters for that rate"]
     heads += ["Clusters for the devices", "Machines", "MB stored on each"]
-    basis = f"half of the {_number(capacity['value'])} of `{capacity['name']}`"
+    basis = f"half of the {_rounded(capacity['value'])} that three relays took from many senders"
     return f"A cluster is given {rate:,.0f} messages a second, {basis}.\n\n{_markdown(heads, rows)}"
 
 
@@ -92,6 +95,16 @@ def _cells(row: dict[str, Any]) -> list[str]:
     return [f"{_number(row['value'])} {row['unit']}", row["against"], _number(row["ratio"])]
 
 
+def _rounded_cells(row: dict[str, Any]) -> list[str]:
+    def peer(found: re.Match[str]) -> str:
+        unit = found[2] or f" {row['unit'].split()[0]}"
+        return f": {_rounded(float(found[1].replace(',', '')))}{unit}"
+
+    against = re.sub(r"nats-py and JetStream[^:]*", "JetStream", row["against"])
+    against = re.sub(r": ([\d,.]+)(.*)", peer, against)
+    return [f"{_rounded(row['value'])} {row['unit']}", against, _rounded(row["ratio"])]
+
+
 def _markdown(heads: list[str], rows: list[list[str]]) -> str:
     first, *others = (f"| {' | '.join(cells[: len(heads)])} |" for cells in (heads, *rows))
     return "\n".join([first, "|---" * len(heads) + "|", *others])
@@ -101,6 +114,13 @@ def _number(value: float | None) -> str:
     if value is None:
         return ""
     return f"{value:,.0f}" if value >= 100 else f"{value:.2f}"
+
+
+def _rounded(value: float | None) -> str:
+    if value is None:
+        return ""
+    value = float(f"{value:.2g}")
+    return f"{value:,.0f}" if value >= 10 else f"{value:#.2g}"
 
 
 def filled(page: str, runs: Runs) -> str:
@@ -115,12 +135,11 @@ def filled(page: str, runs: Runs) -> str:
         part, name = found.groups()
         if (row := _find(runs, part, name)) is None:
             sys.exit(f"a page needs the row {name!r} of {part}; measure that part again")
-        return f"<!-- figure: {part}/{name} -->{_number(row['value'])}<!-- /figure -->"
+        return f"<!-- figure: {part}/{name} -->{_rounded(row['value'])}<!-- /figure -->"
 
     def cells(found: re.Match[str]) -> str:
         row = _find(runs, *found.groups())
-        text = " | ".join(_cells(row) if row else ["not recorded", "", ""])
-        text = re.sub(r"nats-py and JetStream[^:]*", "JetStream", text)
+        text = " | ".join(_rounded_cells(row) if row else ["not recorded", "", ""])
         return f"<!-- row: {found[1]}/{found[2]} -->{text} |"
 
     parts = {part for part, _ in ROW.findall(page)}

@@ -121,13 +121,14 @@ def test_only_a_run_of_a_clean_commit_is_recorded(tmp_path, monkeypatch) -> None
     with pytest.raises(SystemExit, match="uncommitted"):
         record("a", 9, "two+")
 
-    assert page.read_text().count("1,234") == 2
+    assert "| x | 1,234 s |" in page.read_text()
+    assert "-->1,200<!--" in page.read_text()
     assert "| x | 5,678 s |" in page.read_text()
 
 
-@pytest.mark.parametrize(("capacity", "machines"), [(200, 501), (2000, 150)])
+@pytest.mark.parametrize(("capacity", "machines"), [(200, 51), (2000, 15)])
 def test_the_plan_and_the_chosen_rows_follow_the_figures(capacity, machines) -> None:
-    """A million devices need 167 clusters at 100 messages a second, and never fewer than 50."""
+    """100,000 devices need 17 clusters at 100 messages a second, and never fewer than 5."""
     tool = load(BENCH.parent / "tools" / "record_figures.py")
     row = {"name": "most-replicated", "value": capacity, "unit": "/s", "against": "", "ratio": None}
     runs = {
@@ -140,7 +141,17 @@ def test_the_plan_and_the_chosen_rows_follow_the_figures(capacity, machines) -> 
 
     assert f"-->{capacity:,} /s |  |  |\n<!-- row: group/x -->not recorded |" in text
     assert "Measured on m, at 2 commits." in text
-    assert f"| 50 | {machines} |" in text
+    assert f"| 5 | {machines} |" in text
+
+
+def test_a_users_row_has_two_digits_and_a_unit_on_both_sides():
+    tool = load(BENCH.parent / "tools" / "record_figures.py")
+    row = {"name": "x", "value": 16.301, "unit": "ms at 343/s", "against": "NATS: 1.94"}
+    runs = {"a": {"machine": "m", "commit": "one", "results": [row | {"ratio": 0.119}]}}
+
+    text = tool.filled("<!-- row: a/x -->", runs)
+
+    assert text == "<!-- row: a/x -->16 ms at 343/s | NATS: 1.9 ms | 0.12 |"
 
 
 def test_a_row_shows_the_figures_and_the_ratio_of_one_round() -> None:

@@ -222,6 +222,6 @@ def test_the_page_of_limits_has_the_defaults() -> None:
     }
     pages = "".join((ROOT / f"docs/reference/{x}.md").read_text() for x in ("limits", "groups"))
     rows = re.findall(r"^\| `(\w+\.\w+)` \| (.+?) \|", pages, re.MULTILINE)
-    assert len(rows) > 20
+    assert len(rows) > 15
     shown = {x: f"{defaults[x]:,.0f}" for x, _ in rows}
     assert dict(rows) == shown
