@@ -458,6 +458,7 @@ def lose(relay, *seqs):
     relay.wait(10)
     relay.publish([A], *seqs)
     unseen(relay, "/other")
+    unseen(relay, "/later")  # of lanes that expire in one cycle, any may stay listed
     assert lane_of(A) not in {head.namespace_id for head in relay.store.heads(None, b"", 0)[0]}
 
 

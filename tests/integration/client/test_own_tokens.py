@@ -21,11 +21,13 @@ pytestmark = pytest.mark.slow
 class Tap(Link):
     """Keeps what clients send."""
 
-    seen = b""
-
     def __init__(self, relay, node):
+        self.token, self.node, self.chunks = relay.token, node, []
         super().__init__(relay)
-        self.token, self.node = relay.token, node
+
+    @property
+    def seen(self):
+        return b"".join(self.chunks)
 
     def _pump(self, source, target):
         tap = self
@@ -34,7 +36,8 @@ class Tap(Link):
             shutdown = source.shutdown
 
             def recv(self, size):
-                tap.seen += (data := source.recv(size))
+                data = source.recv(size)
+                tap.chunks.append(data)
                 return data
 
         super()._pump(Recorded(), target)

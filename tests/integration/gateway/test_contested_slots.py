@@ -23,7 +23,7 @@ class Slot:
 
     def __init__(self, stand, padding=b"", *, key=None, seq=1):
         self.stand, self.key = stand, key or SigningKey.generate()
-        self.signed_at = now_ms() - 1000
+        self.signed_at = now_ms() - 1000 + 2 * seq  # after both messages of an earlier slot
         both = [
             LaneSigner(self.key, PARENT, next_seq=seq).sign(word + padding, self.signed_at + later)
             for later, word in enumerate((b"old", b"new"))
