@@ -63,6 +63,17 @@ def _logging_as_before() -> Iterator[None]:
 
 
 @pytest.fixture
+def caplog(caplog, monkeypatch):
+    """A blocking client logs through a second thread, with which an assertion would race."""
+
+    def log_now(_, record):
+        logging.getLogger(record.name).callHandlers(record)
+
+    monkeypatch.setattr("luxrelay.client._blocking.loop_thread.LoopThread.log_later", log_now)
+    return caplog
+
+
+@pytest.fixture
 def wycheproof() -> Callable[[str], list[dict[str, Any]]]:
     """A reader of Wycheproof suites by file name, where they lie beside the checkout."""
 
