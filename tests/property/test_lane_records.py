@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from tests.support.ingest import IngestPaths, plain_validator
@@ -85,7 +86,9 @@ class Relay:
         ingest, clients = self.paths.ingest, self.paths.client_ingest
         with self.names.giving(names):
             if isinstance(source, Caller):
-                request = CallerRequest(source, None, lambda: items, 0, None, prepaid=1, hold=0)
+                request = CallerRequest(
+                    source, None, partial(Batch.from_items, items), 0, None, prepaid=1, hold=0
+                )
                 try:
                     checked = clients.check(request.read())
                 except GatewayError as error:

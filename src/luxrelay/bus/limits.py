@@ -224,12 +224,14 @@ class _Table:
         self._rows: OrderedDict[bytes, _Buckets] = OrderedDict()
         self._overflow: dict[int, _Buckets] = {}
 
-    def holds(self, key: bytes, rate: Rate, scale: float, size: int, now: float) -> bool:
+    def holds(
+        self, key: bytes, rate: Rate, scale: float, size: int, now: float, *, count: int = 1
+    ) -> bool:
         row = self._rows.get(key) or self._shared(key)
         if row is None:
             sizes = rate.sizes(self._config.burst_factor, scale)
-            return sizes[0] >= 1 and sizes[1] >= size
-        return row.holds(rate, scale, 1, size, now)
+            return sizes[0] >= count and sizes[1] >= size
+        return row.holds(rate, scale, count, size, now)
 
     def holds_all(self, claims: dict[bytes, _Claim], now: float) -> bool:
         """Whether each claim fits its key's own bucket, existing or new."""
@@ -268,14 +270,16 @@ class _Table:
             return row.bytes.rate, row.bytes.burst, "bytes", of_bytes
         return row.messages.rate, row.messages.burst, "messages", of_messages
 
-    def take(self, key: bytes, rate: Rate, scale: float, size: int, now: float) -> None:
+    def take(
+        self, key: bytes, rate: Rate, scale: float, size: int, now: float, *, count: int = 1
+    ) -> None:
         """Take what `holds` has allowed."""
         row = self._rows.get(key)
         if row is None:
             row = self._row_for_new_key(key, rate, scale, now)
         else:
             self._rows.move_to_end(key)
-        row.take(1, size)
+        row.take(count, size)
 
     def give_back(self, key: bytes, size: int) -> None:
         row = self._rows.get(key) or self._shared(key)
@@ -316,15 +320,45 @@ class _Table:
         return len(self._rows)
 
 
-_Layers = list[tuple[_Table, bytes, Rate, float]]
-"""Table, key, rate and scale of each layer that a message is measured against."""
+class _LaneBuckets:
+    """The buckets against which one sender's messages to one namespace are measured.
 
+    It has their keys and not the buckets themselves, so it stays valid when a table drops one.
+    """
 
-def _refusing(layers: _Layers, size: int, now: float) -> Layer | None:
-    for table, key, rate, scale in layers:
-        if not table.holds(key, rate, scale, size, now):
-            return table.layer
-    return None
+    __slots__ = ("_layers", "_scaled", "limiter", "sender")
+
+    def __init__(
+        self,
+        limiter: RateLimiter,
+        sender: bytes,
+        layers: list[tuple[_Table, bytes, Rate]],
+        scaled: _Table | None,
+    ) -> None:
+        self.limiter, self.sender, self._layers = limiter, sender, layers
+        self._scaled = scaled
+        """The layer whose rate follows the sender's reputation, if it applies."""
+
+    def refusing(self, size: int, now: float, count: int = 1, *, take: bool) -> Layer | None:
+        """Return the first layer without room for the messages; else ``take`` them from all."""
+        scaled = self._scaled
+        own = 1.0 if scaled is None else self.limiter.reputation.scale(self.sender, now)
+        for table, key, rate in self._layers:
+            if not table.holds(key, rate, own if table is scaled else 1.0, size, now, count=count):
+                return table.layer
+        for table, key, rate in self._layers if take else ():
+            table.take(key, rate, own if table is scaled else 1.0, size, now, count=count)
+        return None
+
+    def shortfall(self, size: int, now: float, refused: Layer | None) -> Shortfall | None:
+        """See `RateLimiter.shortfall`."""
+        scale = self.limiter.reputation.scale(self.sender, now)
+        found = [
+            Shortfall(x.layer, *x.lack(key, rate, scale if x is self._scaled else 1.0, size, now))
+            for x, key, rate in self._layers
+        ]
+        worst = max(found, key=lambda each: each.wait_s)
+        return worst if worst.wait_s else next((e for e in found if e.layer is refused), None)
 
 
 class RateLimiter:
@@ -381,8 +415,8 @@ class RateLimiter:
             trusted: Whether the message comes from a trusted source.
 
         """
-        layers = self._layers(namespace_id, sender, namespace_rate, now, trusted=trusted)
-        return _refusing(layers, size, now)
+        buckets = self._buckets(namespace_id, sender, namespace_rate, trusted=trusted)
+        return buckets.refusing(size, now, take=False)
 
     def charge(
         self,
@@ -395,13 +429,8 @@ class RateLimiter:
         trusted: bool = False,
     ) -> Layer | None:
         """Take the message from every layer, or from none and return the one that refuses."""
-        layers = self._layers(namespace_id, sender, namespace_rate, now, trusted=trusted)
-        refused = _refusing(layers, size, now)
-        if refused is not None:
-            return refused
-        for table, key, rate, scale in layers:
-            table.take(key, rate, scale, size, now)
-        return None
+        buckets = self._buckets(namespace_id, sender, namespace_rate, trusted=trusted)
+        return buckets.refusing(size, now, take=True)
 
     def fits(self, messages: Iterable[Weighed], now: float, *, trusted: bool = False) -> bool:
         """Return True when `charge_all` would take the messages; nothing is taken."""
@@ -470,13 +499,8 @@ class RateLimiter:
 
         If none does any more, return the layer that has ``refused`` it, or None.
         """
-        layers = self._layers(namespace_id, sender, namespace_rate, now, trusted=trusted)
-        found = [
-            Shortfall(table.layer, *table.lack(key, rate, scale, size, now))
-            for table, key, rate, scale in layers
-        ]
-        worst = max(found, key=lambda each: each.wait_s)
-        return worst if worst.wait_s else next((e for e in found if e.layer is refused), None)
+        buckets = self._buckets(namespace_id, sender, namespace_rate, trusted=trusted)
+        return buckets.shortfall(size, now, refused)
 
     def peer_shortfall(self, peer: bytes, size: int, now: float) -> Shortfall:
         """Return the limit by which `admit_peer` refuses."""
@@ -487,17 +511,17 @@ class RateLimiter:
         """Return how many keys have a bucket of their own."""
         return len(self._tables[layer])
 
-    def _layers(
-        self, namespace_id: bytes, sender: bytes, policy: Rate | None, now: float, *, trusted: bool
-    ) -> _Layers:
+    def _buckets(
+        self, namespace_id: bytes, sender: bytes, policy: Rate | None, *, trusted: bool
+    ) -> _LaneBuckets:
         config = self._config
-        layers = [(self._everything, b"", config.everything, 1.0)]
+        layers = [(self._everything, b"", config.everything)]
         if policy or not (trusted and self._trusted_skip_namespaces):
-            layers.append((self._namespaces, namespace_id, policy or config.namespace, 1.0))
-        if not (trusted and self._trusted_skip_senders):
-            scale = self.reputation.scale(sender, now)
-            layers.append((self._senders, sender, config.sender, scale))
-        return layers
+            layers.append((self._namespaces, namespace_id, policy or config.namespace))
+        if trusted and self._trusted_skip_senders:
+            return _LaneBuckets(self, sender, layers, None)
+        layers.append((self._senders, sender, config.sender))
+        return _LaneBuckets(self, sender, layers, self._senders)
 
 
 class Reputation:

@@ -14,6 +14,7 @@ from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.metering import PAYER, SharedMeter
 from luxrelay._relay.access.auth import Caller, Scope
 from luxrelay._relay.access.topic_limit import TopicLimit
+from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.queue import REQUEST_BYTES_MAX, CommitQueue
 from luxrelay._relay.commit.scheduler import USER_BYTES
 from luxrelay._relay.limits.client_rates import payer_of
@@ -71,7 +72,9 @@ class Call:
 
     def __init__(self, stand, caller, items, size_bytes=300):
         self._answered = threading.Event()
-        decode = items if callable(items) else lambda: items
+
+        def decode():
+            return Batch.from_items(items() if callable(items) else items)
 
         def submit():
             PAYER.set(payer_of(caller))
@@ -289,7 +292,7 @@ def test_a_request_that_is_cancelled_while_it_is_stored_is_announced_once(
     def decode():
         decoding.set()
         assert cancelled.wait(60)
-        return [message]
+        return Batch.from_items([message])
 
     async def request():
         async with trio.open_nursery() as nursery:

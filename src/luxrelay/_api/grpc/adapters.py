@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextvars import ContextVar
+from functools import partial
 
 import trio
 
@@ -13,6 +14,7 @@ from luxrelay._limits.metering import PAYER
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.access.auth import Caller, Scope, authorize, client_key, revoked
 from luxrelay._relay.access.tokens import RELOAD_S
+from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.history.store_and_archive import StoreAndArchive
 from luxrelay._relay.limits.client_rates import payer_of
 from luxrelay._relay.relay import Relay
@@ -125,7 +127,7 @@ class RelayPublisher:
         call = _CREDENTIALS.get()
         return await self._relay.publish(
             self._with_topics_of(call.caller, items),
-            lambda: items,
+            partial(Batch.from_items, items),
             call.request_bytes,
             prepaid=True,
         )
@@ -140,7 +142,7 @@ class RelayPublisher:
             call = _CREDENTIALS.get()
             return await self._relay.publish_replicated(
                 self._with_topics_of(call.caller, items),
-                lambda: items,
+                partial(Batch.from_items, items),
                 call.request_bytes,
                 request,
                 prepaid=True,

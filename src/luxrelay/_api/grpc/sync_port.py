@@ -10,6 +10,7 @@ from typing import Final
 from luxrelay._api.grpc.loop_bridge import LoopBridge
 from luxrelay._limits.cost import UNKNOWN, Payer
 from luxrelay._limits.metering import PAYER
+from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.clients import ClientIngest
 from luxrelay._relay.commit.queue import CommitQueue
 from luxrelay._relay.commit.request import PublishOutcome, PublishRequest, await_answer
@@ -73,7 +74,7 @@ class SyncPortPublisher:
         done: Callable[[PublishOutcome], None],
     ) -> PublishRequest:
         request = PublishRequest(
-            lambda: items,
+            partial(Batch.from_items, items),
             done,
             payer=PAYER.get() or Payer(UNKNOWN),
             size_bytes=sum(len(x.header) + len(x.blob) + len(x.sidecar) for x in items),

@@ -18,18 +18,19 @@ from luxrelay._api.http.exchange import (
     as_json,
 )
 from luxrelay._api.http.messages import (
-    items_of_bytes,
+    batch_of_bytes,
     message_json,
     quota_json,
     records,
 )
 from luxrelay._api.http.problem import failure
 from luxrelay._api.http.replicas import answer_json, request_of_query
-from luxrelay._api.http.request_bodies import NewMessages, NewPolicy, items_of_json
+from luxrelay._api.http.request_bodies import NewMessages, NewPolicy, batch_of_json
 from luxrelay._api.http.subscribe_request import topic_of_query
 from luxrelay._model.fitness import Service
 from luxrelay._model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay._parsing.wire import to_hex
+from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.fitness.assessment import IMPAIRED, Fitness
 from luxrelay._relay.history.store_and_archive import Found
 from luxrelay._relay.queries import MessagePage, Policies, Queries, WithParent
@@ -42,7 +43,7 @@ from luxrelay.bus.registry import PolicyRecord
 from luxrelay.errors import GatewayError
 from luxrelay.store import IndexPage, NamespaceQuery
 from luxrelay.store.displaced.rows import Displacement
-from luxrelay.sync import PublishItem, PublishReceipt
+from luxrelay.sync import PublishReceipt
 
 _HEADER_GAPS: Final = 100
 """Gaps that fit into the header of a binary page; the store ends such a page before more."""
@@ -73,10 +74,10 @@ class Handlers:
         """Publish signed messages; the response is sent when they are durable."""
         items_max = self._relay.config.publish_items_max
 
-        def decode() -> list[PublishItem]:
+        def decode() -> Batch:
             if request.content_type == MESSAGES_TYPE:
-                return items_of_bytes(request.body, items_max)
-            return items_of_json(NewMessages.parse(request.body).messages, items_max)
+                return batch_of_bytes(request.body, items_max)
+            return batch_of_json(NewMessages.parse(request.body).messages, items_max)
 
         caller, size_bytes = request.caller, len(request.body)
         wanted, fitness = request_of_query(request.values), self._relay.parts.fitness.current

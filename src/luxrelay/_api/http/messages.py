@@ -20,11 +20,12 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from luxrelay._parsing.wire import to_hex
+from luxrelay._relay.commit.batch import Batch
 from luxrelay.bus import NamespaceId, message_id
 from luxrelay.bus.finality import FinalityState
 from luxrelay.errors import GatewayError
 from luxrelay.store import StoredMessage
-from luxrelay.sync import PublishItem, QuotaUse
+from luxrelay.sync import QuotaUse
 
 _ITEM: Final = struct.Struct(">20sHI")
 _RECORD: Final = struct.Struct(">B20sQQHI")
@@ -116,17 +117,16 @@ def quota_json(use: QuotaUse) -> dict[str, Any]:
     }
 
 
-def items_of_bytes(body: bytes | memoryview, items_max: int) -> list[PublishItem]:
+def batch_of_bytes(body: bytes | memoryview, items_max: int) -> Batch:
     """Return the messages of a publish body.
 
     Raises:
         GatewayError: it is cut off, empty or holds too many.
 
     """
-    items: list[PublishItem] = []
-    position = 0
+    batch, count, position = Batch(), 0, 0
     while position < len(body):
-        if len(items) == items_max:
+        if (count := count + 1) > items_max:
             raise too_many_items(items_max)
         if len(body) - position < _ITEM.size:
             raise GatewayError("the body ends inside a message", where=f"byte {position}")
@@ -141,17 +141,11 @@ def items_of_bytes(body: bytes | memoryview, items_max: int) -> list[PublishItem
             sidecar = bytes(body[start:position])
         if position > len(body):
             raise GatewayError("the body ends inside a message", where=f"byte {begin}")
-        items.append(
-            PublishItem(
-                header=bytes(body[begin:middle]),
-                blob=bytes(body[middle:end]),
-                parent_id=parent if any(parent) else b"",
-                sidecar=sidecar,
-            )
-        )
-    if not items:
+        header, blob = bytes(body[begin:middle]), bytes(body[middle:end])
+        batch.add_published(header, blob, parent if any(parent) else b"", sidecar)
+    if not count:
         raise GatewayError("there is no message", where="body")
-    return items
+    return batch
 
 
 def too_many_items(items_max: int) -> GatewayError:

@@ -32,11 +32,11 @@ from luxrelay._parsing.text import clean
 from luxrelay._parsing.wire import from_hex
 from luxrelay._relay import admin
 from luxrelay._relay.access.topic_limit import TOPICS_MAX
+from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.topics.hosted import DOCUMENTS_MAX
 from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.errors import GatewayError, HeaderError
-from luxrelay.sync import PublishItem
 
 _ABSENT: Final = object()
 
@@ -90,7 +90,7 @@ class PublishEntry(JsonObject):
             raise GatewayError(f"expected an object with {', '.join(cls.members)}", where=where)
 
 
-def items_of_json(messages: object, items_max: int) -> list[PublishItem]:
+def batch_of_json(messages: object, items_max: int) -> Batch:
     """Return the ``messages`` of a publish.
 
     Raises:
@@ -101,15 +101,18 @@ def items_of_json(messages: object, items_max: int) -> list[PublishItem]:
         raise GatewayError("expected a list of one message at least", where="messages")
     if len(messages) > items_max:
         raise too_many_items(items_max)
-    entries = (PublishEntry.decode(x, f"messages[{index}]") for index, x in enumerate(messages))
-    return [PublishItem(**vars(each)) for each in entries]
+    batch = Batch()
+    for index, each in enumerate(messages):
+        entry = PublishEntry.decode(each, f"messages[{index}]")
+        batch.add_published(entry.header, entry.blob, entry.parent_id, entry.sidecar)
+    return batch
 
 
 class NewMessages(RequestBody):
     """``POST /v1/messages``."""
 
     messages: object = json_field(unchecked(type="array", items=ref("PublishItem"), minItems=1))
-    """For `items_of_json`."""
+    """For `batch_of_json`."""
 
     @classmethod
     def check_names(cls, value: Any, where: str) -> None:

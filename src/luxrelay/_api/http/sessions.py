@@ -16,11 +16,11 @@ from luxrelay._api.http.event_json import json_text
 from luxrelay._api.http.event_stream import EventStream
 from luxrelay._api.http.exchange import HttpRequest, parsed_json
 from luxrelay._api.http.group_frames import JoinMessage, WebSocketMemberSink, apply_report
-from luxrelay._api.http.messages import items_of_bytes
+from luxrelay._api.http.messages import batch_of_bytes
 from luxrelay._api.http.position_upload import PositionUpload
 from luxrelay._api.http.problem import problem
 from luxrelay._api.http.replicas import answer_json, request_of_json
-from luxrelay._api.http.request_bodies import items_of_json
+from luxrelay._api.http.request_bodies import batch_of_json
 from luxrelay._api.http.sinks import EventStreamSink, WebSocketSink
 from luxrelay._api.http.stream_counters import StreamCounters
 from luxrelay._api.http.stream_journal import Journals, StreamJournal
@@ -34,11 +34,11 @@ from luxrelay._api.http.websocket import CROWDED, REFUSED, SocketOverError, WebS
 from luxrelay._limits.cost import Price
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.access.auth import Caller
+from luxrelay._relay.commit.request import Decode
 from luxrelay._relay.groups.membership import Member
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.replication.replicas import shortfall_error
 from luxrelay.errors import GatewayError, LuxRelayError
-from luxrelay.sync import PublishItem
 
 SHORT_BYTES: Final = 4096
 """Bytes of JSON that may be parsed on the loop, which does nothing else meanwhile."""
@@ -116,7 +116,7 @@ class WebSocketSession:
         # A member waits, so that no report is lost.
         await count_request(relay, self._caller, wait=self._membership is not None)
         if isinstance(message, bytes):
-            await self._publish(partial(items_of_bytes, message, items_max), len(message), None)
+            await self._publish(partial(batch_of_bytes, message, items_max), len(message), None)
             return
         value = await parse_message(relay, self._caller, message.encode("utf-8", "surrogatepass"))
         kind = value.get("type") if isinstance(value, dict) else None
@@ -142,7 +142,7 @@ class WebSocketSession:
         relay, given_id = self._relay, value.get("id")
         if given_id is not None and not _is_id(given_id):
             raise GatewayError(f"an id is text of {_ID_MAX} characters at most", where="id")
-        decode = partial(items_of_json, value.get("messages"), relay.config.publish_items_max)
+        decode = partial(batch_of_json, value.get("messages"), relay.config.publish_items_max)
         if value["type"] == "publish":
             if value.get("replicas", 1) != 1:  # earlier releases would ignore it, and succeed
                 raise GatewayError("replicas need the type publishReplicated", where="type")
@@ -159,9 +159,7 @@ class WebSocketSession:
             details = problem(error, **answer_json(answer, answer.receipts))
             await self._send({"type": "error", "id": given_id, "problem": details})
 
-    async def _publish(
-        self, decode: Callable[[], list[PublishItem]], size_bytes: int, given_id: object
-    ) -> None:
+    async def _publish(self, decode: Decode, size_bytes: int, given_id: object) -> None:
         receipts = await self._relay.publish(self._caller, decode, size_bytes)
         self._counters.published += len(receipts)
         encoded = [receipt.to_json() for receipt in receipts]

@@ -129,11 +129,7 @@ class Batch:
         """Decode what a client publishes."""
         batch = cls(trusted=trusted, own=own, user=user)
         for item in items:
-            if item.parent_id and len(item.parent_id) != NAMESPACE_BYTES:
-                batch.refuse(reject(Code.INVALID_NAMESPACE, "parent_id must have 20 bytes"))
-            elif (header := batch._decode(item.header)) is not None:
-                parent = NamespaceId(item.parent_id) if item.parent_id else header.namespace_id
-                batch.add(header, parent, item.blob, sidecar=item.sidecar or None)
+            batch.add_published(item.header, item.blob, item.parent_id, item.sidecar)
         return batch
 
     @classmethod
@@ -143,6 +139,14 @@ class Batch:
         for message in messages:
             batch.add_served(parent, message)
         return batch
+
+    def add_published(self, encoded: bytes, blob: bytes, parent: bytes, sidecar: bytes) -> None:
+        """Decode and append a client's next input; ``parent`` and ``sidecar`` may be empty."""
+        if parent and len(parent) != NAMESPACE_BYTES:
+            self.refuse(reject(Code.INVALID_NAMESPACE, "parent_id must have 20 bytes"))
+        elif (header := self._decode(encoded)) is not None:
+            topic = NamespaceId(parent) if parent else header.namespace_id
+            self.add(header, topic, blob, sidecar=sidecar or None)
 
     def add_served(self, parent: NamespaceId, message: Served, source: bytes = b"") -> None:
         """Decode and append the next input, which another relay has served."""

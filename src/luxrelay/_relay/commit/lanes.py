@@ -1,6 +1,6 @@
 """`LaneRecords`: what is the same for a lane's next message, resolved once.
 
-A record has the policies in force for a lane, its time to live and its rate. It also remembers that
+A record has the topic, the policies in force and the buckets of a lane. It also remembers that
 the sender has passed the rules that ask nothing of the message itself: is this its lane, does it
 name a policy in force, may it write. The next message is then checked by the other rows of the same
 table of rules.
@@ -8,21 +8,22 @@ table of rules.
 Nothing has to invalidate a record, because each use compares what it rests on: the topic's policy
 history, and the period of that history in which message and clock fall. It holds nothing of the
 caller, whose rights and budgets are checked for each request, and nothing that the store, a
-provider or a fee account could change.
+provider or a fee account could change. The time to live and the quota account are the store's,
+which changes them when it learns a topic's name; each is one look-up there.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
-from luxrelay._relay.commit.rates import policy_rate
+from luxrelay._relay.commit.rates import NodeRates, policy_rate
 from luxrelay.bus import MsgHeader, ValidationContext
 from luxrelay.bus import constants as c
 from luxrelay.bus._validity import PoliciesByHash, PolicyHistory
-from luxrelay.bus.limits import Rate
+from luxrelay.bus.limits import Rate, _LaneBuckets
 from luxrelay.bus.policy import NamespacePolicy, WritersMode
 from luxrelay.bus.semantics import (
     _LANE_RULES,
@@ -83,6 +84,15 @@ class LaneTerms:
     """Of the policy that the sender names."""
     cleared: bool | None = None
     """Whether the lane's rules are known to hold; None before they were asked."""
+    _buckets: dict[bool, _LaneBuckets] = field(default_factory=dict)
+
+    def buckets(self, rates: NodeRates, sender: bytes, *, trusted: bool) -> _LaneBuckets:
+        """Return the buckets that its messages are charged to; a trusted source skips some."""
+        found = self._buckets.get(trusted)
+        if found is None or found.limiter is not rates.limiter:
+            found = rates.buckets(self.history.parent, sender, self.rate, trusted=trusted)
+            self._buckets[trusted] = found
+        return found
 
     def clear(self, header: MsgHeader, context: ValidationContext, rules: RuleTable) -> None:
         """Ask the lane's rules, unless their answer could be another for the next message."""

@@ -8,7 +8,7 @@ limited here, but by the bandwidth of the sync port.
 A token that is not limited to topics and a peer that the configuration names are *trusted*: the
 operator chose them, so the default rates, which are meant for anybody else, do not apply to them.
 
-Source: LP-6422; decisions G20, S1, S8, S9.
+Source: LP-6422.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from __future__ import annotations
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
-from luxrelay.bus import Code, MsgHeader, NamespaceId, Verdict
+from luxrelay.bus import ACCEPTED, Code, MsgHeader, NamespaceId, Verdict
 from luxrelay.bus.limits import (
     IMPACT_ACCEPTED,
     IMPACT_INVALID,
@@ -29,7 +29,7 @@ from luxrelay.bus.limits import (
     LimitConfig,
     Rate,
     RateLimiter,
-    Weighed,
+    _LaneBuckets,
 )
 from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.verdict import ignore
@@ -48,7 +48,7 @@ def policy_rate(policy: NamespacePolicy) -> Rate:
 
 
 _rate: Final = lru_cache(maxsize=1024)(Rate)
-"""Making a rate checks it, and each message asks for its policy's."""
+"""A bucket is resized when its rate is another object, so the lanes of a topic share theirs."""
 
 
 class NodeRates:
@@ -61,12 +61,10 @@ class NodeRates:
         trusts: Callable[[bytes], bool] = lambda _peer: False,
     ) -> None:
         """Start with full buckets; ``clock`` gives monotonic seconds."""
-        self._limiter = RateLimiter(config)
+        self.limiter = RateLimiter(config)
         self._config = config
         self._clock = clock
         self._lock = threading.Lock()
-        self._last = threading.local()
-        """The layer that refused a thread last: a fast rate has room again before `answer`."""
         self._refused: Counter[str] = Counter({layer.value: 0 for layer in Layer})
         self._limited_peers: set[bytes] = set()
         self.trusts = trusts
@@ -80,7 +78,7 @@ class NodeRates:
         if self._is_unlimited(peer):
             return True
         with self._lock:
-            admitted = self._limiter.admit_peer(peer, size, self._clock())
+            admitted = self.limiter.admit_peer(peer, size, self._clock())
             if not admitted:
                 self._refused[Layer.PEER.value] += 1
                 if len(self._limited_peers) < _LIMITED_PEERS_MAX:
@@ -98,101 +96,57 @@ class NodeRates:
         if self._is_unlimited(peer):
             return True
         with self._lock:
-            return self._limiter.admit_all(peer, count, size, self._clock())
-
-    def fits(self, messages: Iterable[Weighed], *, trusted: bool = False) -> bool:
-        """Return True when none is `over`, for all fit together; nothing is taken."""
-        with self._lock:
-            return self._limiter.fits(messages, self._clock(), trusted=trusted)
-
-    def charge_all(self, messages: Iterable[Weighed], *, trusted: bool = False) -> bool:
-        """Take and `record` proven messages; after False nothing is, and `charge` decides each."""
-        with self._lock:
-            return self._limiter.charge_all(messages, self._clock(), trusted=trusted)
+            return self.limiter.admit_all(peer, count, size, self._clock())
 
     def peer_answer(self, peer: bytes, size: int) -> Verdict:
         """Return why `admit` refused: how much the peer may send, and when again."""
         with self._lock:
-            short = self._limiter.peer_shortfall(peer, size, self._clock())
+            short = self.limiter.peer_shortfall(peer, size, self._clock())
         return ignore(Code.RATE_LIMITED, f"{short.words()} (LP-6422)")
 
-    def over(
-        self,
-        header: MsgHeader,
-        parent: NamespaceId,
-        policy: NamespacePolicy | None,
-        *,
-        trusted: bool = False,
-    ) -> bool:
-        """Return True when a layer would refuse the message; nothing is taken."""
-        with self._lock:
-            return self._note(
-                self._limiter.peek(
-                    parent,
-                    header.sender_pub_key,
-                    size_of(header),
-                    self._clock(),
-                    namespace_rate=policy_rate(policy) if policy else None,
-                    trusted=trusted,
-                )
-            )
+    def buckets(
+        self, parent: NamespaceId, sender: bytes, rate: Rate | None, *, trusted: bool
+    ) -> _LaneBuckets:
+        """Return a lane's buckets, valid until `limiter` changes; ``rate`` is its policy's."""
+        return self.limiter._buckets(parent, sender, rate, trusted=trusted)  # noqa: SLF001
 
-    def charge(
-        self,
-        header: MsgHeader,
-        parent: NamespaceId,
-        policy: NamespacePolicy | None,
-        *,
-        trusted: bool = False,
-    ) -> bool:
-        """Take a proven message from every layer; False when one refuses, and nothing is taken."""
+    def judge(self, buckets: _LaneBuckets, size: int, *, charge: bool) -> Verdict:
+        """Return whether one message fits, or else which rate refuses it and when to retry."""
         with self._lock:
-            return not self._note(
-                self._limiter.charge(
-                    parent,
-                    header.sender_pub_key,
-                    size_of(header),
-                    self._clock(),
-                    namespace_rate=policy_rate(policy) if policy else None,
-                    trusted=trusted,
-                )
-            )
-
-    def answer(
-        self,
-        header: MsgHeader,
-        parent: NamespaceId,
-        policy: NamespacePolicy | None,
-        *,
-        trusted: bool = False,
-    ) -> Verdict:
-        """Return the verdict on a refused message: the rate, and when to retry."""
-        with self._lock:
-            short = self._limiter.shortfall(
-                parent,
-                header.sender_pub_key,
-                size_of(header),
-                self._clock(),
-                namespace_rate=policy_rate(policy) if policy else None,
-                trusted=trusted,
-                refused=getattr(self._last, "layer", None),
-            )
-        if short is None:  # what was lacking has come meanwhile
-            return ignore(Code.RATE_LIMITED, "a rate limit was reached (LP-6422)", 1)
+            now = self._clock()
+            if (layer := buckets.refusing(size, now, take=charge)) is None:
+                return ACCEPTED
+            self._refused[layer.value] += 1
+            short = buckets.shortfall(size, now, layer)
+        assert short is not None
         return ignore(Code.RATE_LIMITED, f"{short.words()} (LP-6422)", short.retry_after_ms)
 
+    def fits(self, buckets: _LaneBuckets, count: int, size: int) -> bool:
+        """Return True when so many messages of ``size`` bytes in all fit; nothing is taken."""
+        with self._lock:
+            return buckets.refusing(size, self._clock(), count, take=False) is None
+
+    def charge_all(self, buckets: _LaneBuckets, count: int, size: int) -> bool:
+        """Take and `record` proven messages; after False nothing is, and `judge` decides each."""
+        with self._lock:
+            now = self._clock()
+            if buckets.refusing(size, now, count, take=True) is not None:
+                return False
+            self.limiter.reputation.record(buckets.sender, IMPACT_ACCEPTED, now, count)
+            return True
+
     def record(self, sender: bytes, *, good: bool) -> None:
-        """Count what a sender has proven to be its own, for it or against it (S8)."""
+        """Count what a sender has proven to be its own, for it or against it."""
         with self._lock:
             impact = IMPACT_ACCEPTED if good else IMPACT_INVALID
-            self._limiter.reputation.record(sender, impact, self._clock())
+            self.limiter.reputation.record(sender, impact, self._clock())
 
     def reconfigure(self, config: LimitConfig) -> None:
         """Go on with other limits: buckets begin full, reputations stay."""
         with self._lock:
-            reputation = self._limiter.reputation
-            self._limiter = RateLimiter(config)
-            self._limiter.reputation = reputation
+            reputation = self.limiter.reputation
+            self.limiter = RateLimiter(config)
+            self.limiter.reputation = reputation
             self._config = config
 
     def public(self) -> dict[str, int]:
@@ -203,12 +157,6 @@ class NodeRates:
         """Return how many messages each layer refused."""
         with self._lock:
             return dict(self._refused)
-
-    def _note(self, layer: Layer | None) -> bool:
-        if layer is not None:
-            self._refused[layer.value] += 1
-            self._last.layer = layer
-        return layer is not None
 
 
 def size_of(header: MsgHeader) -> int:

@@ -17,14 +17,13 @@ from typing import Any, Protocol
 import trio
 
 from luxrelay._limits.cost import Payer
-from luxrelay._model.publishing import PublishItem
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.scheduler import RequestKind
 from luxrelay.bus._storage_receipt import ReplicatedAnswer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.errors import GatewayError
 
-Decode = Callable[[], Sequence[PublishItem]]
+Decode = Callable[[], Batch]
 """Returns the messages of a request. It runs in a worker thread, perhaps twice."""
 CommitOutcome = Sequence[Receipt] | Exception
 """A receipt for each message of a request, or why it has failed."""
@@ -91,7 +90,7 @@ class PublishRequest:
         if self.withdrawn:
             raise GatewayError("the request was cancelled", code="gateway.busy")
         self.state = RequestState.STORING
-        batch = Batch.from_items(self.decode())
+        batch = self.decode()
         self.authorize(batch)
         if self.replicas is not None:
             self.replicas.claim_for(batch)

@@ -32,8 +32,8 @@ TAKEN: Final = ignore(Code.CONTENTION, "the sender has put another message into 
 class SlotStore(Protocol):
     """What the guard needs of a store."""
 
-    def predecessor(self, namespace_id: NamespaceId, seq: int) -> tuple[int, int] | None:
-        """Return sequence and timestamp of the nearest message before a slot, or None."""
+    def _lane_end(self, lane: NamespaceId) -> tuple[int, tuple[int, int] | None]:
+        """Return, second, sequence and timestamp of a lane's newest message."""
 
     def slot_holders(self, namespace_id: NamespaceId, seq: int) -> Mapping[bytes, ContentId]:
         """Return the senders that compete for a slot, each with the content that is kept."""
@@ -66,7 +66,7 @@ class SlotGuard:
                 continue
             name, seq, content_id = header.namespace_id, header.seq, header.content_id
             if name not in latest:
-                latest[name] = (self._store.predecessor(name, MAX_U64) or (0, 0))[0]
+                latest[name] = (self._store._lane_end(name)[1] or (0, 0))[0]  # noqa: SLF001
             if (name, seq) not in slots:
                 known = not latest[name] < seq < MAX_U64
                 slots[name, seq] = dict(self._store.slot_holders(name, seq)) if known else {}

@@ -9,9 +9,9 @@ Every message must be valid. Those of clients and unlisted peers must also be ad
 fees, writers and settings, and by the provider. A configured peer has done that itself.
 
 Rules that ask only about lane and sender are asked once, and `LaneRecords` keeps the answer. Rates
-are checked by their sums; if those do not fit, each message is checked by itself.
+are checked by the sum of a lane's run; if that does not fit, each message is checked by itself.
 
-Source: LP-6411 §3.2; G8, G9, G20, H29; docs/reference/verdicts.md.
+Source: LP-6411 §3.2; docs/reference/verdicts.md.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from luxrelay.bus._validity import PoliciesByHash, PolicyHistory
 from luxrelay.bus.constants import MAX_U64, SIDECAR_BYTES
 from luxrelay.bus.fee import FeeKind
 from luxrelay.bus.finality import FinalityOracle
-from luxrelay.bus.limits import Weighed
+from luxrelay.bus.limits import _LaneBuckets
 from luxrelay.bus.semantics import (
     ADMISSION_RULES,
     FREE_ONLY,
@@ -94,7 +94,7 @@ _GROUP_MIN: Final = 32
 """Fewer signatures than this are not worth a second thread."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _LaneRun:
     """Neighbours of one lane and source, under one record and behind one predecessor."""
 
@@ -103,7 +103,8 @@ class _LaneRun:
     rules: RuleTable
     new: bool
     """They are above the newest message of their lane: the store need not be asked."""
-    trusted: bool
+    buckets: _LaneBuckets | None
+    """None if no rates apply."""
 
 
 class KnownMessages(Protocol):
@@ -118,8 +119,8 @@ class KnownMessages(Protocol):
     def encoded_header(self, content_id: ContentId) -> bytes | None:
         """Return the header that is stored with a content, or None."""
 
-    def contiguous_seq(self, namespace_id: NamespaceId) -> int:
-        """Return the contiguous head of a namespace."""
+    def lane_end(self, namespace_id: NamespaceId) -> tuple[int, Before]:
+        """Return the end of a lane's first run of sequences, and its newest message."""
 
     def predecessor(self, namespace_id: NamespaceId, seq: int) -> tuple[int, int] | None:
         """Return sequence and timestamp of the nearest message before a slot, or None."""
@@ -140,8 +141,9 @@ class StoreKnowledge:
         self.has_payload = store.has_payload
         self.encoded_header = store.encoded_header
         self.predecessor = store.predecessor
-        # A missing beginning stays open for a time to live, and must not stop new messages.
-        self.contiguous_seq = store.unbroken_seq
+        # Not the contiguous head: a missing beginning stays open for a time to live, and must not
+        # stop new messages.
+        self.lane_end = store._lane_end  # noqa: SLF001
 
 
 _LANE_SEQ_MAX: Final = 2**53 - 1
@@ -271,7 +273,8 @@ class Validator:
             rules = run.rules.of_message if run.record.cleared else run.rules.all
             verdicts.append(check_context(header, run.context, rules))
             cleared = cleared and run.record.cleared is True
-        weighed = None if rates is None else _look_at_rates(rates, batch, runs, verdicts)
+        # The look only spares the signatures of a flood, which the operator's clients do not send.
+        fit = rates is None or batch.trusted or _look_at_rates(rates, batch, runs, verdicts)
         undecided = []
         for row, run in enumerate(runs):
             if verdicts[row].accepted:
@@ -288,13 +291,16 @@ class Validator:
                 verdicts[row] = verdict
         if origin is not Origin.SYNC and len(headers) > 1:
             _keep_order(headers, [run.context for run in runs], verdicts)
-        if not (cleared and (rates is None or _charge_sums(rates, weighed, runs, verdicts))):
-            self._charge(batch, origin, runs, verdicts, [] if reserved is None else reserved)
+        settled = _charge_sums(rates, batch, runs, verdicts) if cleared and fit else 0
+        if settled < len(runs):
+            reserved = [] if reserved is None else reserved
+            self._charge(batch, origin, runs, verdicts, reserved, settled=settled)
         return verdicts
 
     def _runs(self, batch: Batch, origin: Origin) -> list[_LaneRun]:
         """Return the run of each row; neighbours that are alike share one."""
-        now_ms, known, rates = self._clock_ms(), self._known, self._rates
+        now_ms, known = self._clock_ms(), self._known
+        rates = None if origin is Origin.SYNC else self._rates
         # This call writes nothing, so each topic and each lane is looked up once.
         histories: dict[NamespaceId, PolicyHistory] = {}
         ends: dict[NamespaceId, tuple[int, Before]] = {}
@@ -305,7 +311,7 @@ class Validator:
             if parent not in histories:
                 histories[parent] = self.history(parent)
             if name not in ends:
-                ends[name] = known.contiguous_seq(name), known.predecessor(name, MAX_U64)
+                ends[name] = known.lane_end(name)
             reached, top = ends[name]
             new = top is not None and top[0] < seq < MAX_U64
             if origin is Origin.SYNC:  # history has no predecessor
@@ -318,8 +324,11 @@ class Validator:
                 context = self._context(header, record, origin, now_ms, (reached, before))
                 if record.cleared is None:
                     record.clear(header, context, rules)
-                trusted = batch.trusted or bool(source and rates and rates.trusts(source))
-                run, last = _LaneRun(record, context, rules, new, trusted), alike
+                buckets = None
+                if rates is not None:
+                    trusted = batch.trusted or bool(source and rates.trusts(source))
+                    buckets = record.buckets(rates, header.sender_pub_key, trusted=trusted)
+                run, last = _LaneRun(record, context, rules, new, buckets), alike
             runs.append(run)
         return runs
 
@@ -330,8 +339,10 @@ class Validator:
         runs: Sequence[_LaneRun],
         verdicts: list[Verdict],
         reserved: list[int],
+        *,
+        settled: int,
     ) -> None:
-        """Apply the rules on verified senders, and charge rates and fees, row by row.
+        """Apply the rules on verified senders, and charge the rows from ``settled`` on one by one.
 
         When a client's message has to wait for a rate, the later ones of its lane wait too, so that
         the lane gets no gap when the bucket refills during the batch.
@@ -343,9 +354,9 @@ class Validator:
             verdict, first = verdicts[row], waiting.get(header.namespace_id)
             if verdict.accepted and first is not None and header.seq > first[0]:
                 verdict = first[1]
-                if rates is not None:
-                    _rate_verdict(rates, header, run)  # counts it for the limit that was reached
-            elif verdict.accepted:
+                if rates is not None and run.buckets:  # counts it for the limit that was reached
+                    rates.judge(run.buckets, size_of(header), charge=False)
+            elif verdict.accepted and row >= settled:
                 verdict = self._proven(batch, row, run, rates, reserved, confirm=confirm)
             own_lane = origin is Origin.CLIENT and header.namespace_id != batch.parents[row]
             if own_lane and verdict.retry_after_ms and not self._known.has(header.content_id):
@@ -435,7 +446,7 @@ class Validator:
             position: Sequence of the message that the view took before.
             before_ms: Timestamp of that, milliseconds; None when it sets no lower bound.
 
-        Source: LP-6411 §2.2, §2.3, §3.2; H16, H18.
+        Source: LP-6411 §2.2, §2.3, §3.2.
 
         """
         history = self.history(parent)
@@ -544,7 +555,7 @@ class Validator:
         confirm: Confirm | None,
     ) -> Verdict:
         """Return the verdict on a row whose signature is verified, and charge for it."""
-        header, context, trusted = batch.headers[row], run.context, run.trusted
+        header, context = batch.headers[row], run.context
         if self._is_swapped(header):
             return SWAPPED_SIDECAR
         # What is stored was admitted and paid for when it came: its blob, or sidecar, comes at no
@@ -560,11 +571,10 @@ class Validator:
         # Before the rates, or a sender that may not write could use up the namespace's.
         if confirm is not None and not admitted:
             verdict, credit_ends_ms = confirm(header, admitting_policy(header, context))
+        if verdict.accepted and rates is not None and run.buckets:
+            verdict = rates.judge(run.buckets, size_of(header), charge=True)
         if not verdict.accepted:
             return verdict
-        policy = context.policies.get(header.policy_hash)
-        if rates is not None and not rates.charge(header, context.parent, policy, trusted=trusted):
-            return rates.answer(header, context.parent, policy, trusted=trusted)
         fees = self._fees
         if fees is not None and fees.charges and not self._known.has(header.content_id):
             verdict = (
@@ -584,51 +594,43 @@ def _unsigned_history(parent: NamespaceId, hashes: frozenset[bytes], network: st
     return PolicyHistory(parent, unsigned=hashes, network=network)
 
 
-def _look_at_rates(
-    rates: NodeRates, batch: Batch, runs: Sequence[_LaneRun], verdicts: list[Verdict]
-) -> dict[int, Weighed] | None:
-    """Refuse the rows that are over a rate, and charge nothing.
-
-    Return what each row will take if they may be charged together, and else None.
-    """
-    weighed: dict[int, Weighed] = {}
-    trust = set()
-    for row, (header, run) in enumerate(zip(batch.headers, runs, strict=True)):
+def _sums(
+    batch: Batch, runs: Sequence[_LaneRun], verdicts: Sequence[Verdict]
+) -> dict[_LaneRun, tuple[list[int], int]]:
+    """Return the rows of each run that are still to be charged, and their bytes."""
+    sums: dict[_LaneRun, tuple[list[int], int]] = {}
+    for row, run in enumerate(runs):
         # Only those that the rules accept: a look resizes a bucket for the policy that is named.
         if verdicts[row].accepted and row not in batch.charged:
-            weighed[row] = (
-                run.context.parent,
-                header.sender_pub_key,
-                size_of(header),
-                run.record.rate,
-            )
-            trust.add(run.trusted)
-    # The look only spares the signatures of a flood, which the operator's clients do not send.
-    if batch.trusted or (len(trust) == 1 and rates.fits(weighed.values(), trusted=trust.pop())):
-        return weighed
-    for row in weighed:
-        verdicts[row] = _rate_verdict(rates, batch.headers[row], runs[row])
-    return None
+            rows, size = sums.get(run) or ([], 0)
+            rows.append(row)
+            sums[run] = rows, size + size_of(batch.headers[row])
+    return sums
 
 
-def _rate_verdict(rates: NodeRates, header: MsgHeader, run: _LaneRun) -> Verdict:
-    parent, policy = run.context.parent, run.record.policies.get(header.policy_hash)
-    if rates.over(header, parent, policy, trusted=run.trusted):
-        return rates.answer(header, parent, policy, trusted=run.trusted)
-    return ACCEPTED
+def _look_at_rates(
+    rates: NodeRates, batch: Batch, runs: Sequence[_LaneRun], verdicts: list[Verdict]
+) -> bool:
+    """Refuse the rows that are over a rate, and charge nothing; True if every run fits."""
+    all_fit = True
+    for run, (rows, size) in _sums(batch, runs, verdicts).items():
+        if run.buckets and not rates.fits(run.buckets, len(rows), size):
+            all_fit = False
+            for row in rows:
+                verdicts[row] = rates.judge(run.buckets, size_of(batch.headers[row]), charge=False)
+    return all_fit
 
 
 def _charge_sums(
-    rates: NodeRates,
-    weighed: Mapping[int, Weighed] | None,
-    runs: Sequence[_LaneRun],
-    verdicts: Sequence[Verdict],
-) -> bool:
-    """Charge the accepted rows at once; False if they do not fit together."""
-    if weighed is None:
-        return False
-    proven = [each for row, each in weighed.items() if verdicts[row].accepted]
-    return not proven or rates.charge_all(proven, trusted=runs[min(weighed)].trusted)
+    rates: NodeRates | None, batch: Batch, runs: Sequence[_LaneRun], verdicts: Sequence[Verdict]
+) -> int:
+    """Charge run after run; return the first row of one that does not fit, or the row count."""
+    if rates is None:
+        return len(runs)
+    for run, (rows, size) in _sums(batch, runs, verdicts).items():
+        if run.buckets and not rates.charge_all(run.buckets, len(rows), size):
+            return rows[0]
+    return len(runs)
 
 
 def _ascends(headers: Iterable[MsgHeader]) -> bool:

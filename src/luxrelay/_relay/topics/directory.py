@@ -166,10 +166,13 @@ class TopicDirectory:
             for other in named.keys() - topics:
                 del named[other]
         with self._lock:
-            new = self._add(named)
-            self._unproven.update(new)
             for topic in named:
                 self._giving[topic] = self._giving.get(topic, 0) + 1
+            if named.keys() <= self._names.keys():
+                self._save({})  # the store may have lost their rows
+                return named
+            new = self._add(named)
+            self._unproven.update(new)
         self._report(new)
         return named
 

@@ -598,6 +598,14 @@ class StoreReading:
             gaps = state.gaps(state.earliest, state.latest, 1)
             return gaps[0][0] - 1 if gaps else state.latest
 
+    def _lane_end(self, lane: NamespaceId) -> tuple[int, tuple[int, int] | None]:
+        """Return a lane's `unbroken_seq`, and the `predecessor` of its next message."""
+        state = self._ledger.states.get(lane)
+        # A published state never changes, and a listed one needs no database.
+        if state and state.earliest <= state.contiguous and 0 < state.latest < c.MAX_U64:
+            return state.contiguous, (state.latest, state.latest_timestamp)
+        return self.unbroken_seq(lane), self.predecessor(lane, c.MAX_U64)
+
     def heads(
         self, parent: NamespaceId | None, cursor: bytes, limit: int
     ) -> tuple[list[NamespaceHead], bytes]:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from luxrelay._api.http.exchange import parsed_json
 from luxrelay._api.http.json_types import NUMBER_MAX
-from luxrelay._api.http.messages import items_of_bytes
+from luxrelay._api.http.messages import batch_of_bytes
 from luxrelay._api.http.multiplex import frames
 from luxrelay._parsing.wire import from_hex, to_hex
 from luxrelay.client import Outgoing
@@ -104,10 +104,10 @@ def answer(given: Json) -> Json:
     try:
         text, body = frames.split(given["text"] if "text" in given else from_hex(given["binary"]))
         frame = frames.decode(parsed_json(text), binary=body is not None)
-        items = [] if body is None else items_of_bytes(body, frames.LANES_MAX)
+        read = [] if body is None else batch_of_bytes(body, frames.LANES_MAX).headers
     except GatewayError as error:
         return {"wellFormed": False, "where": error.where}
-    headers = [to_hex(each.header) for each in items]
+    headers = [to_hex(each.encode()) for each in read]
     return {"wellFormed": True, "type": type(frame).__name__.lower(), "headers": headers}
 
 

@@ -6,14 +6,13 @@ from base64 import b64encode
 
 import pytest
 
-from luxrelay._api.http.messages import items_of_bytes, message_json, records
-from luxrelay._api.http.request_bodies import items_of_json
+from luxrelay._api.http.messages import batch_of_bytes, message_json, records
+from luxrelay._api.http.request_bodies import batch_of_json
 from luxrelay.bus import CiphertextType, MsgHeader, SigningKey, TFHECiphertext, topic_namespace
 from luxrelay.client import Checks, LaneSigner, Outgoing
 from luxrelay.client.values import decode_records
 from luxrelay.errors import ClientArgumentError, GatewayError
 from luxrelay.store import StoredMessage
-from luxrelay.sync import PublishItem
 
 PARENT = topic_namespace("/chat/1/room")
 NOW = 1_704_067_200_000
@@ -26,12 +25,13 @@ def signed() -> list[Outgoing]:
     return [signer.sign(b"one", NOW, ciphertext=SECRET), signer.sign(b"two", NOW)]
 
 
-def items(messages: list[Outgoing]) -> list[PublishItem]:
-    """What the gateway makes of them."""
-    return [
-        PublishItem(header=m.header, blob=m.blob, parent_id=m.parent, sidecar=m.sidecar)
-        for m in messages
-    ]
+def items(messages: list[Outgoing]) -> list[tuple]:
+    return [(m.header, m.blob, m.parent, m.sidecar or None) for m in messages]
+
+
+def rows(batch) -> list[tuple]:
+    headers = [each.encode() for each in batch.headers]
+    return list(zip(headers, batch.blobs, batch.parents, batch.sidecars, strict=True))
 
 
 def test_a_body_in_bytes_comes_back() -> None:
@@ -39,13 +39,13 @@ def test_a_body_in_bytes_comes_back() -> None:
     messages = signed()
     body = b"".join(each.encode() for each in messages)
 
-    assert items_of_bytes(body, 2) == items(messages)
+    assert rows(batch_of_bytes(body, 2)) == items(messages)
     assert messages[0].sidecar
     assert int.from_bytes(body[22:26], "big") == len(b"one") + 2**31
     first = len(messages[0].encode())
     for size in [*range(26, first), *range(first + 1, len(body))]:
         with pytest.raises(GatewayError):
-            items_of_bytes(body[:size], 2)
+            batch_of_bytes(body[:size], 2)
 
 
 def test_a_body_in_json_comes_back() -> None:
@@ -58,9 +58,9 @@ def test_a_body_in_json_comes_back() -> None:
         "sidecar": b64encode(message.sidecar).decode(),
     }
 
-    assert items_of_json([entry], 1) == items([message])
+    assert rows(batch_of_json([entry], 1)) == items([message])
     with pytest.raises(GatewayError, match="base64"):
-        items_of_json([entry | {"sidecar": "?"}], 1)
+        batch_of_json([entry | {"sidecar": "?"}], 1)
 
 
 def test_an_answer_says_whether_the_sidecar_is_held() -> None:

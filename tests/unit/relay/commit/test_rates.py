@@ -233,16 +233,21 @@ def test_a_good_sender_earns_twice_the_rate(store: RelayStore, clock: Clock) -> 
     assert sum(v.accepted for v in verdicts) > 30
 
 
+def charge(rates, header, rate=None):
+    buckets = rates.buckets(PARENT, header.sender_pub_key, rate, trusted=False)
+    return rates.judge(buckets, size_of(header), charge=True)
+
+
 def test_zero_is_no_limit_and_a_policy_says_its_own(clock: Clock) -> None:
     """0 in the configuration limits nothing; a policy's numbers are its bucket (20-45)."""
     rates = NodeRates(GENEROUS, clock)
     header = message(SigningKey.generate(), 1)
     assert size_of(header) == len(header.encode())
-    assert all(rates.charge(header, PARENT, None) for _ in range(10_000))
+    assert all(charge(rates, header).accepted for _ in range(10_000))
     rate = policy_rate(POLICY)
     assert (rate.messages_per_s, rate.burst_messages) == (100, 300)
     strict = NodeRates(limited(), clock)
-    taken = sum(strict.charge(header, PARENT, POLICY) for _ in range(1_000))
+    taken = sum(charge(strict, header, rate).accepted for _ in range(1_000))
     assert taken == POLICY.burst_messages
 
 
@@ -282,15 +287,9 @@ def test_a_message_that_never_fits_is_given_no_time(store: RelayStore, clock: Cl
         assert verdict.retry_after_ms == 0
 
 
-def test_a_rate_is_named_although_it_has_room_again(clock: Clock) -> None:
-    """A fast one refills between the refusal and its wording; large numbers are written out."""
+def test_a_fast_rate_is_written_out(clock: Clock) -> None:
     rates = NodeRates(replace(GENEROUS, sender=Rate(2_000_000, burst_messages=1)), clock)
     header = next(message_line(1)).header
-    assert rates.charge(header, PARENT, None)
-    assert rates.over(header, PARENT, None)
-    clock.now += 0.001
-
-    assert (
-        "sender's rate is used up: 2,000,000 messages/s, burst 1; again in 1 ms"
-        in rates.answer(header, PARENT, None).reason
-    )
+    assert charge(rates, header).accepted
+    words = "sender's rate is used up: 2,000,000 messages/s, burst 1; again in 1 ms"
+    assert words in charge(rates, header).reason

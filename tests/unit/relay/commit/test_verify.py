@@ -46,10 +46,10 @@ class Nothing:
         assert content_id
         return False
 
-    def contiguous_seq(self, namespace_id: NamespaceId) -> int:
-        """Return 0."""
+    def lane_end(self, namespace_id: NamespaceId) -> tuple[int, None]:
+        """Return that of an empty lane."""
         assert namespace_id
-        return 0
+        return 0, None
 
     def predecessor(self, namespace_id: NamespaceId, seq: int) -> tuple[int, int] | None:
         """Return None."""

@@ -16,22 +16,22 @@ import trio
 
 from luxrelay._api.http.event_json import json_text
 from luxrelay._api.http.handlers import gaps_json, policies_json
-from luxrelay._api.http.messages import items_of_bytes
+from luxrelay._api.http.messages import batch_of_bytes
 from luxrelay._api.http.multiplex.frames import LaneEntry, Lanes, Publish
 from luxrelay._api.http.multiplex.scheduler import Scheduler
 from luxrelay._api.http.problem import problem
 from luxrelay._api.http.replicas import answer_json, request_of_json
-from luxrelay._api.http.request_bodies import items_of_json
+from luxrelay._api.http.request_bodies import batch_of_json
 from luxrelay._api.http.stream_counters import StreamCounters
 from luxrelay._limits.cost import Price
 from luxrelay._relay.access.auth import Caller
+from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.request import PublishOutcome, PublishRequest
 from luxrelay._relay.queries import LaneState
 from luxrelay._relay.relay import Relay
 from luxrelay._relay.replication.replicas import shortfall_error
 from luxrelay.bus._storage_receipt import ReplicatedAnswer
 from luxrelay.errors import GatewayError, LuxRelayError
-from luxrelay.sync import PublishItem
 
 DESCRIBED_BYTES: Final = 1024 * 1024
 """Lanes are described until they take this much; a policy may list thousands of writers."""
@@ -63,7 +63,7 @@ class _PublishCall:
             body = memoryview(ascii(frame.messages).encode() if frame.publisher else b"")
         self.corrected = relay.repeats.begin(caller.key, frame.publisher, body)
 
-    def decode(self) -> Sequence[PublishItem]:
+    def decode(self) -> Batch:
         """Return the messages, unless a lane that should be empty is not; in a worker thread."""
         empty = [(each.parent, each.lane) for each in self.frame.lanes if each.empty]
         if empty and not (self._relay.queries(self.caller).are_empty(empty) and self._ready):
@@ -75,8 +75,8 @@ class _PublishCall:
             )
         items_max = self._relay.config.publish_items_max
         if self._body is None:
-            return items_of_json(self.frame.messages, items_max)
-        return items_of_bytes(self._body, items_max)
+            return batch_of_json(self.frame.messages, items_max)
+        return batch_of_bytes(self._body, items_max)
 
     def outcome(self, answer: PublishOutcome) -> Outcome:
         """Return the relay's answer as that of the frame."""
