@@ -168,11 +168,19 @@ class CommitFeed:
         """Return those of all namespaces."""
         return self._lacking.values()
 
-    def _enqueue(self, notes: Sequence[CommitNotice]) -> None:
+    def store_reopened(self) -> None:
+        """Have every listener check its lanes; any thread.
+
+        A write that failed may have stored messages. No commit reports them, because a copy that
+        comes later is a duplicate.
+        """
+        self._enqueue((), everywhere=True)
+
+    def _enqueue(self, notes: Sequence[CommitNotice], *, everywhere: bool = False) -> None:
         with self._lock:
-            if not self._listeners or not notes:
+            if not self._listeners or not (notes or everywhere):
                 return
-            if len(self._pending) + len(notes) > self._pending_max:
+            if everywhere or len(self._pending) + len(notes) > self._pending_max:
                 self._pending.clear()
                 self._overflow = True
                 self.overflows += 1

@@ -299,6 +299,7 @@ def _subscribe(parts: Parts) -> None:
     parts.ingest.commits.subscribe(parts.replicas.committed)
     parts.replicas.commits.subscribe(parts.links.server.committed)
     parts.ingest.commits.subscribe(parts.replicas.signer.committed)
+    parts.store.reopened.subscribe(parts.feed.store_reopened)
     parts.links.compared.subscribe(parts.displaced_sync.start_over)
     parts.links.changed.subscribe(parts.catch_up_due.tell)
     parts.displaced_sync.lost.subscribe(parts.feed.lost)

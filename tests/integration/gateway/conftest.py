@@ -196,6 +196,7 @@ class Stand:
             self._token.run_sync_soon, expects=lambda _: False, credit=lambda *_: None
         )
         self.ingest.commits.subscribe(self.feed.committed)
+        self.store.reopened.subscribe(self.feed.store_reopened)
         # A busy machine is no archive that is away.
         patient = SyncClientConfig(call_s=60, page_s=60, connect_s=60)
         named = self.config.archive

@@ -8,6 +8,8 @@ from luxrelay._model.fitness import Service
 from luxrelay._relay.fitness import monitor
 from luxrelay._relay.fitness.assessment import Problem
 from luxrelay.bus import Code
+from luxrelay.client import Subscriber, connect
+from luxrelay.store.rocks import Database
 from luxrelay.sync import PublishItem, WireMessage
 
 from .conftest import PARENT, TOPIC
@@ -77,6 +79,25 @@ def test_a_full_disk_takes_only_dead_letters_and_keeps_its_workers(stand, dial):
     ]
     (verdict,) = stand.ingest.history(PARENT, [WireMessage(copy.header, copy.blob)])
     assert verdict.code is Code.LOCAL_FAULT
+
+
+@pytest.mark.parametrize("group", [None, "workers"])
+def test_a_reader_gets_a_message_whose_first_write_seemed_to_fail(stand, dial, monkeypatch, group):  # noqa: F811
+    client, (first, second) = dial(stand), signed(b"first", b"second")
+
+    def fail(database):
+        raise database._write_failed(OSError("Input/output error"))
+
+    relay = connect(stand.address, stand.token("read"))
+    with Subscriber(TOPIC, relay=relay, group=group) as reader:
+        stand.publish([first])
+        assert reader.receive(30).payload == b"first"
+        with monkeypatch.context() as patch:
+            patch.setattr(Database, "sync", fail)
+            assert client.ask("publish", [second])["receipts"][0]["code"] == Code.LOCAL_FAULT
+        stand.publish(signed(b"of another sender"))  # this write reopens the store
+        assert client.ask("publish", [second])["receipts"][0]["stored"]
+        assert {reader.receive(30).payload for _ in range(2)} == {b"second", b"of another sender"}
 
 
 def test_a_refilling_relay_leaves_history_to_a_peer_or_calls_it_partial(stand, dial):  # noqa: F811
