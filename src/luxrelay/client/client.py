@@ -505,7 +505,7 @@ class AsyncClient(_OpensOnUse):
         await self._core.runtime.share()
         self._require_open()
         await self._lanes.lane(topic).send(payload, ciphertext, wait_s)
-        self._lanes.open_intake(self._lanes.lane(topic), payload)
+        self._lanes.lane(topic).open_intake(payload)
 
     async def _open(self) -> None:
         self._stack.push_async_callback(self._lanes.stop)

@@ -31,6 +31,8 @@ class Relay(MemoryRelay):
     code: int = Code.BLOB_TOO_LARGE
 
     def _store(self, outgoing):
+        if outgoing.blob.endswith(b"stuck"):
+            return Receipt(verdict=VerdictKind.IGNORE, code=self.code, retry_after_ms=30_000)
         if len(outgoing.blob) > self.bytes_max:
             return Receipt(verdict=VerdictKind.IGNORE, code=self.code, reason="no")
         return super()._store(outgoing)
@@ -90,6 +92,36 @@ async def test_other_messages_keep_their_place_and_their_form():
     ]
     with pytest.raises(ClientArgumentError, match="exceeds the limit"):
         wrapper.queued(bytes(2**21), None, None, None, 0)
+
+
+@virtual
+async def test_a_thread_changes_topics_without_waiting_for_the_loop():
+    """A wait for each record would leave a few records in each pack."""
+    _, lanes = await opened(relay := Relay())
+    await lanes.lane(other := f"{TOPIC}/other").publish(b"first")
+    await trio.sleep(60)  # its task has ended
+    relay.log.clear()
+    await lanes.lane(TOPIC).send(row := (LINES[0], b""))
+    lanes.lane(TOPIC).open_intake(row)
+    for line in LINES[1:100]:
+        assert all(lanes.send_here(topic, (line, b"")) for topic in (TOPIC, other))
+    await trio.sleep(1)
+    assert sorted(relay.payloads()) == sorted([*LINES[:100], *LINES[1:100]])
+    assert (len(relay.log), lanes.stats.stored) == (2, 200)
+
+
+@virtual
+async def test_a_threads_record_does_not_wait_for_a_topic_that_is_stuck():
+    _, lanes = await opened(relay := Relay())
+    await lanes.lane(TOPIC).publish(b"first")
+    stuck = lanes.lane(f"{TOPIC}/stuck")
+    await stuck.send(row := (b"stuck", b""))
+    await trio.sleep(10)
+    stuck.open_intake(row)
+    assert lanes.send_here(TOPIC, (b"second", b""))
+    await trio.sleep(1)
+    assert relay.payloads() == [b"first", b"second"]
+    await lanes.stop()
 
 
 @pytest.mark.parametrize("code", [Code.BLOB_TOO_LARGE, Code.RATE_LIMITED])

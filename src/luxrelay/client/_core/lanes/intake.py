@@ -1,38 +1,52 @@
-"""`Intake`: room in a publisher's queue that application threads fill without calling the loop."""
+"""`Intake`: room in a sender's queue that application threads fill without waiting for the loop.
+
+All lanes of a sender share one, because it has all the room that is left in their queue. A busy
+lane collects it between its batches; for an idle one, the thread has to `wake` the loop.
+"""
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
 from luxrelay.bus._pack import Row
-from luxrelay.client._core.lanes.backlog import QueuedMessage, row_bytes
+from luxrelay.client._core.lanes.backlog import row_bytes
 from luxrelay.client._core.sealable import SealableList
 
+Lane = TypeVar("Lane")
 
-class Intake:
+
+class Intake(Generic[Lane]):
     """Takes up to ``count_max`` payloads of up to ``size_max`` bytes each, until it is sealed."""
 
-    def __init__(self, count_max: int, size_max: int) -> None:
-        self._count_max = count_max
-        self._size_max = size_max
-        self._messages: SealableList[QueuedMessage | Row] = SealableList()
-        self._collected = 0
+    def __init__(self, count_max: int, size_max: int, wake: Callable[[], None]) -> None:
+        self._count_max, self._size_max, self._wake = count_max, size_max, wake
+        self._items: SealableList[tuple[Lane, bytes | Row]] = SealableList()
+        self._collected = self._collections = 0
+        self._woken_at = -1
 
-    def put(self, payload: bytes | Row) -> bool:
-        """Queue a payload or a new record, from any thread; False if the event loop has to."""
-        index = self._messages.end()
-        if isinstance(payload, tuple):
-            if index is None or index >= self._count_max or row_bytes(payload) > self._size_max:
-                return False
-            return self._messages.put(index, payload)
-        if index is None or index >= self._count_max or len(payload) > self._size_max:
+    def put(self, lane: Lane, payload: bytes | Row) -> bool:
+        """Queue a payload or a record, from any thread; False if the event loop has to."""
+        index = self._items.end()
+        size = row_bytes(payload) if isinstance(payload, tuple) else len(payload)
+        if index is None or index >= self._count_max or size > self._size_max:
             return False
-        return self._messages.put(index, QueuedMessage(payload))
+        return self._items.put(index, (lane, payload))
 
-    def collect(self, *, seal: bool) -> list[QueuedMessage | Row]:
+    def wake(self) -> None:
+        """Have the loop `collect` soon, unless it has been asked to; from any thread."""
+        if self._woken_at != (collections := self._collections):
+            self._wake()
+            self._woken_at = collections  # last, so that Ctrl-C cannot leave it set in vain
+
+    def collect(self, *, seal: bool) -> dict[Lane, list[bytes | Row]]:
         """Return what has been put since the last call; on the event loop."""
+        self._collections += 1
         if seal:
-            self._messages.seal()
-        found = []
-        while (message := self._messages.get(self._collected)) is not None:
-            found.append(message)
+            self._items.seal()
+        found = defaultdict(list)
+        while (item := self._items.get(self._collected)) is not None:
+            found[item[0]].append(item[1])
             self._collected += 1
         return found

@@ -2,7 +2,7 @@
 
 A task drives the `Courier` while there are messages, and goes on trying while the relays are away:
 only the callers' waits have an end. A second task signs the next batch meanwhile. An idle lane has
-no task, timer or descriptor. While the lane is busy, application threads queue through an `Intake`.
+no task, timer or descriptor. While any lane is busy, application threads queue through an `Intake`.
 """
 
 from __future__ import annotations
@@ -98,8 +98,6 @@ class PublishLane(Activity):
         self._counts: Counter[str] = Counter()
         self._counted = 0, 0
         """Messages and bytes of this lane in the sender's totals."""
-        self._intake: Intake | None = None
-        """Open only while the backlog is not empty, so nobody has to wake `_work` for it."""
         self._unreported: QueuedMessage | None = None
         """The first failed message of `send`; the application's next call raises for it."""
         self._unwanted: list[QueuedMessage] = []
@@ -154,6 +152,7 @@ class PublishLane(Activity):
 
     async def stop(self) -> None:
         """End the tasks, write the last record and release the files."""
+        self.seal()
         await super().stop()
         await self._courier.recorder.close()
 
@@ -285,27 +284,37 @@ class PublishLane(Activity):
             )
             size_max = min(size, MAX_BLOB_BYTES)
             fitting = (config.queue_bytes_max - sender.queued_bytes) // size_max
-            self._intake = Intake(min(config.queue_max - sender.queued, fitting), size_max)
+            wake = self._runtime.from_any_thread(partial(self.collect, seal=False))
+            sender.intake = Intake(min(config.queue_max - sender.queued, fitting), size_max, wake)
 
     def send_here(self, payload: bytes | Row) -> bool:
         """Queue a payload in an application thread; False if the loop has to, or has an error."""
-        intake = self._intake
-        if intake is None or self._unreported is not None or self.failure is not None:
+        intake = self._sender.intake
+        if intake is None or self._closing or self._unreported or self.failure is not None:
             return False
-        return intake.put(payload)
+        if not intake.put(self, payload):
+            return False
+        if not self._backlog:  # after the put, so a lane that is busy now will still collect it
+            intake.wake()
+        return True
 
     def collect(self, *, seal: bool) -> None:
-        """Move what is in the intake to the backlog."""
-        if (intake := self._intake) is not None:
-            for kind, items in groupby(intake.collect(seal=seal), type):
-                if kind is tuple:
-                    self._add_records(cast("list[Row]", list(items)))
-                else:
-                    for message in items:
-                        self._add(cast("QueuedMessage", message))
-            self._count()
+        """Move what is in the sender's intake to the backlogs of its lanes."""
+        if (intake := self._sender.intake) is not None:
+            for lane, payloads in intake.collect(seal=seal).items():
+                lane._take(payloads)  # noqa: SLF001
             if seal:
-                self._intake = None
+                self._sender.intake = None
+
+    def _take(self, payloads: list[bytes | Row]) -> None:
+        for kind, items in groupby(payloads, type):
+            if kind is tuple:
+                self._add_records(cast("list[Row]", list(items)))
+            else:
+                for payload in items:
+                    self._add(QueuedMessage(cast("bytes", payload)))
+        self._count()
+        self._wake()
 
     def warn_of_unsent(self) -> None:
         """Log what is queued, if anything: it will not be flushed."""
@@ -314,9 +323,9 @@ class PublishLane(Activity):
             LOG.warning(words, self.topic, self.stats)
 
     def _is_empty(self) -> bool:
-        if self._intake is not None:
+        if self._sender.intake is not None:
             self.collect(seal=False)
-            if not self._backlog:
+            if not self._sender.queued:
                 self.collect(seal=True)
         return not self._backlog
 

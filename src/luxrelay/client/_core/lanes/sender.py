@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus import FeePayer, MsgHeader, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._core.lanes.intake import Intake
 
 if TYPE_CHECKING:
     from luxrelay.client._config import PublisherConfig
@@ -63,6 +64,7 @@ class SenderContext:
     queued: int = 0
     """Messages in all its lanes, which share the limits of ``config``."""
     queued_bytes: int = 0
+    intake: Intake[Any] | None = None
     progress_at: float = float("-inf")
     """When any lane last settled a message."""
     quotas_followed: bool = False

@@ -30,8 +30,6 @@ class PublishLaneTable:
         self._lanes: OrderedDict[str, PublishLane] = OrderedDict()
         """The one used last is last."""
         self._starts = FairSemaphore(core.runtime, _STARTS_MAX)
-        self._with_intake: PublishLane | None = None
-        """One at most, because an intake has all the room that is left in the shared queue."""
         self._forgotten: Counter[str] = Counter()
 
     def lane(self, topic: str) -> PublishLane:
@@ -41,31 +39,28 @@ class PublishLaneTable:
             self._forget_idle()
             lane = PublishLane(self._core, self.sender, topic, parent, self._starts)
         self._lanes[topic] = lane
-        if self._with_intake is not None and self._with_intake is not lane:
-            self._with_intake.collect(seal=True)
-            self._with_intake = None
         return lane
 
     def _forget_idle(self) -> None:
         if len(self._lanes) >= LANES_MAX:
+            self._collect()
             for topic, lane in list(islice(self._lanes.items(), _SCANNED_MAX)):
                 if lane.is_idle:
+                    lane.seal()  # a thread may have looked it up already
                     self._forgotten.update(asdict(self._lanes.pop(topic).stats))
                     self.sender.key_is_new = False
                 else:  # or a few stuck lanes would keep all later ones
                     self._lanes.move_to_end(topic)
 
-    def open_intake(self, lane: PublishLane, last: bytes | Row) -> None:
-        """Let application threads queue further messages for a lane."""
-        if self._with_intake is not None:
-            self._with_intake.collect(seal=True)
-        self._with_intake = lane
-        lane.open_intake(last)
+    def _collect(self) -> None:
+        """Seal the intake: a lane looks idle while its messages are there."""
+        for lane in islice(self._lanes.values(), 1):
+            lane.collect(seal=True)
 
-    def send_here(self, topic: str, payload: bytes | Row) -> bool:
+    def send_here(self, topic: object, payload: bytes | Row) -> bool:
         """Queue a payload in an application thread; False if the loop has to."""
-        lane = self._with_intake
-        return lane is not None and lane.topic == topic and lane.send_here(payload)
+        lane = self._lanes.get(topic) if isinstance(topic, str) else None
+        return lane is not None and lane.send_here(payload)
 
     @property
     def stats(self) -> PublisherStats:
@@ -77,6 +72,7 @@ class PublishLaneTable:
 
     async def flush(self) -> None:
         """Wait for all lanes; raise for the first that has failed messages."""
+        self._collect()
         busy = [lane for lane in self._lanes.values() if not lane.is_idle]
         for lane in busy:
             await lane.drain()
