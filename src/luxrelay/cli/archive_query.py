@@ -59,7 +59,9 @@ def register_query(actions: SubParsers) -> None:
         run_query,
     )
     add_out(query)
-    query.add_argument("--sql", metavar="TEXT", help="a SELECT over the tables and the view chat")
+    query.add_argument(
+        "--sql", metavar="TEXT", help="a SELECT over the tables and the views chat and records"
+    )
     query.add_argument(
         "--namespace", metavar="HEX", help="id of one namespace or lane, 40 hex digits"
     )

@@ -12,7 +12,7 @@ from types import ModuleType
 
 import pytest
 from archives import archive_of
-from enveloped_blobs import blobs, chat_row
+from enveloped_blobs import blobs, chat_row, pack_blobs, record_rows
 
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.bus import MsgHeader
@@ -217,6 +217,19 @@ def test_chat_reads_envelopes_as_a_client_does(
     assert json.loads(capsys.readouterr().out) == list(map(chat_row, blobs()))
     where = "attributes['n1'] = 'ééé' AND id = 'ü' AND text LIKE 't%' AND delay_s > 1"
     assert ArchiveReader(out).sql(f"SELECT 1 FROM chat WHERE {where}").num_rows == 1  # noqa: S608
+
+
+@pytest.mark.slow
+def test_records_reads_packs_as_a_client_does(tmp_path: Path) -> None:
+    given = [*pack_blobs(), *blobs()]
+    messages = [FORGE._forge(NS, seq, blob=blob) for seq, blob in enumerate(given, 1)]
+    sql = ArchiveReader(archive_of(tmp_path, messages)).sql
+
+    rows = sql("SELECT index, payload, attributes FROM records ORDER BY seq, index").to_pylist()
+
+    found = [(x["index"], x["payload"], dict(x["attributes"] or ()) or None) for x in rows]
+    assert found == record_rows(given)
+    assert sql("WITH records AS (SELECT 1 AS own) SELECT * FROM records").column_names == ["own"]
 
 
 def test_a_message_with_attributes_is_found_shown_and_proven(

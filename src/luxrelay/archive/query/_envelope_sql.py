@@ -138,6 +138,62 @@ def in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
         CASE WHEN {valid} THEN nullif(_id, '') END AS id,
         CASE WHEN {valid} THEN nullif(_delay, 0) / 1000.0 END AS delay_s""",
     ]
+    return _chain(table, selections, name)
+
+
+def records_in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
+    """Return CTEs as `in_delta_rs` does, with a row for each record: index, payload, attributes."""
+
+    def cell(start: str, end: str) -> str:
+        first, last = (_number(1, END_BYTES, each) for each in (start, end))
+        return f"substr(_data, 1 + 2 * {first}, 2 * ({last} - {first}))"
+
+    def bounds(first: str) -> str:
+        return f"unnest(array_slice(_ends, {first}, {first} + _records - 1))"
+
+    width = 2 * END_BYTES
+    table_size = f"{width} * _records * _columns"
+    selections = [
+        f"""{columns}, 2 * coalesce(size, 0) AS _z,
+        substr(encode(blob, 'hex'), 1, 2 * blob_len) AS _h""",
+        f"""{columns}, _z > 0 AND ({_number(len(MARKER) + 1, 1)} & {PACK_FLAG}) > 0 AS _flagged,
+        substr(_h, 1, _z) AS _envelope, substr(_h, 1 + _z) AS _body""",
+        f"""*, {_number(ENDS_AT - 2, 2, "_body")} AS _records,
+        {_number(ENDS_AT, 1, "_body")} AS _columns""",
+        f"""*, CASE WHEN _flagged AND starts_with(_body, '{PACK_MARKER.hex()}')
+            AND _records BETWEEN 1 AND {RECORDS_MAX} AND _columns IN (1, 2)
+            THEN string_to_array('{"0" * width}' || regexp_replace(arrow_cast(substr(_body,
+                {2 * ENDS_AT + 1}, {table_size}), 'Utf8'), '(.{{{width}}})', ',${{1}}', 'g'), ',')
+        END AS _ends""",
+        "*, array_element(_ends, -1) AS _last",
+        f"""*, array_sort(_ends) = _ends AND length(_body)
+            = {2 * ENDS_AT} + {table_size} + 2 * {_number(1, END_BYTES, "_last")} AS _valid""",
+        # Any other payload is one cell. The records of a pack share a view of its data, not copies.
+        f"""{columns}, CASE WHEN _valid THEN NULL ELSE _envelope END AS _envelope,
+        CASE WHEN _valid THEN _records ELSE 1 END AS _records,
+        CASE WHEN _valid THEN _ends ELSE string_to_array(concat('{"0" * width},',
+            arrow_cast(lpad(to_hex(coalesce(length(_body), 0) / 2), {width}, '0'), 'Utf8')), ',')
+        END AS _ends,
+        arrow_cast(substr(_body, CASE WHEN _valid THEN {2 * ENDS_AT + 1} + {table_size} ELSE 1 END),
+            'Utf8View') AS _data""",
+        f"""{columns}, _envelope, _data, unnest(range(_records)) AS index, {bounds("1")} AS _a,
+        {bounds("2")} AS _b, {bounds("_records + 1")} AS _c, {bounds("_records + 2")} AS _d""",
+        f"""{columns}, CAST(index AS INT) AS index, decode({cell("_a", "_b")}, 'hex') AS payload,
+        coalesce(_envelope, '{BEFORE_ATTRIBUTES.hex()}' || {cell("_c", "_d")}) AS _envelope""",
+        "*, decode(_envelope, 'hex') AS blob, length(_envelope) / 2 AS blob_len",
+    ]
+    opened, cut = f"{name}_opened", f"{name}_cut"
+    return ", ".join(
+        (
+            in_delta_rs(table, f"{columns}, blob, blob_len", opened, steps),
+            _chain(opened, selections, cut),
+            in_delta_rs(cut, f"{columns}, index, payload", name, steps),
+        )
+    )
+
+
+def _chain(table: str, selections: list[str], name: str) -> str:
+    """Return CTEs of which each selects from the one before it."""
     names = [table, *(f"{name}_{number}" for number in range(1, len(selections))), name]
     return ", ".join(
         f"{own} AS (SELECT {selection} FROM {before})"  # noqa: S608  no text of users
@@ -154,10 +210,10 @@ def _text(digits: str) -> str:
     return f"arrow_cast(TRY_CAST(decode({digits}, 'hex') AS VARCHAR), 'Utf8')"
 
 
-def _number(at: object, size: int) -> str:
+def _number(at: object, size: int, text: str = "_h") -> str:
     """Return a big-endian number; what lies beyond the end counts as some digit."""
     digits = (
-        f"CAST(strpos('123456789abcdef', substr(_h, 2 * ({at}) - 1 + {place}, 1)) AS BIGINT)"
+        f"CAST(strpos('123456789abcdef', substr({text}, 2 * ({at}) - 1 + {place}, 1)) AS BIGINT)"
         f" * {16 ** (2 * size - 1 - place)}"
         for place in range(2 * size)
     )

@@ -54,53 +54,67 @@ LEFT JOIN topics t ON t.namespace_id = coalesce(m.parent_id, m.namespace_id)
 LEFT JOIN people p ON p.sender_address = m.sender_address
 """
 _ENVELOPE: Final = _envelope_sql.in_spark("m.blob", "m.blob_len")
+_IN_SPARK: Final = {
+    "sent_at": "timestamp_millis(m.timestamp)",
+    "room": "lower(hex(coalesce(m.parent_id, m.namespace_id)))",
+    "sender": "lower(hex(m.sender_address))",
+}
+_IN_DELTA_RS: Final = {
+    "sent_at": "to_timestamp_millis(m.timestamp)",
+    "room": "encode(coalesce(m.parent_id, m.namespace_id), 'hex')",
+    "sender": "encode(m.sender_address, 'hex')",
+    "envelope": "m",
+    "messages": "_opened",
+}
 CHAT_IN_SPARK: Final = _CHAT.format(
-    sent_at="timestamp_millis(m.timestamp)",
-    room="lower(hex(coalesce(m.parent_id, m.namespace_id)))",
-    sender="lower(hex(m.sender_address))",
+    **_IN_SPARK,
     text="try_validate_utf8(CAST(substring(substring(m.blob, 1, CAST(m.blob_len AS INT)), "
     f"1 + coalesce({_ENVELOPE}.size, 0)) AS STRING))",
     envelope=_ENVELOPE,
     messages="messages",
 )
-_RECORDS_IN_SPARK: Final = f"""
-SELECT timestamp_millis(m.timestamp) AS sent_at,
-       coalesce(t.topic, lower(hex(coalesce(m.parent_id, m.namespace_id)))) AS topic,
-       coalesce(p.name, lower(hex(m.sender_address))) AS sender, r.record.payload AS payload,
-       {_envelope_sql.in_spark("r.record.envelope", "length(r.record.envelope)")}.attributes
-       AS attributes, m.date, m.seq, m.content_id, r.index
-FROM messages m
+_RECORDS: Final = """
+SELECT {sent_at} AS sent_at, coalesce(t.topic, {room}) AS topic,
+       coalesce(p.name, {sender}) AS sender, {payload} AS payload,
+       {envelope}.attributes AS attributes, m.date, m.seq, m.content_id, {index} AS index
+FROM {messages} m
 LEFT JOIN topics t ON t.namespace_id = coalesce(m.parent_id, m.namespace_id)
 LEFT JOIN people p ON p.sender_address = m.sender_address
-LATERAL VIEW posexplode({_envelope_sql.records_in_spark("m.blob", "m.blob_len")}) r AS index, record
-"""  # noqa: S608  no text of users
+"""
+_RECORDS_IN_SPARK: Final = _RECORDS.format(
+    **_IN_SPARK,
+    payload="r.record.payload",
+    envelope=_envelope_sql.in_spark("r.record.envelope", "length(r.record.envelope)"),
+    index="r.index",
+    messages="messages",
+) + (
+    f"LATERAL VIEW posexplode({_envelope_sql.records_in_spark('m.blob', 'm.blob_len')}) "
+    "r AS index, record"
+)
 _VIEWS_IN_SPARK: Final = {"records": _RECORDS_IN_SPARK, "chat": CHAT_IN_SPARK}
 _OVER_OPENED: Final = _CHAT.format(
-    sent_at="to_timestamp_millis(m.timestamp)",
-    room="encode(coalesce(m.parent_id, m.namespace_id), 'hex')",
-    sender="encode(m.sender_address, 'hex')",
+    **_IN_DELTA_RS,
     # KZG proofs (flag 2) follow the payload, and this engine's substr takes only text.
     text="TRY_CAST(CASE WHEN (m.flags & 2) = 0 AND m.size IS NULL "
     "THEN arrow_cast(m.blob, 'Binary') ELSE decode(substr(substr(encode(m.blob, 'hex'), "
     "1, 2 * m.blob_len), 1 + 2 * coalesce(m.size, 0)), 'hex') END AS VARCHAR)",
-    envelope="m",
-    messages="_opened",
 )
-_CHAT_COLUMNS: Final = (
-    "timestamp, parent_id, namespace_id, sender_address, flags, blob, blob_len, date, seq, "
-    "content_id"
-)
+_COLUMNS: Final = "timestamp, parent_id, namespace_id, sender_address, date, seq, content_id"
 
 
 def _chat_in_delta_rs(steps: int) -> str:
-    """Return the view for messages with up to ``steps`` attributes."""
-    opened = _envelope_sql.in_delta_rs("messages", _CHAT_COLUMNS, "_opened", steps)
-    return f"WITH {opened} {_OVER_OPENED}"
+    columns = f"{_COLUMNS}, flags, blob, blob_len"
+    return f"WITH {_envelope_sql.in_delta_rs('messages', columns, '_opened', steps)} {_OVER_OPENED}"
+
+
+def _records_in_delta_rs(steps: int) -> str:
+    opened = _envelope_sql.records_in_delta_rs("messages", _COLUMNS, "_opened", steps)
+    return f"WITH {opened} {_RECORDS.format(**_IN_DELTA_RS, payload='m.payload', index='m.index')}"
 
 
 CHAT_IN_DELTA_RS: Final = _chat_in_delta_rs(ATTRIBUTES_MAX)
-_CHATS_IN_DELTA_RS: Final = (_chat_in_delta_rs(0), _chat_in_delta_rs(8), CHAT_IN_DELTA_RS)
-"""The whole view takes most of a second to plan, so a query first tries smaller ones."""
+_VIEWS_IN_DELTA_RS: Final = {"chat": _chat_in_delta_rs, "records": _records_in_delta_rs}
+"""Each returns its view for messages with up to so many attributes."""
 
 
 def add_names(

@@ -63,7 +63,7 @@ def test_whatever_else_is_refused_and_writes_and_reads_no_file(
     monkeypatch.chdir(folder.path)
     before = _content(folder.path)
 
-    with pytest.raises(ArchiveError, match="tables: chat, raw, messages") as caught:
+    with pytest.raises(ArchiveError, match="tables: chat, records, raw, messages") as caught:
         answer(folder, statement)
 
     assert caught.value.code == "archive.failed"
