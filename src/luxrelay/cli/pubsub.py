@@ -117,7 +117,7 @@ def register(commands: SubParsers) -> None:
         (
             pub,
             "--state",
-            "record messages in FILE before sending them; the next run sends any that remain",
+            "record messages in FILE first; the next run sends any that remain, then all its input",
         ),
         (
             pub,
