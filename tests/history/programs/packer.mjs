@@ -13,6 +13,7 @@ if (pack) {
   const publisher = await Publisher.open(topic, { ...options, pack, replicas: 2 });
   for (let [round, number] = [0, 0]; !existsSync(stop); await sleep(500)) {
     const words = Array.from({ length: [1, 30, 800][round++ % 3] }, () => `${name}.${run}.${++number}`);
+    tell("sending");
     try {
       await Promise.all(words.map((word) => publisher.send(word.padEnd(100))));
       await publisher.flush();

@@ -5,7 +5,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from luxrelay import Client
+from luxrelay import Client, Group
 from luxrelay.errors import PublishError
 
 from .common import SETTINGS, asked_to_stop, relays, tell
@@ -20,6 +20,7 @@ def write():
         while not asked_to_stop():
             size = rng.choice((1, 30, 800) if pack else (2,))
             words = [f"{name}.{run}.{next(numbers)}" for _ in range(size)]
+            tell("sending")
             try:
                 for word in words:  # one with an id is a plain message between two packs
                     client.send(TOPIC, f"{word:100}", id=word if word.endswith("00") else None)
@@ -33,12 +34,13 @@ def write():
 
 def read():
     group = SETTINGS.get("group")
-    options = {"group": group} if group else {"position": Path(SETTINGS["files"], "position")}
+    options = {"position": Path(SETTINGS["files"], "position")}
+    options = {"group": Group(group, ordered=True)} if group else options
     with Client(relays()) as client, client.subscribe(TOPIC, **options) as reader:
         tell("opened")
         for message in reader:
             words = [each.text.strip() for each in message.records]
-            tell("records", words=words, late=message.late or bool(group))
+            tell("records", words=words, late=message.late)
             if group:
                 message.ack()
 

@@ -239,3 +239,22 @@ def test_the_write_of_the_page_runs_as_printed(
         b'{"id":%d,"square":%d}' % (n, n * n) for n in range(10)
     ]
     assert len(relay.lanes("/numbers/1/squares")) == 2
+
+
+def test_rows_that_the_sink_packs_come_back_as_records(
+    own: SparkSession, new_node: Callable[[str], Any]
+) -> None:
+    relay = SinkRelay(new_node("relay"))
+    rows = own.range(3000, numPartitions=1)
+    rows = rows.selectExpr("string(id) AS payload", "map('odd', string(id % 2)) AS labels")
+    sink = relay.options | {"topic": ROOM, "pack": "true", "attributesColumn": "labels"}
+    rows.write.format("luxrelay").options(**sink).mode("append").save()
+
+    source = {"relays": relay.sync, "topics": ROOM, "rows": "records", "includeAttributes": "true"}
+    found = own.read.format("luxrelay").options(**source).load().collect()
+
+    found.sort(key=lambda row: (row["seq"], row["index"]))
+    assert [(row.topic, int(row.payload), row.attributes) for row in found] == [
+        (ROOM, number, {"odd": str(number % 2)}) for number in range(3000)
+    ]
+    assert sum(row["index"] == 0 for row in found) == len(relay.payloads(ROOM)) < 3000
