@@ -21,6 +21,7 @@ PARTS = {
     "defaults": ("defaults",),
     "shapes": ("shapes",),
     "release": ("release",),
+    "packs": ("packs",),
     "group": ("group",),
     "crowd": ("crowd",),
     "crowd-clients": ("crowd clients",),
@@ -43,7 +44,7 @@ PARTS = {
     "archive-stream": ("archive_stream",),
 }
 """Each part's programs, with their arguments."""
-ON_REQUEST = {"archive-spark", "archive-growth", "archive-stream", "whole"}
+ON_REQUEST = {"archive-spark", "archive-growth", "archive-stream", "packs", "whole"}
 """Parts that are measured only when they are named: each takes ten minutes or more."""
 TIMEOUT_S = 5_400
 """Longest that a program may take on a machine that has other work."""

@@ -1,0 +1,287 @@
+"""Records of 100 random bytes through `Client`, one call for each: packed, batched and awaited.
+
+There are three relays of `cluster init` and ``replicas=2``, beside a stream of JetStream with three
+replicas that sync. Only LuxRelay signs and verifies. bench/figures.md describes each row. A row of
+rates shows the round whose ratio is the median, to two digits.
+
+``LUXRELAY_SPEEDUPS=0`` measures without luxrelay-speedups where that is installed.
+
+Prints one JSON line a result.
+Usage: ``python bench/packs.py [SHAPE ...] [--rounds 3] [--scale 1]``
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from defaults import FETCH_MAX, rate
+from packs_client import RECORD_BYTES, SAMPLES, records
+from release import RELEASE, ROOT, unpack_release
+from rounds import median_round
+from systems import WAIT_S, JetStream, Ours, our_servers, parse_options, their_servers
+
+from luxrelay.bus._pack import PACK_BYTES_MAX
+from luxrelay.node.folder import read_runtime
+
+CLIENT = Path(__file__).with_name("packs_client.py")
+PACKED, PLAIN, AWAITED, LONG = 500_000, 8_000, 200, 10_000_000
+"""Records of one run."""
+LENGTH_BYTES = 4
+PEER = "nats-py and JetStream, synced"
+Row = dict[str, Any]
+
+
+class Step(NamedTuple):
+    """One run of `packs_client`."""
+
+    role: str
+    topic: str
+    records: int
+    pack: bool = False
+
+
+STEPS = {
+    "send, packed": Step("send", "large", PACKED, pack=True),
+    "read, packed": Step("read", "large", PACKED, pack=True),
+    "send, batched": Step("send", "bulk", PLAIN),
+    "read, plain": Step("read", "bulk", PLAIN),
+    "publish, awaited": Step("publish", "hop", AWAITED),
+}
+AGAINST_PLAIN = {"send, packed": ("send, batched", 3), "read, packed": ("read, plain", 10)}
+"""JetStream's step without packing, and the ratio aimed at."""
+
+
+def run(system: Ours, step: Step, scale: float, source: Path = ROOT / "src") -> Any:
+    """Return what a client with the package in ``source`` has measured."""
+    options = system.options() | ({"pack": True} if step.pack else {})
+    options |= {"topic": f"/bench/1/{step.topic}", "count": math.ceil(scale * step.records)}
+    command = [sys.executable, str(CLIENT), step.role, json.dumps(options)]
+    variables = os.environ | {"PYTHONPATH": str(source)}
+    return json.loads(subprocess.check_output(command, env=variables))
+
+
+def packed_by_hand(payloads: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield messages as large as our packs, with a length before each record."""
+    message = bytearray()
+    for payload in payloads:
+        if len(message) + LENGTH_BYTES + len(payload) > PACK_BYTES_MAX:
+            yield bytes(message)
+            message.clear()
+        message += len(payload).to_bytes(LENGTH_BYTES) + payload
+    yield bytes(message)
+
+
+def unpacked_by_hand(message: bytes) -> Iterator[bytes]:
+    """Yield the records of such a message."""
+    end = 0
+    while end < len(message):
+        start = end + LENGTH_BYTES
+        end = start + int.from_bytes(message[end:start])
+        yield message[start:end]
+
+
+async def consumed(stream: Any, subject: str) -> AsyncIterator[bytes]:
+    """Yield the stored messages of a subject, and acknowledge each."""
+    consumer = await stream.pull_subscribe(subject, subject.removeprefix("b."))
+    left = (await consumer.consumer_info()).num_pending
+    while left:
+        for message in await consumer.fetch(min(left, FETCH_MAX), timeout=WAIT_S):
+            yield message.data
+            await message.ack()
+            left -= 1
+
+
+async def run_peer(system: JetStream, step: Step, scale: float) -> float:
+    """Return JetStream's records a second."""
+    count, subject = math.ceil(scale * step.records), f"b.{step.topic}"
+    payloads = records(count)
+
+    async def send() -> None:
+        messages = packed_by_hand(payloads) if step.pack else payloads
+        pending: list[Awaitable[object]] = []
+        for message in messages:
+            pending.append(await stream.publish_async(subject, message))
+            if step.pack and len(pending) % FETCH_MAX == 0:  # 32 MiB, as our queue
+                await pending[-FETCH_MAX // 2]
+        await asyncio.gather(*pending)
+
+    async def publish() -> None:
+        for payload in payloads:
+            await stream.publish(subject, payload)
+
+    async def read() -> None:
+        async for message in consumed(stream, subject):
+            received = unpacked_by_hand(message) if step.pack else [message]
+            if any(payload != next(payloads) for payload in received):
+                raise RuntimeError("a record is missing or out of order")
+
+    async with AsyncExitStack() as stack:
+        stream, began = await system.connect(stack), time.perf_counter()
+        await {"send": send, "publish": publish, "read": read}[step.role]()
+        return count / (time.perf_counter() - began)
+
+
+def two_digits(value: float) -> float:
+    """Round to what differs little between runs."""
+    return float(f"{value:.2g}")
+
+
+def compared(
+    name: str, pairs: Iterable[tuple[float, float]], peer: str, aim: float | None = None
+) -> Row:
+    """Return the row of some rounds' rates, ours and theirs."""
+    pairs = list(pairs)
+    ours, theirs = median_round(pairs)
+    ratios = sorted(two_digits(x / y) for x, y in pairs)
+    return {
+        "name": name,
+        "value": two_digits(ours),
+        "unit": "records/s",
+        "against": f"{peer}: {two_digits(theirs):,.0f}/s",
+        "ratio": two_digits(ours / theirs),
+        "aim": aim,
+        "rounds": ratios,
+    }
+
+
+def rates(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
+    """Each of `STEPS` beside JetStream, with new servers in each round."""
+    found = []
+    for number in range(rounds):
+        with our_servers(folder / f"ours-{number}", replicated=True) as relays:
+            ours = {name: run(relays, step, scale)["rate"] for name, step in STEPS.items()}
+        with their_servers(folder / f"theirs-{number}", replicated=True) as peer:
+            theirs = {name: asyncio.run(run_peer(peer, x, scale)) for name, x in STEPS.items()}
+        found.append((ours, theirs))
+    for name, (plain, aim) in AGAINST_PLAIN.items():
+        yield compared(name, ((x[name], y[plain]) for x, y in found), PEER, aim)
+    for name, step in STEPS.items():
+        label = f"{name} on both sides" if step.pack else name
+        yield compared(label, ((x[name], y[name]) for x, y in found), PEER)
+
+
+def release(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
+    """The steps without ``pack``, by this tree's client and by the release's in turn."""
+    sources = ROOT / "src", unpack_release(folder)
+    steps = {name: step for name, step in STEPS.items() if not step.pack}
+    found: dict[str, list[Any]] = {name: [] for name in steps}
+    with our_servers(folder / "ours", replicated=True) as relays:
+        run(relays, steps["send, batched"], scale)
+        for number in range(rounds):
+            turn = -1 if number % 2 else 1
+            for name, step in steps.items():
+                # All readers get the same messages, so the writers use another topic.
+                own = step._replace(topic="load") if step.role == "send" else step
+                pair = [run(relays, own, scale, each)["rate"] for each in sources[::turn]]
+                found[name].append(pair[::turn])
+    for name, pairs in found.items():
+        yield compared(f"{name}, beside the release", pairs, f"the client of {RELEASE}", 1)
+
+
+def delta(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
+    """Spark appends ``rows=records`` to a Delta table, from packs and from plain messages."""
+    from luxrelay.archive import ArchiveSession  # the other shapes need no Java
+    from luxrelay.archive.session import SessionConfig
+
+    steps = Step("send", "large", 2 * PACKED, pack=True), Step("send", "bulk", 4 * PLAIN)
+    config = SessionConfig(master="local[2]", tasks=2, quick=False)
+    with our_servers(folder, replicated=True) as relays:
+        for step in steps:
+            run(relays, step, scale)
+        runtimes = [read_runtime(each) for each in folder.glob("relay-*/data")]
+        options = {"relays": ",".join(x.sync for x in runtimes if x), "readMode": "any"}
+        with ArchiveSession(config) as session:
+
+            def append(step: Step) -> float:
+                count, table = math.ceil(scale * step.records), tempfile.mkdtemp(dir=folder)
+                source = session.spark.read.format("luxrelay").options(**options, rows="records")
+                source = source.option("topics", f"/bench/1/{step.topic}")
+                found = rate(count, lambda: source.load().write.format("delta").save(table))
+                if sum(map(_parquet_rows, Path(table).glob("*.parquet"))) != count:
+                    raise RuntimeError("the table lacks records")
+                return found
+
+            append(steps[1])  # warms the JVM
+            pairs = [(append(steps[0]), append(steps[1])) for _ in range(rounds)]
+    yield compared("into Delta, packed", pairs, "plain messages")
+
+
+def _parquet_rows(path: Path) -> int:
+    import pyarrow.parquet as pq  # as for Spark
+
+    return int(pq.read_metadata(path).num_rows)
+
+
+def disk(folder: Path, _: int, scale: float) -> Iterator[Row]:
+    """The files of one stopped server, divided by its records."""
+    steps = {"packed": STEPS["send, packed"], "plain": Step("send", "bulk", 4 * PLAIN)}
+    for name, step in steps.items():
+        homes = folder / f"ours-{name}", folder / f"theirs-{name}"
+        with our_servers(homes[0], replicated=True) as relays:
+            run(relays, step, scale)
+        with their_servers(homes[1], replicated=True) as peer:
+            asyncio.run(run_peer(peer, step, scale))
+        ours, theirs = (
+            max(map(_bytes_in, home.glob("*/data"))) / math.ceil(scale * step.records)
+            for home in homes
+        )
+        yield {
+            "name": f"disk, {name}",
+            "value": round(ours),
+            "unit": f"bytes for {RECORD_BYTES}",
+            "against": f"JetStream: {theirs:,.0f}",
+            "ratio": two_digits(theirs / ours),
+        }
+
+
+def _bytes_in(folder: Path) -> int:
+    return sum(each.stat().st_size for each in folder.rglob("*") if each.is_file())
+
+
+def memory(folder: Path, _: int, scale: float) -> Iterator[Row]:
+    """A writer and a reader at once; the most memory in the last fifth, beside the second."""
+    steps = [Step(role, "large", LONG, pack=True) for role in ("send", "read")]
+    with our_servers(folder, replicated=True) as relays, ThreadPoolExecutor() as threads:
+        found = list(threads.map(partial(run, relays, scale=scale), steps))
+    for who, each in zip(("writer", "reader"), found, strict=True):
+        fifth = SAMPLES // 5
+        early, late = max(each["memory"][fifth : 2 * fifth]), max(each["memory"][-fifth:])
+        yield {
+            "name": f"memory of the {who}, {scale * LONG:,.0f} records",
+            "value": round(late),
+            "unit": "MiB",
+            "against": f"{0.4 * scale * LONG:,.0f} records: {early:,.0f}",
+            "ratio": two_digits(early / late),
+            "aim": 1,
+        }
+
+
+SHAPES = {each.__name__: each for each in (rates, release, delta, disk, memory)}
+
+
+def main() -> None:
+    """Measure and print."""
+    options = parse_options("records in packs, beside nats-py and JetStream", SHAPES)
+    for name in options.shapes:
+        with tempfile.TemporaryDirectory() as folder:
+            os.environ["XDG_STATE_HOME"] = str(Path(folder, "state"))
+            for each in SHAPES[name](Path(folder, name), options.rounds, options.scale):
+                row = {"part": "packs", **each}
+                print(json.dumps(row), flush=True)
+
+
+if __name__ == "__main__":
+    main()
