@@ -216,7 +216,12 @@ PARTS: dict[str, Part] = {
     ),
     "history-packs": Part(
         "every record of a pack arrives, in its sender's order; needs Node",
-        "npm history SEEDS=1-6 'ARGS=--workloads packs'",
+        "npm history SEEDS=1-5 'ARGS=--workloads packs'",
+        "SEEDS=1",
+    ),
+    "history-packs-spark": Part(
+        "the same for a streaming query of rows=records, which is killed too; needs Java too",
+        "setup npm history SEEDS=1-3 'ARGS=--workloads packs_spark --settle 300'",
         "SEEDS=1",
     ),
     "history-erasure": Part(
