@@ -17,6 +17,7 @@ from luxrelay._model.groups import DEAD_LETTERS
 from luxrelay._parsing.wire import to_hex
 from luxrelay.bus import lane, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
+from luxrelay.bus._pack import rows_of
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli._envelope import labelled
@@ -156,6 +157,8 @@ def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> di
         sender = to_hex(letter.header.sender_address)
         job = {"payload": encoded, "jobId": letter.id, "attributes": letter.attributes}
         return {"id": found.id, **shown, **texts, "sender": sender, **job}
+    if payload and (rows := rows_of(letter.envelope + payload)):
+        payload = b"\n".join(each for each, _ in rows)
     line = "(not included)" if payload is None else payload_line(payload[: 4 * _PAYLOAD_CHARS])
     line = line if len(line) <= _PAYLOAD_CHARS else line[: _PAYLOAD_CHARS - 3] + "..."
     safe = {name: printable(text[:200]) for name, text in texts.items()}

@@ -17,6 +17,7 @@ from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_first_contact, add_gateway
 from luxrelay.cli.pubsub import add_group_settings, chosen_group, relay_with_warnings
 from luxrelay.client._core.activity import LOG
+from luxrelay.client._core.message import Record
 from luxrelay.client._workers import RETRY_DELAYS_S, JobRules
 from luxrelay.client.client import Client
 from luxrelay.client.connection import CONNECT_S
@@ -41,7 +42,8 @@ def register(actions: SubParsers) -> None:
         metavar="PROGRAM",
         help="with its arguments, after --; it gets the payload on standard input, and the "
         "variables JOB_ID (the content id), JOB_ATTEMPT, JOB_MESSAGE_ID (the id that it was "
-        "published with, or empty) and JOB_ATTRIBUTES (JSON)",
+        "published with, or empty) and JOB_ATTRIBUTES (JSON). It runs for each record of a pack, "
+        "whose JOB_ID ends in a hyphen and its index; a failure repeats the pack",
     )
     add_gateway(parser)
     add_first_contact(parser, int(CONNECT_S))
@@ -70,12 +72,19 @@ class _Program:
         self._running: set[subprocess.Popen[bytes]] = set()
 
     def __call__(self, job: TopicMessage) -> None:
+        for record in job.records:
+            if not self._run(job, record):
+                return
+
+    def _run(self, job: TopicMessage, record: Record) -> bool:
+        """Return whether the program has handled a record; otherwise the attempt has failed."""
         known = {
-            "JOB_ID": to_hex(job.header.content_id),
+            # Programs drop repeats by it, so each record has its own.
+            "JOB_ID": to_hex(job.header.content_id) + (f"-{record.index}" if job.packed else ""),
             "JOB_ATTEMPT": str(job.attempt),
             "JOB_MESSAGE_ID": os.fsdecode((job.id or "").encode()),  # UTF-8 in any locale
             # One variable for all, so that a sender cannot choose the names of variables.
-            "JOB_ATTRIBUTES": json.dumps(job.attributes),
+            "JOB_ATTRIBUTES": json.dumps(record.attributes),
         }
         # In a session of its own its children can be killed with it, and Ctrl-C lets it finish.
         with subprocess.Popen(  # noqa: S603  the user's own program
@@ -87,16 +96,17 @@ class _Program:
         ) as process:
             self._running.add(process)
             try:
-                process.communicate(job.payload, self._timeout_s)
+                process.communicate(record.payload, self._timeout_s)
             except subprocess.TimeoutExpired:
                 _kill(process)
                 self._rules.time_out(job)
-                return
+                return False
             finally:
                 self._running.discard(process)
         if code := process.returncode:
             how = f"exit code {code}" if code > 0 else f"signal {-code}"
             self._rules.fail_and_log(job, f"the program ended with {how}")
+        return not code
 
     def close(self) -> None:
         """Kill what still runs after a second Ctrl-C; its jobs go to other workers."""

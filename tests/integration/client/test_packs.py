@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from luxrelay import Client, Publisher
+from luxrelay.bus._pack import encode_attributes, pack
 from luxrelay.errors import ClientArgumentError
 
 from .conftest import PATIENCE_S, ROOM
@@ -62,3 +63,16 @@ def test_the_commands_write_and_print_records(run, begin):
     lines = [json.loads(x) for x in run("sub", ROOM, "--count", "2", "--json").splitlines()]
     assert [(x.get("index"), x["attributes"]) for x in lines] == [(0, {"a": "1"}), (None, {})]
     assert run("sub", ROOM, "--count", "2").split() == ["one", "two"]
+
+
+def test_a_program_gets_each_record_and_a_failure_ends_the_pack(run, begin, tmp_path):
+    begin(["dev", "--port", "0"], "dev.log", "ready;")
+    blob = pack([(b"a", encode_attributes({"n": "1"})), (b"bad", b""), (b"c", b"")])
+    with Publisher(ROOM) as publisher:
+        publisher._publish_blob(blob)
+    script = 'x=$(cat); echo "$x ${JOB_ID#*-} $JOB_ATTRIBUTES" >> "$0"; [ "$x" != bad ]'
+    words = ["group", "work", ROOM, "g", "--max-attempts", "1", "--", "sh", "-c", script]
+    begin([*words, str(seen := tmp_path / "seen")], "work.log", "exit code 1")
+    run("sub", f"{ROOM}/dead-letters", "--count", "1")
+    assert "a\\nbad\\nc" in run("group", "dead-letters", ROOM)
+    assert seen.read_text().splitlines() == ['a 0 {"n": "1"}', "bad 1 {}"]
