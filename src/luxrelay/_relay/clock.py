@@ -34,6 +34,8 @@ class RelayClock:
 
     def now_ms(self) -> int:
         """Return the time for messages, tokens and readers: the peers' while ours is wrong."""
+        if self._peers.is_alone:
+            return self.machine_ms()
         return self._peers.time_ms(self.machine_ms(), self._steady_ms())
 
     def view(self) -> ClockOffset:

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Container, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -125,8 +125,10 @@ class PeerClocks:
 
     """
 
-    def __init__(self, configured: Container[bytes] = (), *, peers_min: int = 2) -> None:
+    def __init__(self, configured: Collection[bytes] = (), *, peers_min: int = 2) -> None:
         self._configured = configured
+        self.is_alone = not configured
+        """No peer can ever show that our clock is wrong."""
         self._peers_min = peers_min
         self._lock = threading.Lock()
         self._readings: dict[bytes, _PeerTime] = {}

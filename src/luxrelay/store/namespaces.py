@@ -14,7 +14,8 @@ Source: LP-6421 §2.2, §2.3; retention document, "Edge Cases"; decisions P1, P2
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
+from operator import attrgetter
 from typing import Final
 
 from luxrelay.bus import NamespaceId
@@ -102,7 +103,7 @@ class NamespaceHead:
         )
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class NamespaceState:
     """A namespace's row in memory; the writer changes copies and publishes them whole."""
 
@@ -134,27 +135,9 @@ class NamespaceState:
 
     def copy(self) -> NamespaceState:
         """Return an independent copy."""
-        return NamespaceState(
-            namespace_id=self.namespace_id,
-            parent=self.parent,
-            floor=self.floor,
-            contiguous=self.contiguous,
-            latest=self.latest,
-            earliest=self.earliest,
-            finalized=self.finalized,
-            latest_hash=self.latest_hash,
-            latest_timestamp=self.latest_timestamp,
-            messages=self.messages,
-            size_bytes=self.size_bytes,
-            watermark=self.watermark,
-            runs=self.runs.copy(),
-            gone=self.gone,
-            floor_ms=self.floor_ms,
-            evicted=self.evicted,
-            newest_ms=self.newest_ms,
-            arrived_ms=self.arrived_ms,
-            erased=self.erased,
-        )
+        twin = NamespaceState(*_FIELDS(self))
+        twin.runs = self.runs.copy()
+        return twin
 
     def holds(self, seq: int) -> bool:
         """Return False if ``seq`` is certainly not stored; below the head, True is no guarantee."""
@@ -261,3 +244,6 @@ def check_names(*names: bytes, where: str) -> None:
     """
     if any(len(name) != c.NAMESPACE_BYTES for name in names):
         raise StoreArgumentError("a namespace has 20 bytes", where=where)
+
+
+_FIELDS: Final = attrgetter(*(each.name for each in fields(NamespaceState)))

@@ -122,9 +122,9 @@ def test_requests_that_share_a_commit_share_its_frame_sync_and_signature(
     seen, held, free = Counter(), threading.Event(), threading.Event()
 
     def counted(name, call):
-        def count(*arguments):
+        def count(*arguments, **options):
             seen[name] += 1
-            return call(*arguments)
+            return call(*arguments, **options)
 
         return count
 
@@ -157,8 +157,8 @@ def test_requests_that_share_a_commit_share_its_frame_sync_and_signature(
             await asyncio.to_thread(held.wait, WAIT_S)
             queue = commit_queue.CommitQueue
             monkeypatch.setattr(queue, "submit", counted("requests", queue.submit))
-            hop = commit_queue.start_in_thread
-            monkeypatch.setattr(commit_queue, "start_in_thread", counted("hops", hop))
+            thread = commit_queue.OwnThread
+            monkeypatch.setattr(thread, "run", counted("hops", thread.run))
             for number, relay in enumerate(relays):
                 store = relay.parts.store
                 monkeypatch.setattr(store, "_make_durable", counted(number, store._make_durable))

@@ -18,6 +18,7 @@ from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.queue import REQUEST_BYTES_MAX, CommitQueue
 from luxrelay._relay.commit.scheduler import USER_BYTES
 from luxrelay._relay.limits.client_rates import payer_of
+from luxrelay._relay.limits.threads import OwnThread
 from luxrelay._relay.mesh.announce import LoopSpread
 from luxrelay.bus import Code, MsgHeader, SigningKey
 from luxrelay.client import LaneSigner
@@ -111,6 +112,19 @@ def held(stand, size_bytes=300):
     assert call.answer[0].stored
 
 
+def thread_hops(monkeypatch):
+    """Return a list that grows with each call that the loop hands to a thread."""
+    hops = []
+    for owner, name in ((trio.lowlevel, "start_thread_soon"), (OwnThread, "run")):
+
+        def counted(*arguments, real=getattr(owner, name), **options):  # noqa: B008
+            hops.append(arguments)
+            return real(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, counted)
+    return hops
+
+
 def spy(monkeypatch, owner, name):
     calls, real = [], getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *a, **k: calls.append(a) or real(*a, **k))
@@ -121,7 +135,7 @@ def test_32_callers_share_a_thread_hop_a_write_a_sync_and_an_announcement(
     stand, driver, monkeypatch
 ):
     with held(stand):
-        hops = spy(monkeypatch, trio.lowlevel, "start_thread_soon")
+        hops = thread_hops(monkeypatch)
         writes = spy(monkeypatch, stand.store, "put_many")
         syncs = stand.store.stats().syncs
         callers = [operator(f"o{n}") if n % 2 else end_user(f"u{n}") for n in range(32)]

@@ -13,7 +13,7 @@ from luxrelay._api.http.websocket import PARSED_BYTES
 from luxrelay._limits.cost import Price
 from luxrelay.bus import SigningKey
 
-from .test_group_commit import held, spy
+from .test_group_commit import held, spy, thread_hops
 from .test_multiplexing import Client, lane_of, signed
 
 COUNT = 20
@@ -47,7 +47,8 @@ def watch(stand):
 @pytest.mark.parametrize("first_of_lane", [False, True])
 def test_a_publish_takes_one_thread_hop_and_no_task(stand, client, monkeypatch, first_of_lane):
     keys = [SigningKey.generate() for _ in range(COUNT)]
-    counts, hops = watch(stand), spy(monkeypatch, trio.lowlevel, "start_thread_soon")
+    client.ask("publish", signed(b"starts the thread for commits"))
+    counts, hops = watch(stand), thread_hops(monkeypatch)
     for key in keys:
         lanes = [lane_of(key) | {"empty": True}] * first_of_lane
         assert client.ask("publish", signed(b"x", key=key), lanes=lanes)["receipts"][0]["stored"]
@@ -57,7 +58,7 @@ def test_a_publish_takes_one_thread_hop_and_no_task(stand, client, monkeypatch, 
 
 def test_a_delivery_takes_one_task_and_no_thread_hop(stand, client, monkeypatch):
     assert client.subscribe(1) is None
-    counts, hops = watch(stand), spy(monkeypatch, trio.lowlevel, "start_thread_soon")
+    counts, hops = watch(stand), thread_hops(monkeypatch)
     totals = []
     for number, message in enumerate(signed(*[b"x"] * (4 * COUNT)), 1):
         client.ask("publish", [message])

@@ -18,7 +18,6 @@ from functools import partial
 from typing import Final
 
 import trio
-from outcome import Outcome, acapture
 
 from luxrelay._limits.metering import PAYER
 from luxrelay._model.fitness import Service
@@ -28,7 +27,7 @@ from luxrelay._relay.commit.request import CommitOutcome, PublishRequest, Reques
 from luxrelay._relay.commit.scheduler import CommitScheduler, QueueLimits, RequestKind
 from luxrelay._relay.fitness.assessment import Fitness
 from luxrelay._relay.limits.load import PublishLoad
-from luxrelay._relay.limits.threads import AtEndOfTurn, start_in_thread
+from luxrelay._relay.limits.threads import OwnThread, start_in_thread
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus import NamespaceId
@@ -85,7 +84,7 @@ class CommitQueue:
         # Slow requests leave some of the threads to reads.
         slow_at_once = max(1, work.at_once_max // 2)
         self._scheduler = CommitScheduler(limits, load, slow_at_once, self._start, self._finish)
-        self._at_end_of_turn = AtEndOfTurn()
+        self._thread = OwnThread()
         self._refusing = WorkerPool(_REFUSING_THREADS, _REFUSING_MAX, work.meter)
         """Apart from ``work``, whose threads may be waiting for the disk."""
 
@@ -116,15 +115,15 @@ class CommitQueue:
         group = _Group(requests, ended)
         if kind >= RequestKind.SLOW:
             trio.lowlevel.spawn_system_task(self._commit_alone, group)
-        elif len(requests) == 1:
-            self._at_end_of_turn.add(partial(self._start_worker, group))
-        else:  # under load, its write and sync overlap the answers to the last group
-            self._start_worker(group)
-
-    def _start_worker(self, group: _Group) -> None:
+            return
+        store, stored = partial(self._store, group), partial(self._on_stored, group)
         try:
-            start_in_thread(partial(self._store, group), partial(self._on_stored, group))
-        except RuntimeError as error:  # the system has no thread left
+            if kind is RequestKind.SMALL:
+                # Under load, its write and sync overlap the answers to the last group.
+                self._thread.run(store, stored, now=len(requests) > 1)
+            else:
+                start_in_thread(store, lambda outcome: stored(getattr(outcome, "error", None)))
+        except (RuntimeError, OSError) as error:  # the system has no thread left
             trio.lowlevel.current_trio_token().run_sync_soon(self._end, group, error)
 
     async def _commit_alone(self, group: _Group) -> None:
@@ -136,7 +135,12 @@ class CommitQueue:
             self._store(group, shared=False)
 
         with trio.CancelScope(shield=True):
-            self._on_stored(group, await acapture(self._work.run, store))
+            try:
+                await self._work.run(store)
+            except Exception as error:  # noqa: BLE001  it would end the loop
+                self._end(group, error)
+            else:
+                self._on_stored(group, None)
 
     async def _refuse(self, request: PublishRequest, fitness: Fitness) -> None:
         PAYER.set(request.payer if request.metered else None)
@@ -214,16 +218,15 @@ class CommitQueue:
 
     # 3. On the loop: the messages are announced, and each request gets its receipts.
 
-    def _on_stored(self, group: _Group, stored: Outcome[None]) -> None:
+    def _on_stored(self, group: _Group, failure: Exception | None) -> None:
         try:
-            stored.unwrap()
-            receipts = self._announce(group)
+            outcome = failure or self._announce(group)
         except trio.WouldBlock:  # a peer's queue is full, which delays every publisher
             trio.lowlevel.spawn_system_task(self._announce_later, group)
         except Exception as error:  # noqa: BLE001  it would end the loop
             self._end(group, error)
         else:
-            self._end(group, receipts)
+            self._end(group, outcome)
 
     def _announce(self, group: _Group) -> Sequence[Receipt]:
         try:

@@ -5,16 +5,22 @@
 
 from __future__ import annotations
 
+import os
+import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from queue import SimpleQueue
 from typing import Any, Final, TypeVar
 
 import trio
 from outcome import Error, Outcome, capture
 
 Result = TypeVar("Result")
+_Done = Callable[[Exception | None], object]
+_Job = tuple[Callable[[], object], _Done]
 _UNLESS_ENDED: Final = suppress(trio.RunFinishedError)
 
 
@@ -29,28 +35,76 @@ def start_in_thread(call: Callable[[], Result], done: Callable[[Outcome[Result]]
     trio.lowlevel.start_thread_soon(call, deliver)
 
 
-class AtEndOfTurn(trio.abc.Instrument):
-    """Calls functions, which must not raise, just before the loop waits for I/O.
+class OwnThread(trio.abc.Instrument):
+    """One thread that runs calls in turn, for work that is too frequent for `start_in_thread`.
 
-    A worker that is woken earlier finds the GIL taken, and then passes it back and forth with the
-    loop at each system call.
+    It is woken only when the loop is about to wait for I/O. Woken earlier, it would find the GIL
+    taken, and then pass it back and forth with the loop at each system call. It reports through a
+    pipe of its own, which is less work than ``run_sync_soon``. It ends with the loop, so
+    every call must be awaited by a task of the program.
     """
 
     def __init__(self) -> None:
-        self._calls: list[Callable[[], None]] = []
-        self._installed = False
+        self._due: list[_Job] = []
+        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._ended: deque[tuple[_Done, Exception | None]] = deque()
+        self._started = False
 
-    def add(self, call: Callable[[], None]) -> None:
-        """Call a function at the end of this turn; on the loop."""
-        if not self._installed:
-            trio.lowlevel.add_instrument(self)
-            self._installed = True
-        self._calls.append(call)
+    def run(self, call: Callable[[], object], done: _Done, *, now: bool = False) -> None:
+        """Start ``call``; the loop then gives its error or None to ``done``, which must not raise.
+
+        Raises:
+            RuntimeError, OSError: the system has no thread or descriptor left.
+
+        """
+        if not self._started:
+            self._start()
+        (self._jobs.put if now else self._due.append)((call, done))
 
     def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002  trio's signature
         """See `trio.abc.Instrument`."""
-        while self._calls:
-            self._calls.pop(0)()
+        while self._due:
+            self._jobs.put(self._due.pop(0))
+
+    def _start(self) -> None:
+        # Each side closes its own end, so that no write can meet a reused descriptor.
+        reading, writing = os.pipe()
+        try:
+            threading.Thread(target=self._work, args=(writing,), name="commit", daemon=True).start()
+        except RuntimeError:
+            os.close(reading)
+            os.close(writing)
+            raise
+        trio.lowlevel.spawn_system_task(self._report, reading)
+        trio.lowlevel.add_instrument(self)
+        self._started = True
+
+    def _work(self, pipe: int) -> None:
+        with open(pipe, "wb", buffering=0) as loop, suppress(BrokenPipeError):
+            while job := self._jobs.get():
+                self._ended.append((job[1], _error_of(job[0])))
+                del job  # its payloads would stay until the next one
+                loop.write(b".")
+
+    async def _report(self, pipe: int) -> None:
+        try:
+            while True:
+                await trio.lowlevel.wait_readable(pipe)
+                for _ in os.read(pipe, 64):
+                    done, error = self._ended.popleft()
+                    done(error)
+                    del done, error
+        finally:
+            self._jobs.put(None)
+            os.close(pipe)
+
+
+def _error_of(call: Callable[[], object]) -> Exception | None:
+    try:
+        call()
+    except Exception as error:  # noqa: BLE001  the loop gets it
+        return error
+    return None
 
 
 async def in_thread(call: Callable[[], Result]) -> Result:

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from luxrelay._relay.limits.threads import SharedThread
+from luxrelay._relay.limits.threads import OwnThread, SharedThread
 
 
 def test_calls_that_come_during_a_hop_share_the_next_and_keep_their_own_outcomes(monkeypatch):
@@ -35,3 +35,26 @@ def test_calls_that_come_during_a_hop_share_the_next_and_keep_their_own_outcomes
     trio.run(main)
     assert found == {number: 1 / number for number in range(1, 32)}
     assert len(hops) == 2
+
+
+def test_an_own_thread_reports_each_call_in_turn_and_ends_with_the_loop():
+    threads, reports = set(), []
+
+    def call(number):
+        threads.add(threading.current_thread())
+        return 1 / number
+
+    async def main():
+        own, ended = OwnThread(), trio.Event()
+        for number in range(200):
+            own.run(partial(call, number % 100), reports.append)
+        own.run(bool, lambda _: ended.set())
+        await ended.wait()
+
+    trio.run(main)
+
+    assert [at for at, error in enumerate(reports) if error] == [0, 100]
+    assert (len(reports), type(reports[0])) == (200, ZeroDivisionError)
+    (thread,) = threads
+    thread.join(30)
+    assert not thread.is_alive()

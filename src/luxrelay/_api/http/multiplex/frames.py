@@ -6,8 +6,9 @@ What the two subprotocols share is declared with the first one: a subscription i
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from luxrelay._api.http.json_objects import JsonObject, json_field, undecoded
 from luxrelay._api.http.json_types import (
@@ -37,6 +38,9 @@ CREDIT_BYTES: Final = 1024 * 1024
 LANES_MAX: Final = 256
 """Lanes that one request may name."""
 _LENGTH_BYTES: Final = 4
+_MEMO_BYTES: Final = 1024
+_ID: Final = re.compile(rb'"id": ?([0-9]+)')
+_ID_DIGITS: Final = re.compile(rb"0|[1-9][0-9]{0,14}")
 
 
 def is_number(value: object) -> bool:
@@ -211,6 +215,41 @@ def decode(value: Any, *, binary: bool) -> ClientFrame:
     if kind is Publish and binary == ("messages" in value):
         raise GatewayError("expected messages either in JSON or as bytes", where="publish.messages")
     return frame
+
+
+class KnownPublish(NamedTuple):
+    """A ``publish`` that is an earlier one with another id."""
+
+    id: int
+    frame: Publish
+    price_us: float
+
+
+class PublishMemo:
+    """The last plain ``publish`` of a connection; most that follow differ only in id and body."""
+
+    def __init__(self) -> None:
+        self._around = b"", b""
+        """Its JSON before and after the id."""
+        self._frame: Publish | None = None
+        self._price_us = 0.0
+
+    def keep(self, text: bytes, frame: Publish, price_us: float) -> None:
+        """Remember a frame that was decoded from the JSON of a binary message."""
+        # Without nested objects, the only member named "id" is the frame's own.
+        plain = len(text) <= _MEMO_BYTES and not (frame.lanes or frame.replication)
+        if plain and (found := _ID.search(text)):
+            self._around = text[: found.start(1)], text[found.end(1) :]
+            self._frame, self._price_us = frame, price_us
+
+    def find(self, text: bytes) -> KnownPublish | None:
+        """Return the remembered frame if a text differs from it only in its id."""
+        before, after = self._around
+        if self._frame and text.startswith(before) and text.endswith(after):
+            number = text[len(before) : len(text) - len(after)]
+            if _ID_DIGITS.fullmatch(number):
+                return KnownPublish(int(number), self._frame, self._price_us)
+        return None
 
 
 def without_names(subscribe: dict[str, Any]) -> tuple[dict[str, Any], Sequence[str]]:

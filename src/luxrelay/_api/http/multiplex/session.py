@@ -105,6 +105,7 @@ class MultiplexSession:
         self._account = relay.rates.account(caller)
         self._writer = MultiplexWriter(socket)
         self._parts = parts
+        self._memo = frames.PublishMemo()
         socket.on_ping, socket.on_pong = self._writer.pong, self._on_pong
         socket.on_progress = self._on_progress
         self._unanswered = self._unanswered_bytes = 0
@@ -163,26 +164,29 @@ class MultiplexSession:
 
     async def _receive(self, message: str | bytes) -> None:
         value: Any = None
-        text, relay, caller = b"", self._relay, self._caller
+        text, relay, caller, known = b"", self._relay, self._caller, None
         try:
             try:
                 text, body = frames.split(message)
-                value = await parse_message(relay, caller, text, wait=True)
+                if body is None or not (known := self._memo.find(text)):
+                    value = await parse_message(relay, caller, text, wait=True)
             finally:  # also what cannot be parsed counts
-                kind = frames.type_of(value)
-                cost_us = _price(kind, value, len(text), caller)
+                kind = frames.Publish if known else frames.type_of(value)
+                cost_us = known.price_us if known else _price(kind, value, len(text), caller)
                 if not (prepaid := relay.rates.prepaid_request(caller, cost_us)):
                     await count_request(relay, caller, wait=kind in _DELAYED, cost_us=cost_us)
-            frame = frames.decode(value, binary=body is not None)
+            frame = known.frame if known else frames.decode(value, binary=body is not None)
             if not isinstance(frame, frames.Publish):
                 await self._handle(frame, len(message))
                 return
+            if body is not None and not known:
+                self._memo.keep(text, frame, cost_us)
             if not prepaid:
                 await self._account.pay_off()
-            reply = self._admit(frame.id, len(message))
+            reply = self._admit(known.id if known else frame.id, len(message))
             self._requests.publish(caller, frame, body, len(message), reply)
         except LuxRelayError as error:
-            self._refuse(value, error)
+            self._refuse({"id": known.id} if known else value, error)
 
     async def _handle(self, frame: frames.ClientFrame, size_bytes: int) -> None:
         caller, streams = self._caller, self._streams
