@@ -1,8 +1,8 @@
 """Records of 100 random bytes through `Client`, one call for each: packed, batched and awaited.
 
 There are three relays of `cluster init` and ``replicas=2``, beside a stream of JetStream with three
-replicas that sync. Only LuxRelay signs and verifies. bench/figures.md describes each row. A row of
-rates shows the round whose ratio is the median, to two digits.
+replicas that sync. Only LuxRelay signs and verifies. bench/figures.md describes each row. A rate is
+the median of the rounds, to two digits.
 
 ``LUXRELAY_SPEEDUPS=0`` measures without luxrelay-speedups where that is installed.
 
@@ -25,6 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
+from statistics import median_low
 from typing import Any, NamedTuple
 
 from defaults import FETCH_MAX, rate
@@ -37,7 +38,7 @@ from luxrelay.bus._pack import PACK_BYTES_MAX
 from luxrelay.node.folder import read_runtime
 
 CLIENT = Path(__file__).with_name("packs_client.py")
-PACKED, PLAIN, AWAITED, LONG = 500_000, 8_000, 200, 10_000_000
+PACKED, PLAIN, AWAITED, LONG = 1_000_000, 16_000, 800, 10_000_000
 """Records of one run."""
 LENGTH_BYTES = 4
 PEER = "nats-py and JetStream, synced"
@@ -139,13 +140,9 @@ def two_digits(value: float) -> float:
     return float(f"{value:.2g}")
 
 
-def compared(
-    name: str, pairs: Iterable[tuple[float, float]], peer: str, aim: float | None = None
-) -> Row:
-    """Return the row of some rounds' rates, ours and theirs."""
-    pairs = list(pairs)
-    ours, theirs = median_round(pairs)
-    ratios = sorted(two_digits(x / y) for x, y in pairs)
+def compared(name: str, pair: tuple[float, float], peer: str, aim: float | None = None) -> Row:
+    """Return the row of two rates, ours and theirs."""
+    ours, theirs = pair
     return {
         "name": name,
         "value": two_digits(ours),
@@ -153,7 +150,6 @@ def compared(
         "against": f"{peer}: {two_digits(theirs):,.0f}/s",
         "ratio": two_digits(ours / theirs),
         "aim": aim,
-        "rounds": ratios,
     }
 
 
@@ -166,11 +162,16 @@ def rates(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
         with their_servers(folder / f"theirs-{number}", replicated=True) as peer:
             theirs = {name: asyncio.run(run_peer(peer, x, scale)) for name, x in STEPS.items()}
         found.append((ours, theirs))
+    # A rate stands in several rows, so each is its own median and is the same in all of them.
+    ours, theirs = (
+        {name: median_low(each[name] for each in side) for name in STEPS}
+        for side in zip(*found, strict=True)
+    )
     for name, (plain, aim) in AGAINST_PLAIN.items():
-        yield compared(name, ((x[name], y[plain]) for x, y in found), PEER, aim)
+        yield compared(name, (ours[name], theirs[plain]), PEER, aim)
     for name, step in STEPS.items():
         label = f"{name} on both sides" if step.pack else name
-        yield compared(label, ((x[name], y[name]) for x, y in found), PEER)
+        yield compared(label, (ours[name], theirs[name]), PEER)
 
 
 def release(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
@@ -188,7 +189,9 @@ def release(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
                 pair = [run(relays, own, scale, each)["rate"] for each in sources[::turn]]
                 found[name].append(pair[::turn])
     for name, pairs in found.items():
-        yield compared(f"{name}, beside the release", pairs, f"the client of {RELEASE}", 1)
+        ratios = [x / y for x, y in pairs]
+        peer = f"rounds {min(ratios):.2f} to {max(ratios):.2f}; the client of {RELEASE}"
+        yield compared(f"{name}, beside the release", median_round(pairs), peer, 1)
 
 
 def delta(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
@@ -196,7 +199,7 @@ def delta(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
     from luxrelay.archive import ArchiveSession  # the other shapes need no Java
     from luxrelay.archive.session import SessionConfig
 
-    steps = Step("send", "large", 2 * PACKED, pack=True), Step("send", "bulk", 4 * PLAIN)
+    steps = Step("send", "large", 2 * PACKED, pack=True), Step("send", "bulk", 2 * PLAIN)
     config = SessionConfig(master="local[2]", tasks=2, quick=False)
     with our_servers(folder, replicated=True) as relays:
         for step in steps:
@@ -216,7 +219,7 @@ def delta(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
 
             append(steps[1])  # warms the JVM
             pairs = [(append(steps[0]), append(steps[1])) for _ in range(rounds)]
-    yield compared("into Delta, packed", pairs, "plain messages")
+    yield compared("into Delta, packed", median_round(pairs), "plain messages")
 
 
 def _parquet_rows(path: Path) -> int:
@@ -227,7 +230,7 @@ def _parquet_rows(path: Path) -> int:
 
 def disk(folder: Path, _: int, scale: float) -> Iterator[Row]:
     """The files of one stopped server, divided by its records."""
-    steps = {"packed": STEPS["send, packed"], "plain": Step("send", "bulk", 4 * PLAIN)}
+    steps = {"packed": STEPS["send, packed"], "plain": Step("send", "bulk", 2 * PLAIN)}
     for name, step in steps.items():
         homes = folder / f"ours-{name}", folder / f"theirs-{name}"
         with our_servers(homes[0], replicated=True) as relays:
