@@ -29,8 +29,9 @@ class Platform:
     apply: str
     replace_volume: tuple[str, ...]
 
-    def start(self, shell: Shell) -> None:
-        shell.type(commands_under(self.heading))
+    def start(self, shell: Shell, edit: str = ":") -> None:
+        init, rest = commands_under(self.heading).split("\n", 1)
+        shell.type(f"{init}\n{edit}\n{rest}")
 
 
 COMPOSE = Platform(
@@ -76,7 +77,8 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     shell.sandbox.set_environment(
         platform.image, Path(sys.prefix), {"PYTHONPATH": f"{tmp_path}/src"}
     )
-    platform.start(shell)
+    # The files of a cluster that the release has made lack this setting, and it would refuse it.
+    platform.start(shell, edit="sed -i '/^erase_keys = /d' relay-*/relay.toml")
     before, log = shell.sandbox.call("addresses"), tmp_path / "jobs.log"
     assert versions(shell) == {"0.3.0"}
     log.touch()

@@ -7,6 +7,8 @@ import subprocess
 import sys
 import threading
 from contextlib import closing, suppress
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from tests.history.relays import Cluster
@@ -103,3 +105,87 @@ def test_an_old_publisher_that_lost_its_answer_does_not_sign_again(tmp_path, eve
                     publisher.kill()
 
         assert [each.payload for each in stored()] == [b"first", b"last"]
+
+
+REPEATED = """
+import sys
+from luxrelay import Publisher, connect
+from luxrelay.errors import LuxRelayError
+topic, proxy, token, replicas, *others = sys.argv[1:]
+with Publisher(topic, relay=connect([proxy, *others], token), replicas=int(replicas)) as publisher:
+    publisher.publish(b"first")
+    print(flush=True)
+    input()
+    try:
+        publisher.publish(b"secret")
+    except LuxRelayError as error:
+        print(error, file=sys.stderr)
+    publisher.publish(b"last")
+"""
+
+
+class RepeatingHandler(BaseHTTPRequestHandler):
+    """Forwards to ``server.port``; a publish goes first to ``server.before``, if that is set."""
+
+    def do_GET(self):
+        body, server = self.rfile.read(int(self.headers["Content-Length"] or 0)), self.server
+        if self.command == "POST" and server.before:
+            (port, meanwhile), server.before = server.before, None
+            self.forward(port, body)
+            meanwhile()
+        answer, content = self.forward(server.port, body)
+        self.send_response_only(answer.status)
+        for name in ("Content-Type", "Date"):
+            self.send_header(name, answer.getheader(name, ""))
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    do_POST = do_GET  # noqa: N815
+
+    def forward(self, port, body):
+        with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as relay:
+            headers = {x: y for x, y in self.headers.items() if x.lower() != "host"}
+            relay.request(self.command, self.path, body, headers)
+            return (answer := relay.getresponse()), answer.read()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", ["f31dd203", "5c3ce7e3", None])
+def test_no_publisher_signs_again_when_a_proxy_repeats_its_request(tmp_path, eventually, release):
+    """The message is erased between the two, and the second goes to the same relay or another."""
+    variables = os.environ | ({"PYTHONPATH": str(source_of(release))} if release else {})
+    cases = {f"/chat/1/{x}-{y}": (x, y) for x in (0, 1) for y in (1, 2)}
+    with (
+        closing(Cluster(tmp_path / "cluster", list(cases))) as cluster,
+        ThreadingHTTPServer(("127.0.0.1", 0), RepeatingHandler) as proxy,
+    ):
+        cluster.start()
+        first, key = cluster.relays[0], tmp_path / "cluster" / "erase.key"
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+
+        def stored(topic, relay):
+            with Client(connect(relay.gateway, cluster.token)) as client:
+                return [each.payload for each in client.history(topic)]
+
+        for topic, (second, replicas) in cases.items():
+
+            def erase(topic=topic):
+                eventually(lambda: all(b"secret" in stored(topic, x) for x in cluster.relays))
+                first.command("node", "erase", "--key", key, "--yes", "--topic", topic)
+
+            proxy.port, proxy.before = cluster.relays[second].ports[-1], None
+            words = topic, f"127.0.0.1:{proxy.server_port}", cluster.token, str(replicas)
+            command = [sys.executable, "-c", REPEATED, *words, cluster.relays[2].gateway]
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+            with subprocess.Popen(command, env=variables, **pipes) as publisher:
+                try:
+                    assert publisher.stdout.readline()
+                    proxy.before = first.ports[-1], erase
+                    publisher.stdin.write(b"\n")
+                    assert publisher.wait(120) == 0
+                finally:
+                    publisher.kill()
+            eventually(lambda topic=topic: b"last" in stored(topic, first))
+            assert stored(topic, first) == [b"last"], topic
+        proxy.shutdown()

@@ -7,14 +7,15 @@
 
 import { isDeleted } from "./events.js";
 import { type Failover, isRelayError, orNothing } from "./failover.js";
-import type { Gateway } from "./gateway.js";
+import type { Gateway, Head } from "./gateway.js";
 import { isUnverifiable } from "./header.js";
 import type { JudgedGap } from "./position.js";
+import { covers } from "./ranges.js";
 import type { MessageRecord } from "./records.js";
 import type { RelayHeads } from "./relay-heads.js";
 
 /** What a relay says of sequences that it does not give. */
-type Answer = "deleted" | "lacking" | "silent";
+type Answer = "erased" | "deleted" | "lacking" | "silent";
 
 interface Remainder {
   readonly type: "remainder";
@@ -28,8 +29,9 @@ type Found = MessageRecord & { readonly source: Gateway };
 /** Returns a gap as it stands after the other relays' answers. */
 export function judged(gap: JudgedGap, answers: readonly Answer[]): JudgedGap {
   if (!isDeleted(gap)) return gap;
-  if (answers.includes("deleted") && !answers.includes("lacking")) {
-    return { ...gap, unconfirmed: answers.includes("silent") };
+  if (answers.some((each) => each !== "silent") && !answers.includes("lacking")) {
+    const disputed = gap.erased && answers.includes("deleted");
+    return { ...gap, ...(disputed && { erased: false }), unconfirmed: answers.includes("silent") };
   }
   return {
     ...gap,
@@ -82,14 +84,17 @@ export class GapSearch {
 
   async *#read(gap: JudgedGap, gateway: Gateway): AsyncGenerator<MessageRecord | Remainder> {
     let [next, floor, silent] = [gap.first, 0, gateway.http.state.silent];
+    let head: Head | undefined;
     const upTo = (last: number): Remainder => {
-      const answer = silent ? "silent" : floor < last ? "lacking" : "deleted";
+      const how = covers(head?.erased ?? [], next, last) ? "erased" : "deleted";
+      const answer = silent ? "silent" : floor < last ? "lacking" : how;
       return { type: "remainder", first: next, last, answer };
     };
     try {
       if (!silent) {
         const { boundNetwork, hasArchive } = await this.relays.knownLimits(gateway);
-        const { floorSeq = 0, contiguousSeq = 0, latestSeq = 0 } = (await this.heads.head(gateway, gap.lane)) ?? {};
+        head = await this.heads.head(gateway, gap.lane);
+        const { floorSeq = 0, contiguousSeq = 0, latestSeq = 0 } = head ?? {};
         // A queue deletes above the floor, and expects nothing below its head again.
         floor = gap.reason === "evicted" ? Math.max(floorSeq, contiguousSeq) : floorSeq;
         for (let more = hasArchive || (floorSeq < gap.last && next <= latestSeq); more;) {

@@ -50,6 +50,8 @@ export interface Head extends LaneEnd {
   readonly contiguousSeq: number;
   /** Everything up to here has expired. */
   readonly floorSeq: number;
+  /** The sequences that an operator has erased. */
+  readonly erased: readonly Range[];
   /** How many messages are stored; 0 if the relay does not say. */
   readonly messages: number;
   /** Older messages have expired; 0 if the relay does not say. */
@@ -98,6 +100,9 @@ function headOf(value: JsonObject): Head {
     earliestSeq: integer(value["earliestSeq"] ?? 0),
     contiguousSeq: integer(value["contiguousSeq"]),
     floorSeq: integer(value["floorSeq"] ?? 0),
+    erased: array(value["erased"] ?? [])
+      .map(array)
+      .map(([first, last]) => [integer(first), integer(last)]),
     messages: integer(value["messages"] ?? 0),
     windowStartMs: integer(value["windowStartMs"] ?? 0),
     ready: value["ready"] !== false,

@@ -7,8 +7,8 @@ import { add, covers, intersect, type Range, subtract } from "./ranges.js";
 import type { MessageRecord } from "./records.js";
 import { RelayHeads } from "./relay-heads.js";
 
-/** Up to where a relay has deleted what it does not give: by expiry, and in any way. */
-type Deleted = readonly [expired: number, any: number];
+/** Up to where a relay has deleted what it does not give: by expiry, and in any way; and what it has erased. */
+type Deleted = readonly [expired: number, any: number, erased: readonly Range[]];
 
 /** Returns the holes of each lane; the records are in the order of a page. */
 function holesOf(records: readonly MessageRecord[]): Map<string, Range[]> {
@@ -65,6 +65,9 @@ export class HoleSearch {
       return holes
         .flatMap((hole) => intersect(open, ...hole))
         .map(([first, last]): Gap => {
+          if (deleted.length > 0 && deleted.every((each) => covers(each[2], first, last))) {
+            return { type: "gap", lane, first, last, reason: "evicted", topic, erased: true };
+          }
           const reason = agreed(0, last) ? "expired" : agreed(1, last) ? "evicted" : "missing";
           return { type: "gap", lane, first, last, reason, topic };
         });
@@ -79,6 +82,7 @@ export class HoleSearch {
       contiguousSeq = 0,
       latestSeq = 0,
       messages = 0,
+      erased = [],
     } = (await this.#heads.head(gateway, lane)) ?? {};
     const last = state.open.at(-1)?.[1] ?? 0;
     let [next, count, whole] = [Math.max(state.open[0]?.[0] ?? 0, floorSeq + 1), 0, true];
@@ -96,9 +100,9 @@ export class HoleSearch {
         found.push(record);
       }
       if (!page.cursor) break;
-      if (next === from) return [floorSeq, floorSeq];
+      if (next === from) return [floorSeq, floorSeq, erased];
     }
     // A queue deletes above the floor, and then has fewer messages than sequences.
-    return [floorSeq, whole && messages < latestSeq - floorSeq ? Math.max(floorSeq, contiguousSeq) : floorSeq];
+    return [floorSeq, whole && messages < latestSeq - floorSeq ? Math.max(floorSeq, contiguousSeq) : floorSeq, erased];
   }
 }

@@ -30,6 +30,7 @@ export const Code = {
   localFault: 1212,
   uncheckable: 1214,
   catchingUp: 1215,
+  erased: 1216,
 } as const;
 
 /** Refusals that may end by themselves, and that another relay may not share. */
@@ -420,7 +421,7 @@ export class Outbox {
   /** Takes a message's sequence away if the rule allows it; returns whether it has. */
   #renumbers(entry: Signed, unanimous: boolean): boolean {
     const { slot, header } = entry;
-    if (!mayRenumber(slot, unanimous, entry.unproven, this.shared)) return false;
+    if (entry.verdict?.code === Code.erased || !mayRenumber(slot, unanimous, entry.unproven, this.shared)) return false;
     this.usedSeq = Math.max(this.usedSeq, header.seq);
     if (slot !== "other") entry.unproven++;
     if (slot === "twin") {
@@ -465,7 +466,7 @@ export class Outbox {
 
   /** Returns whether a new header may pass where this one did not. */
   #isOutdated({ header, sendings, verdict }: Signed, { head, policyHash }: LaneView): boolean {
-    if (header.policyHash !== policyHash) return true;
+    if (header.policyHash !== policyHash) return verdict?.code !== Code.erased;
     const nowMs = this.ownClock() + this.#offsetMs;
     const overtaken = header.timestamp < head.latestTimestamp && head.latestTimestamp <= nowMs + TOLERANCE_MS;
     const aged = sendings > 1 || Math.abs(nowMs - header.timestamp) > AGED_MS;

@@ -7,6 +7,7 @@
  */
 
 import type { Head } from "./gateway.js";
+import { covers } from "./ranges.js";
 
 /** Beyond so many duplicates of one message, the likelier cause is a proxy that repeats requests. */
 const TWINS_MAX = 32;
@@ -64,6 +65,10 @@ export function believedEnd(proven: number, claims: readonly number[]): number {
 /** Returns whether a relay's head says that it no longer serves a sequence. */
 export function hasDeleted(head: Head, seq: number): boolean {
   return (
-    !head.earliestSeq || head.latestTimestamp < head.windowStartMs || seq <= head.floorSeq || seq < head.earliestSeq
+    !head.earliestSeq ||
+    head.latestTimestamp < head.windowStartMs ||
+    seq <= head.floorSeq ||
+    seq < head.earliestSeq ||
+    covers(head.erased, seq)
   );
 }

@@ -3,9 +3,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { decodeHeader } from "../dist/header.js";
-import { memoryStore } from "../dist/index.js";
+import { Client, memoryStore } from "../dist/index.js";
 import { a, b, eventually, frameOf, isLive, keyNumber, loseRequest, Network, numbered } from "./support.js";
-import { openPublisher, openSubscriber, put, signed, storedIn, take, untilEvent } from "./support.js";
+import { openPublisher, openSubscriber, put, signed, storedIn, take, topicOf, untilEvent } from "./support.js";
 
 const [alice, bob] = [keyNumber(1), keyNumber(2)];
 const lineOf = (t, count, key = alice) => numbered(count).map((text, index) => signed(t, key, index + 1, text));
@@ -169,6 +169,42 @@ test("a gap is expired at once if every relay agrees", async (t) => {
   const subscriber = await openSubscriber(t, { relay: expiredAtA(lineOf(t, 3)[2], 2).connect([a, b]) });
   await take(subscriber, 1);
   assert.deepEqual(spans(subscriber), [[1, 2, "expired"]]);
+});
+
+/** Returns a network in which relay a calls the second of three messages erased, and b has this head. */
+async function erasedAtA(t, headAtB) {
+  const [line, network] = [lineOf(t, 3), new Network()];
+  const { namespaceId } = line[0].header;
+  const gap = { type: "gap", namespaceId, first: 2, last: 2, reason: "expired", evicted: true, erased: true };
+  await Promise.all([put(a, line[0], line[2]), put(b, line[0], line[2])]);
+  network.onFrame = (frame) => [String(frame).includes('"type":"gap"') ? JSON.stringify(gap) : frame];
+  network.onRequest = (url, relay) => {
+    const own = relay === a ? { erased: [[2, 2]] } : headAtB;
+    if (isHead(url)) return headOf(namespaceId, { latestSeq: 3, contiguousSeq: 3, messages: 2, ...own });
+  };
+  return { line, relay: network.connect([a, b]) };
+}
+
+for (const [what, headAtB, inStream, inPage] of [
+  ["has erased it too", { erased: [[2, 2]] }, ["evicted", true], ["evicted", true]],
+  ["has only deleted it", {}, ["evicted", false], ["evicted", false]],
+  ["still expects it", { contiguousSeq: 1 }, ["unanswered", false], ["missing", false]],
+]) {
+  test(`a gap that one relay calls erased, when the other ${what}`, async (t) => {
+    const { relay } = await erasedAtA(t, headAtB);
+    const subscriber = await openSubscriber(t, { relay });
+    await take(subscriber, 2);
+    const { gaps } = await new Client(relay).history(topicOf(t));
+    const judged = [...subscriber.eventsOf("gap"), ...gaps].map(({ reason, erased }) => [reason, !!erased]);
+    assert.deepEqual(judged, [inStream, inPage]);
+  });
+}
+
+test("what one relay calls erased comes from another that has it", async (t) => {
+  const { line, relay } = await erasedAtA(t, { messages: 3 });
+  await put(b, line[1]);
+  const subscriber = await openSubscriber(t, { relay });
+  assert.deepEqual([await take(subscriber, 3), spans(subscriber)], [numbered(3), []]);
 });
 
 test("a relay that is gone holds a gap only for a while", async (t) => {

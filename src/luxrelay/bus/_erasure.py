@@ -59,12 +59,16 @@ class Order(NamedTuple):
     """Name and id of the network, so that a relay cannot replay an order of another one."""
     key: bytes = b""
     signature: bytes = b""
+    slot: bytes = b""
+    """The message id of a message that is named by its content id. It erases nothing, but lets a
+    relay that never had the message check that a hole is this one."""
 
     @property
     def digest(self) -> bytes:
         """What is signed; it identifies the order."""
         fields = _TAG, self.scope.encode(), self.target, self.until_ms.to_bytes(8)
-        parts = (len(x).to_bytes(2) + x for x in (*fields, self.network.encode(), self.key))
+        signer = self.network.encode(), self.key
+        parts = (len(x).to_bytes(2) + x for x in (*fields, *signer, *filter(None, [self.slot])))
         return sha3_256(b"".join(parts)).digest()
 
     def signed(self, key: SigningKey) -> Order:
@@ -89,6 +93,7 @@ class Order(NamedTuple):
                 "key": self.key.hex(),
                 "signature": self.signature.hex(),
             }
+            | ({"slot": self.slot.hex()} if self.slot else {})
         ).encode()
 
     @classmethod
@@ -102,9 +107,11 @@ class Order(NamedTuple):
                 "network": str(network),
                 "key": str(key),
                 "signature": str(signature),
+                **rest,
             } if 0 < until_ms <= UNTIL_MAX_MS and network.isascii():
+                slot = from_hex(str(rest["slot"]), c.HASH_BYTES) if "slot" in rest else b""
                 size = c.HASH_BYTES if scope == OrderScope.MESSAGE else c.NAMESPACE_BYTES
-                signed = from_hex(key), from_hex(signature)
+                signed = from_hex(key), from_hex(signature), slot
                 return cls(OrderScope(scope), from_hex(target, size), until_ms, network, *signed)
         raise ValueError("it is no erasure order")
 
@@ -112,12 +119,12 @@ class Order(NamedTuple):
 class Erasures:
     """The scopes of some orders. A question costs the same however many there are."""
 
-    __slots__ = ("_ids", "_lanes", "_senders", "_topics", "count", "dated_until_ms", "until_ms")
-
     def __init__(self, orders: Iterable[Order] = ()) -> None:
         self.until_ms: dict[OrderScope, dict[bytes, int]] = {scope: {} for scope in OrderScope}
         """The latest time of each target."""
         self._ids, self._lanes, self._topics, self._senders = self.until_ms.values()
+        self._slots: set[bytes] = set()
+        self._senders_until_ms = -1
         self.count = 0
         """How many orders were added."""
         self.dated_until_ms = 0
@@ -131,18 +138,24 @@ class Erasures:
             targets[order.target] = max(order.until_ms, targets.get(order.target, 0))
             if order.until_ms <= UNTIL_MAX_MS:
                 self.dated_until_ms = max(self.dated_until_ms, order.until_ms)
+            if order.scope is OrderScope.SENDER:
+                self._senders_until_ms = max(self._senders_until_ms, order.until_ms)
+            if order.slot:
+                self._slots.add(order.slot)
             self.count += 1
 
     def covers(self, header: MsgHeader, parent: bytes, blob: bytes | None = None) -> bool:
         """Return whether a message is erased, or is a dead letter of one that is."""
         return self.covered(header, parent, blob) is not None
 
-    def covered(self, header: MsgHeader, parent: bytes, blob: bytes | None) -> MsgHeader | None:
-        """Return the header for which a message is erased: its own, or one in its dead letter."""
+    def covered(
+        self, header: MsgHeader, parent: bytes, blob: bytes | None
+    ) -> tuple[MsgHeader, bytes] | None:
+        """Return header and topic for which a message is erased: its own, or an original's."""
         if self._is_named(header, parent):
-            return header
+            return header, parent
         if blob and blob.startswith(LETTER_MARK):
-            return next((x for x, topic in _originals(blob) if self._is_named(x, topic)), None)
+            return next((each for each in _originals(blob) if self._is_named(*each)), None)
         return None
 
     def lane_until_ms(self, header: MsgHeader, parent: bytes) -> int:
@@ -155,11 +168,32 @@ class Erasures:
                 return until_ms
         return until_ms
 
+    def unknown_until_ms(self, lane: bytes, parent: bytes) -> int:
+        """Like `lane_until_ms`, for a namespace whose senders may be anybody."""
+        return max(self._topics.get(parent, -1), self._lanes.get(lane, -1), self._senders_until_ms)
+
+    def names_slot(self, message_id: bytes) -> bool:
+        """Return whether an order was given for the message of a slot."""
+        return message_id in self._slots or message_id in self._ids
+
     def _is_named(self, header: MsgHeader, parent: bytes) -> bool:
         timestamp, ids = header.timestamp, self._ids
         if ids and timestamp <= max(ids.get(header.content_id, -1), ids.get(header.message_id, -1)):
             return True
         return timestamp <= self.lane_until_ms(header, parent)
+
+
+def targets_of(header: MsgHeader, parent: bytes) -> set[bytes]:
+    """Return the targets by which orders can name a message."""
+    found: set[bytes] = {header.content_id, header.message_id, header.namespace_id, parent}
+    with suppress(BusArgumentError):
+        found.add(header.sender_address)
+    return found
+
+
+def letter_targets(blob: bytes) -> set[bytes]:
+    """Return the targets by which orders can name the originals of a dead letter."""
+    return {target for each in _originals(blob) for target in targets_of(*each)}
 
 
 def _originals(blob: bytes) -> Iterator[tuple[MsgHeader, bytes]]:

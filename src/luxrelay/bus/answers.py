@@ -71,7 +71,7 @@ class Head:
     evicted_seq: int = field(default=0, compare=False)
     """On the sync port: the highest sequence that was deleted before it expired."""
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
-    """On the sync port: the ranges of sequences that an operator has erased."""
+    """The ranges of sequences that an operator has erased."""
 
     @property
     def newest_ms(self) -> int:
@@ -105,6 +105,7 @@ class Head:
             "watermark": self.watermark,
             "floorSeq": self.floor_seq,
             **({"newestTimestamp": self.newest_timestamp} if self.newest_timestamp else {}),
+            **({"erased": [*map(list, self.erased)]} if self.erased else {}),
         }
 
     @classmethod
@@ -126,6 +127,9 @@ class Head:
             watermark=None if watermark is None else int(watermark),
             floor_seq=int(value.get("floorSeq", 0)),
             newest_timestamp=int(value.get("newestTimestamp", 0)),
+            erased=tuple(
+                sorted((int(first), int(last)) for first, last in value.get("erased", ()))
+            ),
         )
 
 

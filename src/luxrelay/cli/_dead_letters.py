@@ -126,7 +126,7 @@ def _letters(arguments: argparse.Namespace) -> Iterator[PublishedLetter]:
                     yield PublishedLetter(message.header, letter, signer in relays)
             gone += first - 1
     if gone:
-        what = f"{gone} earlier messages of the dead-letter topic have expired or were evicted"
+        what = f"{gone} earlier messages of the dead-letter topic have expired or were deleted"
         print(f"luxrelay: warning: {what}", file=sys.stderr)
     if invalid:
         print(f"luxrelay: warning: {invalid} messages are no valid dead letters", file=sys.stderr)

@@ -6,13 +6,13 @@ import argparse
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from luxrelay._relay.clock import wall_ms
 from luxrelay.bus import MsgHeader, SigningKey, VerifyKey, sender_address, topic_namespace
-from luxrelay.bus._erasure import ORDERS_MAX, UNTIL_MAX_MS, Order, OrderScope
+from luxrelay.bus._erasure import ORDERS_MAX, UNTIL_MAX_MS, Order, OrderScope, targets_of
 from luxrelay.bus._pack import PACK_BYTES_MAX, rows_of
 from luxrelay.bus.constants import ADDRESS_BYTES, HASH_BYTES, LIVE_TOLERANCE_MS
 from luxrelay.cli._deadline import Deadline
@@ -47,6 +47,8 @@ class _Preview(NamedTuple):
     """In those of the messages that are packs."""
     first: list[tuple[object, ...]]
     """The rows of a table."""
+    unmatched: list[bytes]
+    """The targets of which this relay has no message."""
 
 
 def register(actions: SubParsers) -> None:
@@ -63,9 +65,12 @@ def register(actions: SubParsers) -> None:
         "--config", type=local_path, required=True, metavar="FILE", help="the TOML file"
     )
     what = parser.add_mutually_exclusive_group()
-    what.add_argument("--message", metavar="ID", help="a content id or a message id, in hex")
-    what.add_argument("--sender", metavar="ADDRESS", help="an address or a key field, in hex")
-    what.add_argument("--topic", metavar="TOPIC", help="a content topic")
+    for option, name, text in (
+        ("--message", "ID", "a content id or a message id, in hex"),
+        ("--sender", "ADDRESS", "an address or a key field, in hex"),
+        ("--topic", "TOPIC", "a content topic"),
+    ):
+        what.add_argument(option, action="append", metavar=name, help=f"{text}; repeatable")
     parser.add_argument(
         "--key",
         type=local_path,
@@ -89,15 +94,19 @@ def register(actions: SubParsers) -> None:
 def _run(arguments: argparse.Namespace) -> int:
     config = load_config(arguments.config, os.environ)
     file, result = OrderFile(config.data_dir / ORDERS_FILE), dict[str, object]()
-    if (target := _target(arguments)) is not None:
-        preview = _preview(config, *target)
+    scope, targets = _targets(arguments)
+    unmatched: list[str] = []
+    if targets:
+        preview = _preview(config, scope, targets)
+        unmatched = [targets[each] for each in preview.unmatched]
         result = {"messages": preview.messages, "deadLetters": preview.dead_letters}
-        result |= {"packedRecords": preview.records}
+        result |= {"packedRecords": preview.records, "unmatched": unmatched}
         result |= {"untilMs": preview.orders[0].until_ms, "dryRun": arguments.dry_run}
         print(_described(preview), file=sys.stderr if arguments.json else sys.stdout)
         if arguments.dry_run:
             if arguments.json:
                 print_json(result)
+            _warn_of(unmatched)
             return 0
         require_owner(config)
         orders = _signed(config, preview.orders, _key(arguments))
@@ -106,59 +115,76 @@ def _run(arguments: argparse.Namespace) -> int:
         command = f"luxrelay archive erase --orders {shlex.quote(str(file.path))}"
         advice = f"for an archive: {command} --signer {orders[0].key.hex()} --out FOLDER --yes"
         print(printable(advice), file=sys.stderr)
-    relays = _wait(config, len(file.read()), Deadline(arguments.wait_s))
+    relays = _wait(config, len(file.read()), arguments.wait_s, also_new=not targets)
     confirmed = all(each["confirmed"] for each in relays)
     if arguments.json:
         print_json({**result, "confirmed": confirmed, "relays": relays})
     else:
-        print(_confirmations(relays, shlex.quote(str(arguments.config))))
+        print(_confirmations(relays, config, shlex.quote(str(arguments.config))), flush=True)
+    _warn_of(unmatched)
     return 0 if confirmed else 1
 
 
-def _target(arguments: argparse.Namespace) -> tuple[OrderScope, bytes] | None:
+def _warn_of(unmatched: Sequence[str]) -> None:
+    """No error, because the messages may be at a peer or in an archive alone."""
+    for each in unmatched:
+        what = f"this relay had no message for {each}; check the spelling"
+        print(printable(f"luxrelay: warning: {what}"), file=sys.stderr)
+
+
+def _targets(arguments: argparse.Namespace) -> tuple[OrderScope, dict[bytes, str]]:
+    """Return the scope, and its targets with their texts."""
     try:
-        if arguments.message is not None:
-            return OrderScope.MESSAGE, hex_bytes(arguments.message, HASH_BYTES, "--message")
-        if arguments.topic is not None:
-            if "*" in arguments.topic:
+        if arguments.topic:
+            if any("*" in each for each in arguments.topic):
                 raise UsageError("an order names one topic, and no pattern", where="--topic")
-            return OrderScope.TOPIC, topic_namespace(arguments.topic)
-        if arguments.sender is not None:
-            given = hex_bytes(arguments.sender, None, "--sender")
-            if len(given) != ADDRESS_BYTES:
-                given = sender_address(VerifyKey(given).field)
-            return OrderScope.SENDER, given
+            return OrderScope.TOPIC, {topic_namespace(each): each for each in arguments.topic}
+        if arguments.sender:
+            return OrderScope.SENDER, {_address(each): each for each in arguments.sender}
     except (BusArgumentError, KeyFormatError) as error:
-        where = "--topic" if arguments.topic is not None else "--sender"
-        raise UsageError(error.what, where=where) from error
-    return None
+        raise UsageError(error.what, where="--topic" if arguments.topic else "--sender") from error
+    try:
+        ids = {hex_bytes(each, HASH_BYTES, "--message"): each for each in arguments.message or ()}
+    except UsageError as error:
+        hint = "`luxrelay sub` and `luxrelay group dead-letters` print whole ids with --json"
+        raise UsageError(error.what, where=error.where, hint=hint) from None
+    return OrderScope.MESSAGE, ids
 
 
-def _preview(config: NodeConfig, scope: OrderScope, target: bytes) -> _Preview:
+def _address(text: str) -> bytes:
+    given = hex_bytes(text, None, "--sender")
+    return given if len(given) == ADDRESS_BYTES else sender_address(VerifyKey(given).field)
+
+
+def _preview(config: NodeConfig, scope: OrderScope, targets: Collection[bytes]) -> _Preview:
     folder = config.data_dir / STORE_FOLDER
     if not (folder / MARKER).exists():
-        return _Preview([Order(scope, target, wall_ms())], 0, 0, 0, [])
+        return _Preview([Order(scope, x, wall_ms()) for x in targets], 0, 0, 0, [], [*targets])
     with RelayStore.open_read_only(folder, store_config_of(config), now_ms=wall_ms()) as store:
         now_ms, count, letters, first = wall_ms(), 0, 0, list[ErasedMessage]()
-        names = store.topic_rows.read()
-        until_ms, records = {(scope, target): now_ms}, 0
-        for each in store.eraser.find([Order(scope, target, UNTIL_MAX_MS)]):
+        names, records = store.topic_rows.read(), 0
+        until_ms, slots = {(scope, target): now_ms for target in targets}, dict[bytes, bytes]()
+        for each in store.eraser.find(Order(scope, target, UNTIL_MAX_MS) for target in targets):
             count, letters = count + 1, letters + (each.named is not each.header)
             if each.header.blob_len <= PACK_BYTES_MAX:
                 records += len(rows_of(store.get_blob(each.header.blob_commitment) or b"") or ())
             first += [each][: _SHOWN_MAX - len(first)]
-            # A fast clock must not save a message, nor make the order refuse other senders' next.
-            if now_ms < (timestamp := each.named.timestamp) <= now_ms + LIVE_TOLERANCE_MS:
-                lane = OrderScope.LANE, each.named.namespace_id
-                named = lane if scope is OrderScope.TOPIC else (scope, target)
-                until_ms[named] = max(until_ms.get(named, 0), timestamp)
-    orders = [Order(*named, time_ms) for named, time_ms in until_ms.items()]
+            header = each.named
+            for target in filter(targets.__contains__, targets_of(header, each.named_parent)):
+                slots[target] = header.message_id if scope is OrderScope.MESSAGE else b""
+                # A fast clock must not save a message, nor make the order refuse other senders'.
+                if now_ms < header.timestamp <= now_ms + LIVE_TOLERANCE_MS:
+                    lane = OrderScope.LANE, header.namespace_id
+                    named = lane if scope is OrderScope.TOPIC else (scope, target)
+                    until_ms[named] = max(until_ms.get(named, 0), header.timestamp)
+    orders = [Order(*x, time_ms, slot=slots.get(x[1], b"")) for x, time_ms in until_ms.items()]
     configured = topic_names(config.data_dir)
     rows: list[tuple[object, ...]] = [
         (names.get(topic) or configured.of(topic) or topic.hex(), *_columns(header))
-        for header, topic, _ in first
+        for header, topic, *_ in first
     ]
-    return _Preview(orders, count - letters, letters, records, rows)
+    unmatched = [each for each in targets if each not in slots]
+    return _Preview(orders, count - letters, letters, records, rows, unmatched)
 
 
 def _columns(header: MsgHeader) -> tuple[object, ...]:
@@ -190,7 +216,7 @@ def _key(arguments: argparse.Namespace) -> SigningKey:
     beside = arguments.config.with_name(ERASE_KEY_FILE)
     if arguments.key is None and not beside.exists():
         hint = f"`luxrelay cluster init` wrote {ERASE_KEY_FILE} into the cluster's folder"
-        raise UsageError("an order needs a key", where="--key", hint=hint)
+        raise UsageError("an order needs --key", hint=hint)
     return open_key(arguments.key or beside, arguments.passphrase_file)
 
 
@@ -218,7 +244,7 @@ def _confirm(arguments: argparse.Namespace) -> None:
         print("This cannot be undone. Erase? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in {"y", "yes"}:
             return
-    raise UsageError("nothing was erased", where="--yes", hint="confirm with --yes")
+    raise UsageError("nothing was erased", hint="confirm with --yes")
 
 
 def _give(config: NodeConfig, file: OrderFile, orders: Sequence[Order]) -> None:
@@ -229,35 +255,36 @@ def _give(config: NodeConfig, file: OrderFile, orders: Sequence[Order]) -> None:
         file.append([order.encode() for order in orders])
 
 
-def _wait(config: NodeConfig, length: int, deadline: Deadline) -> list[dict[str, Any]]:
+def _wait(config: NodeConfig, length: int, wait_s: int, *, also_new: bool) -> list[dict[str, Any]]:
     """Return the relay and its peers, each with whether it has confirmed so many orders."""
+    deadline = Deadline(wait_s)
+    if wait_s and sys.stderr.isatty():
+        print(f"waiting up to {wait_s} s for the relays", file=sys.stderr)
     while (view := (status_of(config.data_dir) or {}).get("erasure")) is not None:
+        length = max(length, view["orders"] * also_new)
         relays = [
             {
                 "peerId": peer,
                 "confirmed": each["confirmed"] >= length,
                 "obstacle": "" if each["confirmed"] >= length else each["obstacle"],
-                "damagedStore": each["copies"],
             }
             for peer, each in view["relays"].items()
         ]
         if all(each["confirmed"] for each in relays) or not deadline.pause(_LOOK_S):
             return relays
     obstacle = "it does not run; it erases, and tells its peers, when it starts"
-    return [{"peerId": "", "confirmed": False, "obstacle": obstacle, "damagedStore": False}]
+    return [{"peerId": "", "confirmed": False, "obstacle": obstacle}]
 
 
-def _confirmations(relays: Sequence[dict[str, Any]], config: str) -> str:
-    lines = []
+def _confirmations(relays: Sequence[dict[str, Any]], config: NodeConfig, path: str) -> str:
+    lines, addresses = [], {each.rpartition("/")[2]: each for each in config.gossip_peers}
     for each in relays:
-        name = "this relay" if each is relays[0] else each["peerId"]
+        name = "this relay" if each is relays[0] else addresses.get(each["peerId"], each["peerId"])
         why = each["obstacle"] or "it is still erasing"
         lines.append(f"{name}: {'confirmed' if each['confirmed'] else f'not confirmed: {why}'}")
-        if each["damagedStore"]:
-            lines.append(f"{name}: delete store.damaged in its data folder, which may have a copy")
     if all(each["confirmed"] for each in relays):
         lines.append("all relays have confirmed")
     else:
         lines.append("the erasure does not hold until all have confirmed; the order is kept")
-        lines.append(f"to look again: luxrelay node erase --config {config}")
+        lines.append(f"to look again: luxrelay node erase --config {path}")
     return "\n".join(map(printable, lines))

@@ -310,7 +310,8 @@ def _write_whole(
 
 def _write(plan: ClusterPlan, out: Path, lone: _LoneRelay | None) -> dict[str, str]:
     erase_key = read_or_create(out / ERASE_KEY_FILE).public_field
-    plan, peer_ids = replace(plan, erase_keys=[erase_key.hex()]), {}
+    earlier = lone.config.erase_keys if lone else ()  # the new relays must take its orders
+    plan, peer_ids = replace(plan, erase_keys=[x.hex() for x in (*earlier, erase_key)]), {}
     first, *others = (out / relay.name / KEYS_FOLDER for relay in plan.relays)
     if lone is not None:
         make_folder(first)

@@ -15,7 +15,7 @@ import argparse
 import json
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
@@ -112,6 +112,22 @@ def register_import(actions: SubParsers) -> None:
     add.add_argument("--json", action="store_true", help="print JSON")
 
 
+def _put(
+    store: RelayStore, state: ImportedState, batch: list[IncomingMessage], now_ms: int
+) -> list[PutOutcome]:
+    """Store messages, and record those that stay out."""
+    results, by_outcome = store.put_many(batch, now_ms), defaultdict(list)
+    for message, outcome in zip(batch, results, strict=True):
+        by_outcome[outcome].append(message)
+    state.keep_heads(by_outcome[PutOutcome.EXPIRED])
+    if lost := by_outcome[PutOutcome.LOST_SLOT]:
+        store.keep_losers(lost, now_ms)
+    # As a peer's copy, an erased message leaves a record instead of a hole.
+    if gone := [replace(each, replicated=True) for each in by_outcome[PutOutcome.ERASED]]:
+        store.put_many(gone, now_ms)
+    return results
+
+
 def _import(arguments: argparse.Namespace) -> int:
     from luxrelay._relay.topics.policy_store import read_histories  # noqa: PLC0415  it loads gRPC
 
@@ -143,14 +159,7 @@ def _import(arguments: argparse.Namespace) -> int:
         for batch in _batches(found):
             store.topic_rows.restore(names)
             names.clear()
-            results = store.put_many(batch, now_ms)
-            state.keep_heads(
-                m for m, o in zip(batch, results, strict=True) if o is PutOutcome.EXPIRED
-            )
-            if lost := [
-                m for m, o in zip(batch, results, strict=True) if o is PutOutcome.LOST_SLOT
-            ]:
-                store.keep_losers(lost, now_ms)
+            results = _put(store, state, batch, now_ms)
             outcomes.update(results)
             if not why and PutOutcome.FULL in results:
                 why = store.why_full(batch[results.index(PutOutcome.FULL)])

@@ -234,9 +234,8 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
         ) from error
     if IDENTITY_FILE in names:
         return f"{path} keeps its identity"
-    if names - {ORDERS_FILE} != {
-        STORE_FOLDER
-    }:  # a node makes all of its folder private, whoever's it is
+    # A node makes all of its folder private, whoever's it is.
+    if names - {ORDERS_FILE} != {STORE_FOLDER}:
         return f"{path} holds other files and no {IDENTITY_FILE}: no node starts on it as it is"
     read_or_create(path / IDENTITY_FILE)
     DataFolder(path)

@@ -411,11 +411,12 @@ class Node:
                 names = [entry.namespace_id for entry in parts.hosted.entries()]
                 for topic in followed_topics(self._config, names):
                     parts.driver.subscribe(topic)
+                # The ports for readers open after this, so they serve nothing that was erased.
+                if parts.store.lanes or self._config.gateway.archive:
+                    await parts.erasure_streams.wait_for_peers()
                 ready.started(None)
 
         async def gateway(ready: ReadyReport[None]) -> None:
-            if parts.store.lanes:  # an empty store has nothing that was erased meanwhile
-                await parts.erasure_streams.wait_for_peers()
             relay = relay_of(self._config, parts, views, self._tokens)
             served = self._gateway = gateway_of(self._config, parts, views, relay)
             with parts.health.added(*health_checks_of(relay)):
@@ -427,20 +428,15 @@ class Node:
                         self._announce(folder, parts)
                     ready.started(None)
 
+        needs = ("gossip",)
         wanted = [
-            Module(name="sync", run=lambda ready: self._sync(parts, ready), restart=restart),
             Module(name="pages", run=lambda ready: self._pages(views, ready), restart=restart),
             Module(name="gossip", run=gossip),
-            Module(
-                name="catch-up",
-                run=background.catch_up,
-                needs=("gossip",),
-                restart=restart,
-            ),
+            Module(name="sync", run=partial(self._sync, parts), needs=needs, restart=restart),
+            Module(name="catch-up", run=background.catch_up, needs=needs, restart=restart),
             Module(name="upkeep", run=background.upkeep, restart=restart),
         ]
         if self._config.gateway.listen:
-            needs = ("gossip",)
             wanted.append(Module(name="gateway", run=gateway, needs=needs, restart=restart))
         modules = Modules(
             wanted,

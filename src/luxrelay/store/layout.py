@@ -57,6 +57,7 @@ default               ``layout``                             version, u32
                       ``displaced``…                         see `luxrelay.store.displaced.rows`
 slice-indexed         no rows                                exists while the ``topics`` rows are
                                                              complete: `maintenance.topic_index`
+slice-letters         see `erasure.letters`
 ====================  =====================================  =================================
 
 *Deviations*: the message key has the whole content id, where P5 has an 8-byte prefix of the digest.
@@ -97,6 +98,7 @@ FORGOTTEN: Final = "forgotten"
 FAMILIES: Final = (NAMESPACES, LANES, FORGOTTEN, META)
 """The tables beside the slices."""
 INDEXED: Final = "slice-indexed"
+LETTERS: Final = "slice-letters"
 
 HEADERS: Final = b"h"
 TIMES: Final = b"t"

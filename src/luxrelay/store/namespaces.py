@@ -99,6 +99,7 @@ class NamespaceHead:
             window_start_ms=window_start_ms,
             watermark=watermark,
             floor_seq=self.floor,
+            erased=self.erased,
             newest_timestamp=self.newest_ms if self.newest_ms > self.latest_timestamp else 0,
         )
 

@@ -99,6 +99,8 @@ class RelayStore(StoreReading):
             trees.forget(folder.path)
         self.queues = QueueReleases()
         self._attach(found)
+        if not read_only:
+            self._writer.letters.complete()
         self.documents = Documents(database, self._gate)
         self.losers = DisplacedMessages(
             database, self._gate, lambda: self._ledger.displaced, now_ms

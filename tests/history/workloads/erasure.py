@@ -91,6 +91,8 @@ class Erasure(Messages):
         return named.get(kind, ("--message", receipt.content_id.hex()))
 
     def _erase(self, relay: Relay, *words: object) -> bool:
+        for each in self.run.cluster.relays:  # as the command says
+            shutil.rmtree(each.data / "store.damaged", ignore_errors=True)
         key = relay.folder.with_name("erase.key")
         return not relay.command("node", "erase", "--key", key, "--yes", *words).returncode
 
@@ -107,7 +109,6 @@ class Erasure(Messages):
     def findings(self) -> list[Finding]:
         found = super().findings()
         for site, relay in enumerate(self.run.cluster.relays):
-            shutil.rmtree(relay.data / "store.damaged", ignore_errors=True)  # as the command says
             if files := self._files_with_secrets(relay):
                 found.append(Finding("no file has an erased payload", f"{relay.name}: {files}"))
             if warnings := [x for x in relay.health()[1] if x["check"] == "refill"]:

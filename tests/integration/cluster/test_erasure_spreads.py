@@ -2,6 +2,10 @@
 
 import json
 import shutil
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -9,8 +13,9 @@ from clusters import Cluster
 from forked import run_command
 
 from luxrelay import Client, connect
-from luxrelay.bus import Code, SigningKey, topic_namespace
-from luxrelay.client import Outgoing
+from luxrelay.bus import Code, SignatureScheme, SigningKey, topic_namespace
+from luxrelay.client import Outgoing, PublisherConfig
+from luxrelay.sync import RelaySyncClient
 
 from .test_patterns_carried import ROOM, WAIT_S, Relays
 
@@ -88,6 +93,9 @@ def test_it_holds_at_relays_that_ran_come_from_a_backup_or_have_lost_their_data(
     assert len(confirmed(relays)["relays"]) == 3
     assert files_with_secret(relays) == []
     assert read(relays, 1, 2, 3) == expected
+    with Client(relays.relay(2)) as client:
+        page = client.history(ROOM)
+    assert ([(x.first, x.erased) for x in page.gaps], page.incomplete) == ([(2, True)], "")
 
     relays.destroy(2)
     relays.destroy(3)
@@ -98,6 +106,98 @@ def test_it_holds_at_relays_that_ran_come_from_a_backup_or_have_lost_their_data(
     assert files_with_secret(relays) == []
     eventually(lambda: read(relays, 2) == read(relays, 3) == expected, WAIT_S)
 
+    # A relay that is away may return from a backup, and one from a backup knows no order.
+    relays.destroy(3)
+    eventually(lambda: erase(relays, "--wait-s", 0).returncode == 1, WAIT_S)
+    relays.kill(1)
+    relays.kill(2)
+    shutil.copytree(tmp_path / "backup", data(relays, 3))
+    Cluster.start(relays, 3)
+    alone = json.loads(erase(relays, "--wait-s", 0, number=3).stdout)
+    assert [each["confirmed"] for each in alone["relays"]] == [True, False, False]
+
+
+@pytest.mark.long
+def test_an_import_brings_nothing_back_and_no_port_serves_it_meanwhile(relays, tmp_path):
+    relays.start(1, 2, 3)
+    relays.publish(1, [ROOM], SECRET, replicas=3)
+    relays.publish(1, [ROOM], b"last", replicas=3)
+    with Client(relays.relay(1)) as client:
+        secret = next(x.header for x in client.history(ROOM) if x.payload == SECRET)
+    before, after, sync = tmp_path / "before", tmp_path / "after", relays.at(3).sync
+
+    def store(*words):
+        done = run_command("store", *words, "--with-state")
+        assert done.returncode == 0, done.stderr
+        return done.stderr
+
+    store("export", data(relays, 3), "--out", before)
+    confirmed(relays, "--message", secret.content_id.hex())
+    store("export", data(relays, 3), "--out", after)
+    relays.stop(3)
+    shutil.rmtree(data(relays, 3) / "store")
+    assert "1 erased messages were left out" in store("import", data(relays, 3), before)
+    assert files_with_secret(relays) == []
+
+    # Without the orders, and with the state of a store that had obeyed them.
+    (data(relays, 3) / "erasures.jsonl").unlink()
+    shutil.rmtree(data(relays, 3) / "store")
+    store("import", data(relays, 3), before)
+    store("import", data(relays, 3), after)
+    assert files_with_secret(relays)
+    with ThreadPoolExecutor() as pool:
+        started = pool.submit(relays.start, 3)
+        assert first_head(sync, secret.namespace_id).messages == 0
+        started.result()
+    confirmed(relays)
+    assert files_with_secret(relays) == []
+
+
+def first_head(address, lane):
+    """Return a head as soon as a sync port answers."""
+    host, _, port = address.rpartition(":")
+    deadline = time.monotonic() + WAIT_S
+    while time.monotonic() < deadline:
+        with suppress(OSError):
+            socket.create_connection((host, int(port))).close()
+            with RelaySyncClient(address) as client:
+                return client.get_head(lane)
+        time.sleep(0.001)
+    raise TimeoutError
+
+
+@pytest.mark.long
+def test_a_relay_with_a_damaged_store_confirms_once_that_is_deleted(relays, eventually):
+    relays.start(1, 2, 3)
+    relays.publish(1, [ROOM], SECRET, replicas=3)
+    repair = run_command("node", "repair", "--config", relays.folder / "relay-2" / "relay.toml")
+    assert repair.returncode == 0, repair.stderr
+    damaged = data(relays, 2) / "store.damaged"
+
+    erase(relays, "--topic", ROOM, "--yes", "--wait-s", 0)
+    eventually(lambda: all(damaged in x.parents for x in files_with_secret(relays)), WAIT_S)
+    eventually(lambda: f"delete {damaged}" in erase(relays, "--wait-s", 0).stdout, WAIT_S)
+
+    shutil.rmtree(damaged)
+    confirmed(relays)
+    assert files_with_secret(relays) == []
+
+
+def test_a_second_process_of_a_key_does_not_publish_into_an_erased_slot(relays):
+    """Readers have passed that sequence, so they would miss the message."""
+    key = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
+    relays.start(1, 2, 3)
+    with Client(relays.relay(1), key=key) as one, Client(relays.relay(1), key=key) as two:
+        one.publish(ROOM, b"first")
+        secret = two.publish(ROOM, SECRET)
+        done = confirmed(relays, "--message", secret.content_id.hex(), "--message", "ab" * 32)
+        assert (done["messages"], done["unmatched"]) == (1, ["ab" * 32])
+        last = one.publish(ROOM, b"last")
+        assert (secret.seq, last.seq) == (2, 3)
+    confirmed(relays, "--message", last.content_id.hex())
+    with Client(relays.relay(1), key=key, config=PublisherConfig(remember=False)) as without_state:
+        assert without_state.publish(ROOM, b"new").seq == 4
+
 
 def test_a_retry_is_refused_for_good_and_the_sender_goes_on(relays):
     relays.start(1, 2, 3)
@@ -107,9 +207,10 @@ def test_a_retry_is_refused_for_good_and_the_sender_goes_on(relays):
         confirmed(relays, "--sender", client.sender)
 
         again = Outgoing(header=sent.header.encode(), blob=SECRET, parent=topic_namespace(ROOM))
-        (receipt,) = raw.publish([again])
+        (first,), (receipt,) = raw.publish([again]), raw.publish([again])
 
         # Clients of all releases sign again only for another code, or for one of these numbers.
+        assert (first.code, first.expected_seq) == (Code.LOCAL_FAULT, 0)
         assert (receipt.code, receipt.stored) == (Code.ERASED, False)
         assert (receipt.expected_seq, receipt.retry_after_ms) == (0, 0)
         assert client.publish(ROOM, b"last").seq == 2

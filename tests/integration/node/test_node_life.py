@@ -37,7 +37,7 @@ def test_modules_run_and_end_in_order(new_node: Callable[[str], Any]) -> None:
     node.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
     runtime = node.start()
     modules = json.loads(page(runtime.http, "/status"))["modules"]
-    assert list(modules) == ["sync", "pages", "gossip", "catch-up", "upkeep", "gateway"]
+    assert list(modules) == ["pages", "gossip", "sync", "catch-up", "upkeep", "gateway"]
     assert page(runtime.gateway, "/openapi.json")
     assert {module["state"] for module in modules.values()} == {"running"}
     metrics = page(runtime.http, "/metrics").decode()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -300,6 +301,22 @@ async def test_a_gap_that_all_answering_relays_call_deleted_is_reported_once(ret
         assert await reader.gets(2 * TURN_S) == [1, 2] * returns
         assert not reader.reader.position.gaps.ranges
     assert reader.events == [gap]
+
+
+@pytest.mark.parametrize("erased", [(), ((2, 2),)])
+@virtual
+async def test_a_gap_is_erased_only_if_every_relay_that_answers_says_so(erased):
+    sender, archive = Sender(), {"archive": ""}
+    a, b = ScriptedRelay(document=archive), MemoryRelay(document=archive)
+    a.log = b.log = sender.signs(3)[::2]
+    head = await b.head(sender.lane)
+    a.head, b.head = (AsyncMock(return_value=replace(head, erased=x)) for x in (((2, 2),), erased))
+    core, _ = await opened(a, b)
+    async with reading(core) as reader:
+        a.script += [a.log[0], Gap(sender.lane, 2, 2, "evicted", erased=True), a.log[1]]
+        assert await reader.gets(30) == [1, 3]
+    gaps = *reader.events, *(await read_history(core, TOPIC, 10, None)).gaps
+    assert [(x.reason, x.erased) for x in gaps] == [("evicted", bool(erased))] * 2
 
 
 @virtual

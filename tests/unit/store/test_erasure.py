@@ -1,6 +1,7 @@
 """A store deletes what orders cover, keeps it out, and takes it out of its files."""
 
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from itertools import cycle, islice
 from random import Random
@@ -10,7 +11,7 @@ import pytest
 from luxrelay._model.dead_letter import DeadLetter
 from luxrelay.bus import lane, topic_namespace
 from luxrelay.bus._erasure import Order, OrderScope
-from luxrelay.store import NamespaceQuery, PutOutcome
+from luxrelay.store import NamespaceQuery, PutOutcome, layout
 from luxrelay.store.rocks import Database, RocksTable
 
 TOPIC = "/store/1/tests/proto"
@@ -60,7 +61,11 @@ def order_for(message):
 
 
 def files_with(folder, secret=SECRET):
-    return [x.name for x in folder.rglob("*") if x.is_file() and secret in x.read_bytes()]
+    found = []
+    for path in folder.rglob("*"):
+        with suppress(FileNotFoundError, IsADirectoryError):  # the store renames files meanwhile
+            found += [path.name] * (secret in path.read_bytes())
+    return found
 
 
 def seqs(store, name, now):
@@ -132,6 +137,7 @@ def test_a_lane_keeps_its_head_and_what_expires_later_is_not_called_evicted(
     store = open_store()
     head = store.head(forge.lane(1))
     assert (head.contiguous_seq, head.latest_header_hash) == (4, stored[3].header.header_hash)
+    assert store.put_many([message(4, b"of a second process")], now) == [PutOutcome.LOST_SLOT]
 
     store.expire(now + store.config.ttl_ms_of(parent))
 
@@ -177,15 +183,61 @@ def test_the_bare_header_of_a_letter_that_a_peer_has_erased_goes_and_stays_out(
 def test_a_peer_closes_only_holes_and_a_message_still_fills_them(store, forge, message, now):
     name = forge.lane(1)
     store.put_many([message(1), message(4)], now)
+    by_content = order_for(message(2))._replace(slot=message(2).header.message_id)
+    store.eraser.enforce([by_content, Order(OrderScope.MESSAGE, message(3).header.message_id, 1)])
     assert store.eraser.lanes_with_holes() == [name]
 
     store.eraser.close_holes({name: [(1, 2**60)]})
 
     head = store.head(name)
     assert (head.contiguous_seq, head.latest_seq, head.erased) == (4, 4, ((2, 3),))
-    store.put_many([replace(message(2), replicated=True)], now)
-    assert (seqs(store, name, now), store.head(name).erased) == ([1, 2, 4], ((3, 3),))
+    store.put_many([replace(message(3), replicated=True)], now)
+    assert (seqs(store, name, now), store.head(name).erased) == ([1, 3, 4], ((2, 2),))
     assert store.verify() == []
+
+
+@pytest.mark.parametrize("scope", list(OrderScope))
+def test_a_peers_word_closes_no_hole_without_an_order_for_it(
+    store, forge, message, parent, now, *, scope
+):
+    def order(sender):
+        header = message(1, sender=sender).header
+        topic = parent if sender == 1 else LETTERS
+        targets = header.message_id, header.namespace_id, topic, header.sender_address
+        return Order(scope, dict(zip(OrderScope, targets, strict=True))[scope], now - 1)
+
+    name = forge.lane(1)
+    store.put_many([message(2), message(4)], now)
+    found = []
+    for sender in (2, 1):
+        store.eraser.enforce([order(sender)])
+        store.eraser.close_holes({name: [(1, 4)]})
+        found.append(store.head(name).erased)
+    assert found == [(), ((1, 1),)]
+
+
+def test_letters_that_an_earlier_release_has_stored_are_found_and_the_mark_is_void(
+    open_store, message, letter_of, now, tmp_path
+):
+    job = message(1, SECRET)
+    with open_store() as store:
+        store.put_many([letter_of(message(2)), letter_of(job, 2)], now)
+        store.eraser.purge(b"mark")
+    with open_store() as store:
+        assert store.eraser.mark() == b"mark"
+        store._database.drop(layout.LETTERS)  # as an earlier release does when it opens the store
+    store = open_store()
+
+    assert store.eraser.mark() == b""
+    assert erase(store, order_for(job)) == 1
+    assert files_with(tmp_path) == []
+
+
+def test_the_index_of_letters_does_not_outgrow_them(store, message, letter_of, now):
+    for seq in range(1, 31):
+        store.put_many([letter_of(job := message(seq), seq)], now)
+        store.eraser.sweep([order_for(job)])
+    assert len(list(store._database.keys(layout.LETTERS, b"", b""))) <= 15
 
 
 @pytest.fixture
@@ -211,17 +263,22 @@ def work(monkeypatch):
 
 
 def test_an_order_for_one_message_costs_the_same_in_ten_times_the_store(
-    open_store, message, now, work
+    open_store, message, letter_of, now, work
 ):
+    """Lanes, dead letters and displaced messages grow too, and it is the first after a start."""
     costs = []
     for lanes, length in ((3, 10), (10, 30)):
+        stored = [message(y + 1, sender=x + 11) for x in range(lanes) for y in range(length)]
+        letters = [letter_of(each, n + 1) for n, each in enumerate(stored)]
+        rivals = [message(y // 2 + 1, nonce=y) for y in range(lanes * length // 5)]
+        rivals.sort(key=lambda each: each.header.content_id, reverse=True)
+        with open_store(f"{lanes}", **ROOMY) as store:
+            store.put_many([*stored, *letters, *(replace(x, replicated=True) for x in rivals)], now)
+            assert len(store.displacements(now)) == len(rivals) // 2
         store = open_store(f"{lanes}", **ROOMY)
-        stored = [message(y + 1, sender=x + 1) for x in range(lanes) for y in range(length)]
-        store.put_many(stored, now)
-        erase(store, order_for(stored[2]))  # the first looks for lanes of dead letters
         work.clear()
         store.eraser.enforce(orders := [order_for(stored[6])])
-        assert store.eraser.sweep(orders) == 1
+        assert store.eraser.sweep(orders) == 2
         store.eraser.purge()
         costs.append(sorted(work))
     assert costs[0] == costs[1]

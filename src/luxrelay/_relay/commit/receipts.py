@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import lru_cache
+from itertools import count
 from typing import Final, Protocol
 
 from luxrelay._relay.commit.batch import Commit
-from luxrelay._relay.commit.receipt_cache import ReceiptCache
+from luxrelay._relay.commit.receipt_cache import RECEIPTS_KEPT, ReceiptCache
 from luxrelay._relay.commit.validate import DUPLICATE, ERASED
 from luxrelay.bus import (
     Code,
@@ -37,6 +39,7 @@ _GONE: Final = {
 """Code and reason of the receipt of a message that is no longer stored."""
 _WRONG_SEQUENCE: Final = frozenset({Code.CONTENTION, Code.SEQUENCE_GAP})
 """Codes whose receipt names the next free sequence."""
+_IN_DOUBT: Final = "the message may have been stored before it was erased; send it again"
 _STORED: Final = Fate.STORED.value
 
 
@@ -72,6 +75,8 @@ class ReceiptIssuer:
         self._store = store
         self._clock_ms = clock_ms
         self.cache = ReceiptCache()
+        self._repeats = lru_cache(RECEIPTS_KEPT)(lambda _digest: count())
+        """Counts the answers to each erased message."""
 
     def issue(self, commit: Commit, linked: Callable[[NamespaceId], int]) -> list[Receipt]:
         """Return and cache a receipt for each input of a commit.
@@ -96,17 +101,22 @@ class ReceiptIssuer:
         return receipts
 
     def _erased(self, header: MsgHeader, commit: Commit) -> Receipt:
-        """Refuse an erased message, or repeat the acknowledgement that this relay has given it.
+        """Answer an erased message so that no release of the clients signs its payload again.
 
-        A transport or proxy may repeat a request unnoticed, and its client would take a refusal for
-        proof that another message has the slot. But one that wants storage receipts would wait.
+        A transport or proxy may repeat a request unnoticed. Its client takes a refusal for proof
+        that another message has the slot, unless it knows that this one may have been stored. So
+        an acknowledgement is repeated. Where there was none, or storage receipts are wanted, the
+        first answer is the one that leaves the outcome open, and only the next is the refusal.
         """
         refusal = self._receipt(header, ERASED, 0)
         claimed = any(header.content_id in claim.ids for claim in commit.batch.claims)
-        if claimed or self.cache.trace(header.digest) is None:
-            return refusal
-        accepted = replace(refusal, verdict=VerdictKind.ACCEPT, code=Code.OK, reason="")
-        return replace(accepted, stored=True, fate=Fate.ERASED.value)
+        if not claimed and self.cache.trace(header.digest) is not None:
+            accepted = replace(refusal, verdict=VerdictKind.ACCEPT, code=Code.OK, reason="")
+            return replace(accepted, stored=True, fate=Fate.ERASED.value)
+        is_taken = header.seq <= self._store.head(header.namespace_id).latest_seq
+        if is_taken and next(self._repeats(header.digest)) == 0:
+            return replace(refusal, code=Code.LOCAL_FAULT, reason=_IN_DOUBT, retry_after_ms=1)
+        return refusal
 
     def look_up(self, digests: Sequence[bytes]) -> list[Receipt]:
         """Return the receipts of earlier messages, updated from the store."""

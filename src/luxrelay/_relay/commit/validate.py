@@ -74,8 +74,8 @@ from luxrelay.store import RelayStore
 DUPLICATE: Final = ignore(Code.DUPLICATE, "the message is stored already (LP-6421 §3.2)")
 ERASED: Final = ignore(
     Code.ERASED,
-    "an operator has erased the messages up to a time that includes this one's timestamp; if it is "
-    "a new message, check the sender's clock",
+    "an operator has erased the messages up to a time that includes this one's timestamp; do not "
+    "publish it again, unless it is a new one from a clock that is behind",
 )
 UNSIGNED_SIDECAR: Final = ignore(
     Code.SIDECAR_INVALID,

@@ -117,6 +117,9 @@ def restore(
                 counts[outcome] += 1
                 if outcome is PutOutcome.ERASED:
                     erased.add(message.header.content_id)
+            # As a peer's copy, an erased message leaves a record instead of a hole.
+            if gone := [replace(x, replicated=True) for x in good if x.header.content_id in erased]:
+                target.put_many(gone, now_ms)
             if progress is not None:
                 progress(read)
         tree.xor_batch([x for x in reader.content_ids(name) if x not in losers and x not in erased])

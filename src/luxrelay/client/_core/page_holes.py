@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 
 from luxrelay._model.history import cursor_of
 from luxrelay.bus import NamespaceId, lane
-from luxrelay.bus.answers import Gap
-from luxrelay.bus.seq_ranges import inside, union
+from luxrelay.bus.answers import Gap, Head
+from luxrelay.bus.seq_ranges import inside, minus, union
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.ports import ReadRelay, Runtime
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
@@ -45,6 +46,23 @@ def _holes(messages: Iterable[Message], known: dict[NamespaceId, set[int]]) -> _
     return found
 
 
+def _judged(gap: Gap, heads: Sequence[Head]) -> Gap:
+    """Return a gap with the reason on which all relays agree."""
+    if not heads:
+        return gap
+    if not any(minus([(gap.first, gap.last)], head.erased) for head in heads):
+        return replace(gap, reason="evicted", erased=True)
+    if all(gap.last <= head.floor_seq for head in heads):
+        return replace(gap, reason="expired")
+    return replace(gap, reason="evicted") if gap.last <= min(map(_deleted_to, heads)) else gap
+
+
+def _deleted_to(head: Head) -> int:
+    # A queue deletes above its floor, and what it has deleted counts as contiguous.
+    has_holes = head.messages <= head.latest_seq - head.earliest_seq
+    return max(head.floor_seq, head.contiguous_seq * has_holes)
+
+
 class PageHoles:
     """Of some verified messages of one topic, the oldest first."""
 
@@ -62,8 +80,8 @@ class PageHoles:
         )
         self._known: defaultdict[NamespaceId, set[int]] = defaultdict(set)
         """The sequences that were found; the timestamps of some put them on another page."""
-        self._deleted_to: dict[NamespaceId, tuple[int, int]] = {}
-        """Up to where a lane has expired at every relay that has answered, and is deleted."""
+        self._heads: defaultdict[NamespaceId, list[Head]] = defaultdict(list)
+        """Those of the relays that have answered for a lane's holes."""
 
     async def filled(self, limit: int) -> list[Message]:
         """Return the messages with those that any relay has between them."""
@@ -81,14 +99,10 @@ class PageHoles:
         """Return what some of the messages still lack between them."""
         ((topic, name),) = self._topics.names.items()
         return [
-            Gap(each, a, b, self._reason(each, b), name, topic)
+            _judged(Gap(each, a, b, "missing", name, topic), self._heads[each])
             for each, ranges in _holes(messages, self._known).items()
             for a, b in ranges
         ]
-
-    def _reason(self, name: NamespaceId, last: int) -> str:
-        floor, deleted = self._deleted_to.get(name, (0, 0))
-        return "expired" if last <= floor else "evicted" if last <= deleted else "missing"
 
     async def _ask(
         self, relay: ReadRelay, name: NamespaceId, ranges: Sequence[tuple[int, int]], limit: int
@@ -105,11 +119,7 @@ class PageHoles:
                 if inside(ranges, seq) and self._topics.find(message):
                     self._add(message)
             read, last = read + len(usable), min(usable, default=0) - 1 if page.has_more else 0
-        # A queue deletes above its floor, and what it has deleted counts as contiguous.
-        has_holes = head.messages <= head.latest_seq - head.earliest_seq
-        deleted_to = max(head.floor_seq, head.contiguous_seq * has_holes)
-        floor, deleted = self._deleted_to.get(name, (head.floor_seq, deleted_to))
-        self._deleted_to[name] = min(floor, head.floor_seq), min(deleted, deleted_to)
+        self._heads[name].append(head)
 
     def _add(self, message: Message) -> None:
         header = message.header

@@ -19,7 +19,6 @@ from luxrelay.node._erasure.book import BookState, OrderBook, log
 from luxrelay.node._lifecycle.rounds import abandoned_on_cancel
 from luxrelay.store import RelayStore
 
-_MARK: Final = b"erasure/mark"
 _LOOK_S: Final = 0.5
 """Another process writes the file, so it is polled."""
 _RETRY_S: Final = 5.0
@@ -43,8 +42,6 @@ class Eraser:
     ) -> None:
         self._store, self.book, self._on_swept = store, book, swept
         self._damaged = damaged
-        self.has_copies = False
-        """Whether the data folder has a damaged store, which no order reaches."""
         self._pending: list[Order] = []
         self._swept = self._purged = BookState()
         self._sweeping = trio.Lock()
@@ -53,8 +50,8 @@ class Eraser:
 
     @property
     def done(self) -> int:
-        """The position in the book up to which no file of the store has erased payloads."""
-        return self._purged.length
+        """The position in the book up to which no file of the data folder has erased payloads."""
+        return -1 if "copy" in self._faults else self._purged.length
 
     @property
     def fault(self) -> str:
@@ -71,7 +68,7 @@ class Eraser:
 
         def load() -> None:
             try:
-                mark = self._store.documents.get(_MARK, b"")
+                mark = self._store.eraser.mark()
             except StoreError:  # the check for damage reports it
                 mark = b""
             self._store.eraser.enforce(self.book.load(mark))
@@ -85,7 +82,7 @@ class Eraser:
         """Delete the messages of all orders that have come; a failure becomes the `fault`."""
         async with self._sweeping:
             await self._attempt("sweep", self._sweep)
-        if self._swept.length > self.done:
+        if self._swept.length > self._purged.length:
             self._purge_due.tell()
 
     async def keep_sweeping(self) -> None:
@@ -98,7 +95,7 @@ class Eraser:
     async def keep_purging(self) -> None:
         """Rewrite the store's files after each sweep, until cancelled."""
         while True:
-            while self._swept.length <= self.done:
+            while self._swept.length <= self._purged.length:
                 await self._purge_due.wait(_RETRY_S)
             began = trio.current_time()
             await self._attempt("purge", self._purge)
@@ -118,7 +115,11 @@ class Eraser:
 
     def _sweep(self) -> None:
         new, state = self.book.take()
-        self.has_copies = bool(state.length) and self._damaged.exists()
+        # It may be the only copy of what the repair could not read, so the operator deletes it.
+        if state.length and self._damaged.exists():
+            self._faults["copy"] = f"delete {self._damaged}, which may have the messages"
+        else:
+            self._faults.pop("copy", None)
         self._pending += new
         for order in new[:_LOGGED_MAX]:
             about = {"scope": order.scope.value, "target": order.target.hex()}
@@ -133,7 +134,6 @@ class Eraser:
 
     def _purge(self) -> None:
         state = self._swept
-        self._store.eraser.purge()
-        self._store.documents[_MARK] = state.mark
+        self._store.eraser.purge(state.mark)
         self._purged = state
         log(logging.INFO, "the store's files have no erased payloads", orders=state.length)

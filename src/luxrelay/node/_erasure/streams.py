@@ -9,8 +9,8 @@ An answer says how long the peer's book is, and how far it has erased. Once it h
 length that it had after taking an order, it has *confirmed* that order.
 
 A relay that never had an erased message cannot see that a hole is one, so it asks. It believes a
-peer only for holes that its refill and its links have left, and still stores what arrives for them.
-The header of a dead letter without its payload counts as a hole.
+peer only for holes that its refill and its links have left and that a signed order accounts for,
+and still stores what arrives for them. A dead letter's header without its payload counts as a hole.
 
 Source: docs/reference/wire-formats.md.
 """
@@ -18,6 +18,7 @@ Source: docs/reference/wire-formats.md.
 from __future__ import annotations
 
 import json
+import logging
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -39,7 +40,7 @@ from luxrelay.net import RelayHost
 from luxrelay.net.addresses import peer_text
 from luxrelay.net.peer_streams import InboundStreams, Obstacle, OutboundStream, refuse
 from luxrelay.net.streams import RelayStream, encode_frame, read_frame
-from luxrelay.node._erasure.book import OrderBook
+from luxrelay.node._erasure.book import OrderBook, log
 from luxrelay.node._erasure.eraser import Eraser
 from luxrelay.store import RelayStore
 
@@ -51,6 +52,8 @@ _FRAME_BYTES_MAX: Final = 2 * 1024 * 1024
 _REFUSED: Final = b'"refused"'
 CONNECT_WAIT_S: Final = 3.0
 """How long a start waits for a first peer."""
+_OTHERS_WAIT_S: Final = 1.0
+"""How long it waits for the others: the first may come from a backup too."""
 FETCH_WAIT_S: Final = 15.0
 """How long it waits for the orders of peers that are connected."""
 _LOOK_S: Final = 0.25
@@ -71,11 +74,10 @@ _MALFORMED: Final = (ValueError, TypeError, KeyError, AttributeError)
 class Confirmation:
     """How far one relay has erased."""
 
-    confirmed: int = 0
-    """A position in this relay's book."""
+    confirmed: int = -1
+    """A position in this relay's book. Only a connected peer has one: any other may come back from
+    a backup, or have orders that this relay lacks."""
     obstacle: str = _OBSTACLES[None]
-    copies: bool = False
-    """See `Eraser.has_copies`."""
 
 
 class _Answer(NamedTuple):
@@ -111,7 +113,9 @@ class ErasureStreams:
     ) -> None:
         self._host, self._store, self._eraser, self._book = host, store, eraser, eraser.book
         self._refilled, self._rng = refilled, rng
-        self._peers = {PeerId(each): Confirmation() for each in listed if each != host.peer_id}
+        obstacle = _OBSTACLES[None] if self._book.authority.keys else "node.erase_keys is not set"
+        others = (PeerId(each) for each in listed if each != host.peer_id)
+        self._peers = {each: Confirmation(obstacle=obstacle) for each in others}
         self._unheard = set(self._peers) if self._book.authority.keys else set()
         """The peers that may have orders which this relay has missed before its start."""
         self._inbound = InboundStreams()
@@ -138,15 +142,18 @@ class ErasureStreams:
         with trio.move_on_after(FETCH_WAIT_S):
             while self._unheard:
                 alone = len(self._unheard) == len(self._peers)
-                early = trio.current_time() < began + CONNECT_WAIT_S
-                if not (alone and early) and not any(map(self._host.is_connected, self._unheard)):
+                early = trio.current_time() < began + (CONNECT_WAIT_S if alone else _OTHERS_WAIT_S)
+                if not early and not any(map(self._host.is_connected, self._unheard)):
                     break
                 await trio.sleep(_LOOK_S / 10)
+        if self._unheard and len(self._unheard) == len(self._peers):
+            words = "no peer has sent its erasure orders yet, so erased messages may be served"
+            log(logging.WARNING, words)
         await self._eraser.sweep()
 
     def view(self) -> dict[str, Any]:
         """Return what ``/status`` shows; any thread."""
-        own = Confirmation(self._eraser.done, self._eraser.fault, self._eraser.has_copies)
+        own = Confirmation(self._eraser.done, self._eraser.fault)
         relays = {self._host.peer_id: own, **self._peers}
         return {
             "keys": [key.hex() for key in self._book.authority.keys],
@@ -156,7 +163,7 @@ class ErasureStreams:
         }
 
     def _ended(self, peer: PeerId, obstacle: Obstacle | None) -> None:
-        self._peers[peer].obstacle = _OBSTACLES[obstacle]
+        self._peers[peer] = Confirmation(obstacle=_OBSTACLES[obstacle])
         if obstacle is not None:
             self._unheard.discard(peer)
 
@@ -164,7 +171,6 @@ class ErasureStreams:
 
     async def _send(self, stream: RelayStream) -> Obstacle:
         standing, book = self._peers[stream.peer], self._book
-        standing.confirmed = 0  # it may have come back from a backup
         sending = _Sending(stream, standing, book)
         if not await sending.begin():
             return Obstacle.REFUSED
@@ -172,7 +178,7 @@ class ErasureStreams:
             self._unheard.discard(stream.peer)
         holes, holes_at = set[NamespaceId](), 0.0
         while True:
-            await sending.advance()
+            await sending.advance(heard=stream.peer not in self._unheard)
             if book.state.length and trio.current_time() >= holes_at:
                 before, holes = holes, await trio.to_thread.run_sync(self._lacking)
                 holes_at = trio.current_time() + _HOLES_S
@@ -229,7 +235,6 @@ class ErasureStreams:
             "done": self._eraser.done,
             "refused": refused,
             "fault": self._eraser.fault,
-            "copies": self._eraser.has_copies,
             "erased": erased,
         }
 
@@ -253,8 +258,8 @@ class _Sending:
             self._take(frame)
         return frame != _REFUSED
 
-    async def advance(self) -> None:
-        """Send what is new, and ask how far the peer has erased if it has not confirmed all."""
+    async def advance(self, *, heard: bool) -> None:
+        """Send what is new; once the peer's own orders were ``heard``, ask how far it has got."""
         book, state = self._book, self._book.state
         if self._sent != state.length:
             for stop in range(state.length, self._sent or 0, -FRAME_ORDERS_MAX):
@@ -266,7 +271,7 @@ class _Sending:
             self._sent = state.length
         while self._refused and trio.current_time() >= self._retry_at:
             await self._offer(self._refused.pop())
-        if self._standing.confirmed < state.length and not self._refused:
+        if heard and self._standing.confirmed < state.length and not self._refused:
             answer = await self.ask()
             self._awaited = self._awaited or (state.length, answer.length)
             if answer.done >= self._awaited[1]:
@@ -296,7 +301,6 @@ class _Sending:
             self.answer = _Answer(*numbers, clean(value["refused"], _TEXT_CHARS), erased)
             fault = clean(value["fault"], _TEXT_CHARS)
             self._standing.obstacle = self._refusal if self._refused else fault
-            self._standing.copies = value["copies"] is True
         except _MALFORMED:
             raise _malformed() from None
 

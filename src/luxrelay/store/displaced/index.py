@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import ContentId, NamespaceId, message_id
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.store import layout
 from luxrelay.store.displaced import rows
@@ -51,6 +51,7 @@ class DisplacedIndex:
         self._digests: dict[bytes, Displacement] = {}
         self._holders: dict[bytes, dict[ContentId, Displacement]] = {}
         """The displaced messages that refer to a blob or sidecar, by its commitment."""
+        self._slots: dict[bytes, dict[ContentId, Displacement]] = {}
         self._account_bytes: dict[Account, int] = {}
         self.size_bytes = 0
         self._lock = threading.Lock()
@@ -94,6 +95,12 @@ class DisplacedIndex:
         with self._lock:
             return list(self._holders.get(commitment, {}).values())
 
+    def named(self, name: bytes) -> list[Displacement]:
+        """Return the entries that have a content id or a message id, expired or not."""
+        with self._lock:
+            own = self.message(ContentId(name))
+            return [own] if own else list(self._slots.get(name, {}).values())
+
     def last_mark(self, scope: NamespaceId | None) -> int:
         """Return the mark of the latest change of a topic or lane; 0 if it has no records."""
         with self._lock:
@@ -136,6 +143,7 @@ class DisplacedIndex:
                     self._digests[record.digest] = record
                     for commitment in record.payloads:
                         self._holders.setdefault(commitment, {})[record.content_id] = record
+                    self._slots.setdefault(_slot(record), {})[record.content_id] = record
                     self._charge(record, record.size_bytes)
 
     def _remove(self, key: bytes) -> None:
@@ -155,6 +163,9 @@ class DisplacedIndex:
                 del self._holders[commitment][record.content_id]
                 if not self._holders[commitment]:
                     del self._holders[commitment]
+            del self._slots[slot := _slot(record)][record.content_id]
+            if not self._slots[slot]:
+                del self._slots[slot]
             self._charge(record, -record.size_bytes)
 
     def _is_current(self, item: tuple[int, bytes]) -> bool:
@@ -165,6 +176,10 @@ class DisplacedIndex:
         account = entry.parent, entry.sender
         if left := self._account_bytes.pop(account, 0) + size_bytes:
             self._account_bytes[account] = left
+
+
+def _slot(entry: Displacement) -> bytes:
+    return message_id(entry.namespace_id, entry.seq)
 
 
 def _scopes(record: Record) -> set[NamespaceId | None]:

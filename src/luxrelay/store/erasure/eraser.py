@@ -48,7 +48,11 @@ class StoreEraser:
         """What is enforced; reading it takes no lock."""
         self.changes = 0
         """Grows with each `enforce` and `sweep`: copies in memory must then be checked."""
-        self._knows_letters = False
+
+    def mark(self) -> bytes:
+        """Return the last mark of `purge`; empty if a repair or an earlier release came since."""
+        with self._gate.passage():
+            return self._parts()[1].letters.mark() or b""
 
     def name_relays(self, keys: Iterable[bytes]) -> None:
         """Set the key fields of the cluster's relays, whose messages are dead letters."""
@@ -63,17 +67,14 @@ class StoreEraser:
     def find(self, orders: Iterable[Order]) -> Iterator[ErasedMessage]:
         """Yield what `sweep` would delete."""
         search = ErasedSearch(self._parts()[0], self._gate, Erasures(orders))
-        yield from chain.from_iterable(search.in_slots(search.letter_lanes()))
+        yield from chain.from_iterable(search.in_slots())
         yield from search.displaced()
 
     def sweep(self, orders: Iterable[Order]) -> int:
         """Durably delete the messages of enforced orders; return their number."""
         ledger, writer = self._parts()
         search, count = ErasedSearch(ledger, self._gate, Erasures(orders)), 0
-        if not self._knows_letters:  # from now on the writer notes the new ones
-            writer.letter_lanes.update(search.letter_lanes())
-            self._knows_letters = True
-        for page in filter(None, search.in_slots(writer.letter_lanes.copy())):
+        for page in filter(None, search.in_slots()):
             with self._gate.passage():
                 self._require(writer).erase([each.key for each in page])
             count += len(page)
@@ -85,8 +86,8 @@ class StoreEraser:
         self.changes += 1
         return count + len(losers)
 
-    def purge(self) -> None:
-        """Return once no file of the store has a payload that was deleted before the call."""
+    def purge(self, mark: bytes = b"") -> None:
+        """Take the payloads that were deleted until now out of all files, then keep a mark."""
         ledger, writer = self._parts()
         database = ledger.slices.database
         with self._gate.passage(), self._require(writer).lock:
@@ -102,7 +103,10 @@ class StoreEraser:
                 if each in ledger.slices.live:
                     files.rewrite(database, each.table)
         files.wait_until_deleted(tables, self._live_files)
-        self._require(writer)
+        with self._gate.passage():
+            with self._require(writer).lock:
+                writer.letters.set_mark(mark)
+            database.sync()
 
     def _live_files(self) -> set[str]:
         with self._gate.passage():
@@ -122,7 +126,10 @@ class StoreEraser:
         return ErasedSearch(ledger, self._gate, self.orders).without_payload(writer.relay_keys)
 
     def close_holes(self, erased: Mapping[NamespaceId, SeqRanges]) -> None:
-        """Record as erased what a peer has erased and this store lacks; it deletes no payload."""
+        """Record what a peer has erased and this store lacks, as far as the orders allow it."""
+        ledger, writer = self._parts()
+        search = ErasedSearch(ledger, self._gate, self.orders)
+        erased = {x: search.ordered(x, ranges, writer.relay_keys) for x, ranges in erased.items()}
         slots = {key: layout.split_slot(key) for key in self._bare_letters()}
         if bare := [key for key, (lane, seq) in slots.items() if inside(erased.get(lane, ()), seq)]:
             with self._gate.passage():

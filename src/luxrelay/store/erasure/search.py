@@ -1,26 +1,28 @@
 """`ErasedSearch`: finds the stored messages that some orders cover, by the store's indexes.
 
-It takes no lock and reads a page at a time, so it delays no write. Only dead letters have no index:
-all are read, in the lanes that are known to have some.
+It takes no lock and reads a page at a time, so it delays no write.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
-from itertools import islice
+from collections.abc import Collection, Container, Iterator
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from luxrelay.bus import MsgHeader, NamespaceId
-from luxrelay.bus._erasure import LETTER_MARK, Erasures, OrderScope
+from luxrelay.bus import MsgHeader, NamespaceId, lane, message_id
+from luxrelay.bus._erasure import Erasures, OrderScope
 from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
-from luxrelay.store import blobs, layout
+from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union
+from luxrelay.store import layout
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.displaced.index import read_row
-from luxrelay.store.layout import BlobLocation, MessageRow
+from luxrelay.store.erasure.letters import LetterIndex
 from luxrelay.store.ledger import Ledger
 
 PAGE_ROWS: Final = 100
 _LACKING_MAX: Final = 1024
+_HOLES_MAX: Final = 128
+"""Holes of a lane that are checked at once, and likewise single sequences."""
 
 
 class ErasedMessage(NamedTuple):
@@ -30,6 +32,7 @@ class ErasedMessage(NamedTuple):
     parent: NamespaceId
     named: MsgHeader
     """The header that the order applies to: this one, or the original of a dead letter."""
+    named_parent: bytes
 
     @property
     def key(self) -> bytes:
@@ -42,40 +45,40 @@ class ErasedSearch:
 
     def __init__(self, ledger: Ledger, gate: CallBarrier, erasures: Erasures) -> None:
         self._ledger, self._slices, self._gate = ledger, ledger.slices, gate
-        self._erasures = erasures
+        self._erasures, self._letters = erasures, LetterIndex(ledger)
 
-    def letter_lanes(self) -> set[NamespaceId]:
-        """Return the lanes whose first payload is a dead letter; it reads a row of every lane."""
-        found = set()
-        for lane in [x.namespace_id for x in [*self._ledger.states.values()] if x.messages]:
-            with self._gate.passage():
-                rows = self._slices.scan(layout.HEADERS, lane, layout.after(lane))
-                payloads = (self._payload(layout.decode_row(value)) for _, value in rows)
-                if next(filter(None, payloads), b"").startswith(LETTER_MARK):
-                    found.add(lane)
-                del rows, payloads  # an open scan would keep the database from closing
-        return found
-
-    def in_slots(self, letter_lanes: Iterable[NamespaceId]) -> Iterator[list[ErasedMessage]]:
+    def in_slots(self) -> Iterator[list[ErasedMessage]]:
         """Yield the messages in slots, a page at a time; a page may be empty."""
-        letters = set(letter_lanes)
-        lanes = {*letters, *self._lanes()}
-        slots = {x for x in self._slots() if x[:NAMESPACE_BYTES] not in lanes}
+        letters = {key[: layout.SLOT_BYTES] for key in self._letter_keys()}
+        lanes, found = set(self._lanes()), list[ErasedMessage]()
+        slots = {x for x in (*self._slots(), *letters) if x[:NAMESPACE_BYTES] not in lanes}
         for prefix in sorted(lanes | slots):
             start = prefix
             while start:
-                page, start = self._page(start, layout.after(prefix), letters=prefix in letters)
-                yield page
+                page, start = self._page(start, layout.after(prefix), letters)
+                if len(found) + len(page) > PAGE_ROWS:
+                    yield found
+                    found = []
+                found += page
+        yield found
 
     def displaced(self) -> Iterator[ErasedMessage]:
         """Yield the messages that have lost their slots."""
-        for entry in self._ledger.displaced.messages():
+        index, targets = self._ledger.displaced, self._erasures.until_ms
+        if any(targets[scope] for scope in OrderScope if scope is not OrderScope.MESSAGE):
+            entries = set(index.messages())
+        else:
+            letters = (key[layout.SLOT_BYTES :] for key in self._letter_keys())
+            entries = {
+                x for name in (*targets[OrderScope.MESSAGE], *letters) for x in index.named(name)
+            }
+        for entry in sorted(entries):
             with self._gate.passage():
                 row = read_row(self._slices.database, entry)
             if row is not None:
                 header = row.message.header
                 if named := self._erasures.covered(header, row.parent, row.message.blob):
-                    yield ErasedMessage(header, row.parent, named)
+                    yield ErasedMessage(header, row.parent, *named)
 
     def without_payload(self, senders: Container[bytes]) -> list[bytes]:
         """Return the keys of some senders' messages without payloads, as far as it looks."""
@@ -85,6 +88,42 @@ class ErasedSearch:
             values = ((key, self._slices.get(layout.HEADERS, key)) for key in keys)
             rows = ((key, layout.decode_row(value)) for key, value in values if value)
             return [key for key, row in rows if not row.place and row.sender in senders]
+
+    def ordered(
+        self, name: NamespaceId, claimed: SeqRanges, relays: Collection[bytes]
+    ) -> SeqRanges:
+        """Return those of the ranges that a peer calls erased for which there can be an order.
+
+        An order for a message names its slot. Any other has only a time, so a hole counts unless it
+        follows a later message. Nothing shows whose dead letter a hole was; there a relay is
+        believed, as it is for everything else of a group.
+        """
+        if (state := self._ledger.states.get(name)) is None:
+            return ()
+        if any(lane(state.parent, key) == name for key in relays):
+            return claimed
+        holes, found = state.gaps(1, state.latest, _LACKING_MAX), []
+        holes, erasures = minus(holes, minus(holes, claimed))[:_HOLES_MAX], self._erasures
+        with self._gate.passage():
+            until_ms = erasures.unknown_until_ms(name, state.parent)
+            rows = self._slices.scan(layout.HEADERS, name, layout.after(name))
+            for _, value in list(islice(rows, name != state.parent)):
+                header = MsgHeader.decode(layout.decode_row(value).header)
+                until_ms = erasures.lane_until_ms(header, state.parent)
+            for first, last in holes:
+                rows = self._slices.scan_back(layout.HEADERS, name, layout.slot_key(name, first))
+                before = [layout.decode_row(value).timestamp for _, value in islice(rows, 1)]
+                found += [(first, last)] if max(before, default=0) <= until_ms else []
+            del rows  # an open scan would keep the database from closing
+        seqs = chain.from_iterable(range(first, last + 1) for first, last in minus(holes, found))
+        named = (x for x in islice(seqs, _HOLES_MAX) if erasures.names_slot(message_id(name, x)))
+        return union(found, of_seqs(named))
+
+    def _letter_keys(self) -> Iterator[bytes]:
+        for target in chain.from_iterable(self._erasures.until_ms.values()):
+            with self._gate.passage():
+                keys = self._letters.letters_of(target)
+            yield from keys
 
     def _lanes(self) -> Iterator[bytes]:
         targets, slices = self._erasures.until_ms, self._slices
@@ -104,20 +143,16 @@ class ErasedSearch:
             yield from (each[: layout.SLOT_BYTES] for each in found if each)
 
     def _page(
-        self, start: bytes, stop: bytes, *, letters: bool
+        self, start: bytes, stop: bytes, letters: Container[bytes]
     ) -> tuple[list[ErasedMessage], bytes]:
         found = []
         with self._gate.passage():
             rows = list(islice(self._slices.scan(layout.HEADERS, start, stop), PAGE_ROWS))
             parent = self._ledger.head(NamespaceId(start[:NAMESPACE_BYTES])).parent
-            for _, value in rows:
+            for key, value in rows:
                 header = MsgHeader.decode((row := layout.decode_row(value)).header)
-                payload = self._payload(row) if letters else None
+                is_letter = key[: layout.SLOT_BYTES] in letters
+                payload = self._letters.payload(row) if is_letter else None
                 if named := self._erasures.covered(header, parent, payload):
-                    found.append(ErasedMessage(header, parent, named))
+                    found.append(ErasedMessage(header, parent, *named))
         return found, rows[-1][0] + b"\x00" if len(rows) == PAGE_ROWS else b""
-
-    def _payload(self, row: MessageRow) -> bytes | None:
-        if row.place is BlobLocation.APART:
-            return blobs.read_blob(self._slices, row.commitment, 0)
-        return row.inline_blob

@@ -20,6 +20,7 @@ from typing import Final
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.finality import FinalityState
+from luxrelay.bus.seq_ranges import inside
 from luxrelay.errors import StoreError
 from luxrelay.store import blobs, layout
 from luxrelay.store._queues import QueueReleases
@@ -556,8 +557,11 @@ class PendingWrite:
         return [content for content in (*rows, header.content_id) if content not in kept]
 
     def _stays_empty(self, state: NamespaceState, slot: bytes, message: IncomingMessage) -> bool:
-        """Return whether a slot was emptied on purpose: thinned, or released by a queue."""
+        """Return whether a slot was emptied on purpose: thinned, erased or released by a queue."""
         header = message.header
+        # A second process of the key may be behind, and readers have passed the sequence.
+        if not message.replicated and header.seq > state.floor and inside(state.erased, header.seq):
+            return True
         # A peer may keep a finished job for longer, and the groups have forgotten it by now.
         is_copy = message.replicated and self._ledger.is_released(
             state, header.seq, header.timestamp

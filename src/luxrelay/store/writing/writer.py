@@ -23,7 +23,7 @@ from itertools import chain, compress, islice
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus._erasure import LETTER_MARK, Erasures
+from luxrelay.bus._erasure import Erasures
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.finality import FinalityRow
 from luxrelay.bus.seq_ranges import SeqRanges, inside
@@ -35,6 +35,7 @@ from luxrelay.store._slots import Equivocation
 from luxrelay.store.config import RelayStoreConfig, WhenFull
 from luxrelay.store.durability.marks import HEADS_MAX, HighWaterMark
 from luxrelay.store.durability.sync import Durable
+from luxrelay.store.erasure.letters import LetterIndex
 from luxrelay.store.layout import split_slot
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.messages import IncomingMessage, PutOutcome
@@ -165,8 +166,7 @@ class StoreWriter:
         """The messages that are refused."""
         self.relay_keys: frozenset[bytes] = frozenset()
         """The key fields that sign dead letters."""
-        self.letter_lanes: set[NamespaceId] = set()
-        """The lanes with dead letters; complete only after the first erasure."""
+        self.letters = LetterIndex(ledger)
         self.read_only = False
         """True for a store that shows another process's database."""
         self.trusts_clock = True
@@ -178,8 +178,7 @@ class StoreWriter:
         """Take over the previous writer's counters, after the database was reopened."""
         self.counters, self.evidence = before.counters, before.evidence
         self.recent = before.recent
-        self.erasures, self.letter_lanes = before.erasures, before.letter_lanes
-        self.relay_keys = before.relay_keys
+        self.erasures, self.relay_keys = before.erasures, before.relay_keys
         self.trusts_clock, self.believed_ms = before.trusts_clock, before.believed_ms
 
     def put(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
@@ -206,12 +205,6 @@ class StoreWriter:
 
     def _put_unless_erased(self, part: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
         erased = [self.is_erased(each.header, each.parent, each.blob) for each in part]
-        if letters := [
-            x.header.namespace_id for x in part if x.blob and x.blob.startswith(LETTER_MARK)
-        ]:
-            if len(self.letter_lanes) > 2 * len(self._ledger.states):
-                self.letter_lanes.intersection_update(self._ledger.states)
-            self.letter_lanes.update(letters)
         if not any(erased):
             return self._put(part, now_ms)
         # A refused client signs its next message with the same sequence, so that stays free.
@@ -228,6 +221,8 @@ class StoreWriter:
 
     def _put(self, part: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
         """Append all that can be, and decide the others one by one."""
+        self._require_changeable()
+        self.letters.note(part)
         decided: list[PutOutcome] = []
         run = _PLACED_MIN
         while len(decided) < len(part):
@@ -320,6 +315,7 @@ class StoreWriter:
             messages = self._blobs.admit(messages, now_ms)
         with self.lock:
             self._require_changeable()
+            self.letters.note(messages)
             group = LoserGroup(self._database, self._ledger, self._config)
             covers = self.erasures.covers
             kept = [

@@ -18,6 +18,7 @@ from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.folder import writing
 from luxrelay.archive.upkeep.recovery import PAGE, restore
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, lane, sha3_commitment
+from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.cli.main import main
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
@@ -153,6 +154,21 @@ def test_the_command_restores_into_a_folder(
     assert json.loads(capsys.readouterr().out)["whole"] is True
     assert main(command) == 1
     assert "not empty" in capsys.readouterr().err
+
+
+def test_the_command_leaves_out_what_the_folders_orders_cover(archive_of, tmp_path):
+    path = archive_of(tmp_path / "archive", both := [_message(1), _message(2)])
+    header, store = MsgHeader.decode(both[0].header), tmp_path / "data" / "store"
+    store.parent.mkdir()
+    order = Order(OrderScope.MESSAGE, header.content_id, header.timestamp)
+    store.with_name("erasures.jsonl").write_bytes(order.encode() + b"\n")
+
+    command = ["archive", "restore", "--out", str(path), "--store", str(store), "--days", "20000"]
+    assert main(command) == 0
+
+    with RelayStore.open(store, RelayStoreConfig.small(), now_ms=NOW) as restored:
+        head = restored.head(header.namespace_id)
+    assert (head.messages, head.contiguous_seq, head.erased) == (1, 2, ((1, 1),))
 
 
 def test_the_command_keeps_what_the_relay_kept_for_longer(

@@ -40,6 +40,7 @@ def opened(path):
         (order(network="devnet/b"), "another node.network"),
         (order()._replace(target=bytes([9]) * 20), "signature"),
         (order()._replace(scope=OrderScope.SENDER), "signature"),
+        (order()._replace(slot=bytes(32)), "signature"),
         (order(until_ms=NOW - 1)._replace(until_ms=NOW), "signature"),
     ],
 )

@@ -546,7 +546,7 @@ class PublishBacklog:
         """Return whether a message is to get another sequence, and note that this one is spent."""
         assert message.receipt is not None
         slot, code = message.slot, message.receipt.code
-        if slot is ShownSlot.FREE or message.holders - {relay}:
+        if slot is ShownSlot.FREE or code == Code.ERASED or message.holders - {relay}:
             return False
         # A relay refuses an old message before it looks at the slot, which it may have itself.
         if message.in_doubt and code != Code.CONTENTION and slot is not ShownSlot.OTHER:
@@ -784,7 +784,7 @@ class PublishBacklog:
         assert message.receipt is not None
         header = MsgHeader.decode(message.header)
         if header.policy_hash != self.signer.policy_hash:
-            return True
+            return message.receipt.code != Code.ERASED
         if message.receipt.code == Code.FEE_TOO_LOW:
             return self.signer._pays_otherwise(header)  # noqa: SLF001
         aged = message.sendings > 1 or abs(now_ms - header.timestamp) > _AGED_MS

@@ -463,6 +463,8 @@ class PublishLane(Activity):
             which += f", with the {message.count - 1:,} after it in its pack,"
         fate = "was refused" if message.outcome == "refused" else "may have been stored"
         remark = f"; {message.remark}" if message.remark else ""
+        if code == Code.ERASED:
+            remark, hint = "", "publishing its payload again would undo the erasure"
         if not code and (denial := self._denial) is not None:
             error = self._error(f"{which} {fate}: {reason}", denial.hint)
             error.__cause__ = denial

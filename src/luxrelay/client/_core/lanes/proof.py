@@ -20,6 +20,7 @@ from enum import Enum, auto
 from typing import Final
 
 from luxrelay.bus.answers import Head
+from luxrelay.bus.seq_ranges import inside
 
 TWINS_MAX: Final = 32
 """Beyond so many duplicates of one message, the likelier cause is a proxy that repeats requests."""
@@ -90,4 +91,4 @@ def believed_end(proven: int, claims: Collection[int]) -> int:
 def has_deleted(head: Head, seq: int) -> bool:
     """Return whether a relay's head says that it no longer serves a sequence."""
     expired = not head.messages or head.latest_timestamp < head.window_start_ms
-    return expired or seq <= head.floor_seq or seq < head.earliest_seq
+    return expired or seq <= head.floor_seq or seq < head.earliest_seq or inside(head.erased, seq)

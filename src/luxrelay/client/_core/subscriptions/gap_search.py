@@ -17,7 +17,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.bus.seq_ranges import SeqRanges, ToldGaps, inside, within
+from luxrelay.bus.seq_ranges import SeqRanges, ToldGaps, inside, minus, within
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.ports import ReadRelay, Runtime
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
@@ -47,11 +47,16 @@ class _Part(NamedTuple):
     last: int
     deleted: tuple[bool | None, ...] = ()
     """Whether each calls them deleted; None for one that has not answered."""
+    erased: bool = True
+    """Whether all that have answered call them erased."""
 
-    def without(self, first: int, last: int, not_deleted: SeqRanges | None) -> _Part:
+    def without(
+        self, first: int, last: int, not_deleted: SeqRanges | None, erased: SeqRanges
+    ) -> _Part:
         """Return a range of it that one more relay lacks."""
         vote = None if not_deleted is None else not within(not_deleted, first, last)
-        return _Part(first, last, (*self.deleted, vote))
+        agrees = vote is None or not minus([(first, last)], erased)
+        return _Part(first, last, (*self.deleted, vote), self.erased and agrees)
 
     def unfilled(self, gap: Gap, *, declared: bool) -> Unfilled:
         """Return what the answers amount to."""
@@ -60,7 +65,7 @@ class _Part(NamedTuple):
             reason = "unanswered"
         elif agreed and not declared:
             reason = "expired"
-        erased = gap.erased and agreed
+        erased = gap.erased and agreed and self.erased
         part = replace(gap, first=self.first, last=self.last, reason=reason, erased=erased)
         return Unfilled(part, part.final and None in self.deleted, {True, False} <= {*self.deleted})
 
@@ -146,10 +151,12 @@ class GapSearch:
         """Yield what one relay has of a part of a gap, and what it lacks."""
         seq = part.first
         not_deleted: SeqRanges | None = None
+        erased: SeqRanges = ()
         with suppress(*FAULTS):
             more = not self._relays.is_silent(relay)
             if more:
                 head = await self._heads.head(relay, gap.namespace_id)
+                erased = head.erased
                 more = await self._heads.may_serve(relay, head, *part[:2], stored_only=stored_only)
                 not_deleted = None if more else _not_deleted(gap, head)
             while more:
@@ -165,14 +172,14 @@ class GapSearch:
                     not_deleted = [*expected, (head.latest_seq + 1, MAX_U64)]
                 for message in usable:
                     if message.header.seq > seq:
-                        yield part.without(seq, message.header.seq - 1, not_deleted)
+                        yield part.without(seq, message.header.seq - 1, not_deleted, erased)
                     if message.header.seq >= seq:
                         seq = message.header.seq + 1
                         yield message
                 not_deleted = _EVERYTHING if page.has_more else not_deleted
                 more = page.has_more and query.after_seq + 1 < seq <= part.last
         if seq <= part.last:
-            yield part.without(seq, part.last, not_deleted)
+            yield part.without(seq, part.last, not_deleted, erased)
 
     def _is_usable(self, message: Message, gap: Gap, last: int) -> bool:
         header = message.header

@@ -1,0 +1,114 @@
+"""`LetterIndex`: finds the dead letters of a message, a sender or a topic.
+
+A row is a target by which an order can name the original, followed by the letter's message key. It
+is written before the letter and deleted some time after it, so it may lead to nothing.
+
+Earlier releases drop the table `layout.LETTERS`, which they take for a slice that a crash has left.
+So its absence shows that the index must be built. It also has the store's *mark*, which is void for
+the same reason: such a release stores erased messages again. A new store gets the table on demand.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from luxrelay.bus import ContentId
+from luxrelay.bus._erasure import LETTER_BYTES_READ, LETTER_MARK, letter_targets
+from luxrelay.store import blobs, layout
+from luxrelay.store.displaced.index import read_row
+from luxrelay.store.layout import BlobLocation, MessageRow
+from luxrelay.store.ledger import Ledger
+from luxrelay.store.messages import IncomingMessage
+
+_ROWS: Final = b"l"
+_MARK: Final = b"z"
+"""Its row exists once the index is complete."""
+_BATCH_LETTERS: Final = 100
+
+
+class LetterIndex:
+    """Any thread may read it, and the holder of the writer's lock change it."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger, self._slices, self._database = ledger, ledger.slices, ledger.slices.database
+        self._cleaned_to = b""
+
+    def letters_of(self, target: bytes) -> list[bytes]:
+        """Return the message keys of the letters whose originals an order's target names."""
+        if layout.LETTERS not in self._database.names:
+            return []
+        keys = self._database.table(layout.LETTERS).keys(target, layout.after(target), _ROWS)
+        return [key[-layout.MESSAGE_KEY_BYTES :] for key in keys]
+
+    def note(self, messages: Iterable[IncomingMessage]) -> None:
+        """Index the letters among some messages that are about to be stored."""
+        if letters := [
+            (layout.slot_key(x.header.namespace_id, x.header.seq) + x.header.content_id, x.blob)
+            for x in messages
+            if x.blob and x.blob.startswith(LETTER_MARK)
+        ]:
+            if layout.LETTERS not in self._database.names:
+                self.set_mark(b"")
+            self._add(letters)
+
+    def mark(self) -> bytes | None:
+        """Return what `set_mark` has kept; None without the index."""
+        exists = layout.LETTERS in self._database.names
+        return self._database.get(layout.LETTERS, _MARK) if exists else None
+
+    def set_mark(self, mark: bytes) -> None:
+        """Keep a value; not yet durable."""
+        self._create()
+        batch = self._database.batch()
+        batch.put(layout.LETTERS, _MARK, mark)
+        self._database.write(batch)
+
+    def complete(self) -> None:
+        """Build the index of a store that has none; call it before anything else is written."""
+        ledger = self._ledger
+        if (ledger.states or ledger.displaced.size_bytes) and self.mark() is None:
+            self._create()
+            stored = self._stored()
+            while letters := list(islice(stored, _BATCH_LETTERS)):
+                self._add(letters)
+            self.set_mark(b"")
+
+    def payload(self, row: MessageRow) -> bytes | None:
+        """Return the payload of a stored message, if it is here."""
+        if row.place is BlobLocation.APART:
+            return blobs.read_blob(self._slices, row.commitment, 0)
+        return row.inline_blob
+
+    def _create(self) -> None:
+        if layout.LETTERS not in self._database.names:
+            self._database.create(layout.LETTERS)
+
+    def _stored(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the letters with their keys; a relay's lane of letters begins with one."""
+        for lane in [x.namespace_id for x in self._ledger.states.values() if x.messages]:
+            for key, value in self._slices.scan(layout.HEADERS, lane, layout.after(lane)):
+                if payload := self.payload(layout.decode_row(value)):
+                    if not payload.startswith(LETTER_MARK):
+                        break
+                    yield key, payload[:LETTER_BYTES_READ]
+        for entry in self._ledger.displaced.messages():
+            if (row := read_row(self._database, entry)) and row.message.blob:
+                key = layout.slot_key(entry.namespace_id, entry.seq) + entry.content_id
+                yield key, row.message.blob[:LETTER_BYTES_READ]
+
+    def _add(self, letters: Iterable[tuple[bytes, bytes]]) -> None:
+        table, batch = self._database.table(layout.LETTERS), self._database.batch()
+        rows = [(_ROWS + target + key, b"") for key, x in letters for target in letter_targets(x)]
+        # Two rows are checked for each new one, so the table's size follows that of the letters.
+        checked = list(islice(table.keys(self._cleaned_to, b"", _ROWS), 2 * len(rows)))
+        self._cleaned_to = checked[-1] if checked and len(checked) == 2 * len(rows) else b""
+        batch.delete_rows(table, [_ROWS + each for each in checked if self._is_gone(each)])
+        batch.put_rows(table, rows)
+        self._database.write(batch)
+
+    def _is_gone(self, row: bytes) -> bool:
+        key = row[-layout.MESSAGE_KEY_BYTES :]
+        displaced = self._ledger.displaced.message(ContentId(key[layout.SLOT_BYTES :]))
+        return displaced is None and self._slices.get(layout.HEADERS, key) is None
