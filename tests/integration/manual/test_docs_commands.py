@@ -635,6 +635,28 @@ def test_the_first_examples(terminal: Terminal, eventually: Callable[..., Any]) 
     assert terminal.type(request).strip() == "1.20"
 
 
+def test_the_log_shipper_continues_and_follows_a_rotation(terminal, eventually):
+    terminal.begin("luxrelay dev --port 0")
+    eventually(lambda: "ready" in (terminal.folder / "log").read_text())
+    log = terminal.folder / "app.log"
+
+    def ship():
+        program = ROOT / "examples" / "ship_log.py"
+        assert terminal.python(str(program), "app.log", output="shipped").wait(120) == 0
+
+    log.write_bytes(b"one\r\ntwo\nthr")
+    ship()
+    with log.open("ab") as file:
+        file.write(b"ee\n")
+    ship()
+    log.rename(log.with_suffix(".1"))
+    log.write_bytes(b"four-is-longer-than-the-offset\n")
+    ship()
+
+    read = terminal.type("luxrelay sub /logs/1/app --count 3").split()
+    assert read == ["one", "two", "three", "four-is-longer-than-the-offset"]
+
+
 def _archived(stack: ExitStack, terminal: Terminal, line: str) -> tuple[str, str]:
     """Serve messages of two namespaces on two relays; return consensus' key and the other name.
 
