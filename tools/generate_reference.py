@@ -398,6 +398,7 @@ PAGES: dict[str, Callable[[], str]] = {
     "python-low-level.md": python_reference.low_level_page,
     "python-channel.md": python_reference.channel_page,
     "python-bus.md": python_reference.bus_page,
+    "python-archive.md": python_reference.archive_page,
     "luxrelay.1": manual_page,
 }
 

@@ -15,7 +15,7 @@ from itertools import pairwise
 from types import ModuleType
 from typing import Any, Final
 
-from luxrelay import bus, channel, client, errors
+from luxrelay import archive, bus, channel, client, errors
 from luxrelay._settings.field import settings_of
 
 _WIDTH: Final = 88
@@ -103,6 +103,19 @@ def bus_page() -> str:
             {"Keys and headers": ["SigningKey", "VerifyKey", "MsgHeader"]},
             "Policies, fees and checks",
         ),
+    )
+
+
+def archive_page() -> str:
+    """Return python-archive.md, without the reader: most of its methods serve other modules."""
+    first = {"Sessions": ["ArchiveSession"], "Reader": ["ArchiveReader"]}
+    sections = _sections(archive, first, "Functions")
+    del sections["Reader"]
+    return _page(
+        "Python API: the archive",
+        "These names are in `luxrelay.archive`. [Archive messages](../how-to/archive.md) has "
+        "an example, and `help(ArchiveReader)` describes the queries that need no Spark.",
+        sections,
     )
 
 
@@ -223,7 +236,10 @@ def _described(kind: type, name: str) -> str | None:
 
 
 def _item(code: str, text: str | None) -> str:
-    return f"- `{code}`" + (f": {' '.join(_prose(text).split())}" if text else "")
+    if not text:
+        return f"- `{code}`"
+    parts = (" ".join(each.split()) for each in _prose(text).split("\n- "))
+    return f"- `{code}`: " + "\n  - ".join(parts)
 
 
 def _returned(function: Any) -> str:

@@ -18,7 +18,7 @@ PAGE, TOPIC, ORDER = (
 
 def test_a_shipper_and_a_carrier(terminal, eventually):  # noqa: C901, F811  one story
     folder = terminal.folder
-    names, relays, (config, bootstrap), said = {}, {}, blocks(PAGE, "toml"), ""
+    names, relays, (carriers, shippers), said = {}, {}, blocks(PAGE, "toml"), ""
 
     def filled(text):
         return terminal.moved(re.sub(r"\b(\w+_RELAY|SHIPPER)\b", lambda x: names[x[0]], text))
@@ -34,15 +34,14 @@ def test_a_shipper_and_a_carrier(terminal, eventually):  # noqa: C901, F811  one
     def client_of(firm):
         return Client(relays[firm].gateway, (folder / firm / "app.token").read_text().strip())
 
-    write_config("carrier", config)
+    write_config("carrier", carriers)
     for line in typed(PAGE):
         firm = "shipper" if relays else "carrier"
         if " node run " in line:
             start(firm)
             continue
         if " node id " in line and relays:
-            swapped = re.sub(r"96([46])(\d)", lambda x: f"96{10 - int(x[1])}{x[2]}", config)
-            write_config(firm, swapped.replace("[gossip]\n", "[gossip]\n" + bootstrap))
+            write_config(firm, shippers)
         if " sub " in line:
             with client_of("shipper") as other_key:
                 other_key.publish(TOPIC, "not an order")
