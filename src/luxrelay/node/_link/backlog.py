@@ -4,8 +4,8 @@ A fresh commit is pushed. What the peer gets from the same source is only offere
 later, in case that source has died after reaching this relay alone. The backlog outlasts a stream,
 so after a break the peer is offered what it has missed, and nothing is compared.
 
-Each bound trades memory for work and loses nothing: payloads beyond `PAYLOAD_BYTES_MAX` are read
-from the store again, and messages beyond `QUEUED_MAX` are found by a comparison.
+Each bound trades memory for work and loses nothing: payloads for which the `PushQueue` has no room
+are read from the store again, and messages beyond `QUEUED_MAX` are found by a comparison.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import Final
 
@@ -21,21 +21,17 @@ from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.claims import CommitClaims
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.node._link import wire
+from luxrelay.node._link.push_queue import QUEUED_MAX, PushQueue
 from luxrelay.node._link.pushes import Push, TopicFraming, pushes_of, with_claims
 from luxrelay.node._link.refusals import RefusedMessages
 from luxrelay.node._link.selection import Selection, Share
 from luxrelay.node._link.wire import Disposition, Entry
 from luxrelay.pause import doubled
 
-PAYLOAD_BYTES_MAX: Final = 8 * 1024 * 1024
-QUEUED_MAX: Final = 32_768
-"""Messages in each queue, and names that wait to be repeated."""
 OFFER_DELAY_S: Final = 1.0
 """Long enough for a busy peer to have the message from its source."""
 UNLINKED_DELAY_S: Final = 0.1
 """A relay of the last release gets all that it is not pushed by these offers."""
-STALE_S: Final = 2.0
-"""A push that has waited this long is offered instead, because another peer may have brought it."""
 REPEAT_NAME_S: Final = 10.0
 """A peer forgets a name when the topic has no messages there, which may be sooner than here. So the
 name of a topic whose messages travel without it is repeated this often while messages come."""
@@ -89,8 +85,7 @@ class PeerBacklog:
         self._name_of = name_of
         self._unnamed_max = unnamed_max
         self._lock = threading.Lock()
-        self._pushes: deque[Push] = deque()
-        self._pushed_bytes = self._pushed_count = 0
+        self._pushes = PushQueue(self._overflow)
         self._offers: deque[tuple[float, Entry]] = deque()
         self._refused = RefusedMessages()
         self._whole: dict[Entry, None] = {}
@@ -103,7 +98,7 @@ class PeerBacklog:
         self._repeats = 0
 
     def __len__(self) -> int:
-        return self._pushed_count + len(self._offers) + len(self._refused) + len(self._whole)
+        return len(self._pushes) + len(self._offers) + len(self._refused) + len(self._whole)
 
     # The stream.
 
@@ -115,10 +110,10 @@ class PeerBacklog:
     def detach(self, unanswered: Iterable[Push]) -> list[Push]:
         """End a stream; return the pushes that will get no answer, which are offered later."""
         with self._lock:
-            self.attached, lost = False, [*unanswered, *self._pushes]
-            self._pushes.clear()
-            self._pushed_bytes = self._pushed_count = 0
-            self._offer((entry for push in lost for entry in push.entries), 0.0)
+            self.attached, lost = False, [*unanswered, *self._pushes.take_all()]
+            self._pushes.add_late((entry for push in lost for entry in push.entries), 0.0)
+            self._pushes.add_late((entry for _, entry in self._offers), 0.0)
+            self._offers.clear()
         return lost
 
     def select(self, selection: Selection, now: float) -> None:
@@ -182,45 +177,34 @@ class PeerBacklog:
         if not self.cursor:
             self._repeat_names(topics - terms.keys(), now)
         pushed, offered = list[int](), list[int]()
-        pushes = fresh and self.attached and self._has_room()
         for row, (parent, source) in enumerate(zip(batch.parents, batch.sources, strict=True)):
             if parent in terms and source != self._peer:
-                (pushed if pushes and source not in self.sources else offered).append(row)
-        frames = pushes_of(batch, pushed, terms, now) if pushed else []
-        entries = [Entry.of(batch.parents[row], batch.headers[row]) for row in offered]
+                (pushed if fresh and source not in self.sources else offered).append(row)
+        has_room = pushed and self.attached and self._pushes.has_room
+        frames = pushes_of(batch, pushed, terms, now) if has_room else []
         with self._lock:
-            if frames and self.attached:
-                if claims is not None and self.cursor:
-                    frames = [with_claims(each, claims, self.relay) for each in frames]
-                self._push(frames)
-            else:
-                entries += [entry for each in frames for entry in each.entries]
-            self._offer(entries, now + (OFFER_DELAY_S if self.cursor else UNLINKED_DELAY_S), now)
+            if not self.attached:
+                self._pushes.add_late(_entries(batch, pushed + offered), now)
+                return
+            if frames:
+                self._push(frames, claims if self.cursor else None)
+            elif pushed:
+                self._offer_late(_entries(batch, pushed), now)
+            if offered:
+                self._offer(_entries(batch, offered), now)
 
-    def _has_room(self) -> bool:
-        return self._pushed_bytes < PAYLOAD_BYTES_MAX and self._pushed_count < QUEUED_MAX
-
-    def _push(self, frames: Sequence[Push]) -> None:
-        if not self._pushes:
+    def _push(self, frames: Sequence[Push], claims: CommitClaims | None) -> None:
+        if not self._pushes.has_ready:
             self.wake(WorkKind.PUSH)
-        self._pushes += frames
         for each in frames:
-            self._pushed_bytes += len(each.messages)
-            self._pushed_count += len(each.entries)
+            self._pushes.add(each if claims is None else with_claims(each, claims, self.relay))
 
     def take_pushes(self, size_bytes: int, now: float) -> list[Push]:
-        """Remove the oldest commits, until they have so many bytes."""
-        taken: list[Push] = []
+        """See `PushQueue.take`."""
         with self._lock:
-            while self._pushes and size_bytes > 0:
-                push = self._pushes.popleft()
-                self._pushed_bytes -= len(push.messages)
-                self._pushed_count -= len(push.entries)
-                if now - push.at >= STALE_S and (push.claims is None or push.claims.over):
-                    self._offer(push.entries, now, now)
-                else:
-                    taken.append(push)
-                    size_bytes -= len(push.messages)
+            taken = self._pushes.take(size_bytes, now)
+            if self._pushes.late_count:
+                self.wake(WorkKind.OFFER)
         return taken
 
     # Offers.
@@ -228,22 +212,37 @@ class PeerBacklog:
     def offer_again(self, entries: Iterable[Entry]) -> None:
         """Take back messages whose stream has ended."""
         with self._lock:
-            self._offer(entries, 0.0)
+            self._offer_late(entries, 0.0)
 
-    def _offer(self, entries: Iterable[Entry], due: float, now: float = 0.0) -> None:
-        had_offers = bool(self._offers)
+    def _offer_late(self, entries: Iterable[Entry], now: float) -> None:
+        self._pushes.add_late(entries, now)
+        self.wake(WorkKind.OFFER)
+
+    def _offer(self, entries: Iterable[Entry], now: float) -> None:
+        if not self._offers:
+            self.wake(WorkKind.OFFER)
+        due = now + (OFFER_DELAY_S if self.cursor else UNLINKED_DELAY_S)
         for entry in entries:
             if len(self._offers) < QUEUED_MAX:
                 self._offers.append((due, entry))
             else:
-                self._compare(entry.timestamp, now, soon=True)
-        if self._offers and not had_offers:
-            self.wake(WorkKind.OFFER)
+                self._overflow(entry, now)
+
+    def _overflow(self, entry: Entry, now: float) -> None:
+        self._compare(entry.timestamp, now, soon=True)
 
     @property
-    def offer_count(self) -> int:
-        """The messages that wait to be offered."""
-        return len(self._offers)
+    def late_count(self) -> int:
+        """The messages that the peer has missed, and that wait to be offered."""
+        return self._pushes.late_count
+
+    def take_late(self, now: float) -> list[Entry]:
+        """See `PushQueue.take_late`."""
+        with self._lock:
+            taken = self._pushes.take_late(now)
+            if self._pushes.has_ready:
+                self.wake(WorkKind.PUSH)
+        return taken
 
     def take_offers(self, now: float) -> tuple[list[Entry], float]:
         """Remove the messages that are due to be offered; also return when the next one is."""
@@ -326,3 +325,7 @@ class PeerBacklog:
             if not from_ms:
                 self._unnamed.clear()  # the comparison meets those that are still stored
             return from_ms, now
+
+
+def _entries(batch: Batch, rows: Iterable[int]) -> Iterator[Entry]:
+    return (Entry.of(batch.parents[row], batch.headers[row]) for row in rows)

@@ -61,7 +61,7 @@ class LinkSender:
 
     async def run(self) -> None:
         """Send until the stream fails, which raises."""
-        linked, missed = self._stream.linked, self._backlog.offer_count
+        linked, missed = self._stream.linked, self._backlog.late_count
         self._backlog.attach()
         try:
             async with trio.open_nursery() as nursery:
@@ -72,7 +72,7 @@ class LinkSender:
                 nursery.start_soon(self._commits.run if linked else self._keep_pushing)
                 await self._send_names()  # first, because the peer compares only topics it knows
                 nursery.start_soon(self._keep_names)
-                while missed > 0 and (entries := self._backlog.take_offers(math.inf)[0]):
+                while missed > 0 and (entries := self._backlog.take_late(time.monotonic())):
                     await self._offer(entries)
                     missed -= len(entries)
                 for task in (self._keep_offering, self._keep_retrying, self._keep_compared):
@@ -87,7 +87,7 @@ class LinkSender:
                 if kind is Kind.STORED:
                     self._commits.answered(fields)
                 elif kind is Kind.ANSWER:
-                    await self._calls.answered(fields)
+                    self._calls.answered(fields)
                 elif kind is Kind.PEERS and self._stream.linked:
                     self._backlog.sources = frozenset(fields)
                 elif kind is Kind.SUBSCRIBE and self._stream.linked:
@@ -133,7 +133,7 @@ class LinkSender:
     # Messages.
 
     async def _keep_pushing(self) -> None:
-        """Push to a relay of the last release, which takes one frame at a time."""
+        """Push to a relay of 0.2.0, whose link has no commits."""
         while True:
             await self._due[WorkKind.PUSH].wait(math.inf)
             while pushes := self._backlog.take_pushes(wire.BATCH_BYTES, time.monotonic()):
@@ -160,13 +160,13 @@ class LinkSender:
 
     async def _keep_offering(self) -> None:
         while True:
-            entries, due = self._backlog.take_offers(time.monotonic())
-            if entries:
-                await self._offer(entries)
-            if due == math.inf:
-                await self._due[WorkKind.OFFER].wait(math.inf)
-            elif len(entries) < wire.ENTRIES_MAX:  # a frame costs more than an entry
-                await trio.sleep(max(due - time.monotonic(), _OFFERS_PAUSE_S))
+            now = time.monotonic()
+            late, (delayed, due) = self._backlog.take_late(now), self._backlog.take_offers(now)
+            with self._owing(delayed):
+                await self._offer(late)  # alone, or it would wait while another peer sends the rest
+            await self._offer(delayed)
+            if not late and due > now:  # a frame costs more than an entry, so some are collected
+                await self._due[WorkKind.OFFER].wait(max(due - time.monotonic(), _OFFERS_PAUSE_S))
 
     async def _keep_retrying(self) -> None:
         backlog, passing, in_vain = self._backlog, set[NamespaceId](), 0

@@ -2,7 +2,7 @@
 
 A frame is a `Kind` in one byte, then any number of fields, each with its length as a big-endian
 u32. The receiver opens the stream and subscribes. The sender then has two sequences of frames, each
-answered in its order: commits, many of which may be under way, and all others, one at a time.
+answered in its order: commits, many of which may be under way, and all others, two at a time.
 
 `TOPICS` is the link of the last release. It has no commits, and only the topics of patterns.
 

@@ -3,23 +3,28 @@
 import math
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay._relay.commit.batch import Batch
-from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay._relay.commit.claims import SEED_BYTES, Claim, CommitClaims
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.bus import constants as c
+from luxrelay.bus._storage_receipt import NONCE_BYTES
 from luxrelay.client import LaneSigner
 from luxrelay.errors import FrameError
-from luxrelay.node._link import backlog, wire
+from luxrelay.node._link import backlog, push_queue, wire
 from luxrelay.node._link.backlog import PeerBacklog, WorkKind
+from luxrelay.node._link.push_queue import STALE_S
 from luxrelay.node._link.pushes import TopicFraming, parts_of
 from luxrelay.node._link.selection import Selection, Share
 from luxrelay.node._link.window import LEAST_BYTES, QUEUED_S, AnswerWindow
 
 NOW, PEER = 1_700_000_000_000, b"peer"
+KEY = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
 
 
 class Waiting:
@@ -27,7 +32,7 @@ class Waiting:
 
     def __init__(self, cursor=b"", **selection):
         self.names = {topic_namespace(each): each for each in ("/fleet/1", "/other")}
-        self.woken = []
+        self.woken, self.signers, self.clock = [], {}, count(NOW)
         self.backlog = PeerBacklog(
             Selection(patterns=("/fleet/*",), **selection),
             lambda topic: self.names.get(topic, ""),
@@ -39,19 +44,23 @@ class Waiting:
         self.backlog.attach()
         assert self.backlog.take_comparison(0) == (0, 0)
 
-    def add(self, name, count=1, *, fresh=True, source=b"", now=0, blob=b"on"):
+    def add(self, name, count=1, *, fresh=True, source=b"", now=0, blob=b"on", claims=None):
+        """Commit the next messages of a topic's only lane."""
         parent, batch = topic_namespace(name), Batch()
-        signer = LaneSigner(SigningKey.generate(), parent)
-        for number in range(count):
-            header = MsgHeader.decode(signer.sign(blob, NOW + number).header)
+        signer = self.signers.setdefault(name, LaneSigner(KEY, parent))
+        for _ in range(count):
+            header = MsgHeader.decode(signer.sign(blob, next(self.clock)).header)
             batch.add(header, parent, blob, source=source)
-        self.backlog.add(batch, None, now, fresh=fresh)
+        for claim in claims.claims if claims else ():
+            claim.ids = [each.content_id for each in batch.headers]
+        self.backlog.add(batch, claims, now, fresh=fresh)
 
     def pushed(self, now=0):
         return [[x.seq for x in each.entries] for each in self.backlog.take_pushes(10**9, now)]
 
-    def offered(self):
-        return [each.seq for each in self.backlog.take_offers(math.inf)[0]]
+    def offered(self, now=0):
+        entries = self.backlog.take_late(now) + self.backlog.take_offers(math.inf)[0]
+        return [each.seq for each in entries]
 
 
 def test_only_what_the_peer_subscribes_to_and_has_not_sent_is_queued():
@@ -59,7 +68,7 @@ def test_only_what_the_peer_subscribes_to_and_has_not_sent_is_queued():
     waiting.add("/other"), waiting.add("/fleet/1", source=PEER)
     assert (len(waiting.backlog), waiting.woken) == (0, [])
     waiting.add("/fleet/1", 2), waiting.add("/unnamed")
-    assert (waiting.pushed(), waiting.woken) == ([[1, 2], [1]], [WorkKind.PUSH])
+    assert (waiting.pushed(), waiting.woken) == ([[2, 3], [1]], [WorkKind.PUSH])
 
 
 def test_what_the_peer_gets_from_the_same_source_is_offered_later():
@@ -67,7 +76,7 @@ def test_what_the_peer_gets_from_the_same_source_is_offered_later():
     waiting.backlog.sources = frozenset({b"third"})
     waiting.add("/fleet/1", 2, source=b"third"), waiting.add("/fleet/1", source=b"fourth")
     assert waiting.backlog.take_offers(0) == ([], backlog.OFFER_DELAY_S)
-    assert (waiting.pushed(), waiting.offered()) == ([[1]], [1, 2])
+    assert (waiting.pushed(), waiting.offered()) == ([[3]], [1, 2])
 
 
 def test_what_a_break_leaves_unanswered_is_offered_without_a_comparison():
@@ -78,14 +87,66 @@ def test_what_a_break_leaves_unanswered_is_offered_without_a_comparison():
     waiting.backlog.detach(unanswered)
     waiting.add("/fleet/1", 3)
     waiting.backlog.attach()
-    assert (waiting.pushed(), waiting.offered()) == ([], [1, 1, 2, 1, 2, 3])
+    assert (waiting.pushed(), waiting.offered()) == ([], [1, 2, 3, 4, 5, 6])
     assert waiting.backlog.take_comparison(0) == (None, math.inf)
 
 
-def test_a_push_that_has_waited_long_is_offered():
+def test_a_push_that_has_waited_long_is_offered_with_the_rest_of_its_lane():
+    waiting = Waiting(b"cursor", others=Share.WHOLE)
+    waiting.add("/fleet/1", 2), waiting.add("/fleet/1", now=1), waiting.add("/other", now=1)
+    assert (waiting.pushed(STALE_S), waiting.offered(STALE_S)) == ([[1]], [1, 2, 3])
+
+
+def test_a_commit_is_held_until_the_offer_before_it_is_over():
     waiting = Waiting(b"cursor")
-    waiting.add("/fleet/1", 2), waiting.add("/fleet/1", now=1)
-    assert (waiting.pushed(backlog.STALE_S), waiting.offered()) == ([[1]], [1, 2])
+    waiting.backlog.detach([]), waiting.add("/fleet/1"), waiting.backlog.attach()
+    assert waiting.offered() == [1]
+    waiting.add("/fleet/1")
+    assert waiting.pushed() == []
+    waiting.woken.clear()
+    assert (waiting.offered(), waiting.woken, waiting.pushed()) == ([], [WorkKind.PUSH], [[2]])
+
+
+def test_a_commit_overtakes_only_while_a_request_waits_for_its_receipt():
+    waiting = Waiting(b"cursor")
+    waiting.add("/fleet/1")
+    for over in (True, False):
+        claim = Claim(bytes(NONCE_BYTES), True, {"peer"}, lambda _: None, over=over)
+        waiting.add("/fleet/1", now=STALE_S, claims=CommitClaims([claim], bytes(SEED_BYTES)))
+    assert waiting.pushed(STALE_S) == [[3]]
+
+
+def test_an_offer_in_case_a_source_has_died_delays_no_commit():
+    waiting = Waiting(b"cursor")
+    waiting.backlog.sources = frozenset({b"third"})
+    waiting.add("/fleet/1", source=b"third"), waiting.add("/fleet/1")
+    assert waiting.pushed() == [[2]]
+
+
+def test_a_slow_link_carries_a_lane_in_order_and_pushes_again_once_it_is_fast():
+    """Each tenth of a second has a commit; the link carries a third of that, and later twice."""
+    waiting, arrived, path, offer = Waiting(b"cursor"), [], [], []
+    for tick in range(400):
+        waiting.add("/fleet/1", now=(now := tick / 10))
+        while len(path) < 2 and (pushed := waiting.backlog.take_pushes(1, now)):
+            path += [entry.seq for entry in pushed[0].entries]
+        if set(offer) <= set(arrived):
+            path += (offer := waiting.offered(now))
+        carried = 2 if tick >= 150 else tick % 3 == 0
+        arrived, path = arrived + path[:carried], path[carried:]
+    assert arrived == list(range(1, 401))
+    assert offer == []
+
+
+def test_held_commits_do_not_fill_the_room_of_other_lanes(monkeypatch):
+    monkeypatch.setattr(push_queue, "PAYLOAD_BYTES_MAX", 1)
+    waiting = Waiting(b"cursor", others=Share.WHOLE)
+    waiting.add("/fleet/1")
+    assert waiting.offered(STALE_S) == [1]
+    waiting.add("/fleet/1", now=STALE_S)
+    assert waiting.pushed(STALE_S) == waiting.pushed(2 * STALE_S) == []
+    waiting.add("/other", now=2 * STALE_S)
+    assert waiting.pushed(2 * STALE_S) == [[1]]
 
 
 @pytest.mark.parametrize(
@@ -154,12 +215,16 @@ def test_names_do_not_pile_up_for_a_peer_that_takes_none(monkeypatch):
 
 
 def test_a_slow_peer_costs_payloads_first_and_then_a_comparison(monkeypatch):
-    monkeypatch.setattr(backlog, "PAYLOAD_BYTES_MAX", 1)
-    monkeypatch.setattr(backlog, "QUEUED_MAX", 3)
+    monkeypatch.setattr(push_queue, "PAYLOAD_BYTES_MAX", 1)
+    monkeypatch.setattr(push_queue, "QUEUED_MAX", 3)
     waiting = Waiting()
+    waiting.add("/fleet/1")
+    unanswered = waiting.pushed()
+    waiting.add("/fleet/1"), waiting.add("/fleet/1", 2)
+    assert (unanswered, waiting.pushed(), waiting.offered()) == ([[1]], [], [2, 3, 4])
     waiting.add("/fleet/1"), waiting.add("/fleet/1", 5)
-    assert (waiting.pushed(), waiting.offered()) == ([[1]], [1, 2, 3])
-    assert waiting.backlog.take_comparison(backlog.AGAIN_S)[0] == NOW + 3
+    assert waiting.offered() == [6, 7, 8]
+    assert waiting.backlog.take_comparison(backlog.AGAIN_S)[0] == NOW + 4
 
 
 def test_the_pause_between_comparisons_grows_until_one_calls_for_no_other():
