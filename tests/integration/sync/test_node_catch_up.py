@@ -31,7 +31,7 @@ from luxrelay.node._catch_up.side import CatchUpSide
 from luxrelay.node._catch_up.sink import StoreSink
 from luxrelay.node._catch_up.state import CatchUpState
 from luxrelay.node._catch_up.sync_peers import SyncPeers
-from luxrelay.node._link.table import LinkTable
+from luxrelay.node._link.table import LATE_MS, LinkTable
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig, WhenFull
 from luxrelay.store._queues import Releasable
 from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig, SyncStore
@@ -175,6 +175,22 @@ def test_a_fork_comes_by_reconciliation(
     totals = node.state.totals()
     assert (totals["reconciliations"], totals["reconcile_stored"]) == (1, 1)
     assert totals["reconcile_bytes"] > 0
+
+
+def test_a_reconciliation_leaves_recent_messages_to_the_peers_link(
+    harbour, nodes, tmp_path, monkeypatch
+):
+    sender = Sender()
+    messages = [sender.message(1), sender.message(2, ahead_ms=-LATE_MS)]
+    node = OwnNode(tmp_path / "own", [harbour.serve(harbour.store(messages), now_ms=NOW)])
+    nodes.append(node)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LinkedPeers, "has_compared", lambda *_: True)
+        node.reconciler.reconcile()
+    assert node.store.head(sender.lane).latest_seq == 1
+    node.reconciler.reconcile()
+    assert node.store.head(sender.lane).latest_seq == 2
 
 
 @pytest.mark.parametrize("count", [2, 5])

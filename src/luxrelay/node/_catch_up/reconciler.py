@@ -9,12 +9,14 @@ import logging
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from luxrelay._relay.log import field_log
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import LuxRelayError, SyncProtocolError
 from luxrelay.node._catch_up.context import CatchUpContext, log_name
+from luxrelay.node._link.table import LATE_MS
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.report import (
     PeerReport,
@@ -38,6 +40,9 @@ RECONCILE_SOONER: Final = 16
 """After a comparison that brought messages, more may be missing: the pause is divided by this."""
 RECONCILE_RESTS: Final = 4
 """The pause is at least so many times its duration, or a peer could keep it running."""
+LINKED_SETTLE_MS: Final = LATE_MS + 5_000
+"""Younger messages are left to a peer's link, or they would cross a slow one twice. While the link
+brings older ones, nothing is compared."""
 
 
 class Reconciler:
@@ -63,7 +68,7 @@ class Reconciler:
         self._peers, self._state = context.peers, context.state
         self._parents, self._stopping = context.parents, context.stopping
         self._clock_ms, self._steady_ms = context.clock_ms, context.steady_ms
-        self._links = context.linked.links
+        self._linked = context.linked
         self._plan = plan
         self._turns = turns
         self.compared = compared
@@ -80,7 +85,7 @@ class Reconciler:
             others: Peers that are reached over streams, beside the configured ones.
 
         """
-        if self._state.is_advancing() or self._links.is_bringing():
+        if self._state.is_advancing() or self._linked.links.is_bringing():
             log(logging.DEBUG, "not compared: a catch-up is under way")
             return
         candidates = [*self._peers.clients(), *others]
@@ -131,6 +136,7 @@ class Reconciler:
     def _compare(
         self, client: RelaySyncClient, parent: NamespaceId | None, part: ContentPart
     ) -> ReconcileReport | None:
+        linked = self._linked.has_compared(client.address)
         try:
             report = reconcile_with(
                 client,
@@ -138,11 +144,12 @@ class Reconciler:
                 self._sink,
                 parent=parent,
                 now_ms=self._clock_ms(),
-                plan=self._plan,
+                plan=replace(self._plan, settle_ms=LINKED_SETTLE_MS) if linked else self._plan,
                 window=self._window_of(client.address),
                 postponed=self._sink.postponed(self._clock_ms()).get(client.address),
                 losers=self._sink.losers,
                 part=part,
+                settled_only=linked,
             )
         except LuxRelayError as error:
             with self._state.counting() as totals:

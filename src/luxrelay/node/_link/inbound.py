@@ -24,11 +24,9 @@ from luxrelay.node._link import wire
 from luxrelay.node._link.frames import Frame, FrameStream
 from luxrelay.node._link.parts import StreamParts
 from luxrelay.node._link.receiver import Receiver
-from luxrelay.node._link.table import LinkTable, State
+from luxrelay.node._link.table import LATE_MS, LinkTable, State
 from luxrelay.node._link.wire import Kind
 
-LATE_MS: Final = 10_000
-"""An offered message that is older than this was missed, and not merely slow."""
 _FRAMES_AT_ONCE: Final = 256
 _PROMISE_S: Final = 5.0
 _HOLD_S: Final = 20.0

@@ -195,6 +195,7 @@ def reconcile_with(
     losers: Container[bytes] = (),
     part: ContentPart | None = None,
     scope: CallScope | None = None,
+    settled_only: bool = False,
 ) -> ReconcileReport:
     """Compare with one relay and fetch what we lack.
 
@@ -211,6 +212,8 @@ def reconcile_with(
         losers: Content ids that have lost their slots here; they are not fetched.
         part: Which contents are compared; None for as many as a set may hold.
         scope: Lets another thread cancel the calls.
+        settled_only: Fetch only what the contents show, and so nothing younger than
+            ``plan.settle_ms``. Intervals of sequences have no times.
 
     Raises:
         SyncUnreachableError: no answer in time.
@@ -222,7 +225,7 @@ def reconcile_with(
     run = _ReconcileRun(client, store, sink, parent=parent, plan=plan, scope=scope)
     run.measure(window or LinkWindow(), clock)
     run.postponed = postponed or {}
-    run.by_intervals()
+    run.by_intervals(fetch=not settled_only)
     run.by_contents(now_ms, losers, part or ContentPart(0, plan.ranges.set_max))
     return run.report
 
@@ -261,8 +264,8 @@ class _ReconcileRun:
         """Ask for as much as the link carries, by what is known of it."""
         self._window, self._clock = window, clock
 
-    def by_intervals(self) -> None:
-        """Fetch the sequences that the relay holds and we lack."""
+    def by_intervals(self, *, fetch: bool) -> None:
+        """Find the sequences that the relay holds and we lack."""
         report = self.report
         report.methods.append("intervals")
         report.rounds += 1
@@ -281,6 +284,8 @@ class _ReconcileRun:
                 noted += len(spans)
             if lane.spans and (ours or name in wanted or name in self.postponed):
                 self._theirs[name] = lane.parent_id, lane.spans[0].first
+        if not fetch:
+            return
         numbered = [
             (number, parent, LaneRange(namespace_id=name, from_seq=s.first - 1, to_seq=s.last))
             for name, (parent, spans) in wanted.items()
