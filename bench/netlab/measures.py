@@ -23,7 +23,8 @@ MEANINGS: Final[dict[str, str]] = {
     "stored_share": "share of the pairs that are in the relay's store at the end, payload included",
     "delivered_share": "share of the pairs delivered to the relay's subscriber by the end",
     "live_share": "the same when the load ended",
-    "live_of_fit": "bytes delivered by the end of the load, as a share of the link's capacity",
+    "live_of_fit": "bytes delivered by the end of the load, as a share of the free capacity",
+    "rest_bits_s": "what the wire carried to the measured relays from the mark `rest` to the load",
     "p50_ms": "median latency from publishing to delivery",
     "p99_ms": "its 99th percentile; empty if more than 1 % never arrived",
     "told_twice": "messages delivered to an application twice",
@@ -190,14 +191,24 @@ def _deliveries(record: RunRecord, context: MeasureContext, relays: Iterable[int
         found["p50_ms"] = quantile(latency, 0.5)
         if len(told) >= 0.99 * len(pairs):
             found["p99_ms"] = quantile(latency, 0.99)
+    found["rest_bits_s"] = rest = _rest_bits_s(record, relays)
     since = record.marks.get(context.plan.since)
     if context.plan.ideal_bits_s and since is not None and record.load_ended_s > since:
-        fit = context.plan.ideal_bits_s / 8 * (record.load_ended_s - since)
+        fit = (context.plan.ideal_bits_s - (rest or 0.0)) / 8 * (record.load_ended_s - since)
         sizes = {key: record.sent[key].size_bytes + HEADER_BYTES for key in acknowledged}
         came = sum(sizes[k] for k, r in live if record.told[r][k] >= since)
         offered = sum(sizes[k] for k, _ in pairs if record.sent[k].at_s >= since)
         found["live_of_fit"] = came / min(fit, offered) if offered else None
     return found
+
+
+def _rest_bits_s(record: RunRecord, relays: Iterable[int]) -> float | None:
+    begin = record.marks.get("rest", float("inf"))
+    ends = min(each.at_s for each in record.sent.values())
+    times = [each.at_s for each in record.wire if begin <= each.at_s <= ends]
+    if len(times) < 2 or (octets := _octets(record, times[0], times[-1], relays)) is None:
+        return None
+    return 8 * octets / (times[-1] - times[0])
 
 
 def _recovery(record: RunRecord, context: MeasureContext, relays: tuple[int, ...]) -> Measured:
@@ -245,7 +256,7 @@ def ideal_s(owed: Iterable[int], bits_s: float) -> float:
     return max(owed, default=0) * 8 / bits_s
 
 
-def _octets(record: RunRecord, begin: float, ends: float, relays: tuple[int, ...]) -> float | None:
+def _octets(record: RunRecord, begin: float, ends: float, relays: Iterable[int]) -> float | None:
     """Return the bytes sent towards some relays in a time."""
     before = [each for each in record.wire if each.at_s <= begin] or record.wire[:1]
     after = [each for each in record.wire if each.at_s >= ends] or record.wire[-1:]

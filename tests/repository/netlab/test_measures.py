@@ -73,6 +73,20 @@ def test_live_of_fit_is_beside_what_the_link_carries() -> None:
     assert found["live_of_fit"] == pytest.approx(2 * 1_210 / 5_000)
 
 
+def test_the_traffic_at_rest_is_no_free_capacity() -> None:
+    """800 bit/s come between the mark and the first message; what comes outside does not count."""
+    made = record()
+    made.marks |= {"rest": -4.0, "narrow": 0.0}
+    made.told[1] = {(b"lane", seq): 9.0 for seq in (1, 2)}
+    octets = {-5.0: 0, -3.0: 5_000, 0.0: 5_300, 2.0: 9_000}
+    made.wire = [WireSample(at_s=at, octets={(0, 1): count}) for at, count in octets.items()]
+
+    found = measure(made, context(relays=(1,), since="narrow", ideal_bits_s=4000.0))
+
+    assert found["rest_bits_s"] == 800
+    assert found["live_of_fit"] == pytest.approx(2 * 1_210 / 4_000)
+
+
 def test_recovery_counts_from_its_mark_and_bytes_from_the_wire() -> None:
     """The backlog is what was sent between the two marks."""
     made = record()
