@@ -115,14 +115,14 @@ def _id(arguments: argparse.Namespace) -> int:
 
 def _check(arguments: argparse.Namespace) -> int:
     from luxrelay.node._certificates.in_use import Certificates  # noqa: PLC0415  imports libp2p
-    from luxrelay.node._lifecycle.preflight import start_problems  # noqa: PLC0415  as above
+    from luxrelay.node._lifecycle.preflight import peer_doubts, start_problems  # noqa: PLC0415
 
     problems = problems_of(arguments.config, os.environ)
     config = None if problems else load_config(arguments.config, os.environ)
     problems += start_problems(config, wall_ms()) if config else ()
     doubts = [*unknown_variables(os.environ), *(config.warnings if config else ())]
     doubts += [*key_file_doubts(config.gateway), *open_paths(config)] if config else ()
-    doubts += deletion_warnings(config, wall_ms()) if config else ()
+    doubts += [*deletion_warnings(config, wall_ms()), *peer_doubts(config)] if config else ()
     for each in Certificates(config, wall_ms).problems() if config else ():
         if each.failing:
             problems.append(ConfigError(each.text, where=str(arguments.config), hint=each.remedy))

@@ -149,6 +149,27 @@ def test_check_reads_the_data_folder_and_changes_nothing(lone, name, text, code,
     assert sorted(file.parent.iterdir()) == before
 
 
+@pytest.mark.parametrize(
+    ("peers", "words"),
+    [
+        (["192.0.2.1/tcp/9640/p2p/{own}"], "only this relay itself"),
+        (["127.0.0.1/tcp/9640/p2p/{other}"], "itself listens there"),
+        (["127.0.0.1/tcp/9640/p2p/{own}", "127.0.0.1/tcp/9660/p2p/{other}"], "warns of nothing"),
+    ],
+)
+def test_check_warns_of_a_relay_that_is_its_own_peer(lone, capsys, peers, words):
+    main(["node", "id", "--config", str(lone)])
+    ids = {"own": capsys.readouterr().out.split()[-1]}
+    ids["other"] = "12D3KooWS7kDtC7quUPH5EWincCLgxEPB13Y6oWMkgV3NFNES9RC"
+    listed = json.dumps([f"/ip4/{each.format(**ids)}" for each in peers])
+    gossip = f'[gossip]\nlisten = ["/ip4/0.0.0.0/tcp/9640"]\npeers = {listed}\n'
+    lone.write_text(lone.read_text() + gossip)
+
+    assert main(["node", "check", "--config", str(lone), "--json"]) == 0
+    doubts = [x for x in json.loads(capsys.readouterr().out)["doubts"] if "itself" in x]
+    assert [words in each for each in doubts] == [True] * (len(peers) == 1)
+
+
 def test_revoke_user_says_what_it_has_done(lone, capsys):
     def token(*words):
         code = main(["node", "token", *words, "--config", str(lone)])

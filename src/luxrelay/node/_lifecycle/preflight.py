@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 
 from luxrelay._relay.access.revocations import Revocations
@@ -23,13 +24,16 @@ from luxrelay._relay.topics.hosted import FOLLOWED_FILE
 from luxrelay._relay.topics.policy_store import read_chains
 from luxrelay.bus._saved_chain import CHAINS_FOLDER
 from luxrelay.errors import ConfigError, LuxRelayError, StoreError
+from luxrelay.gate import is_loopback
+from luxrelay.keyfile import read_key_file
+from luxrelay.net.addresses import parse_listen_address, parse_peer_address, peer_id_from_text
 from luxrelay.net.bans import BanList
 from luxrelay.node._lifecycle.repair import REQUEST_FILE
 from luxrelay.node._parts.foundation import BANS_FILE
 from luxrelay.node._parts.store import require_ephemeral, require_same_signing, store_config_of
 from luxrelay.node._parts.tuning import read_places
 from luxrelay.node.config import NodeConfig
-from luxrelay.node.folder import STORE_FOLDER, _check_folder
+from luxrelay.node.folder import IDENTITY_FILE, STORE_FOLDER, _check_folder, peer_id_of
 from luxrelay.node.policies import CurrentPolicies, hosted_of
 from luxrelay.store import RelayStore
 from luxrelay.store.durability.folder import DATABASE, holds_no_store, is_older
@@ -48,6 +52,24 @@ def start_problems(config: NodeConfig, now_ms: int) -> list[ConfigError]:
             what, where = f"cannot be read: {error.strerror}", error.filename or config.data_dir
             found.append(ConfigError(what, where=str(where), hint="run this as the relay's user"))
     return found
+
+
+def peer_doubts(config: NodeConfig) -> Iterator[str]:
+    """Yield a warning for a peer that is the relay itself, which a start accepts.
+
+    Its own entry beside others is fine, so that all relays can have the same list.
+    """
+    own, peers = None, [parse_peer_address(each) for each in config.gossip_peers]
+    if (identity := config.tokens_dir / IDENTITY_FILE).exists():
+        with suppress(LuxRelayError, OSError):  # `start_problems` reports it
+            own = peer_id_from_text(peer_id_of(read_key_file(identity)))
+    if {peer for _, peer in peers} == {own}:
+        yield "gossip.peers names only this relay itself; give the other relay's `luxrelay node id`"
+    for listening in map(parse_listen_address, config.gossip_listen):
+        for at, peer in peers:
+            is_any = ip_address(listening.host).is_unspecified and is_loopback(at.host)
+            if peer != own and at.port == listening.port and (at.host == listening.host or is_any):
+                yield f"gossip.peers has {at.text}, but this relay itself listens there"
 
 
 def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:
