@@ -14,15 +14,19 @@ So a mark proves no loss. The store therefore also records the lane that last ra
 (`ForgottenLane`), under ``marked/`` and the mark's key. A reader that has not read that lane has
 certainly lost messages.
 
-A relay that was apart from a peer raises its marks, in memory, to those of the lanes that the peer
-has deleted meanwhile. It has never listed these lanes, so it can name no gap of them either.
+A relay that was apart from a peer raises its marks to those of the lanes that the peer has deleted
+meanwhile. It has never listed these lanes, so it can name no gap of them either.
 If it never had the last message of such a lane, its readers were not up to date, whatever it said
 to them meanwhile. The mark then rises to the time at which it has learned that (`KnownLoss`).
+
+A store that is new, or had no arrival for a time to live before it opened, cannot know what has
+come and gone elsewhere, so its marks begin at what had expired by then. A shorter stop raises none.
+All this outlasts a restart, under ``absence/``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha3_256
 from itertools import accumulate
 from struct import Struct
@@ -46,6 +50,10 @@ _LEVELS_MAX: Final = 4
 """How many prefixes of a topic's name have a mark; each ends at a slash."""
 _UNREAD: Final = b"unread"
 """The key of the mark of the lanes that went before their archive had read them."""
+_LANES_MAX: Final = 8192
+"""Deleted lanes that are named to a peer, besides the latest of each topic."""
+_HEARD: Final = b"heard/"
+_RETURNED: Final = b"returned"
 _SHARED_BYTES: Final = 2
 """Topics whose ids have this many leading bytes in common share a mark."""
 _LANE: Final = Struct(">20s20sQQQ")
@@ -62,9 +70,10 @@ class ForgottenLane(NamedTuple):
 
 
 class DeletedMark(NamedTuple):
-    """A mark for a peer, with the lane that it stands for; that is empty if it is not known."""
+    """A mark for a peer, with one of its deleted lanes; that is empty if it is not known."""
 
     arrived_ms: int
+    key: bytes
     namespace_id: bytes = b""
     last_seq: int = 0
 
@@ -93,16 +102,26 @@ class Horizons:
         """When the store was opened, Unix milliseconds."""
         self.last_arrival_ms = 0
         """The latest arrival before that."""
+        self._returned_ms = 0
+        """When it was last opened after a time to live without an arrival."""
         self._heard: Mapping[bytes, int] = {}
         self._losses: Mapping[bytes, KnownLoss] = {}
 
     def load(self, database: Database) -> None:
         """Read the marks."""
-        prefix = layout.MARK_PREFIX
-        rows = database.scan(layout.META, prefix, layout.after(prefix))
-        self._marks = {key[len(prefix) :]: layout.read_u64(value) for key, value in rows}
+        self._marks = _times(database, layout.MARK_PREFIX)
+        self._heard = _times(database, layout.ABSENCE_PREFIX + _HEARD)
+        self._returned_ms = _times(database, layout.ABSENCE_PREFIX + _RETURNED).get(b"", 0)
         own = self._config.topic_rules.exempt
         self._shared_at_start = {x: self._marks.get(x[:_SHARED_BYTES], 0) for x in own}
+
+    def unsaved_return(self) -> dict[bytes, int]:
+        """Return what to save of this opening, before an arrival hides how long the stop was."""
+        return {_RETURNED: self.opened_ms} if self._was_away(min(self._config.ttls_ms())) else {}
+
+    def _was_away(self, ttl_ms: int) -> bool:
+        away_ms = self.opened_ms - max(self.last_arrival_ms, self._returned_ms)
+        return away_ms >= ttl_ms or not self._returned_ms
 
     def horizon_ms(self, topic: NamespaceId | None, now_ms: int) -> int:
         """Return the horizon of a topic, or with None of every topic that a pattern carries."""
@@ -128,9 +147,9 @@ class Horizons:
                 # A pattern may have carried it before this start.
                 shared_ms = self._shared_at_start.get(topic, 0)
             mark = max(mark_of(topic), shared_ms)
-        # What had expired at the start may have come and gone at the peers, or on a lost disk.
-        unknown_ms = self.opened_ms - self._ttl_ms(topic)
-        return max(mark, unknown_ms, self.last_loss(topic, beginning).learned_ms)
+        ttl_ms = self._ttl_ms(topic)
+        returned_ms = self.opened_ms if self._was_away(ttl_ms) else self._returned_ms
+        return max(mark, returned_ms - ttl_ms)
 
     def last_loss(self, topic: NamespaceId | None, beginning: str) -> KnownLoss:
         """Return the latest loss among the topics that `forgotten_ms` covers."""
@@ -150,8 +169,11 @@ class Horizons:
 
     def deleted_since(
         self, database: Database, states: Iterable[NamespaceState], since_ms: int, now_ms: int
-    ) -> dict[bytes, DeletedMark]:
-        """Return the marks after a time, with the listed lanes whose last message is gone."""
+    ) -> list[DeletedMark]:
+        """Return the marks after a time, and the listed lanes whose last message is gone.
+
+        The latest of each key come first, for a caller that cannot send all.
+        """
         times = {k: x for k, x in self._marks.copy().items() if x > since_ms and k != _UNREAD}
         rows = (database.get(layout.META, layout.MARKED_PREFIX + key) for key in times)
         lanes = [ForgottenLane(*_LANE.unpack(x)) for x in rows if x and len(x) == _LANE.size]
@@ -161,31 +183,37 @@ class Horizons:
             if x.arrived_ms > since_ms
             and (not x.messages or x.newest_ms + self._ttl_ms(x.parent) <= now_ms)
         )
-        topics = {x.parent_id: x for x in sorted(lanes, key=lambda lane: lane.arrived_ms)}
-        marks = {key: DeletedMark(time_ms) for key, time_ms in times.items()}
-        for topic, lane in topics.items():
-            mark = DeletedMark(lane.arrived_ms, lane.namespace_id, lane.last_seq)
-            for key in self._keys_of(database, NamespaceId(topic)):
-                marks[key] = max(mark, marks.get(key, mark))
-        return marks
+        lanes.sort(key=lambda lane: lane.arrived_ms)
+        topics = {lane.parent_id: lane for lane in lanes}
+        keys = {x: self._keys_of(database, NamespaceId(x)) for x in topics}
+        marks = [DeletedMark(time_ms, key) for key, time_ms in times.items()]
+        marks += (
+            DeletedMark(x.arrived_ms, key, x.namespace_id, x.last_seq)
+            for x in {*topics.values(), *lanes[-_LANES_MAX:]}
+            for key in keys[x.parent_id]
+        )
+        latest = {each.key: each for each in sorted(marks)}
+        return sorted(marks, key=lambda each: (each is latest[each.key], each), reverse=True)
 
-    def hear(self, marks: Mapping[bytes, int], lacked: Container[bytes], loss: KnownLoss) -> None:
-        """Take the times of a peer's `deleted_since`; one thread at a time may call it.
+    def hear(
+        self, marks: Mapping[bytes, int], lacked: Mapping[bytes, int], loss: KnownLoss
+    ) -> dict[bytes, int]:
+        """Take the times of a peer's `deleted_since`, in one thread at a time; return what to save.
 
         Args:
-            marks: Each key's time.
-            lacked: The keys of the marks whose message this store never had.
+            marks: Each key's latest time.
+            lacked: The same of the lanes whose last message this store never had.
             loss: What to record for these.
 
         """
         own = self._config.topic_rules.exempt
         # Only keys that a question can name, so that the table is bounded as that of the marks is.
         known = [x for x in marks if len(x) <= _SHARED_BYTES + 1 or x == _UNNAMED or x in own]
+        lost = {x: loss for x in known if lacked.get(x, 0) > self._loss_of(x).learned_ms}  # once
         raised = {x: marks[x] for x in known if marks[x] > self._mark_of(x)}
-        self._heard = {**self._heard, **raised} if raised else self._heard
-        # A loss counts once. One from before the start concerns no reader that has come since.
-        new = (x for x in known if marks[x] > max(self.opened_ms, self._loss_of(x).learned_ms))
-        self._losses = {**self._losses, **{x: loss for x in new if x in lacked}}
+        raised |= dict.fromkeys(lost, loss.learned_ms)
+        self._heard, self._losses = {**self._heard, **raised}, {**self._losses, **lost}
+        return {_HEARD + key: time_ms for key, time_ms in raised.items()}
 
     def last_forgotten(self, database: Database, topic: NamespaceId) -> ForgottenLane | None:
         """Return the topic's lane that last raised its mark, unless another topic has since."""
@@ -243,6 +271,11 @@ class Horizons:
 
     def _ttl_ms(self, topic: NamespaceId | None) -> int:
         return self._config.unnamed_ttl_ms() if topic is None else self._config.ttl_ms_of(topic)
+
+
+def _times(database: Database, prefix: bytes) -> dict[bytes, int]:
+    rows = database.scan(layout.META, prefix, layout.after(prefix))
+    return {key[len(prefix) :]: layout.read_u64(value) for key, value in rows}
 
 
 def _row_of(state: NamespaceState) -> bytes:

@@ -49,7 +49,7 @@ default               ``layout``                             version, u32
                       ``topic/`` ‖ topic id (20)             its name, UTF-8
                       ``lane/`` ‖ namespace (20)             `encode_past`, if it has a floor or
                                                              its latest message is not the newest
-                      ``mark/``…, ``marked/``…               see `luxrelay.store._horizons`
+                      ``mark/``, ``marked/``, ``absence/``…  see `luxrelay.store._horizons`
                       ``hold/``…                             see `luxrelay.store._handoff`
                       ``released/``…                         see `luxrelay.store._released`
                       ``erased/`` ‖ namespace (20)           first and last sequence (8 each) of
@@ -124,6 +124,7 @@ TOPIC_PREFIX: Final = b"topic/"
 PAST_PREFIX: Final = b"lane/"
 MARK_PREFIX: Final = b"mark/"
 MARKED_PREFIX: Final = b"marked/"
+ABSENCE_PREFIX: Final = b"absence/"
 HOLD_PREFIX: Final = b"hold/"
 RELEASED_PREFIX: Final = b"released/"
 ERASED_PREFIX: Final = b"erased/"

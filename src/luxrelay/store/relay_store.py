@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha3_256
 from itertools import islice
@@ -101,6 +102,7 @@ class RelayStore(StoreReading):
         self._attach(found)
         if not read_only:
             self._writer.letters.complete()
+        self._save_absence(self._horizons.unsaved_return())
         self.documents = Documents(database, self._gate)
         self.losers = DisplacedMessages(
             database, self._gate, lambda: self._ledger.displaced, now_ms
@@ -536,11 +538,27 @@ class RelayStore(StoreReading):
         trusted = self.believes(now_ms, time.monotonic())
         return self._ledger.horizons.horizon_ms(topic, now_ms) if trusted else 0
 
-    def _deleted_marks(self, since_ms: int, now_ms: int) -> dict[bytes, DeletedMark]:
+    def _deleted_marks(self, since_ms: int, now_ms: int) -> list[DeletedMark]:
         """Return `Horizons.deleted_since`, for a peer that has been away since a time."""
         with self._gate.passage():
             horizons, states = self._ledger.horizons, [*self._ledger.states.values()]
             return horizons.deleted_since(self._database, states, since_ms, now_ms)
+
+    def _absence_ms(self, key: bytes) -> int:
+        """Return a time that `_save_absence` has saved, or 0."""
+        with self._gate.passage():
+            value = self._database.get(layout.META, layout.ABSENCE_PREFIX + key)
+        return layout.read_u64(value) if value else 0
+
+    def _save_absence(self, times: Mapping[bytes, int]) -> None:
+        """Save times of `Horizons` or of a peer, durably, if the disk allows."""
+        if times and not self._read_only:
+            with suppress(StoreError), self._gate.passage():
+                batch = self._database.batch()
+                for key, time_ms in times.items():
+                    batch.put(layout.META, layout.ABSENCE_PREFIX + key, layout.u64(time_ms))
+                self._database.write(batch)
+                self._database.sync()
 
     @property
     def _horizons(self) -> Horizons:

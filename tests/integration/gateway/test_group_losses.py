@@ -84,9 +84,22 @@ def test_they_are_lost_once_no_peer_has_them(pair):
     assert [(x.first, x.last, x.reason) for x in small.gaps] == [(1, evicted, "evicted")]
 
 
+def cut_off(relay):
+    absence = Absence(relay.stand.store, b"peer", now_ms)
+    for silent_s, now in (0.0, 0.0), (float("inf"), ASKING_S + 1):
+        absence.look(silent_s, now)
+    relay.on_loop(absence.save, now)
+    return absence
+
+
+def restart(relay):
+    relay.stand.stop()
+    relay.start()
+
+
 def meet(asking, absence, answering, now):
     """Have a relay ask what it has missed, and the peer send that."""
-    theirs = Absence(answering.stand.store, now_ms)
+    theirs = Absence(answering.stand.store, b"asking", now_ms)
 
     async def question(frame):
         return sent(Frame(marks=await theirs.answer(sent(frame).missed_ms)))
@@ -100,22 +113,66 @@ def meet(asking, absence, answering, now):
     answering.on_loop(theirs.send, [answering.group], losses, now)
 
 
-def test_a_relay_that_was_away_reports_what_expired_meanwhile_and_nothing_else(works):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_relay_that_was_away_reports_what_expired_meanwhile_and_nothing_else(works, restarts):
     away, peer = works("away", cold_store_ttl_ms=10 * TTL_MS), works("peer")
     copy(away, peer.send(sender(), b"both have it"))
     away.clock[0] += 10_000
-    (absence := Absence(away.stand.store, now_ms)).look(0.0, 0.0)
-    absence.look(float("inf"), 1.0)
+    absence = cut_off(away)
     away.clock[0] += 10_000
     peer.send(sender(), b"missed", b"missed")
     peer.pass_time(TTL_MS + 1000)
     assert peer.status().expired == 3
+    if restarts:
+        away.send(sender(), b"while cut off")
+        restart(away)
+        restart(peer)
+        absence = Absence(away.stand.store, b"peer", now_ms)
 
     for now in (ASKING_S + 10, ASKING_S + 20):
         meet(away, absence, peer, now)
     assert (away.status().expired, away.stand.store.forgotten_ms(PARENT)) == (2, now_ms() + 1)
-    assert away.work(1) == [b"both have it"]
+    assert away.work(1 + restarts)[0] == b"both have it"
     assert [(x.first, x.last, x.reason) for x in away.gaps] == [(1, 2, "expired")]
+    restart(away)
+    assert away.stand.store.forgotten_ms(PARENT) == now_ms() + 1
+
+
+def test_a_loss_is_found_behind_a_later_lane_that_came_through_a_third_relay(works):
+    away, peer = works("away"), works("peer")
+    absence = cut_off(away)
+    away.clock[0] += 10_000
+    peer.send(sender(), b"lost")
+    copy(away, peer.send(sender(), b"through a third"))
+    peer.pass_time(TTL_MS + 1000)
+
+    meet(away, absence, peer, ASKING_S + 10)
+    assert away.stand.store.forgotten_ms(PARENT) == now_ms() + 1
+
+
+@pytest.mark.parametrize(("stop_ms", "is_missed"), [(60_000, False), (TTL_MS + 1000, True)])
+def test_a_restart_during_the_first_backlog_of_several_topics_is_no_loss(works, stop_ms, is_missed):
+    """A long stop is one, even after a further restart."""
+    relay, place = works(), Place()
+    relay.clock[0] += 2 * TTL_MS
+    relay.send(sender(), b"unread")
+
+    def first_event(place):
+        wanted = Subscribe(namespaces=[PARENT, bytes(20)])
+        with (
+            RelayClient(f"http://{relay.stand.address}") as client,
+            closing(subscribe(client, wanted, place=place)) as events,
+        ):
+            return next(events)
+
+    assert isinstance(first_event(place), Message)
+    assert place.complete_ms == now_ms() - TTL_MS
+    for passed_ms in (stop_ms, 1000):
+        relay.stand.stop()
+        relay.clock[0] += passed_ms
+        relay.start()
+        relay.send(sender(), b"new")
+    assert isinstance(first_event(place), Missed) == is_missed
 
 
 @pytest.mark.parametrize("apart_ms", [TTL_MS + 1000, 3 * TTL_MS])
@@ -125,8 +182,7 @@ def test_a_reader_that_stays_connected_learns_what_its_relay_has_missed(
 ):
     monkeypatch.setattr(horizon, "IDLE_INTERVAL_S", (0.01, 0.01))
     away, peer, place, seen = works("away"), works("peer"), Place(), []
-    (absence := Absence(away.stand.store, now_ms)).look(0.0, 0.0)
-    absence.look(float("inf"), 1.0)
+    absence = cut_off(away)
     cut_ms = now_ms()
 
     def read_until_new_message():

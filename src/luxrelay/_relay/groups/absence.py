@@ -2,14 +2,14 @@
 
 Messages may have come and gone meanwhile. For a while after the two meet again, each asks the other
 what it has deleted since, for its readers and its groups. That word counts only for the time that
-was missed. It raises warnings, and deletes nothing.
+was missed. It raises warnings, and deletes nothing. The store keeps since when the two are apart,
+because a relay that is cut off and still takes messages could not tell after a restart.
 """
 
 from __future__ import annotations
 
-import heapq
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -37,9 +37,12 @@ _MARGIN_MS: Final = 2000
 class Absence:
     """On the loop; ``now`` is in monotonic seconds."""
 
-    def __init__(self, store: RelayStore, clock_ms: Callable[[], int]) -> None:
-        self._store, self._clock_ms = store, clock_ms
-        self._together_ms, self._is_apart = store._horizons.last_arrival_ms, True
+    def __init__(self, store: RelayStore, peer: bytes, clock_ms: Callable[[], int]) -> None:
+        self._store, self._clock_ms, self._key = store, clock_ms, b"apart/" + peer
+        self._saved_ms = store._absence_ms(self._key)
+        self._together_ms, self._is_apart = self._saved_ms or store._horizons.last_arrival_ms, True
+        self._served_ms = self._saved_ms or store._horizons.opened_ms
+        """From then on it may have told readers that they are up to date, while it was apart."""
         self._looked_at = self._until = self._ask_at = -math.inf
         self._since_ms = 0
         self._owed_since_ms = 0
@@ -55,6 +58,13 @@ class Absence:
                 self._is_apart, self._until, self._ask_at = False, now + ASKING_S, now
             self._together_ms = self._clock_ms() - round(1000 * silent_s)
         return self._ask_at <= now < self._until
+
+    async def save(self, now: float) -> None:
+        """Save from when the peer has yet to be asked, if that has changed."""
+        since_ms = self._missed_ms(now) or max(1, self._together_ms) * self._is_apart
+        if since_ms != self._saved_ms:
+            self._saved_ms = since_ms
+            await in_thread(partial(self._store._save_absence, {self._key: since_ms}))
 
     def _missed_ms(self, now: float) -> int:
         """Return from when the peer's word counts, Unix milliseconds; 0 if it does not."""
@@ -74,31 +84,32 @@ class Absence:
             if losses := runner.progress.losses_since(since_ms):
                 await call(Frame([runner.offer()._replace(losses=losses)]))
 
-    async def _hear(self, marks: Mapping[bytes, DeletedMark], since_ms: int) -> None:
-        lacked = await in_thread(partial(self._lacked, marks)) if marks else set()
+    async def _hear(self, marks: Sequence[DeletedMark], since_ms: int) -> None:
+        marks = sorted(each for each in marks if each.arrived_ms > since_ms)
+        lacked = await in_thread(partial(self._lacked, marks)) if marks else []
         now_ms = self._clock_ms()
-        times = {k: min(x.arrived_ms, now_ms) for k, x in marks.items() if x.arrived_ms > since_ms}
+        times, lost = ({x.key: min(x.arrived_ms, now_ms) for x in each} for each in (marks, lacked))
         # Later than any progress that a reader has got, even within this millisecond.
-        self._store._horizons.hear(times, lacked, KnownLoss(now_ms + 1, since_ms))
+        if raised := self._store._horizons.hear(times, lost, KnownLoss(now_ms + 1, since_ms)):
+            await in_thread(partial(self._store._save_absence, raised))
 
-    def _lacked(self, marks: Mapping[bytes, DeletedMark]) -> set[bytes]:
-        """Return the keys of the marks whose message never came, not even through a third relay."""
-        return {
-            key
-            for key, (_, lane, last_seq) in marks.items()
-            if len(lane) == NAMESPACE_BYTES
-            and self._store.head(NamespaceId(lane)).latest_seq < last_seq
-        }
+    def _lacked(self, marks: Sequence[DeletedMark]) -> list[DeletedMark]:
+        """Return the marks whose message never came, not even through a third relay."""
+        return [
+            each
+            for each in marks
+            if len(each.namespace_id) == NAMESPACE_BYTES
+            and each.arrived_ms > self._served_ms
+            and self._store.head(NamespaceId(each.namespace_id)).latest_seq < each.last_seq
+        ]
 
-    async def answer(self, missed_ms: int) -> dict[bytes, DeletedMark]:
+    async def answer(self, missed_ms: int) -> list[DeletedMark]:
         """Return the marks of what was deleted since a time; `send` is due for the losses."""
         self._owed_since_ms = missed_ms
         with suppress(StoreError):
-            marks = await in_thread(
-                partial(self._store._deleted_marks, missed_ms, self._clock_ms())
-            )
-            return dict(heapq.nlargest(MARKS_MAX, marks.items(), key=lambda each: each[1]))
-        return {}
+            read = partial(self._store._deleted_marks, missed_ms, self._clock_ms())
+            return (await in_thread(read))[:MARKS_MAX]
+        return []
 
     def believed(self, offer: GroupOffer, now: float) -> GroupOffer:
         """Return a peer's group with only the losses of a time that this relay has missed."""

@@ -5,7 +5,7 @@ Source: docs/reference/wire-formats.md.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -103,14 +103,14 @@ class Frame(NamedTuple):
     refused: bool = False
     retried: Sequence[RetriedRun] = ()
     missed_ms: int = 0
-    marks: Mapping[bytes, DeletedMark] = {}
+    marks: Sequence[DeletedMark] = ()
 
 
 def encode(frame: Frame, now_ms: int = 0) -> bytes:
     """Return the bytes of a frame; waits are sent as what is left of them at ``now_ms``."""
     fields = frame._asdict() | {"groups": (_from_group(x, now_ms) for x in frame.groups)}
     fields["retried"] = (pb.RetriedLetters(**each._asdict()) for each in frame.retried)
-    fields["marks"] = (pb.DeletedMark(key=k, **x._asdict()) for k, x in frame.marks.items())
+    fields["marks"] = (pb.DeletedMark(**each._asdict()) for each in frame.marks)
     return pb.GroupExchange(format=1, **fields).SerializeToString()
 
 
@@ -177,9 +177,9 @@ def decode(data: bytes, now_ms: int = 0) -> Frame:
         raise _malformed()
     groups = [_to_group(each, now_ms) for each in frame.groups]
     retried = list(map(_to_retried, frame.retried)) or ()
-    marks = {x.key: DeletedMark(x.arrived_ms, x.namespace_id, x.last_seq) for x in frame.marks}
+    marks = [DeletedMark(x.arrived_ms, x.key, x.namespace_id, x.last_seq) for x in frame.marks]
     state = frame.last, frame.asks, frame.answers, frame.refused
-    return Frame(groups, *state, retried, frame.missed_ms, marks)
+    return Frame(groups, *state, retried, frame.missed_ms, marks or ())
 
 
 def _to_retried(sent: pb.RetriedLetters) -> RetriedRun:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from hashlib import sha3_256
@@ -73,6 +73,8 @@ class SavedGroup:
     """The state of the table of waiting jobs that goes with these lanes, if it has a table."""
     attended_ms: int = 0
     """When it last had a member at any relay; 0 in the file of a release before 0.4.0."""
+    reported: Sequence[LostJobs] = ()
+    """The losses that are remembered for a peer that was away; in a line, only the new ones."""
 
 
 class GroupFile:
@@ -159,6 +161,8 @@ def read_group(path: Path) -> SavedGroup:
             forgotten=Forgotten(*map(int, last.get("forgotten", ()))),
             table=TableVersion(*map(int, last["table"])) if "table" in last else None,
             attended_ms=int(last.get("attended_ms", 0)),
+            reported=[_loss(_name(x), *y) for each in states for x, *y in each.get("reported", ())]
+            or (),
         )
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
@@ -244,6 +248,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "details": details,
         "table": saved.table,
         "attended_ms": saved.attended_ms,
+        "reported": [[lane.hex(), *rest] for lane, *rest in saved.reported],
         "counted_elsewhere": any(elsewhere) and elsewhere,
     }
     return value | {key: each for key, each in given.items() if each}
@@ -286,12 +291,12 @@ def _lane(name: NamespaceId, values: Any, more: dict[str, Any]) -> SavedLane:
         LaneExtent(*map(int, more.get("extent", ()))),
         OnDisk(*map(int, more.get("on_disk", ()))),
         _ranges(more.get("in_memory", ())) or (),
-        [
-            LostJobs(name, int(a), int(b), int(ms), bool(x))
-            for a, b, ms, x in more.get("unreported", ())
-        ]
-        or (),
+        [_loss(name, *each) for each in more.get("unreported", ())] or (),
     )
+
+
+def _loss(name: NamespaceId, first: Any, last: Any, newest_ms: Any, evicted: Any) -> LostJobs:
+    return LostJobs(name, int(first), int(last), int(newest_ms), bool(evicted))
 
 
 def _ranges(values: Any) -> list[tuple[int, int]]:

@@ -36,6 +36,7 @@ class GroupLosses:
         self._kept: dict[NamespaceId, SeqRanges] = {}
         self._kept_before: dict[NamespaceId, SeqRanges] = {}
         self.reported: deque[LostJobs] = deque(maxlen=REPORTED_MAX)
+        self.unsaved: deque[LostJobs] = deque(maxlen=REPORTED_MAX)
         self.lacks_jobs = False
 
     @property

@@ -146,7 +146,7 @@ class Replication:
         self._groups, self._clock_ms = groups, parts.clock_ms
         self._peers = peers = parts.group_peers
         self._links = {
-            x: _ReplicationPeer(PeerId(x), Absence(parts.store, parts.clock_ms))
+            x: _ReplicationPeer(PeerId(x), Absence(parts.store, x, parts.clock_ms))
             for x in (peers.listed if peers else ())
         }
         self._outbound = {
@@ -276,6 +276,7 @@ class Replication:
             for link in self._links.values():
                 if link.absence.look(peers.host.silent_s(link.peer), trio.current_time()):
                     link.due.set()
+                await link.absence.save(trio.current_time())
             await trio.sleep(AGAIN_S if self._links else math.inf)
 
     # Sending.

@@ -76,7 +76,7 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
     )
     lanes = GroupLaneTable(saved.lanes, saved.forgotten, now)
     epoch_ms = parts.clock_ms() - round(1000 * now)
-    return GroupMachine(
+    machine = GroupMachine(
         record.topic,
         record.settings,
         limits,
@@ -85,6 +85,8 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
         epoch_ms=epoch_ms,
         has_peers=lambda: peers.connected()[0] > 0,
     )
+    machine.losses.reported += saved.reported
+    return machine
 
 
 class GroupRunner:
@@ -604,6 +606,8 @@ class GroupRunner:
             lanes=self._saved.copy() if whole else changed,
             forgotten=lanes.forgotten,
             attended_ms=self.attended_ms,
+            reported=[*(state.losses.reported if whole else state.losses.unsaved)],
         )
+        state.losses.unsaved.clear()
         self._attended_saved_ms = self.attended_ms
         return self._saving

@@ -532,6 +532,7 @@ class GroupMachine:
         ]
         self.counts.expired += sum(gap.last - gap.first + 1 for gap in gaps)
         self.losses.reported += losses
+        self.losses.unsaved += losses
         self.dispatcher.tell(gaps)
         return gaps
 
