@@ -36,8 +36,8 @@ from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.quotas import add_quota, chosen_payer
 from luxrelay.client import Receipt
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.backlog import QueuedMessage
 from luxrelay.client._core.lanes.inline import InlineLane
+from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.client._state.recorder import Recorder

@@ -37,7 +37,8 @@ from luxrelay.client import (
     calls,
     subscribe,
 )
-from luxrelay.client._core.lanes.backlog import PublishBacklog, QueuedMessage
+from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,

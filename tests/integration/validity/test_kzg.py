@@ -27,7 +27,8 @@ from luxrelay.bus._kzg_blob import attach_proofs
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_WIRE_BLOB_BYTES
 from luxrelay.client import Connection, LaneSigner, Message, RelayClient, Subscribe, subscribe
-from luxrelay.client._core.lanes.backlog import PublishBacklog, QueuedMessage
+from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.errors import PublishError
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient, WireMessage

@@ -17,8 +17,8 @@ from luxrelay.bus import VerdictKind, sha3_commitment, topic_namespace
 from luxrelay.bus.verdict import Receipt
 from luxrelay.channel.runtime.messaging import ChannelReceipt
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.backlog import QueuedMessage
 from luxrelay.client._core.lanes.inline import InlineLane
+from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._core.ports import LaneRelay, Runtime
 from luxrelay.client._core.relay_choice import RelayChoice

@@ -16,7 +16,8 @@ from typing import Any, Final
 import anyio
 
 from luxrelay.client._core.activity import FairSemaphore
-from luxrelay.client._core.lanes.backlog import PublishBacklog, QueuedMessage
+from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._state.lane_mark import LaneMark
 from luxrelay.client._state.outbox import PublisherOutbox

@@ -41,10 +41,11 @@ from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.backlog import PublishBacklog, QueuedMessage
+from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.end import LaneEnd
 from luxrelay.client._core.lanes.pace import LanePace
 from luxrelay.client._core.lanes.proof import EXCUSED
+from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.client._core.lanes.sender import SenderContext, reserve
 from luxrelay.client._core.lanes.state import CourierPhase, CourierState, StartStep
 from luxrelay.client._core.lanes.submitter import Submitter

@@ -14,8 +14,8 @@ from luxrelay.bus import NamespaceId, TFHECiphertext
 from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.backlog import QueuedMessage
 from luxrelay.client._core.lanes.courier import Courier
+from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.client._core.lanes.sender import SenderContext
 from luxrelay.client._core.ports import LaneStatus
 from luxrelay.client.calls import Query

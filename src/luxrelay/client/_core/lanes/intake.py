@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from luxrelay.bus._pack import Row
-from luxrelay.client._core.lanes.backlog import row_bytes
+from luxrelay.client._core.lanes.queued import row_bytes
 from luxrelay.client._core.sealable import SealableList
 
 Lane = TypeVar("Lane")

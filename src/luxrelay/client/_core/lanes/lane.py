@@ -33,9 +33,9 @@ from luxrelay.client._core.activity import (
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.envelope import arguments_of
-from luxrelay.client._core.lanes.backlog import QueuedMessage, row_bytes
 from luxrelay.client._core.lanes.courier import Courier
 from luxrelay.client._core.lanes.intake import Intake
+from luxrelay.client._core.lanes.queued import QueuedMessage, row_bytes
 from luxrelay.client._core.lanes.sender import PublisherStats, SenderContext
 from luxrelay.client._core.proof_file import provable
 from luxrelay.client.values import checked_payload

@@ -18,8 +18,9 @@ from typing import Any, Final, cast
 from luxrelay._model.rates import Exceeded
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.backlog import PublishBacklog, QueuedMessage, too_large
+from luxrelay.client._core.lanes.backlog import PublishBacklog, too_large
 from luxrelay.client._core.lanes.congestion import WINDOW_MIN
+from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.client._core.lanes.sender import REPLICAS_WAIT_S, SenderContext
 from luxrelay.client._core.ports import ConditionalRelay, LaneRelay, Limits, ReplicaRequirement
 from luxrelay.client._core.relay_choice import RelayChoice, is_over_budget, may_have_stored

@@ -1,0 +1,343 @@
+"""`SigningQueue`: a lane's unsettled messages in their order, and their headers.
+
+Theory of operation
+-------------------
+*Decides* what leaves next, and with which sequence. *Does not know* relays, files or clocks.
+*A message gets its sequence when it is about to leave*, and only after all before it are settled.
+*A draft* is a header signed ahead, while a batch is under way, for the sequence that follows if all
+goes well. It is used only if it still fits and is recent; otherwise it never leaves the process.
+*A message can be withdrawn* while no relay may have it or any message after it. Those are signed
+again, so it leaves no hole.
+*A message that is not stored* stays recorded until it has been *returned* to the application.
+*A message larger than all that were stored* ends its batch: if its size is refused, nothing is
+stored above it.
+*Records* wait together as one *run*, which is cut into packs when a batch is about to leave. A pack
+that is refused for its size is cut again, since relays do not announce all their limits.
+*A message that cannot be signed*, because no quota covers it, is refused here and uses no sequence.
+*Bounds*: the caller bounds `SigningQueue.add` by ``len`` and ``size_bytes``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+
+from luxrelay.bus import Code, MsgHeader, VerdictKind
+from luxrelay.bus._pack import PACK_BYTES_MAX, Row, packs, rows_of
+from luxrelay.bus.answers import Head
+from luxrelay.bus.constants import MIN_HEADER_BYTES
+from luxrelay.bus.verdict import Receipt
+from luxrelay.client._core.lanes.queued import QueuedMessage, row_bytes
+from luxrelay.client.lane import LaneSigner
+from luxrelay.client.values import Outgoing
+from luxrelay.errors import QuotaError
+
+AGED_MS: Final = 10_000
+"""From this age on, a refused timestamp is blamed on the delay in transit, not on the clock."""
+_DRAFT_AGE_MAX_MS: Final = 1000
+"""Age up to which a draft is sent; its timestamp is early by that much."""
+
+
+class _Draft(NamedTuple):
+    header: bytes
+    sidecar: bytes
+    seq: int
+    signed_ms: int
+
+
+class SigningQueue:
+    """The base of `PublishBacklog`, which describes the arguments."""
+
+    def __init__(self, signer: LaneSigner, reserve: Callable[[MsgHeader], bool]) -> None:
+        self.spent = 0
+        """The highest sequence that some relay may have, apart from those in ``signed``."""
+        self.signer = signer
+        self._reserve = reserve
+        self.signed: list[QueuedMessage] = []
+        """The messages that have a sequence, ascending."""
+        self.parked: list[QueuedMessage] = []
+        """Signed in an earlier run, and waiting for a relay that may have them; not in ``len``."""
+        self.failed: list[QueuedMessage] = []
+        """Refused or unknown, and not returned yet; not in ``len``."""
+        self.size_bytes = 0
+        """The bytes of all payloads."""
+        self._unsigned: deque[QueuedMessage] = deque()
+        self._drafts: deque[_Draft] = deque()
+        """For the first unsigned messages, in their order."""
+        self._ended: list[QueuedMessage] = []
+        self._largest = -1
+        """The size of the largest payload that was stored."""
+        self._packs = False
+        """Whether it has ever had records."""
+        self._pack_bytes_max = PACK_BYTES_MAX
+        self._head_ms = 0
+        self._spent_header = b""
+        self._header_bytes = MIN_HEADER_BYTES
+        """The size of the last header, as an estimate for the next."""
+
+    def __len__(self) -> int:
+        return len(self.signed) + len(self._unsigned)
+
+    def add(self, message: QueuedMessage) -> None:
+        """Queue a message."""
+        self._unsigned.append(message)
+        self.size_bytes += message.size_bytes
+
+    def add_records(self, rows: list[Row], number: int) -> None:
+        """Queue records, of which the first has this `QueuedMessage.number`."""
+        if not self._unsigned or self._unsigned[-1].run is None:
+            self._unsigned.append(QueuedMessage(b"", number=number, count=0, run=[]))
+        last, size = self._unsigned[-1], sum(map(row_bytes, rows))
+        assert last.run is not None
+        last.run += rows
+        last.count += len(rows)
+        last.size_bytes += size
+        self.size_bytes += size
+        self._packs = True
+
+    def count_records(self) -> int:
+        """Return ``len``, with each record for itself."""
+        return sum(each.count for each in (*self.signed, *self._unsigned))
+
+    def _cut(self, count_max: float = math.inf) -> None:
+        """Make packs of the runs, and of the packs that are too large, among the next messages."""
+        if not self._packs:
+            return
+        made: list[QueuedMessage] = []
+        while self._unsigned and len(made) < count_max:
+            whole = self._unsigned.popleft()
+            is_large = whole.count > 1 and whole.size_bytes > self._pack_bytes_max
+            if not (rows := whole.run or (rows_of(whole.payload) if is_large else None)):
+                made.append(whole)
+                continue
+            self.size_bytes -= whole.size_bytes
+            number = whole.number
+            for blob, count in packs(rows, self._pack_bytes_max):
+                made.append(
+                    QueuedMessage(blob, number=number, recorded=whole.recorded, count=count)
+                )
+                self.size_bytes += len(blob)
+                number += count if number else 0
+        self._unsigned.extendleft(reversed(made))
+
+    def withdraw(self, message: QueuedMessage) -> bool:
+        """Drop a message if it has no sequence; return whether it was dropped."""
+        if message not in self._unsigned:
+            return False
+        self._unsigned.remove(message)
+        self._drafts.clear()
+        self.size_bytes -= message.size_bytes
+        return True
+
+    def unsign_from(self, message: QueuedMessage) -> bool:
+        """Free the sequences of a signed message and the later ones, unless a relay may have one.
+
+        No request may be under way.
+        """
+        later = [each for each in self.signed if each.seq >= message.seq]
+        if message.seq <= self.spent or any(each.in_doubt or each.holders for each in later):
+            return False
+        for each in later:
+            digest = MsgHeader.decode(each.header).digest
+            self.signer._settle(Receipt(verdict=VerdictKind.IGNORE, digest=digest))  # noqa: SLF001
+        self._sign_again(later, message.seq)
+        self._drafts.clear()
+        return True
+
+    def unsign_aged(self, now_ms: int) -> None:
+        """Free the sequences of messages that have waited long for a busy relay, if none has them.
+
+        They might grow too old in its queue, and it would verify them only to refuse them.
+        """
+        if self.signed and now_ms - MsgHeader.decode(self.signed[0].header).timestamp > AGED_MS:
+            self.unsign_from(self.signed[0])
+
+    def follow(self, head: Head) -> None:
+        """Continue after the relay's head, or after the last signed message if that is higher."""
+        self._head_ms = head.latest_timestamp
+        self.spent = max(self.spent, head.latest_seq)
+        self._drafts.clear()  # the policy or the order of the queue may change with it
+        last = self.signer.next_seq - 1
+        # A message that waits for a new header keeps its sequence: the head may be its old one.
+        if not (self._unsigned and self._unsigned[0].seq == last + 1):
+            last = max(last, head.latest_seq)
+        self.signer.follow(last, head.latest_timestamp)
+
+    def forget_timestamps(self) -> None:
+        """Sign by the clock again, but not before a message that a relay may have."""
+        self._drafts.clear()
+        self.signer._restart_clock()  # noqa: SLF001
+        self.signer.follow(self.signer.next_seq - 1, max(self._head_ms, self._spent_ms()))
+
+    def _spent_ms(self) -> int:
+        return MsgHeader.decode(self._spent_header).timestamp if self._spent_header else 0
+
+    def fitting(self, count_max: int, bytes_max: int) -> tuple[int, int]:
+        """Return how many of the next messages fit, one at least, and about their size."""
+        count = size = 0
+        if not self.signed:
+            self._cut(count_max)
+        for message in islice(self.signed or self._unsigned, count_max):
+            own = self._header_bytes + message.size_bytes
+            if count and size + own > bytes_max:
+                break
+            count, size = count + 1, size + own
+        return max(count, 1), size
+
+    def batch(self, count_max: int, bytes_max: int, now_ms: int) -> list[QueuedMessage]:
+        """Return what to send next; its last message may go beyond ``bytes_max``."""
+        if not self.signed:
+            self._cut(count_max)
+            size = 0
+            while self._unsigned and len(self.signed) < count_max and size < bytes_max:
+                message = self._unsigned.popleft()
+                self.signed.append(message)
+                if self.spent >= self.signer.next_seq != message.seq:
+                    self.signer.next_seq = self.spent + 1
+                is_drafted = self._drafts and self._use_draft(message, now_ms)
+                if not is_drafted and not self._sign(message, now_ms):
+                    continue
+                self._header_bytes = len(message.header)
+                size += len(message.header) + message.size_bytes
+                if message.size_bytes > self._largest:
+                    break
+        for message in self.signed[:count_max]:
+            message.sendings += 1
+        return self.signed[:count_max]
+
+    def unsign(self) -> None:
+        """Discard the signatures of a lane's first batch, which no relay has stored."""
+        self.signer.next_seq = min((x.seq for x in self.signed), default=self.signer.next_seq)
+        for message in self.signed:
+            message.signed_as(b"", 0)
+        self._unsigned.extendleft(reversed(self.signed))
+        self.signed = []
+        self._drafts.clear()
+
+    def may_draft(self, drafts_max: int) -> bool:
+        """Return whether `draft` has anything to do; one that is dropped would use up a quota."""
+        if self._packs or self.signer._is_prepaid:  # noqa: SLF001  a run may still grow
+            return False
+        return len(self._drafts) < min(drafts_max, len(self._unsigned))
+
+    def draft(self, count: int, now_ms: int) -> None:
+        """Sign up to ``count`` further messages ahead."""
+        drafted, following = len(self._drafts), self.signer.next_seq
+        self.signer.next_seq = self._drafts[-1].seq + 1 if drafted else following
+        try:
+            for message in islice(self._unsigned, drafted, drafted + count):
+                seq = self.signer.next_seq
+                self._drafts.append(_Draft(*self._header(message, now_ms), seq, now_ms))
+        finally:
+            self.signer.next_seq = following
+
+    def outgoing(self, message: QueuedMessage) -> Outgoing:
+        """Return a signed message as a relay takes it."""
+        return Outgoing(
+            header=message.header,
+            blob=message.payload,
+            parent=self.signer.parent,
+            sidecar=message.sidecar,
+        )
+
+    def _refuse_unsigned(self, receipt: Receipt, size_min: int = 0) -> None:
+        self._cut()
+        waiting, self._unsigned = self._unsigned, deque()
+        self._drafts.clear()
+        for message in waiting:
+            if message.size_bytes < size_min:
+                self._unsigned.append(message)
+            else:
+                self.signed.append(message)
+                message.receipt = receipt
+                self._end(message, "refused")
+
+    def _sign_again(self, messages: Sequence[QueuedMessage], next_seq: int) -> None:
+        self.signed = [each for each in self.signed if each not in messages]
+        for message in messages:
+            message.recorded = True
+            message.refusals.clear()
+        self._unsigned.extendleft(reversed(messages))
+        self.signer.next_seq = next_seq
+
+    def drain(self) -> list[QueuedMessage]:
+        """Return the messages that have come to an outcome, once."""
+        ended, self._ended = self._ended, []
+        return ended
+
+    def limit_failed(self, count_max: int, bytes_max: int) -> None:
+        """Forget the oldest failed messages of this run, for an application that never asks."""
+        count, size = len(self.failed), sum(each.size_bytes for each in self.failed)
+        for message in [each for each in self.failed[:-1] if each.number]:
+            if count <= count_max and size <= bytes_max:
+                return
+            self.failed.remove(message)
+            count, size = count - 1, size - message.size_bytes
+
+    def unfinished(self) -> list[QueuedMessage]:
+        """Return every message that is neither stored nor returned, the oldest first."""
+        self._cut()
+        messages = (*self.failed, *self.parked, *self.signed, *self._unsigned)
+        return [each for each in messages if not each.returned]
+
+    def recorded(self) -> list[QueuedMessage]:
+        """Return those of `unfinished` that belong in the state: all that were ever signed."""
+        again = takewhile(lambda each: each.recorded, self._unsigned)
+        messages = (*self.failed, *self.parked, *self.signed, *again)
+        return [each for each in messages if not each.returned]
+
+    def _insert(self, messages: Sequence[QueuedMessage]) -> None:
+        self.signed = sorted((*self.signed, *messages), key=lambda each: each.seq)
+        self.size_bytes += sum(each.size_bytes for each in messages)
+
+    def _use_draft(self, message: QueuedMessage, now_ms: int) -> bool:
+        header, sidecar, seq, signed_ms = self._drafts.popleft()
+        if seq != self.signer.next_seq or not 0 <= now_ms - signed_ms <= _DRAFT_AGE_MAX_MS:
+            self._drafts.clear()  # the later ones would be older than the new header
+            return False
+        message.signed_as(header, seq, sidecar)
+        self.signer.next_seq += 1
+        return True
+
+    def _sign(self, message: QueuedMessage, now_ms: int) -> bool:
+        """Sign one of ``signed``; False if it was refused instead."""
+        seq = self.signer.next_seq
+        try:
+            header, sidecar = self._header(message, now_ms)
+        except QuotaError as error:
+            reason = f"{error.what.removesuffix(' (code 1007)')}: {error.where}"
+            message.receipt = Receipt(
+                verdict=VerdictKind.IGNORE, code=Code.FEE_TOO_LOW, reason=reason
+            )
+            self._end(message, "refused")
+            return False
+        message.signed_as(header, seq, sidecar)
+        return True
+
+    def _header(self, message: QueuedMessage, now_ms: int) -> tuple[bytes, bytes]:
+        """Sign for the next sequence; return the header and its sidecar."""
+        while True:
+            header, sidecar = self.signer._sign(  # noqa: SLF001
+                message.payload, now_ms, message.ciphertext, kzg=message.kzg
+            )
+            if self._reserve(header):
+                return header.encode(), sidecar
+            self.signer.next_seq, now_ms = header.seq, header.timestamp + 1
+
+    def _sign_in_place(self, message: QueuedMessage, now_ms: int) -> None:
+        following, self.signer.next_seq = self.signer.next_seq, message.seq
+        self._sign(message, now_ms)
+        self.signer.next_seq = following
+
+    def _end(self, message: QueuedMessage, outcome: str) -> None:
+        message.outcome = outcome
+        if outcome != "refused":
+            self.spent, self._spent_header = max(self.spent, message.seq), message.header
+        if outcome != "stored":
+            self.failed.append(message)
+        self.signed.remove(message)
+        self.size_bytes -= message.size_bytes
+        self._ended.append(message)
