@@ -1,7 +1,9 @@
 // The TypeScript client as the table drives it; vectors/lies/FORMAT.md has the lines it speaks.
 import { once } from "node:events";
 import { createInterface } from "node:readline";
+import { setImmediate } from "node:timers/promises";
 
+import { allow, now } from "./paced-clock.mjs";
 import { connect, LuxRelayError, RemoteError, SigningKey } from "../../clients/js/dist/index.js";
 import { Client, fileStore } from "../../clients/js/dist/node.js";
 
@@ -62,7 +64,11 @@ async function run(task, stop) {
 const stops = new Map();
 for await (const line of createInterface(process.stdin)) {
   const task = JSON.parse(line);
-  if (task.do === "stop") stops.get(task.id).abort();
+  if (task.do === "tick") {
+    for (let turn = 0; turn < task.turns; turn++) await setImmediate();
+    allow(task.seconds);
+    say(task, "tick", { now: now() / 1000 });
+  } else if (task.do === "stop") stops.get(task.id).abort();
   else void run(task, stops.set(task.id, new AbortController()).get(task.id).signal);
 }
 process.exit();

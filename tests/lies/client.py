@@ -7,6 +7,8 @@ import sys
 from functools import partial
 from pathlib import Path
 
+import paced_clock  # before a module takes the real one
+
 from luxrelay import AsyncClient, Last, SigningKey, connect
 from luxrelay.bus import SignatureScheme
 from luxrelay.client import SubscriberConfig
@@ -84,7 +86,12 @@ async def main():
     tasks = {}
     while line := await asyncio.to_thread(sys.stdin.readline):
         task = json.loads(line)
-        if task["do"] == "stop":
+        if task["do"] == "tick":
+            for _ in range(task["turns"]):
+                await asyncio.sleep(0)
+            paced_clock.allow(task["seconds"])
+            say(task, "tick", now=paced_clock.now())
+        elif task["do"] == "stop":
             tasks[task["id"]]["stop"].set()
         else:
             tasks[task["id"]] = task

@@ -1,16 +1,21 @@
-"""Runs cases side by side against a client program, each in its own topic at three relays."""
+"""Runs cases side by side against a client program, each in its own topic at three relays.
+
+A client leaves a relay that is silent for ``failover_s``, so on a busy machine it would leave
+honest ones. Its clock therefore advances only by ticks. A tick waits until each relay has answered
+a query, and the forwarders and the client have handled what was waiting. All waits use that clock.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import re
+import math
 import sys
 import time
 import urllib.request
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -35,8 +40,13 @@ PROGRAMS = {
 }
 PATIENCE, WATCHED = 30, 5
 """In units of ``failover_s``: for what is due, and for how long nothing wrong may happen."""
-_SLOWER = 3
-_INEXCUSABLE = re.compile("accepted|twice|out of order|crash")
+_IDLE = "/lies/0/idle"
+_TICK_S = 0.25
+_TURNS = 10
+"""Turns of each event loop in a tick; a request takes about so many."""
+_JOBS_AHEAD_MS = 25_000
+"""A worker seeks only recent jobs, by the wall clock, which ticks cannot stop. So jobs are dated
+nearly as late as relays allow, and their cases run last, when the others are mostly idle."""
 _SEEDS = {sender: sender.encode() * 32 for sender in "abz"}
 _KEYS = {x: SigningKey.from_seed(SignatureScheme.ED25519, seed) for x, seed in _SEEDS.items()}
 _WEB = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -61,6 +71,12 @@ class Relays:
             with _WEB.open(request, timeout=120) as answer:
                 receipts = json.load(answer)["receipts"]
             assert all(each["stored"] for each in receipts), receipts
+
+    def await_answers(self) -> None:
+        """Return once each relay has served a query, as it serves those of the clients."""
+        for address in self.addresses:
+            with RelayClient(address, token=self.token, timeout_s=120) as client:
+                list(client.messages(Query(namespace_id=topic_namespace(_IDLE))))
 
     def numbered(self, lane_id: bytes) -> Iterator[tuple[str, int]]:
         """Yield the payloads of a lane with their sequences, from the honest relays."""
@@ -88,7 +104,9 @@ def started(folder: Path) -> Iterator[Relays]:
         cluster.start(1, 2, 3)
         for port in (9642, 9662, 9682):  # clients would leave a relay that is still refilling
             wait_for(partial(_is_healthy, cluster.moved(f"127.0.0.1:{port}")), "a relay's health")
-        yield Relays(cluster)
+        relays = Relays(cluster)
+        relays.store(_IDLE, [_signed(_IDLE, "a1", time.time_ns() // 1_000_000)])
+        yield relays
     finally:
         cluster.close()
 
@@ -99,14 +117,42 @@ class Program:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
         self._listeners: dict[int, Callable[[Json], None]] = {}
-        self._reading = asyncio.create_task(self._read())
+        self.now = 0.0
+        """Seconds on the client's clock, as of the last tick."""
+        self._holds = 0
 
-    async def _read(self) -> None:
+    async def read(self) -> None:
         async for text in self._process.stdout:
             line = json.loads(text)
             self._listeners[line["id"]](line)
-        for listener in self._listeners.values():
-            listener({"type": "crash", "text": "the program has ended"})
+        raise RuntimeError("the client's program has ended")
+
+    async def pace(self, relays: Relays) -> None:
+        answers = asyncio.Queue()
+        self._listeners[0] = answers.put_nowait
+        while True:
+            await asyncio.gather(
+                asyncio.sleep(0.8 * _TICK_S), asyncio.to_thread(relays.await_answers)
+            )
+            for _ in range(_TURNS):
+                await asyncio.sleep(0)
+            if not self._holds:
+                self.send({"id": 0, "do": "tick", "seconds": _TICK_S, "turns": _TURNS})
+                self.now = (await asyncio.wait_for(answers.get(), 300))["now"]
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Stop the client's clock."""
+        self._holds += 1
+        try:
+            yield
+        finally:
+            self._holds -= 1
+
+    async def until(self, condition: Callable[[], object], seconds: float) -> None:
+        deadline = self.now + seconds
+        while not condition() and self.now < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
 
     def begin(self, task: Json, listener: Callable[[Json], None]) -> int:
         self._listeners[number := next(_NUMBERS)] = listener
@@ -118,14 +164,20 @@ class Program:
 
 
 @asynccontextmanager
-async def running(command: Sequence[str], log: Path) -> AsyncIterator[Program]:
+async def running(command: Sequence[str], log: Path, relays: Relays) -> AsyncIterator[Program]:
     with log.open("ab") as errors:
         pipe = asyncio.subprocess.PIPE
         process = await asyncio.create_subprocess_exec(
             *command, stdin=pipe, stdout=pipe, stderr=errors
         )
     try:
-        yield Program(process)
+        async with asyncio.TaskGroup() as group:
+            program = Program(process)
+            tasks = [group.create_task(each) for each in (program.read(), program.pace(relays))]
+            await program.until(lambda: program.now, math.inf)
+            yield program
+            for each in tasks:
+                each.cancel()
     finally:
         if process.returncode is None:
             process.kill()
@@ -143,7 +195,7 @@ class Trial:
     def __init__(self, case: Case, relays: Relays, program: Program, failover_s: float) -> None:
         self._case, self._relays, self._program = case, relays, program
         self._failover_s, self._number = failover_s, next(_NUMBERS)
-        self._topic, self._began_ms = f"/lies/{self._number}/room", time.time_ns() // 1_000_000
+        self._topic, self._signed_ms, self._ended = f"/lies/{self._number}/room", 0, True
         parent = topic_namespace(self._topic)
         self._lanes = {x: lane(parent, key.public_field) for x, key in _KEYS.items()}
         self._liar = Forwarder(int(relays.addresses[LIAR].rpartition(":")[2]))
@@ -174,7 +226,7 @@ class Trial:
                 await self._store(stored)
             if LAST in case.genuine:
                 await self._until(lambda: self.seen.of_type("live"))
-                await asyncio.sleep(2 * self._failover_s)
+                await self._until(lambda: False, 2)
             if case.listed != "afterwards":
                 await self._store([LAST] * (LAST in case.genuine))
                 return await self._watch()
@@ -183,25 +235,28 @@ class Trial:
             return await self._watch()
 
     async def _watch(self) -> None:
-        began = time.monotonic()
+        end = self._program.now + WATCHED * self._failover_s
         await self._until(lambda: not any(self.seen.lacks()) and not self._is_untold())
-        await self._until(lambda: time.monotonic() > began + WATCHED * self._failover_s)
+        await self._until(lambda: self._program.now > end)
 
-    async def _until(self, condition: Callable[[], object]) -> None:
-        """Wait for a condition, for the task's end, or for too long."""
-        deadline = time.monotonic() + PATIENCE * self._failover_s
-        while not (condition() or self._ended) and time.monotonic() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
+    async def _until(self, condition: Callable[[], object], periods: int = PATIENCE) -> None:
+        """Wait for a condition, for the task's end, or for so many times ``failover_s``."""
+        await self._program.until(lambda: condition() or self._ended, periods * self._failover_s)
 
     async def _store(self, names: Iterable[str]) -> None:
-        order = (*STORED, LAST)
-        messages = [
-            _signed(self._topic, name, self._began_ms + order.index(name))
-            for name in names
-            if name not in self._case.absent.split()
-        ]
-        if messages:
-            await asyncio.to_thread(self._relays.store, self._topic, messages)
+        def store() -> None:  # signed here, since relays refuse a message that has waited long
+            messages = [_signed(self._topic, name, self._next_ms()) for name in present]
+            self._relays.store(self._topic, messages)
+
+        if present := [name for name in names if name not in self._case.absent.split()]:
+            # A running client must not find one relay behind another for long.
+            with nullcontext() if self._ended else self._program.held():
+                await asyncio.to_thread(store)
+
+    def _next_ms(self) -> int:
+        now_ms = time.time_ns() // 1_000_000 + _JOBS_AHEAD_MS * (self._case.client == "work")
+        self._signed_ms = max(self._signed_ms + 1, now_ms)
+        return self._signed_ms
 
     def _lies(self) -> list[Lie]:
         seqs = defaultdict(list)
@@ -217,8 +272,8 @@ class Trial:
         """Return a validly signed message that the reader must not take."""
         topic = f"/lies/0/{self._number}" if kind.startswith("other-topic") else self._topic
         network = "other" if kind == "other-network" else ""
-        made = _signed(topic, "z1", self._began_ms + len(STORED), bound_network=network)
-        record = Record(1, made.parent, self._began_ms, 2 * self._began_ms, made.header, made.blob)
+        made = _signed(topic, "z1", now_ms := self._next_ms(), bound_network=network)
+        record = Record(1, made.parent, now_ms, 2 * now_ms, made.header, made.blob)
         if kind == "other-topic-as-this":
             return replace(record, parent=topic_namespace(self._topic))
         return record
@@ -290,26 +345,17 @@ class Trial:
 async def run(
     cases: Sequence[Case], relays: Relays, language: str, failover_s: float, at_once: int
 ) -> dict[str, str]:
-    """Return the cases that have failed, with the faults and what the client said.
-
-    On a busy machine so short a ``failover_s`` makes clients leave honest relays. So a case that
-    fails is run again with a longer one, unless its fault is one that no delay can excuse.
-    """
+    """Return the cases that have failed, with the faults and what the client said."""
     failed, turns = {}, asyncio.Semaphore(at_once)
 
     async def one(place: int, case: Case) -> None:
-        await asyncio.sleep(min(place, at_once) * 0.1)  # or the first ones would time out
-        for factor in (1, _SLOWER):
-            async with turns:
-                trial = Trial(case, relays, program, factor * failover_s)
-                faults = "; ".join(await trial.faults())
-            if not faults:
-                return
-            if factor == _SLOWER or _INEXCUSABLE.search(faults):
-                break
-            print(f"{language}: {case}: again, because it {faults}", flush=True)
-        failed[str(case)] = f"{faults}\n      said: {trial.seen.story()}"
+        await program.until(lambda: False, min(place, at_once) * 0.1)  # spreads the starts
+        async with turns:
+            trial = Trial(case, relays, program, failover_s)
+            if faults := "; ".join(await trial.faults()):
+                failed[str(case)] = f"{faults}\n      said: {trial.seen.story()}"
 
-    async with running(PROGRAMS[language], relays.folder / f"{language}.log") as program:
-        await asyncio.gather(*(one(*each) for each in enumerate(cases)))
+    async with running(PROGRAMS[language], relays.folder / f"{language}.log", relays) as program:
+        in_order = sorted(cases, key=lambda case: case.client == "work")
+        await asyncio.gather(*(one(*each) for each in enumerate(in_order)))
     return {str(case): failed[str(case)] for case in cases if str(case) in failed}
