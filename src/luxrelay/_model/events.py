@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from luxrelay._parsing.text import hex_repr
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.answers import Gap
 
@@ -18,6 +19,8 @@ class Live:
     not_carried: frozenset[NamespaceId] = frozenset()
     """Namespaces that the relay does not accept, so their messages may never arrive. The relay
     cannot tell such a namespace from a lane that has no messages yet."""
+
+    __repr__ = hex_repr
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +65,8 @@ class Withheld:
     """Inclusive; further messages and lanes may have been withheld too."""
     topic: str | None = None
 
+    __repr__ = hex_repr
+
 
 @dataclass(frozen=True, slots=True)
 class Progress:
@@ -90,6 +95,8 @@ class Beyond:
     file: str = field(default="", compare=False)
     """Set by a `Subscriber`: its position file, if it has one."""
 
+    __repr__ = hex_repr
+
 
 @dataclass(frozen=True, slots=True)
 class Refused:
@@ -102,6 +109,8 @@ class Refused:
     code: int
     """The verdict code."""
     reason: str
+
+    __repr__ = hex_repr
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +125,8 @@ class Waiting:
     first: int
     last: int
     """Inclusive."""
+
+    __repr__ = hex_repr
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +145,8 @@ class Displaced:
     """The digest of its header; ``GET /v1/displaced/{digest}`` returns it until it expires."""
     superseded_by: ContentId
     """The content id of the message that took its place."""
+
+    __repr__ = hex_repr
 
 
 Notice = Gap | Live | Dropped | Beyond | Refused | Waiting | Displaced

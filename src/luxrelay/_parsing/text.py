@@ -18,6 +18,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import fields
 from typing import Any, Final
 
 DEPTH_MAX: Final = 64
@@ -169,3 +170,17 @@ def _walk(value: Any, depth_max: int) -> None:
                 if isinstance(each, dict):
                     inner += each.values()
         level, depth = inner, depth + 1
+
+
+def hex_repr(event: Any) -> str:
+    """Return the ``repr`` of a dataclass, with its ids in hex as logs and commands show them."""
+
+    def shown(value: object) -> object:
+        if isinstance(value, Mapping):
+            return {shown(key): each for key, each in value.items()}
+        if isinstance(value, frozenset):
+            return frozenset(map(shown, value))
+        return value.hex() if isinstance(value, bytes) else value
+
+    members = (f"{x.name}={shown(getattr(event, x.name))!r}" for x in fields(event))
+    return f"{type(event).__name__}({', '.join(members)})"

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from luxrelay._deprecated import renamed_field
+from luxrelay._parsing.text import hex_repr
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus.constants import ZERO_HASH
 from luxrelay.bus.header import NamespaceId
@@ -162,6 +163,8 @@ class Gap:
     """No deleted message of the lane is dated later, Unix milliseconds; 0 if it is not known."""
     erased: bool = field(default=False, compare=False)
     """Beside the reason ``evicted``: an operator has erased them."""
+
+    __repr__ = hex_repr
 
     @property
     def expired(self) -> bool:

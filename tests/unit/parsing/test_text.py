@@ -15,6 +15,7 @@ from luxrelay._parsing.text import (
     json_text,
     parse_json,
 )
+from luxrelay.client import Gap, Live
 
 
 @pytest.mark.parametrize(
@@ -102,3 +103,10 @@ def test_json_for_people_keeps_what_it_escapes() -> None:
     shown = json_text(said, indent=1)
     assert all(line.isprintable() for line in shown.split("\n"))
     assert json.loads(shown) == said
+
+
+def test_a_printed_event_shows_its_ids_in_hex():
+    lane = bytes.fromhex("d8fe77")
+
+    assert repr(Gap(lane, 1, 2, "missing")).startswith("Gap(namespace_id='d8fe77', first=1, last=2")
+    assert repr(Live({lane: 3}, frozenset({lane}))).count("'d8fe77'") == 2
