@@ -123,6 +123,9 @@ class Forwarder:
         """Of ``http`` requests, ``socket``s, and the streams ``subscribe`` and ``join``."""
         self.published: list[Record] = []
         """All that was published through it."""
+        self.passing = asyncio.Event()
+        """While it is cleared, the relay's frames wait."""
+        self.passing.set()
         self._connections: set[asyncio.Task] = set()
 
     async def __aenter__(self) -> Forwarder:  # noqa: PYI034
@@ -367,6 +370,7 @@ class _Socket:
     async def _downwards(self) -> None:
         forwarder = self._forwarder
         async for frame in self._relay.frames():
+            await forwarder.passing.wait()
             if isinstance(frame, bytes):
                 frames = forwarder.streamed(_records(frame))
             elif isinstance(frame, str):

@@ -62,7 +62,7 @@ class Relays:
         self.addresses = [cluster.moved(f"127.0.0.1:{port}") for port in (9643, 9663, 9683)]
 
     def store(self, topic: str, messages: Sequence[Outgoing]) -> None:
-        """Give messages to each relay; the liar's is the last, so that it is never ahead."""
+        """Give messages to each relay; the liar's is the last."""
         headers = {"Authorization": f"Bearer {self.token}", "Luxrelay-Topic": topic}
         headers["Content-Type"] = "application/vnd.luxrelay.messages"
         body = b"".join(each.encode() for each in messages)
@@ -249,9 +249,12 @@ class Trial:
             self._relays.store(self._topic, messages)
 
         if present := [name for name in names if name not in self._case.absent.split()]:
-            # A running client must not find one relay behind another for long.
+            # A running client must not find an honest relay behind the liar, whose own relay may
+            # get the messages from a peer first.
+            self._liar.passing.clear()
             with nullcontext() if self._ended else self._program.held():
                 await asyncio.to_thread(store)
+            self._liar.passing.set()
 
     def _next_ms(self) -> int:
         now_ms = time.time_ns() // 1_000_000 + _JOBS_AHEAD_MS * (self._case.client == "work")
