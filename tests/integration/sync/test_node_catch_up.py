@@ -25,13 +25,13 @@ from luxrelay.node._blobs.fetching import FETCHING
 from luxrelay.node._catch_up.blobs import BlobCatchUp
 from luxrelay.node._catch_up.context import CatchUpContext, heads_max_of
 from luxrelay.node._catch_up.driver import CatchUpLoop
-from luxrelay.node._catch_up.linked_peers import LinkedPeers
+from luxrelay.node._catch_up.linked_peers import LATE_MS, LinkedPeers
 from luxrelay.node._catch_up.reconciler import Reconciler
 from luxrelay.node._catch_up.side import CatchUpSide
 from luxrelay.node._catch_up.sink import StoreSink
 from luxrelay.node._catch_up.state import CatchUpState
 from luxrelay.node._catch_up.sync_peers import SyncPeers
-from luxrelay.node._link.table import LATE_MS, LinkTable
+from luxrelay.node._link.table import LinkTable
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig, WhenFull
 from luxrelay.store._queues import Releasable
 from luxrelay.sync import RelaySyncClient, SyncClientConfig, SyncServerConfig, SyncStore

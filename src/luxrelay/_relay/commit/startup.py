@@ -12,8 +12,6 @@ again by themselves: while a request is held, they can neither withdraw it nor t
 *Pages and lists of heads pass*, because peers catch up by them. So relays that start together do
 not wait for each other.
 *Bounds*: ``sync.start_held_max`` callers, each for ``sync.start_hold_ms``.
-
-Source: decision J11.
 """
 
 from __future__ import annotations

@@ -20,6 +20,8 @@ from luxrelay.sync.rpc._readiness import is_peer
 from luxrelay.sync.rpc.stream_kinds import PREFIX
 
 AGAIN_MS: Final = 60_000
+LATE_MS: Final = 10_000
+"""A message that a link offers later than this was missed, and not merely slow."""
 
 
 class LinkedPeers:

@@ -16,7 +16,7 @@ from luxrelay._relay.log import field_log
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import LuxRelayError, SyncProtocolError
 from luxrelay.node._catch_up.context import CatchUpContext, log_name
-from luxrelay.node._link.table import LATE_MS
+from luxrelay.node._catch_up.linked_peers import LATE_MS
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.report import (
     PeerReport,

@@ -20,11 +20,12 @@ from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.gossip import PeerId
 from luxrelay.net.peer_streams import Obstacle
 from luxrelay.net.streams import RelayStream
+from luxrelay.node._catch_up.linked_peers import LATE_MS
 from luxrelay.node._link import wire
 from luxrelay.node._link.frames import Frame, FrameStream
 from luxrelay.node._link.parts import StreamParts
 from luxrelay.node._link.receiver import Receiver
-from luxrelay.node._link.table import LATE_MS, LinkTable, State
+from luxrelay.node._link.table import LinkTable, State
 from luxrelay.node._link.wire import Kind
 
 _FRAMES_AT_ONCE: Final = 256

@@ -20,8 +20,6 @@ from luxrelay.node._link.selection import Share
 _PART_S: Final = 60.0
 """How long a refill waits for the next part of a comparison under way. Nothing of a Noise message
 can be read before its last byte, and its 64 KiB take this long at about 1 kB/s."""
-LATE_MS: Final = 10_000
-"""An offered message that is older than this was missed, and not merely slow."""
 BRINGING_S: Final = 10.0
 """A link that has stored no missed message for this long is not bringing any."""
 

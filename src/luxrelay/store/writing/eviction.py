@@ -140,7 +140,7 @@ class Evictor:
         return self._slices.keys(layout.TIMES, layout.u64(start), layout.u64(cutoff_ms + 1))
 
     def released(self) -> Iterator[bytes]:
-        """Yield the keys of messages that waited for the archive and were read by it (J8)."""
+        """Yield the keys of messages that waited for the archive and were read by it."""
         for namespace in sorted(self._ledger.holding):
             watermark = self._ledger.watermark(self._ledger.states[namespace])
             end = layout.after(namespace)

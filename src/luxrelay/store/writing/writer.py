@@ -159,7 +159,7 @@ class StoreWriter:
         self._thinner = Thinner(ledger, config)
         self._empty_heads = EmptyHeads(database, ledger, config)
         self.evidence: deque[Equivocation] = deque(maxlen=config.equivocations_max)
-        """The newest equivocations (H17)."""
+        """The newest equivocations: two messages that one sender has signed for one slot."""
         self.recent = Recent()
         """The namespaces written last (`marks`)."""
         self.erasures = Erasures()
