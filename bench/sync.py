@@ -29,6 +29,7 @@ from typing import Any
 
 from rounds import median_round
 
+from luxrelay._mesh.catch_up.sink import StoreSink
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.commit.validate import StoreKnowledge, Validator, ValidatorConfig
@@ -44,7 +45,6 @@ from luxrelay.bus import (
     verify_header,
 )
 from luxrelay.bus.policy import default_policy
-from luxrelay.node._catch_up.sink import StoreSink
 from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.sync import (
     FairnessConfig,

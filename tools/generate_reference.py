@@ -15,7 +15,8 @@ from prometheus_client import Metric
 from luxrelay._api.service import GatewayStats
 from luxrelay._relay.commit.rates import LAYERS
 from luxrelay._relay.commit.verdict_counts import VerdictCounts
-from luxrelay._relay.mesh.latency import LatencyHistogram
+from luxrelay._relay.latency import LatencyHistogram
+from luxrelay._relay.rounds import Rounds
 from luxrelay._settings.field import settings_of
 from luxrelay._settings.load import REPEATED
 from luxrelay._settings.template import describe, toml_value
@@ -38,7 +39,6 @@ from luxrelay.net import DriverCounters, HostStats, NetStats
 from luxrelay.net._libp2p.swarm import SwarmCounters
 from luxrelay.net._libp2p.yamux import MuxCounters
 from luxrelay.net.guarded import Faults
-from luxrelay.node._lifecycle.rounds import Rounds
 from luxrelay.node._metrics.collector import NodeCollector, Sources
 from luxrelay.node.settings import KEYS, PROFILES
 from luxrelay.sim.faults import KINDS

@@ -28,6 +28,7 @@ from hostile_bytes import (
 from hostile_play import RECENT
 from libp2p.exceptions import BaseLibp2pError
 
+from luxrelay._cluster.replicas.wire import STORAGE, Answer, Ask, Copy
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._proto.rpc_pb2 import RPC
 from luxrelay._relay.groups.coordination.frames import MEMBERS
@@ -39,7 +40,6 @@ from luxrelay.gossip import topic_for_namespace
 from luxrelay.gossip._batch import sign_batch
 from luxrelay.gossip.envelope import MessageType, RelayMessage
 from luxrelay.net._blob_wire import BLOB_RANGES, BLOBS, BlobRequest, CommitmentKind
-from luxrelay.net._storage_wire import STORAGE, Answer, Ask, Copy
 from luxrelay.net.config import MESHSUB, NetConfig
 from luxrelay.net.exchange import PEERS
 from luxrelay.net.hello import HELLO, Hello

@@ -164,8 +164,10 @@ class Network:
             "node.node.Background": _NoRounds,
             "node.assembly.LoopSpread": lambda _driver: spread,
             "node.assembly.CommitFeed": _PausedFeed,
-            "node._catch_up.first.StartupBarrier": partial(StartupBarrier, clock=self.monotonic),
-            "node._catch_up.driver.run_catchup": _catch_up_without_retry,
+            "node._lifecycle.first_catch_up.StartupBarrier": partial(
+                StartupBarrier, clock=self.monotonic
+            ),
+            "_mesh.catch_up.driver.run_catchup": _catch_up_without_retry,
             "_api.grpc.subscriptions.BEAT_S": 10 * WAIT_S,  # the model sends the beats
             "_relay.subscriptions.late.LATE_MAX": LATE_MAX,
             "sync.rpc.workers.Workers.submit": lambda _, work: work() or True,

@@ -35,7 +35,7 @@ EXCUSED = {
     "_relay/commit/waiting_line.py: connections": "nothing is deleted from it",
     "store/_released.py: self._within(lane, seq, seq)": "no dict",
     "_relay/topics/hosted.py: kept": "a fresh copy",
-    "node/_catch_up/sink.py: reached": "nothing is deleted from it",
+    "_mesh/catch_up/sink.py: reached": "nothing is deleted from it",
     "_api/http/event_ids.py: self._entries": "small: event_id_lanes_max, and copied faster so",
     "_api/http/event_ids.py: self._timestamps": "small: event_id_lanes_max, and copied faster so",
     "_api/http/heartbeat.py: holders": "an OrderedDict in another",

@@ -1,5 +1,8 @@
 """The ways of messages into a store, without a node around them."""
 
+from luxrelay._mesh.gossip.announce import MeshAnnouncer
+from luxrelay._mesh.gossip.envelopes import GossipIngest
+from luxrelay._mesh.gossip.global_topics import GlobalTopics
 from luxrelay._relay.access.budgets import UserBudgets
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.commit.audience import Audience
@@ -11,10 +14,7 @@ from luxrelay._relay.commit.startup import StartupBarrier
 from luxrelay._relay.commit.validate import Validator
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.mesh.announce import MeshAnnouncer
-from luxrelay._relay.mesh.envelopes import GossipIngest
 from luxrelay._relay.topics.directory import TopicDirectory
-from luxrelay._relay.topics.global_topics import GlobalTopics
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay.bus import SigningKey
 from luxrelay.bus.constants import MAX_BLOB_BYTES

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._relay.access.revocations import Revocations
@@ -17,7 +17,6 @@ from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.history.archive_fallback import OlderMessages
 from luxrelay._relay.limits.load import PublishLoad
-from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.subscriptions.values import InOrder
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
@@ -26,6 +25,9 @@ from luxrelay.bus import SigningKey
 from luxrelay.gossip import PeerId
 from luxrelay.net import NetStats, RelayHost
 from luxrelay.store import RelayStore
+
+if TYPE_CHECKING:
+    from luxrelay._cluster.replicas.replicas import ReplicaCollector
 
 
 class BannedPeer(NamedTuple):

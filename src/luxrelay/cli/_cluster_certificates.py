@@ -11,10 +11,10 @@ from pathlib import Path
 from luxrelay.cli._cluster_changes import add_authority_key, add_folder, print_lines, writing
 from luxrelay.cli.arguments import SubParsers, add_command
 from luxrelay.cli.output import print_json
-from luxrelay.node._cluster import certificates
-from luxrelay.node._cluster.certificates import AUTHORITY_KEY_FILE, OLD_KEY_FILE, Holder
-from luxrelay.node._cluster.folder import ClusterMember, members_of, runs_in_containers
-from luxrelay.node._cluster.plan import AUTHORITY_FILE
+from luxrelay.node._deployment import certificates
+from luxrelay.node._deployment.certificates import AUTHORITY_KEY_FILE, OLD_KEY_FILE, Holder
+from luxrelay.node._deployment.folder import ClusterMember, members_of, runs_in_containers
+from luxrelay.node._deployment.plan import AUTHORITY_FILE
 
 
 def register(actions: SubParsers) -> None:

@@ -16,8 +16,8 @@ from luxrelay.cli.arguments import SubParsers, add_command, add_timeout, local_p
 from luxrelay.cli.output import print_json, printable
 from luxrelay.client.connection import RELAYS_MAX
 from luxrelay.errors import ConfigError, LuxRelayError, UsageError
-from luxrelay.node._cluster.certificates import AUTHORITY_KEY_FILE
-from luxrelay.node._cluster.folder import (
+from luxrelay.node._deployment.certificates import AUTHORITY_KEY_FILE
+from luxrelay.node._deployment.folder import (
     ClusterMember,
     add_member,
     members_of,
@@ -115,7 +115,7 @@ def _register_can_stop(actions: SubParsers) -> None:
 
 
 def _can_stop(arguments: argparse.Namespace) -> int:
-    from luxrelay.node._cluster.can_stop import can_stop  # noqa: PLC0415  the other actions need no gRPC
+    from luxrelay.node._deployment.can_stop import can_stop  # noqa: PLC0415  the other actions need no gRPC
 
     config = load_config(arguments.config, os.environ)
     deadline = Deadline(arguments.wait_s)

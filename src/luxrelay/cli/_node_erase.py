@@ -10,6 +10,8 @@ from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
+from luxrelay._cluster.erasure.book import OrderAuthority
+from luxrelay._cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
 from luxrelay._relay.clock import wall_ms
 from luxrelay.bus import MsgHeader, SigningKey, VerifyKey, sender_address, topic_namespace
 from luxrelay.bus._erasure import ORDERS_MAX, UNTIL_MAX_MS, Order, OrderScope, targets_of
@@ -23,8 +25,6 @@ from luxrelay.cli.output import print_json, printable, table
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.errors import BusArgumentError, KeyFormatError, UsageError
 from luxrelay.keyfile import decode_pem
-from luxrelay.node._erasure.book import OrderAuthority
-from luxrelay.node._erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.config import NodeConfig, load_config
 from luxrelay.node.folder import STORE_FOLDER, DataFolder, topic_names

@@ -12,11 +12,11 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
 
+from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.cli.archive_common import add_out, add_rules, rules_of, show
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
 from luxrelay.cli.output import ProgressDisplay, printable
 from luxrelay.errors import ArchiveError, UsageError
-from luxrelay.node._erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import RelayStore
 from luxrelay.store.config import tool_config

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from luxrelay import __version__
+from luxrelay._cluster.erasure.order_file import ERASE_KEY_FILE
 from luxrelay._model.groups import DEAD_LETTERS, GROUP_NAME, GROUP_NAME_RULE
 from luxrelay._os.files import make_folder, sync_folder, write_whole
 from luxrelay._relay.access.tokens import TOKENS_FILE, TokenFile
@@ -25,13 +26,14 @@ from luxrelay.cli.output import print_json, printable, table
 from luxrelay.client.connection import RELAYS_MAX
 from luxrelay.errors import ConfigError, UsageError
 from luxrelay.keyfile import create_key_file, read_key_file, read_or_create
-from luxrelay.node._cluster.authority import CERTIFICATE_DAYS
-from luxrelay.node._cluster.certificates import Holder, create
-from luxrelay.node._cluster.compose import compose_deployment, compose_relays
-from luxrelay.node._cluster.containers import DATA_DIR, Deployment
-from luxrelay.node._cluster.folder import grown_file
-from luxrelay.node._cluster.kubernetes import kubernetes_deployment, kubernetes_relays
-from luxrelay.node._cluster.plan import (
+from luxrelay.node._config.retention import bounds_text
+from luxrelay.node._deployment.authority import CERTIFICATE_DAYS
+from luxrelay.node._deployment.certificates import Holder, create
+from luxrelay.node._deployment.compose import compose_deployment, compose_relays
+from luxrelay.node._deployment.containers import DATA_DIR, Deployment
+from luxrelay.node._deployment.folder import grown_file
+from luxrelay.node._deployment.kubernetes import kubernetes_deployment, kubernetes_relays
+from luxrelay.node._deployment.plan import (
     APP_TOKEN_FILE,
     AUTHORITY_FILE,
     CONFIG_FILE,
@@ -42,8 +44,6 @@ from luxrelay.node._cluster.plan import (
     PlannedRelay,
     plan_relays,
 )
-from luxrelay.node._config.retention import bounds_text
-from luxrelay.node._erasure.order_file import ERASE_KEY_FILE
 from luxrelay.node.config import NodeConfig, load_config
 from luxrelay.node.folder import IDENTITY_FILE, peer_id_of
 

@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from luxrelay._cluster.erasure.order_file import ERASE_KEY_FILE
 from luxrelay._os.files import make_folder, write_whole
 from luxrelay._parsing.textfile import read_text
 from luxrelay._relay.access.tokens import TokenFile
@@ -26,7 +27,6 @@ from luxrelay.errors import GatewayError, LuxRelayError, UsageError
 from luxrelay.gate import is_loopback
 from luxrelay.keyfile import read_or_create
 from luxrelay.node._config.retention import A_DAY, bounds_text
-from luxrelay.node._erasure.order_file import ERASE_KEY_FILE
 from luxrelay.node.config import NodeConfig, load_config, unknown_variables
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.store._topic_rules import TopicRule, TopicRules

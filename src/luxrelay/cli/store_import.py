@@ -24,6 +24,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay._os.formats import check_version
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.textfile import chunks_of, read_lines
@@ -44,7 +45,6 @@ from luxrelay.cli._input import stdin_chunks
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.output import ProgressDisplay, print_json, printable
 from luxrelay.errors import InputError, LuxRelayError
-from luxrelay.node._erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.node.folder import STORE_FOLDER, complete_folder
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore
 from luxrelay.store.config import tool_config

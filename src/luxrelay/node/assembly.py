@@ -16,6 +16,24 @@ from functools import partial
 import trio
 
 from luxrelay._api.grpc.server import RelaySyncServer
+from luxrelay._cluster.erasure.eraser import Eraser
+from luxrelay._cluster.erasure.streams import ErasureStreams
+from luxrelay._cluster.link.backlog import WorkKind
+from luxrelay._cluster.link.links import PeerLinks
+from luxrelay._cluster.link.onward import OnwardGossip
+from luxrelay._cluster.peer_fitness import PeerFitness
+from luxrelay._cluster.policies import PolicyStreams, policy_problems
+from luxrelay._cluster.refill import StartupRefill
+from luxrelay._cluster.replicas.replicas import ReplicaCollector
+from luxrelay._cluster.revocations import RevocationStreams
+from luxrelay._mesh.catch_up.displaced import DisplacedSync
+from luxrelay._mesh.catch_up.gossip_blame import GossipBlame
+from luxrelay._mesh.catch_up.listed_peers import listed_peers
+from luxrelay._mesh.catch_up.peer_heads import PeerHeads
+from luxrelay._mesh.catch_up.side import CatchUpSide
+from luxrelay._mesh.catch_up.state import CatchUpState
+from luxrelay._mesh.gossip.announce import LoopSpread, Spread
+from luxrelay._mesh.gossip.envelopes import GossipIngest
 from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.clock import RelayClock, wall_ms
 from luxrelay._relay.commit.clients import ClientIngest
@@ -26,10 +44,8 @@ from luxrelay._relay.commit.tracing import Traces
 from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay._relay.limits.load import PublishLoad
-from luxrelay._relay.mesh.announce import LoopSpread, Spread
-from luxrelay._relay.mesh.envelopes import GossipIngest
 from luxrelay._relay.provider.checks import ProviderChecks
-from luxrelay._relay.replication.replicas import ReplicaCollector
+from luxrelay._relay.rounds import Rounds
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.wakeup import LoopWakeup
@@ -37,44 +53,26 @@ from luxrelay.bus import SigningKey
 from luxrelay.net import GossipDriver, RelayHost
 from luxrelay.net.bans import steady_ms
 from luxrelay.net.reconcile import ReconcileStreams
-from luxrelay.node._blobs.assembly import BlobSide, blob_side_of
-from luxrelay.node._catch_up.assembly import (
-    catch_up_context_of,
-    catch_up_of,
-    catch_up_state_of,
-    displaced_sync_of,
-    policy_streams_of,
-)
-from luxrelay.node._catch_up.displaced import DisplacedSync
-from luxrelay.node._catch_up.first import FirstCatchUp, startup_barrier_of
-from luxrelay.node._catch_up.gossip_blame import GossipBlame
-from luxrelay.node._catch_up.listed_peers import listed_peers
-from luxrelay.node._catch_up.peer_heads import PeerHeads
-from luxrelay.node._catch_up.policies import PolicyStreams, policy_problems
-from luxrelay.node._catch_up.refill import StartupRefill
-from luxrelay.node._catch_up.refill_assembly import refill_of
-from luxrelay.node._catch_up.revocations import RevocationStreams
-from luxrelay.node._catch_up.side import CatchUpSide
-from luxrelay.node._catch_up.state import CatchUpState
 from luxrelay.node._certificates.in_use import Certificates
-from luxrelay.node._erasure.assembly import erasure_of
-from luxrelay.node._erasure.eraser import Eraser
-from luxrelay.node._erasure.streams import ErasureStreams
 from luxrelay.node._health.assembly import health_parts_of, network_health_of, start_problems
 from luxrelay.node._health.disk import DiskWatch
 from luxrelay.node._health.displacements import Displacements
 from luxrelay.node._health.evictions import Evictions
 from luxrelay.node._health.lanes import lane_problems
 from luxrelay.node._health.network import NetworkHealth
-from luxrelay.node._health.peer_fitness import PeerFitness
 from luxrelay.node._health.problems import Health
 from luxrelay.node._health.provider import provider_problems
 from luxrelay.node._health.throttling import Throttling
-from luxrelay.node._lifecycle.rounds import Rounds
-from luxrelay.node._link.assembly import links_of
-from luxrelay.node._link.backlog import WorkKind
-from luxrelay.node._link.links import PeerLinks
-from luxrelay.node._link.onward import OnwardGossip
+from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp, startup_barrier_of
+from luxrelay.node._parts.blobs import BlobSide, blob_side_of
+from luxrelay.node._parts.catch_up import (
+    catch_up_context_of,
+    catch_up_of,
+    catch_up_state_of,
+    displaced_sync_of,
+    policy_streams_of,
+)
+from luxrelay.node._parts.erasure import erasure_of
 from luxrelay.node._parts.foundation import BaseParts, base_of
 from luxrelay.node._parts.gossip import driver_of, gossip_ingest_of
 from luxrelay.node._parts.ingest import (
@@ -83,7 +81,9 @@ from luxrelay.node._parts.ingest import (
     client_ingest_of,
     ingest_of,
 )
+from luxrelay.node._parts.link import links_of
 from luxrelay.node._parts.message_limits import MessageLimits, make_guards
+from luxrelay.node._parts.refill import refill_of
 from luxrelay.node._parts.replicas import replicas_of
 from luxrelay.node._parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
 from luxrelay.node.config import NodeConfig

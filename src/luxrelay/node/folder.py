@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
+from luxrelay._cluster.erasure.order_file import ORDERS_FILE, ORDERS_LOCK
 from luxrelay._os.files import make_folder, make_private, read_bounded, write_whole
 from luxrelay._parsing.text import parse_json
 from luxrelay._relay.access.lane_file import LANES_FILE
@@ -26,7 +27,6 @@ from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus._topic_names import TopicNames
 from luxrelay.errors import CATALOGUE, KeyFileError, NodeError
 from luxrelay.keyfile import create_key_file, read_or_create
-from luxrelay.node._erasure.order_file import ORDERS_FILE, ORDERS_LOCK
 from luxrelay.store.durability.folder import MARKER, holds_no_store
 
 IDENTITY_FILE: Final = "identity.pem"

@@ -42,6 +42,7 @@ from luxrelay._relay.clock import wall_ms
 from luxrelay._relay.commit.tracing import open_traces
 from luxrelay._relay.groups.registry import Groups
 from luxrelay._relay.limits.capacity import Capacity
+from luxrelay._relay.rounds import KINDS, Rounds, abandoned_on_cancel
 from luxrelay.bus import FeePayer, SigningKey, secp256k1
 from luxrelay.bus.hashes import keccak256
 from luxrelay.bus.prepaid import PrepaidPayer
@@ -57,7 +58,6 @@ from luxrelay.node._lifecycle.modules import Module, Modules, ModulesConfig
 from luxrelay.node._lifecycle.process import be_prompt, collector_switch
 from luxrelay.node._lifecycle.reload import changes_between
 from luxrelay.node._lifecycle.repair import accept_request, repair_if_requested
-from luxrelay.node._lifecycle.rounds import KINDS, Rounds, abandoned_on_cancel
 from luxrelay.node._lifecycle.shutdown import (
     ShutdownDeadline,
     hurry,

@@ -18,12 +18,12 @@ from luxrelay._model.fitness import Service
 from luxrelay._relay.commit.verdict_counts import PeerVerdicts
 from luxrelay._relay.fitness.assessment import Fitness, Problem
 from luxrelay._relay.fitness.rules import NOT_SERVING, RULES
+from luxrelay._relay.rounds import Rounds
 from luxrelay.bus import Code
 from luxrelay.gossip import PeerId, PeerStats
 from luxrelay.net import NetStats
 from luxrelay.net.addresses import peer_text
 from luxrelay.node._lifecycle.modules import DOWN, Modules
-from luxrelay.node._lifecycle.rounds import Rounds
 from luxrelay.node._metrics.collector import NodeMetrics, Sources, Standing
 from luxrelay.node._metrics.topics import TopicSources
 from luxrelay.node.assembly import Parts

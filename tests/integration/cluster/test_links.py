@@ -13,6 +13,7 @@ import trio
 from clusters import Cluster  # in tests/support
 
 from luxrelay import AsyncClient, Client, connect
+from luxrelay._cluster.link import calls, inbound, wire
 from luxrelay._relay.commit import queue as commit_queue
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
@@ -20,7 +21,6 @@ from luxrelay.client import PublisherConfig
 from luxrelay.errors import StoreError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.node import node as node_module
-from luxrelay.node._link import calls, inbound, wire
 from luxrelay.node.config import load_config
 
 pytestmark = pytest.mark.slow

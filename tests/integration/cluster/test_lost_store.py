@@ -8,11 +8,11 @@ from base64 import b64decode
 import pytest
 from relay_pages import get
 
+from luxrelay._mesh.catch_up.peer_heads import PeerHeads
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.errors import ClientRefusedError
-from luxrelay.node._catch_up.peer_heads import PeerHeads
 from luxrelay.store import RelayStore
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.testing.certificates import TestAuthority

@@ -10,7 +10,7 @@ from relay_pages import PARENT, fill, is_ready, messages, now_ms, problems, whol
 from luxrelay._relay.blobs.missing import SENDER_MAX
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
-from luxrelay.node._cluster.can_stop import can_stop
+from luxrelay.node._deployment.can_stop import can_stop
 from luxrelay.node.config import load_config
 from luxrelay.sync import PublishItem, RelaySyncClient
 

@@ -27,6 +27,9 @@ from luxrelay._api.http.dashboard.live import Dashboard
 from luxrelay._api.http.dashboard.state import DashboardSources
 from luxrelay._api.service import GatewayService
 from luxrelay._api.tls import gateway_tls_of
+from luxrelay._cluster.replicas.links import StorageLinks
+from luxrelay._cluster.replicas.replicas import ReplicaCollector
+from luxrelay._cluster.replicas.storage_signer import CopyIntake, StorageSigner
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._limits.peer_meter import PeerMeter
 from luxrelay._relay.access.budgets import UserBudgets
@@ -45,8 +48,6 @@ from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.work import WorkerPool
 from luxrelay._relay.parts import BannedPeer, PeerControl, RelayParts
 from luxrelay._relay.relay import Relay
-from luxrelay._relay.replication.replicas import ReplicaCollector
-from luxrelay._relay.replication.storage_signer import CopyIntake, StorageSigner
 from luxrelay._relay.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
 from luxrelay._relay.subscriptions.topic import TopicSubscriptions
 from luxrelay._relay.topics.directory import TopicDirectory
@@ -60,7 +61,6 @@ from luxrelay.net import NetConfig, NetStats, RelayHost
 from luxrelay.net._libp2p.swarm import SwarmCounters
 from luxrelay.net._libp2p.yamux import MuxCounters
 from luxrelay.net._stats import DriverCounters
-from luxrelay.net._storage_links import StorageLinks
 from luxrelay.net.addresses import peer_id_from_text, peer_text
 from luxrelay.net.bans import BanList
 from luxrelay.net.host import HostStats

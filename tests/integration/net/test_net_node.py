@@ -18,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from luxrelay._proto.rpc_pb2 import RPC, Message
 from luxrelay._relay.clock import wall_ms
 from luxrelay._relay.commit.tracing import Traces
+from luxrelay._relay.rounds import Rounds
 from luxrelay.bus import SignatureScheme, SigningKey, _ed25519, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner
@@ -38,7 +39,6 @@ from luxrelay.gossip.envelope import SIGNATURE_TAG
 from luxrelay.net.addresses import peer_text
 from luxrelay.net.blobs import BlobExchange
 from luxrelay.net.guarded import Faults
-from luxrelay.node._lifecycle.rounds import Rounds
 from luxrelay.node._parts.store import store_config_of
 from luxrelay.node.assembly import Parts, assemble
 from luxrelay.node.config import NodeConfig, parse_config

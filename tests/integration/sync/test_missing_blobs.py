@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from luxrelay._mesh.blobs.fetching import CALLERS_MAX, MissingBlobs
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay.bus import ACCEPTED, Code, NamespaceId, Verdict, sha3_commitment
 from luxrelay.bus.verdict import ignore
-from luxrelay.node._blobs.fetching import CALLERS_MAX, MissingBlobs
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.sync import WireMessage
 from luxrelay.sync.fetch import Blame, FetchConfig

@@ -23,7 +23,7 @@ from luxrelay.bus import topic_namespace
 from luxrelay.client import Query, RelayClient
 from luxrelay.errors import ClientRefusedError
 from luxrelay.keyfile import create_key_file
-from luxrelay.node._cluster.can_stop import can_stop
+from luxrelay.node._deployment.can_stop import can_stop
 from luxrelay.node.config import load_config
 from luxrelay.node.folder import PEERS_FILE
 from luxrelay.sync import WireMessage

@@ -10,7 +10,7 @@ import pytest
 
 from luxrelay.cli.main import main
 from luxrelay.errors import StoreError
-from luxrelay.node._cluster import can_stop
+from luxrelay.node._deployment import can_stop
 from luxrelay.node.config import load_config
 from luxrelay.node.folder import IDENTITY_FILE
 

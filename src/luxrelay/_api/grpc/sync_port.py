@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from luxrelay._api.grpc.loop_bridge import LoopBridge
+from luxrelay._cluster.replicas.replicas import ReplicaCollector
 from luxrelay._limits.cost import UNKNOWN, Payer
 from luxrelay._limits.metering import PAYER
 from luxrelay._relay.commit.batch import Batch
@@ -17,7 +18,6 @@ from luxrelay._relay.commit.request import PublishOutcome, PublishRequest, await
 from luxrelay._relay.commit.scheduler import QueueLimits
 from luxrelay._relay.limits.load import PublishLoad
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.errors import GatewayError

@@ -39,9 +39,9 @@ from luxrelay._http.connection import (
 from luxrelay._metrics import counter, gauge
 from luxrelay._relay.access.auth import client_key
 from luxrelay._relay.config import GatewayConfig
+from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.limits.refusals import RefusalLog
 from luxrelay._relay.log import field_log
-from luxrelay._relay.mesh.latency import LatencyHistogram
 from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.net.guarded import Faults
 

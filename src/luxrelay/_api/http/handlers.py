@@ -27,6 +27,7 @@ from luxrelay._api.http.problem import failure
 from luxrelay._api.http.replicas import answer_json, request_of_query
 from luxrelay._api.http.request_bodies import NewMessages, NewPolicy, batch_of_json
 from luxrelay._api.http.subscribe_request import topic_of_query
+from luxrelay._cluster.replicas.replicas import shortfall_error
 from luxrelay._model.fitness import Service
 from luxrelay._model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay._parsing.wire import to_hex
@@ -35,7 +36,6 @@ from luxrelay._relay.fitness.assessment import IMPAIRED, Fitness
 from luxrelay._relay.history.store_and_archive import Found
 from luxrelay._relay.queries import MessagePage, Policies, Queries, WithParent
 from luxrelay._relay.relay import Relay
-from luxrelay._relay.replication.replicas import shortfall_error
 from luxrelay.bus import Code, topic_namespace
 from luxrelay.bus.answers import Head
 from luxrelay.bus.policy_json import policy_to_json

@@ -31,13 +31,13 @@ from luxrelay._api.http.subscribe_request import (
     message_of_query,
 )
 from luxrelay._api.http.websocket import CROWDED, REFUSED, SocketOverError, WebSocket
+from luxrelay._cluster.replicas.replicas import shortfall_error
 from luxrelay._limits.cost import Price
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.commit.request import Decode
 from luxrelay._relay.groups.membership import Member
 from luxrelay._relay.relay import Relay
-from luxrelay._relay.replication.replicas import shortfall_error
 from luxrelay.errors import GatewayError, LuxRelayError
 
 SHORT_BYTES: Final = 4096

@@ -5,7 +5,7 @@ Theory of operation
 *Why*: a relay that starts behind its peers reports an old head, so a sender would sign the
 sequences after it a second time.
 *Opens* for good after a catch-up in which a peer answered, or at its deadline, because a relay
-whose peers are all away has to serve. ``node/_catch_up/first.py`` decides.
+whose peers are all away has to serve. ``node/_lifecycle/first_catch_up.py`` decides.
 *Callers are delayed*, so a client sees only a slow answer. Beyond the bounds, a caller is refused
 with the time that may be left. So is every publish of the multiplexed socket, whose clients ask
 again by themselves: while a request is held, they can neither withdraw it nor take another relay.

@@ -20,11 +20,11 @@ import trio
 from luxrelay._api.tls import GatewayTls, gateway_tls_of
 from luxrelay._metrics import gauge
 from luxrelay._parsing.textfile import read_utf8
+from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay.errors import LuxRelayError
 from luxrelay.node._certificates.validity import CertificateContents, ValidityPeriod, unfitness
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._health.problems import Problem
-from luxrelay.node._lifecycle.rounds import abandoned_on_cancel
 from luxrelay.node._parts.certificates import client_tls_of, server_tls_of
 from luxrelay.node.logs import log
 from luxrelay.sync.rpc.tls import PEM_BYTES_MAX, ClientTls, ServerTls

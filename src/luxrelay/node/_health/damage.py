@@ -9,9 +9,9 @@ from typing import Final
 import trio
 
 from luxrelay._relay.log import field_log
+from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay.errors import StoreError
 from luxrelay.node._health.problems import Problem
-from luxrelay.node._lifecycle.rounds import abandoned_on_cancel
 from luxrelay.store import RelayStore
 
 log = field_log(logging.getLogger("luxrelay.node._damage"))

@@ -17,16 +17,16 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.registry import Collector
 
 from luxrelay._api.service import GatewayStats
+from luxrelay._cluster.replicas.replicas import ReplicaCounters
+from luxrelay._cluster.replicas.storage_signer import SignerCounters
+from luxrelay._mesh.catch_up.state import CatchUpTotals
 from luxrelay._metrics import counter, gauge
 from luxrelay._relay.commit.verdict_counts import VerdictCounts
-from luxrelay._relay.mesh.latency import LatencyHistogram
+from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.provider.checks import ProviderChecks
-from luxrelay._relay.replication.replicas import ReplicaCounters
-from luxrelay._relay.replication.storage_signer import SignerCounters
 from luxrelay.bus import Code, NamespaceId, VerdictKind
 from luxrelay.net import NetStats
 from luxrelay.net.reconcile import ReconcileStreamCounters
-from luxrelay.node._catch_up.state import CatchUpTotals
 from luxrelay.node._certificates.in_use import CertificateStats
 from luxrelay.node._health.disk import DiskStats
 from luxrelay.node._health.network import MostRefused

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from luxrelay._relay.mesh.latency import LatencyHistogram
+from luxrelay._cluster.link.parts import StreamMetrics
+from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.topics.policy_store import PolicyMetrics
 from luxrelay.net._stats import BlobCounters
-from luxrelay.node._link.parts import StreamMetrics
 from luxrelay.node._metrics.families import (
     Families,
     counter_family,

@@ -8,7 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from luxrelay._cluster.link.table import LinkTable
 from luxrelay._limits.metering import SharedMeter
+from luxrelay._mesh.catch_up.listed_peers import listed_peers
 from luxrelay._relay.clock import RelayClock
 from luxrelay._relay.groups.reading import store_id
 from luxrelay._relay.limits.meters import Meters
@@ -23,11 +25,9 @@ from luxrelay.net import NetConfig, RelayHost
 from luxrelay.net._gossip_state import GossipState
 from luxrelay.net.bans import BanList, steady_ms
 from luxrelay.net.peer_clocks import PeerClocks
-from luxrelay.node._catch_up.known_peers import KnownPeers
-from luxrelay.node._catch_up.listed_peers import listed_peers
 from luxrelay.node._certificates.in_use import Certificates
+from luxrelay.node._lifecycle.known_peers import KnownPeers
 from luxrelay.node._lifecycle.repair import names_peers
-from luxrelay.node._link.table import LinkTable
 from luxrelay.node._parts.peering import (
     diversity_of,
     gossip_params_of,

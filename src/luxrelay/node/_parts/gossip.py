@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from functools import partial
 
+from luxrelay._mesh.catch_up.state import CatchUpState
+from luxrelay._mesh.gossip.envelopes import GossipIngest
+from luxrelay._mesh.gossip.global_topics import GlobalTopics
 from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.commit.receipts import ReceiptIssuer
 from luxrelay._relay.limits.threads import in_thread
-from luxrelay._relay.mesh.envelopes import GossipIngest
-from luxrelay._relay.topics.global_topics import GlobalTopics
 from luxrelay._relay.wakeup import LoopWakeup
 from luxrelay.net import GossipDriver
 from luxrelay.net.bans import steady_ms
-from luxrelay.node._catch_up.assembly import may_replace_gossip
-from luxrelay.node._catch_up.state import CatchUpState
+from luxrelay.node._parts.catch_up import may_replace_gossip
 from luxrelay.node._parts.foundation import BaseParts
 
 

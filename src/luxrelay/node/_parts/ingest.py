@@ -5,6 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from luxrelay._cluster.link.links import PeerLinks
+from luxrelay._mesh.catch_up.listed_peers import is_unlisted, listed_peers
+from luxrelay._mesh.catch_up.state import CatchUpState
+from luxrelay._mesh.gossip.announce import MeshAnnouncer, Spread
+from luxrelay._mesh.gossip.global_topics import GlobalTopics
 from luxrelay._relay.access.budgets import UserBudgets
 from luxrelay._relay.access.lane_file import LANES_FILE, UserLaneFile
 from luxrelay._relay.blobs.missing import WantedBlobs
@@ -20,15 +25,10 @@ from luxrelay._relay.commit.startup import POLICIES_UNKNOWN, StartupBarrier
 from luxrelay._relay.commit.tracing import Traces
 from luxrelay._relay.commit.validate import StoreKnowledge, Validator, ValidatorConfig
 from luxrelay._relay.fitness.monitor import FitnessMonitor
-from luxrelay._relay.mesh.announce import MeshAnnouncer, Spread
-from luxrelay._relay.topics.global_topics import GlobalTopics
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.kzg import load_kzg_setup
-from luxrelay.node._catch_up.first import FirstCatchUp
-from luxrelay.node._catch_up.listed_peers import is_unlisted, listed_peers
-from luxrelay.node._catch_up.state import CatchUpState
-from luxrelay.node._link.links import PeerLinks
+from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.message_limits import MessageLimits
 from luxrelay.node._parts.peering import (

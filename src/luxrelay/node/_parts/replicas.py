@@ -5,15 +5,15 @@ from __future__ import annotations
 import secrets
 from contextlib import suppress
 
+from luxrelay._cluster.replicas.links import StorageLinks
+from luxrelay._cluster.replicas.replicas import ReplicaCollector
+from luxrelay._cluster.replicas.storage_signer import CopyIntake, StorageSigner
+from luxrelay._cluster.replicas.wire import STORAGE
 from luxrelay._relay.commit.pipeline import Ingest
-from luxrelay._relay.replication.replicas import ReplicaCollector
-from luxrelay._relay.replication.storage_signer import CopyIntake, StorageSigner
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.errors import GatewayError
 from luxrelay.gossip import peer_id_of
-from luxrelay.net._storage_links import StorageLinks
-from luxrelay.net._storage_wire import STORAGE
 from luxrelay.net.addresses import parse_peer_address
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.subscription_config import headers_only_of

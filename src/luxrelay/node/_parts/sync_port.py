@@ -7,13 +7,13 @@ from typing import Final
 from luxrelay._api.grpc.server import RelaySyncServer
 from luxrelay._api.grpc.subscriptions import GrpcSubscriptions
 from luxrelay._api.grpc.sync_port import SyncPortPublisher
+from luxrelay._cluster.replicas.replicas import ReplicaCollector
 from luxrelay._model.fitness import Service
 from luxrelay._model.requests import SubscribeRequest
 from luxrelay._relay.commit.clients import ClientIngest
 from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.feed import CommitFeed
 from luxrelay._relay.limits.work import WorkerPool
-from luxrelay._relay.replication.replicas import ReplicaCollector
 from luxrelay._relay.subscriptions.sink import Sink
 from luxrelay._relay.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
 from luxrelay._relay.subscriptions.topic import TopicSubscriptions

@@ -14,6 +14,7 @@ from luxrelay import __version__
 from luxrelay._api.http.dashboard.live import Dashboard
 from luxrelay._api.http.dashboard.state import DashboardSources
 from luxrelay._api.service import GatewayService
+from luxrelay._mesh.catch_up.listed_peers import listed_peers
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay._relay.blocks.calls import BlockCalls
 from luxrelay._relay.blocks.finalized_file import FINALIZED_FILE
@@ -29,7 +30,6 @@ from luxrelay.errors import AddressError
 from luxrelay.gossip import NodeRole, PeerId
 from luxrelay.net import GossipDriver
 from luxrelay.net.addresses import peer_id_from_text, peer_text
-from luxrelay.node._catch_up.listed_peers import listed_peers
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._health.groups import group_problems
 from luxrelay.node._health.problems import Problem

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
+from luxrelay._cluster.replicas.wire import Answer, Ask, Copy, decode
 from luxrelay._parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._storage_proof import ProofTree
@@ -17,7 +18,6 @@ from luxrelay.bus._storage_receipt import (
     tally,
 )
 from luxrelay.errors import FrameError
-from luxrelay.net._storage_wire import Answer, Ask, Copy, decode
 from luxrelay.sync import WireMessage
 from luxrelay.testing.cases.case import Case, Json
 from luxrelay.testing.messages import NAMESPACE, message_line, signing_key

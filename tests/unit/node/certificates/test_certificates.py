@@ -17,7 +17,7 @@ from dated_certificates import redate  # in tests/support
 from luxrelay.cli.main import main
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._certificates.validity import DAY_MS, certificates_in, hosts_of, is_issuer
-from luxrelay.node._cluster.authority import Authority, Pem
+from luxrelay.node._deployment.authority import Authority, Pem
 from luxrelay.node.config import load_config
 
 HOME, KEY = Path("cluster/relay-1"), Path("cluster/ca.key")

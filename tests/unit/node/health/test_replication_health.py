@@ -6,10 +6,10 @@ import pytest
 
 from luxrelay._limits.cost import CostConfig
 from luxrelay._limits.peer_meter import PeerMeter, peer_payer
+from luxrelay._mesh.catch_up.behind import ReplicationLag
 from luxrelay._relay.commit.rates import NodeRates
 from luxrelay.bus.limits import LimitConfig, Rate
 from luxrelay.net.addresses import peer_text
-from luxrelay.node._health.behind import ReplicationLag
 from luxrelay.node._health.throttling import Throttling
 from luxrelay.sync.messages import SeqRange
 from luxrelay.sync.report import CatchUpProgress, CatchUpReport, PeerReport

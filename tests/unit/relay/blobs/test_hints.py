@@ -1,6 +1,6 @@
 """Hints: who has which blob, until when."""
 
-from luxrelay._relay.blobs.hints import HintCache
+from luxrelay._mesh.blobs.hints import HintCache
 from luxrelay.gossip import BlobAvailabilityHint
 
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from luxrelay._cluster.refill_steps import newest_timestamp
 from luxrelay._relay.commit.batch import Batch
 from luxrelay.bus import Code
 from luxrelay.gossip._peer_ids import peer_id_of
-from luxrelay.node._catch_up.refill_steps import newest_timestamp
 from luxrelay.store.reading.merge import LaneFrom
 from luxrelay.sync import PublishItem, WireMessage
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
+from luxrelay._mesh.gossip.copies import PASSED_ON, SecondCopies
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.rates import NodeRates
-from luxrelay._relay.mesh.copies import PASSED_ON, SecondCopies
 from luxrelay.bus import Code, SigningKey, VerdictKind
 from luxrelay.bus.limits import LimitConfig, Rate
 from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage, TopicKind, global_topic

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from luxrelay._mesh.gossip.global_topics import HINT_LIFE_MS
 from luxrelay._relay.commit.rates import NodeRates
-from luxrelay._relay.topics.global_topics import HINT_LIFE_MS
 from luxrelay.bus import Code, SigningKey, VerdictKind
 from luxrelay.bus.limits import LimitConfig, Rate
 from luxrelay.gossip import (

@@ -1,6 +1,6 @@
 """The latency histogram."""
 
-from luxrelay._relay.mesh.latency import BUCKETS_MS, LatencyHistogram
+from luxrelay._relay.latency import BUCKETS_MS, LatencyHistogram
 
 
 def test_counts_are_cumulative() -> None:

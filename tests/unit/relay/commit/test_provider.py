@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._relay.provider import held, lookups
+from luxrelay._mesh.gossip import held
+from luxrelay._relay.provider import lookups
 from luxrelay._relay.provider.checks import AwaitingProvider
 from luxrelay._relay.provider.config import ProviderConfig
 from luxrelay._relay.provider.lookups import Lookups, ProviderAnswer, Question

@@ -49,7 +49,7 @@ from luxrelay._api.http.websocket import (
     WebSocket,
 )
 from luxrelay._relay.access.auth import Scope
-from luxrelay._relay.mesh.latency import BUCKETS_MS
+from luxrelay._relay.latency import BUCKETS_MS
 from luxrelay._relay.relay import Relay
 from luxrelay.errors import LuxRelayError
 

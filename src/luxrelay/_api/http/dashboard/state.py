@@ -25,7 +25,7 @@ from luxrelay._parsing.wire import to_hex
 from luxrelay._relay.commit.verdict_counts import VerdictCounts
 from luxrelay._relay.feed import PREVIEW_BYTES, Preview
 from luxrelay._relay.groups.values import GroupStatus, is_visitor
-from luxrelay._relay.mesh.latency import LatencyHistogram
+from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.reports import peer_rows
 from luxrelay._relay.topics.hosted import HostedNamespace
 from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace

@@ -23,13 +23,13 @@ from luxrelay._api.http.problem import problem
 from luxrelay._api.http.replicas import answer_json, request_of_json
 from luxrelay._api.http.request_bodies import batch_of_json
 from luxrelay._api.http.stream_counters import StreamCounters
+from luxrelay._cluster.replicas.replicas import shortfall_error
 from luxrelay._limits.cost import Price
 from luxrelay._relay.access.auth import Caller
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.request import PublishOutcome, PublishRequest
 from luxrelay._relay.queries import LaneState
 from luxrelay._relay.relay import Relay
-from luxrelay._relay.replication.replicas import shortfall_error
 from luxrelay.bus._storage_receipt import ReplicatedAnswer
 from luxrelay.errors import GatewayError, LuxRelayError
 

@@ -1,0 +1,1 @@
+"""Replication between relays that list each other."""

@@ -1,0 +1,1 @@
+"""Erasure orders: kept, applied to the store, and exchanged with peers."""

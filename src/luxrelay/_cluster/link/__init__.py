@@ -1,0 +1,1 @@
+"""The link: one stream that brings a peer every commit."""

@@ -1,0 +1,221 @@
+"""`PeerCalls`: the frames of a link that are no commits, and their answers.
+
+Two are under way at a time, so the path is busy while the peer stores and answers the first.
+Together they are no larger than the peer answers promptly, so a commit never waits long behind
+them.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import compress
+from typing import Final
+
+import trio
+
+from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.backlog import PeerBacklog
+from luxrelay._cluster.link.frames import FrameStream
+from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.pushes import parts_of
+from luxrelay._cluster.link.window import LEAST_BYTES, AnswerWindow
+from luxrelay._cluster.link.wire import Disposition, Entry, Kind
+from luxrelay._relay.log import field_log
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.errors import StoreError
+from luxrelay.store import StoredMessage
+
+log = field_log(logging.getLogger("luxrelay.node._topic_stream"))
+
+ANSWER_S: Final = 120.0
+"""How long the peer may take to answer a frame that has been written."""
+TURN_S: Final = 2.0
+"""How long the messages of one offer are sent before the rest is offered again. The receiver takes
+them from no other peer meanwhile, and another may be much faster."""
+_UNDER_WAY_MAX: Final = 2
+"""The peer queues one frame behind the one that it handles; a third would block its commits."""
+
+
+@dataclass(slots=True)
+class _Call:
+    """A frame that has been sent."""
+
+    kind: Kind
+    size_bytes: int
+    window_bytes: int
+    """What was under way once it had left."""
+    entries: Sequence[Entry]
+    """The messages that it carries."""
+    at: float = field(default_factory=trio.current_time)
+    answer: bytes = b""
+    done: trio.Event = field(default_factory=trio.Event)
+
+    async def wait(self) -> bytes:
+        """Return the field of its answer; raises `trio.TooSlowError`."""
+        with trio.fail_after(ANSWER_S):
+            await self.done.wait()
+        return self.answer
+
+
+class PeerCalls:
+    """On the loop; its tasks take turns."""
+
+    def __init__(self, parts: StreamParts, stream: FrameStream, backlog: PeerBacklog) -> None:
+        self._parts, self._stream, self._backlog = parts, stream, backlog
+        self._turn = trio.Lock()
+        self._offering = trio.Lock()
+        """To the receiver, a further offer means that the last one's messages have been sent."""
+        self._under_way: deque[_Call] = deque()
+        self._offered_max = wire.ENTRIES_MAX
+        """Twice what the last turn could send; to list more would waste a slow link."""
+        self._window = AnswerWindow(_UNDER_WAY_MAX * wire.BATCH_BYTES)
+
+    @property
+    def entries_max(self) -> int:
+        """How many messages one frame offers now."""
+        return min(wire.ENTRIES_MAX, self._window.size_bytes // wire.ENTRY_BYTES)
+
+    def answered(self, fields: list[bytes]) -> None:
+        """Take the answer to the oldest frame under way; raises `FrameError`."""
+        if not self._under_way:
+            raise wire.malformed()
+        call = self._under_way.popleft()
+        call.answer = b"".join(fields)
+        if call.entries:
+            self._backlog.answered(call.entries, call.answer, time.monotonic())
+        # A small offer has mostly waited for another peer's turn to end.
+        if call.kind is not Kind.OFFER or call.size_bytes > LEAST_BYTES:
+            self._window.answered(call.window_bytes, trio.current_time() - call.at)
+        call.done.set()
+
+    async def call(self, kind: Kind, fields: Iterable[bytes] = ()) -> bytes:
+        """Send a frame, and return the field of its answer."""
+        return await (await self._begin(kind, wire.packed(fields))).wait()
+
+    async def send_packed(self, kind: Kind, entries: Sequence[Entry], packed: bytes) -> None:
+        """Send one frame of messages, and wait for the answer."""
+        await (await self._begin(kind, packed, entries)).wait()
+
+    async def _begin(self, kind: Kind, packed: bytes, entries: Sequence[Entry] = ()) -> _Call:
+        frame = wire.encode(kind) + packed
+        async with self._turn:
+            if len(self._under_way) == _UNDER_WAY_MAX:
+                await self._under_way[0].wait()
+            window_bytes = len(frame) + sum(each.size_bytes for each in self._under_way)
+            self._under_way.append(call := _Call(kind, len(frame), window_bytes, entries))
+            self._parts.metrics.frames += 1
+            self._parts.metrics.sent += len(entries)
+            await self._stream.send([frame])
+        return call
+
+    async def name(self, topics: Iterable[NamespaceId]) -> None:
+        """Repeat names before an offer: the peer may have dropped them, and judges by them."""
+        names = [name.encode() for name in map(self._parts.names.name_of, topics) if name]
+        for at in range(0, len(names), wire.NAMES_MAX):
+            await self.call(Kind.NAMES, names[at : at + wire.NAMES_MAX])
+
+    async def offer(self, kind: Kind, entries: Sequence[Entry]) -> set[Entry]:
+        """Send those of some messages that the peer wants; return those that it has refused."""
+        sent = list[_Call]()
+        while entries:
+            count = min(self._offered_max, self.entries_max)
+            part, entries = entries[:count], entries[count:]
+            async with self._offering:
+                answer = await self.call(Kind.OFFER, map(Entry.encode, part))
+                if len(answer) != len(part):
+                    raise wire.malformed()
+                wanted = list(compress(part, answer))
+                calls, left = await self._send(kind, wanted, until=time.monotonic() + TURN_S)
+            sent += calls
+            if left:
+                entries, self._offered_max = [*left, *entries], 2 * (len(wanted) - len(left))
+            elif len(part) == count:
+                self._offered_max = 2 * count
+        return await _refused(sent)
+
+    async def send_whole(self, entries: Iterable[Entry]) -> None:
+        """Send stored messages with their payloads, however large."""
+        calls, _ = await self._send(Kind.LIVE, entries, whole=True)
+        await _refused(calls)
+
+    async def _send(
+        self, kind: Kind, entries: Iterable[Entry], *, whole: bool = False, until: float = math.inf
+    ) -> tuple[list[_Call], list[Entry]]:
+        """Send stored messages; return their frames, and the messages left at ``until``.
+
+        The last frames are still unanswered, so the next offer follows them without a pause.
+        """
+        wanted = {each.content_id: each for each in entries}
+        found, calls = list[tuple[Entry, bytes]](), list[_Call]()
+        while (found or wanted) and not (calls and time.monotonic() >= until):
+            if not found:
+                found = await self._load(wanted, whole=whole)
+                continue
+            size_bytes = self._window.size_bytes // _UNDER_WAY_MAX
+            part = next(parts_of([packed for _, packed in found], size_bytes))
+            (framed, packed), found = zip(*found[part], strict=True), found[part.stop :]
+            calls.append(await self._begin(kind, b"".join(packed), framed))
+        return calls, [*(entry for entry, _ in found), *wanted.values()]
+
+    async def _load(
+        self, wanted: dict[ContentId, Entry], *, whole: bool
+    ) -> list[tuple[Entry, bytes]]:
+        """Call `_read` in a thread; if the store fails, leave all messages to a comparison."""
+        from_ms = min(each.timestamp for each in wanted.values())
+        try:
+            return await trio.to_thread.run_sync(partial(self._read, wanted, whole=whole))
+        except StoreError as error:
+            self.unreadable(from_ms, error)
+            wanted.clear()
+            return []
+
+    def _read(self, wanted: dict[ContentId, Entry], *, whole: bool) -> list[tuple[Entry, bytes]]:
+        """Return the first of some messages, and remove them and those that are gone."""
+        store, now_ms = self._parts.store, self._parts.clock_ms()
+        stored, gone = store.get_contents(list(wanted)[: store.config.ids_max], now_ms)
+        found = [(each, self._sidecar(each, now_ms), whole) for each in stored]
+        size_bytes = 0
+        for content_id in gone:
+            loser = store.losers.entry(content_id, now_ms)
+            if loser is not None and size_bytes >= wire.BATCH_BYTES:
+                continue  # the next call reads it
+            if loser is not None and (row := store.losers.read(loser)) is not None:
+                found.append((row.message, row.sidecar, True))  # no fetcher completes a loser
+                size_bytes += loser.size_bytes
+            else:
+                del wanted[content_id]
+        entries = [wanted.pop(message.header.content_id) for message, _, _ in found]
+        terms = self._backlog.terms({each.parent for each in entries}, time.monotonic())
+        packed = []
+        for entry, (message, sidecar, unlimited) in zip(entries, found, strict=True):
+            if (own := terms.get(entry.parent)) is not None:
+                if unlimited and own.payload_max:
+                    own = own._replace(payload_max=wire.FRAME_BYTES_MAX)
+                packed.append((entry, own.packed(message.header_bytes, message.blob, sidecar)))
+        return packed
+
+    def _sidecar(self, stored: StoredMessage, now_ms: int) -> bytes | None:
+        if stored.sidecar_len and (reference := stored.header.tfhe_sidecar) is not None:
+            return self._parts.store.get_blob(reference.commitment, now_ms)
+        return None
+
+    def unreadable(self, from_ms: int, error: StoreError) -> None:
+        """Report that the store cannot be read, and have a later comparison try again."""
+        words = "messages for a peer cannot be read"
+        log(logging.WARNING, words, peer=self._backlog.relay, error=str(error))
+        self._backlog.compare_again(from_ms, time.monotonic())
+
+
+async def _refused(calls: Iterable[_Call]) -> set[Entry]:
+    """Wait for the answers to frames of messages; return those that are refused for the moment."""
+    refused = set[Entry]()
+    for call in calls:
+        fates = zip(call.entries, await call.wait(), strict=False)
+        refused.update(entry for entry, fate in fates if fate == Disposition.AGAIN)
+    return refused

@@ -1,0 +1,86 @@
+"""`CommitSender`: sends each commit as one frame, and hands the answers to its claims."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import trio
+
+from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.backlog import PeerBacklog
+from luxrelay._cluster.link.calls import ANSWER_S
+from luxrelay._cluster.link.frames import FrameStream
+from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.pushes import Push
+from luxrelay._cluster.link.window import AnswerWindow
+from luxrelay._cluster.link.wire import Kind
+from luxrelay._relay.wakeup import LoopWakeup
+
+WINDOW_BYTES_MAX: Final = 2 * 1024 * 1024
+_CHECK_S: Final = ANSWER_S / 4
+
+
+class _Sent(NamedTuple):
+    push: Push
+    at: float
+    window_bytes: int
+    """What was under way once it had left."""
+
+
+class CommitSender:
+    """On the loop; ``due`` is signalled when the backlog has a push."""
+
+    def __init__(
+        self, parts: StreamParts, stream: FrameStream, backlog: PeerBacklog, due: LoopWakeup
+    ) -> None:
+        self._parts, self._stream, self._backlog, self._due = parts, stream, backlog, due
+        self._window = AnswerWindow(WINDOW_BYTES_MAX)
+        self._sent: deque[_Sent] = deque()
+        self._sent_bytes = 0
+        self._answered_at = -math.inf
+
+    async def run(self) -> None:
+        """Send until the stream fails or the peer stays silent, which raises."""
+        while True:
+            now = time.monotonic()
+            if self._sent and now - max(self._sent[0].at, self._answered_at) > ANSWER_S:
+                raise trio.TooSlowError
+            pushes = self._backlog.take_pushes(self._window.size_bytes - self._sent_bytes, now)
+            if not pushes:
+                await self._due.wait(_CHECK_S if self._sent else math.inf)
+                continue
+            for push in pushes:
+                self._sent_bytes += len(push.messages)
+                self._sent.append(_Sent(push, now, self._sent_bytes))
+                self._parts.metrics.sent += len(push.entries)
+            self._parts.metrics.frames += len(pushes)
+            self._parts.metrics.commits += len(pushes)
+            frames = [wire.encode(Kind.COMMIT, [x.claims_field]) + x.messages for x in pushes]
+            await self._stream.send(frames)
+
+    def answered(self, fields: Sequence[bytes]) -> None:
+        """Take the answer to the oldest frame; raises `FrameError`."""
+        fates, signed = wire.stored_of(fields)
+        if not self._sent:
+            raise wire.malformed()
+        push, now, backlog = self._sent[0].push, time.monotonic(), self._backlog
+        backlog.answered(push.entries, fates, now)
+        if self._sent_bytes >= self._window.size_bytes:
+            self._due.tell()
+        sent, self._answered_at = self._sent.popleft(), now
+        self._sent_bytes -= len(push.messages)
+        self._window.answered(sent.window_bytes, now - sent.at)
+        if not fates:
+            self._parts.shown(self._stream.peer, push.message_ids)
+        if push.claims is not None:
+            push.claims.answered(backlog.relay, signed)
+
+    def close(self) -> None:
+        """Keep what is unanswered for the next stream, and let its requests ask elsewhere."""
+        for push in self._backlog.detach([each.push for each in self._sent]):
+            if push.claims is not None:
+                push.claims.answered(self._backlog.relay, None)

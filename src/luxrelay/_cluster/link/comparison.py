@@ -1,0 +1,77 @@
+"""`Comparison`: finds and sends, in the order of time, the stored messages that a peer lacks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+import trio
+
+from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.backlog import PeerBacklog
+from luxrelay._cluster.link.calls import PeerCalls
+from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.wire import Entry, Kind
+from luxrelay.bus import NamespaceId
+from luxrelay.bus import constants as c
+from luxrelay.errors import StoreError
+
+_END: Final = c.MAX_U64.to_bytes(8, "big")
+"""A wrong clock may have dated messages in the future."""
+_PARTS: Final = 4
+_LISTED: Final = 64
+"""A range of so few messages is listed, not divided."""
+
+_Rows = Sequence[tuple[NamespaceId, bytes]]
+
+
+class Comparison:
+    """On the loop."""
+
+    def __init__(self, parts: StreamParts, calls: PeerCalls, backlog: PeerBacklog) -> None:
+        self._parts, self._calls, self._backlog = parts, calls, backlog
+
+    async def run(self, from_ms: int) -> bool:
+        """Send what the peer lacks from a timestamp on; False if the store cannot be read."""
+        if not self._backlog.selection:
+            return True
+        self._parts.metrics.comparisons += 1
+        after = from_ms.to_bytes(8, "big")
+        try:
+            while after != _END:
+                rows, last = await trio.to_thread.run_sync(self._page, after)
+                await self._compare(after, last, rows)
+                after = last
+        except StoreError as error:
+            self._calls.unreadable(int.from_bytes(after[:8], "big"), error)
+            return False
+        except BaseException:  # the next stream goes on from here
+            self._backlog.compare_again(int.from_bytes(after[:8], "big"), time.monotonic())
+            raise
+        return True
+
+    def _page(self, after: bytes) -> tuple[_Rows, bytes]:
+        """Return parent and key of the next messages that the peer wants, and where they end."""
+        parts = self._parts
+        rows, last = parts.store.timeline(after, _END, wire.ENTRIES_MAX, parts.clock_ms())
+        wanted = self._backlog.terms({parent for parent, _ in rows}, time.monotonic())
+        return [each for each in rows if each[0] in wanted], last
+
+    async def _compare(self, after: bytes, last: bytes, rows: _Rows) -> None:
+        if not rows:
+            return
+        calls, digest = self._calls, wire.digest(key for _, key in rows)
+        answer = await calls.call(Kind.COMPARE, [after, last, digest])
+        if answer.startswith(b"\x01"):
+            return
+        # On a slow link, to list what the peer mostly has would cost more than what it lacks.
+        if len(rows) > max(_LISTED, calls.entries_max // _PARTS) and int.from_bytes(answer[1:5]):
+            size = -(-len(rows) // _PARTS)
+            for at in range(0, len(rows), size):
+                end = rows[at + size - 1][1] if at + size < len(rows) else last
+                await self._compare(after, end, rows[at : at + size])
+                after = end
+        else:
+            await calls.name({parent for parent, _ in rows})
+            await calls.offer(Kind.HISTORY, [Entry.decode(x + key) for x, key in rows])

@@ -1,0 +1,42 @@
+"""`FrameStream`: the frames of one link on its stream, for several writing tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import trio
+
+from luxrelay._cluster.link import wire
+from luxrelay.net.streams import FrameCutError, FrameDecoder, RelayStream, encode_frame
+
+Frame = tuple[wire.Kind, list[bytes]]
+
+
+class FrameStream:
+    """On the loop; ``on_part`` is called when bytes have come that complete no frame."""
+
+    def __init__(self, stream: RelayStream, on_part: Callable[[], None] = lambda: None) -> None:
+        self.peer = stream.peer
+        self.linked = stream.protocol == wire.LINK
+        """False with a relay of the last release."""
+        self._stream = stream
+        self._on_part = on_part
+        self._decoder = FrameDecoder(wire.FRAME_BYTES_MAX)
+        self._writing = trio.Lock()
+
+    async def receive(self, count_max: int = 1) -> list[Frame]:
+        """Return the frames that have arrived, at least one; raises `FrameError` at the end."""
+        while not (frames := self._decoder.take(count_max)):
+            if self._decoder.unfinished:
+                self._on_part()
+            if not (data := await self._stream.receive_some(wire.BATCH_BYTES)):
+                raise FrameCutError("The stream has ended")
+            self._decoder.feed(data)
+        return list(map(wire.decode, frames))
+
+    async def send(self, frames: Iterable[bytes]) -> None:
+        """Write encoded frames together; raises `trio.BrokenResourceError`."""
+        data = b"".join(map(encode_frame, frames))
+        if self._writing.locked() or not self._stream.send_now(data):
+            async with self._writing:
+                await self._stream.send_all(data)

@@ -1,0 +1,202 @@
+"""`LinkReader`: keeps the subscription at one peer, and has a `Receiver` answer its frames.
+
+Commits are stored by the task that reads, so those that arrive meanwhile share the next write. All
+other frames have a task and a thread of their own, and never delay a commit.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import trio
+
+from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.frames import Frame, FrameStream
+from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.receiver import Receiver
+from luxrelay._cluster.link.table import LinkTable, State
+from luxrelay._cluster.link.wire import Kind
+from luxrelay._mesh.catch_up.linked_peers import LATE_MS
+from luxrelay._relay.limits.threads import in_thread
+from luxrelay._relay.wakeup import LoopWakeup
+from luxrelay.gossip import PeerId
+from luxrelay.net.peer_streams import Obstacle
+from luxrelay.net.streams import RelayStream
+
+_FRAMES_AT_ONCE: Final = 256
+_PROMISE_S: Final = 5.0
+_HOLD_S: Final = 20.0
+"""The longest wait of an offer for other peers; one of the last release does not take turns."""
+_LOOK_S: Final = 0.02
+
+
+@dataclass(slots=True)
+class SharedWork:
+    """What keeps the readers of all peers from fetching a message twice."""
+
+    turn: trio.Lock = field(default_factory=trio.Lock)
+    """One frame at a time, so that an offer is answered after the same message was stored."""
+    offers: trio.Lock = field(default_factory=trio.Lock)
+    """Offers are answered in the order of arrival, so that no peer keeps another waiting."""
+    promised: dict[PeerId, tuple[set[bytes], float]] = field(default_factory=dict)
+    """The entries that were last wanted of each peer, and until when they may come."""
+
+    def is_coming(self, peer: PeerId, entries: Sequence[bytes]) -> bool:
+        """Return whether another peer is about to send one of some offered messages."""
+        others = (each for other, each in self.promised.items() if other != peer)
+        return any(time.monotonic() < until and not x.isdisjoint(entries) for x, until in others)
+
+
+class LinkReader:
+    """On the loop; ``enter`` is called with each new state of the subscription."""
+
+    def __init__(
+        self,
+        parts: StreamParts,
+        table: LinkTable,
+        peer: PeerId,
+        shared: SharedWork,
+        enter: Callable[[State], None],
+    ) -> None:
+        self._parts, self._table, self._peer = parts, table, peer
+        self._link = table.inbound[peer]
+        self._shared, self._enter = shared, enter
+        self._cursor, self._reopened = b"", False
+        self._awaited = 0
+        """How many of the promised messages have not come."""
+        self.changed = LoopWakeup()
+        """Signal it when this relay's selection or its links have changed."""
+        self.has_policies = False
+        """Whether the peer has sent its operator's policies."""
+
+    async def talk(self, raw: RelayStream) -> Obstacle:
+        """Answer the peer's frames until the stream fails, which raises, or the peer refuses."""
+        link, stream = self._link, FrameStream(raw, self._note_part)
+        receiver = Receiver(self._parts, self._peer, linked=stream.linked)
+        calls, called = trio.open_memory_channel[Frame](1)
+        try:
+            async with trio.open_nursery() as nursery:
+                self._enter(State.COMPARING)
+                nursery.start_soon(self._subscribe, stream)
+                nursery.start_soon(self._answer_calls, stream, receiver, called)
+                await self._read(stream, receiver, calls)
+                nursery.cancel_scope.cancel()
+        finally:
+            link.working = link.linked = False
+            self._shared.promised.pop(self._peer, None)
+        return Obstacle.REFUSED
+
+    def store_reopened(self) -> None:
+        """Have the peer compare, because what was answered may have been lost; any thread."""
+        self._reopened = True
+        self.changed.tell()
+
+    def _note_part(self) -> None:
+        self._link.part_at = time.monotonic()
+
+    async def _subscribe(self, stream: FrameStream) -> None:
+        parts = self._parts
+        if self._reopened:
+            self._cursor, self._reopened = b"", False
+        if stream.linked:
+            await parts.exchange_policies(self._peer)  # messages may be bound to versions we lack
+        else:
+            patterns = map(str.encode, parts.own.patterns.patterns)
+            await stream.send([wire.encode(Kind.SUBSCRIBE, patterns)])
+        selection, peers = None, list[PeerId]()
+        while not self._reopened:
+            frames = []
+            if selection != parts.own.current:
+                selection = parts.own.current
+                frames.append(wire.encode(Kind.SUBSCRIBE, [self._cursor, *selection.encode()]))
+            if peers != (linked := [x for x, link in self._table.inbound.items() if link.linked]):
+                frames.append(wire.encode(Kind.PEERS, peers := linked))
+            if frames and stream.linked:
+                await stream.send(frames)
+            await self.changed.wait(math.inf)
+        raise trio.ClosedResourceError("the store was reopened")
+
+    async def _read(
+        self, stream: FrameStream, receiver: Receiver, calls: trio.MemorySendChannel[Frame]
+    ) -> None:
+        while True:
+            commits = []
+            for frame in await stream.receive(_FRAMES_AT_ONCE):
+                if frame[0] is Kind.REFUSED:
+                    return
+                if frame[0] is Kind.COMMIT:
+                    commits.append(frame[1])
+                else:
+                    await calls.send(frame)
+            self._link.part_at = -math.inf
+            if commits:
+                self._parts.metrics.hops += 1
+                await stream.send(await in_thread(partial(receiver.commit, commits)))
+
+    async def _answer_calls(
+        self, stream: FrameStream, receiver: Receiver, called: trio.MemoryReceiveChannel[Frame]
+    ) -> None:
+        link, last = self._link, None
+        async for kind, fields in called:
+            link.working = not link.compared and _is_of_comparison(kind, fields, last)
+            last = kind if link.working else last
+            stored = receiver.stored
+            answer = await self._answer(receiver, kind, fields)
+            await stream.send([wire.encode(Kind.ANSWER, [answer])])
+            if link.working:
+                link.working, link.worked_at = False, time.monotonic()
+            late = kind is Kind.HISTORY or self._parts.clock_ms() - receiver.oldest_ms > LATE_MS
+            # From the offer on, or a catch-up that began earlier would fetch each message first.
+            wanted = kind is Kind.OFFER and link.state is State.COMPARING and any(answer)
+            if wanted or (receiver.stored > stored and late):
+                link.note_brought(receiver.stored - stored)
+            self.has_policies |= kind not in {Kind.CURSOR, Kind.POLICY}  # it sends them first
+            if kind is Kind.CURSOR:
+                self._cursor, link.linked, link.epoch = fields[0], True, link.epoch + 1
+                self._enter(State.COMPARING)
+            elif kind is Kind.COMPARED:
+                link.compared, link.lacking, link.brought_at = True, receiver.lacking, -math.inf
+                link.epoch += 1
+                self._enter(State.LIVE)
+
+    async def _answer(self, receiver: Receiver, kind: Kind, fields: Sequence[bytes]) -> bytes:
+        shared, peer = self._shared, self._peer
+        if kind not in {Kind.LIVE, Kind.HISTORY, Kind.NAMES}:
+            shared.promised.pop(peer, None)
+        if kind is not Kind.OFFER:
+            return await self._answer_in_turn(receiver, kind, fields)
+        until = time.monotonic() + _HOLD_S
+        async with shared.offers:
+            while shared.is_coming(peer, fields) and time.monotonic() < until:  # noqa: ASYNC110
+                await trio.sleep(_LOOK_S)
+            return await self._answer_in_turn(receiver, kind, fields)
+
+    async def _answer_in_turn(
+        self, receiver: Receiver, kind: Kind, fields: Sequence[bytes]
+    ) -> bytes:
+        async with self._shared.turn:
+            answer = await trio.to_thread.run_sync(receiver.answer, kind, fields)
+            self._note_promise(kind, fields, answer)
+        return answer
+
+    def _note_promise(self, kind: Kind, fields: Sequence[bytes], answer: bytes) -> None:
+        promised, until = self._shared.promised, time.monotonic() + _PROMISE_S
+        if kind is Kind.OFFER:
+            self._awaited = sum(answer)
+            wanted = {each for each, wants in zip(fields, answer, strict=True) if wants}
+            promised[self._peer] = wanted, until
+        elif kind is not Kind.NAMES and self._peer in promised:
+            self._awaited -= len(fields) // 4
+            promised[self._peer] = promised[self._peer][0], until if self._awaited > 0 else 0.0
+
+
+def _is_of_comparison(kind: Kind, fields: Sequence[bytes], last: Kind | None) -> bool:
+    """Return whether a frame is progress; new traffic is none, or a refill might never end."""
+    if kind is Kind.NAMES:
+        return len(fields) == wire.NAMES_MAX
+    return kind in {Kind.COMPARE, Kind.HISTORY} or (kind is Kind.OFFER and last is Kind.COMPARE)

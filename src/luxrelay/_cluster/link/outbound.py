@@ -1,0 +1,116 @@
+"""`LinkServer`: serves the subscriptions of configured peers, and keeps their backlogs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import trio
+
+from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.backlog import PeerBacklog, WorkKind
+from luxrelay._cluster.link.frames import FrameStream
+from luxrelay._cluster.link.parts import StreamParts
+from luxrelay._cluster.link.selection import Selection
+from luxrelay._cluster.link.sender import LinkSender
+from luxrelay._cluster.link.table import LinkTable
+from luxrelay._cluster.link.wire import Kind
+from luxrelay._relay.commit.batch import Commit, Origin
+from luxrelay._relay.commit.claims import CommitClaims
+from luxrelay._relay.wakeup import LoopWakeup
+from luxrelay.gossip import PeerId
+from luxrelay.net.addresses import peer_text
+from luxrelay.net.peer_streams import InboundStreams, refuse
+from luxrelay.net.streams import RelayStream
+
+_SUBSCRIBE_S: Final = 30.0
+_CURSOR_BYTES: Final = 16
+
+
+class LinkServer:
+    """Create it on the loop; any thread may call `committed` and `changed`.
+
+    Args:
+        parts: The relay's.
+        table: Gets the backlogs.
+        direct: Called with a peer, and whether its link now replaces gossip.
+        random: Returns so many unpredictable bytes.
+
+    """
+
+    def __init__(
+        self,
+        parts: StreamParts,
+        table: LinkTable,
+        direct: Callable[[PeerId, bool], None],
+        random: Callable[[int], bytes],
+    ) -> None:
+        self._parts, self._table, self._direct, self._random = parts, table, direct, random
+        self._streams = InboundStreams()
+        self._turns = {peer: trio.Lock() for peer in table.inbound}
+        self._due = {peer: {kind: LoopWakeup() for kind in WorkKind} for peer in table.inbound}
+
+    def committed(self, commit: Commit, claims: CommitClaims | None) -> None:
+        """Pass on the messages that a commit has stored or displaced."""
+        if not (backlogs := self._table.backlogs):
+            return
+        batch, now, mark = commit.stored, time.monotonic(), self._parts.store.losers.mark
+        for backlog in backlogs.values():
+            if backlog.cursor:
+                fresh = commit.origin is not Origin.SYNC or batch.fresh
+            else:  # gossip brings it the other topics
+                by_pattern = any(map(self._parts.hosted.by_pattern, set(batch.parents)))
+                fresh = commit.origin is Origin.CLIENT and by_pattern
+            if batch:
+                backlog.add(batch, claims, now, fresh=fresh)
+            if backlog.cursor and backlog.displaced_mark != mark:
+                backlog.wake(WorkKind.COMPARE)
+
+    def changed(self, kind: WorkKind) -> None:
+        """Have every sender look for work that no commit has brought."""
+        for backlog in self._table.backlogs.values():
+            backlog.wake(kind)
+
+    async def serve(self, raw: RelayStream) -> None:
+        """Serve a peer's subscription, which replaces its earlier one."""
+        if (peer := raw.peer) not in self._table.inbound:
+            await refuse(raw, wire.encode(Kind.REFUSED))
+            return
+        with self._streams.serving(raw):
+            stream = FrameStream(raw)
+            with trio.fail_after(_SUBSCRIBE_S):
+                ((kind, fields),) = await stream.receive()
+            if kind is not Kind.SUBSCRIBE:
+                raise wire.malformed()
+            async with self._turns[peer]:  # the earlier stream first gives back what it had taken
+                backlog = self._backlog(stream, fields)
+                self._table.backlogs = {**self._table.backlogs, peer: backlog}
+                self._direct(peer, stream.linked)
+                try:
+                    await LinkSender(self._parts, stream, backlog, self._due[peer]).run()
+                finally:
+                    self._direct(peer, False)
+                    if not stream.linked:  # it cannot resume
+                        others = self._table.backlogs.items()
+                        self._table.backlogs = {k: v for k, v in others if k != peer}
+
+    def _backlog(self, stream: FrameStream, fields: Sequence[bytes]) -> PeerBacklog:
+        """Return the backlog from which a peer resumes, or a new one, which begins by comparing."""
+        parts, peer, cursor = self._parts, stream.peer, b""
+        if stream.linked:
+            selection, cursor = parts.own.of_peer(fields[1:]), self._random(_CURSOR_BYTES)
+            if (kept := self._table.backlogs.get(peer)) is not None and kept.cursor == fields[0]:
+                kept.select(selection, time.monotonic())
+                parts.metrics.resumed += 1
+                return kept
+        else:
+            selection = Selection(patterns=tuple(map(wire.text_of, fields)))
+        return PeerBacklog(
+            selection,
+            parts.names.name_of,
+            lambda kind: self._due[peer][kind].tell(),
+            peer=(peer, peer_text(peer)),
+            cursor=cursor,
+            unnamed_max=2 * parts.store.config.namespaces_max,
+        )

@@ -1,0 +1,93 @@
+"""`Push`: the messages of one commit as one peer gets them; no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from luxrelay._cluster.link import wire
+from luxrelay._cluster.link.wire import Entry
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.claims import CommitClaims
+from luxrelay.bus import MessageId, NamespaceId
+
+_COMMIT_BYTES_MAX: Final = wire.FRAME_BYTES_MAX // 2
+"""Leaves room for the claims."""
+
+
+class TopicFraming(NamedTuple):
+    """How the messages of a topic go to one peer."""
+
+    field: bytes
+    """See `wire.topic_field`."""
+    payload_max: int
+    """Larger payloads are left out."""
+
+    def packed(self, header: bytes, blob: bytes | None, sidecar: bytes | None) -> bytes:
+        """Return the fields of a message."""
+        blob, sidecar, most = blob or b"", sidecar or b"", self.payload_max
+        return wire.packed_message(
+            self.field,
+            header,
+            blob if len(blob) <= most else b"",
+            sidecar if len(sidecar) <= most else b"",
+        )
+
+
+class Push(NamedTuple):
+    """One frame, without its kind."""
+
+    at: float
+    """When it was committed."""
+    entries: Sequence[Entry]
+    message_ids: Sequence[MessageId]
+    messages: bytes
+    claims: CommitClaims | None = None
+    claims_field: bytes = b""
+
+
+def pushes_of(
+    batch: Batch, rows: Sequence[int], terms: Mapping[NamespaceId, TopicFraming], now: float
+) -> list[Push]:
+    """Return the frames for some rows of a commit; more than one only if they do not fit."""
+    headers, parents = batch.headers, batch.parents
+    packed = [
+        terms[parents[row]].packed(headers[row].encode(), batch.blobs[row], batch.sidecars[row])
+        for row in rows
+    ]
+    return [
+        Push(
+            now,
+            [Entry.of(parents[row], headers[row]) for row in rows[part]],
+            [headers[row].message_id for row in rows[part]],
+            b"".join(packed[part]),
+        )
+        for part in parts_of(packed, _COMMIT_BYTES_MAX)
+    ]
+
+
+def with_claims(push: Push, claims: CommitClaims, relay: str) -> Push:
+    """Return a push that asks its peer to sign for the claims whose messages it has all."""
+    places = {each.content_id: at for at, each in enumerate(push.entries)}
+    listed: list[list[int]] = []
+    for claim in claims.claims:
+        rows = [places[each] for each in claim.ids if each in places]
+        asked = len(rows) == len(claim.ids) and relay in claim.counted
+        listed.append(rows if asked else [])
+        if asked:
+            claim.awaited.add(relay)
+    statements = claims.statements
+    field = wire.claims_field(statements.seed, zip(statements.claims, listed, strict=True))
+    return push._replace(claims=claims, claims_field=field) if any(listed) else push
+
+
+def parts_of(packed: Sequence[bytes], size_bytes: int) -> Iterator[slice]:
+    """Yield the runs of messages that share a frame; a larger message has one of its own."""
+    first = used = 0
+    for at, each in enumerate(packed):
+        if at > first and (used + len(each) > size_bytes or at - first == wire.MESSAGES_MAX):
+            yield slice(first, at)
+            first, used = at, 0
+        used += len(each)
+    if packed:
+        yield slice(first, len(packed))

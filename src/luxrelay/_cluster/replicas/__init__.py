@@ -1,0 +1,1 @@
+"""Storage receipts for what is published with replicas."""

@@ -1,0 +1,1 @@
+"""A relay's part in the open network."""

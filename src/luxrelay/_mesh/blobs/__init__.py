@@ -1,0 +1,1 @@
+"""Fetches the payloads that did not come with their headers."""

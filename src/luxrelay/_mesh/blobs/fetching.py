@@ -1,0 +1,342 @@
+"""Fetches the blobs that stored headers lack, in periodic rounds and on request.
+
+A round starts the fetches that are due and returns. Each fetch continues independently for as long
+as bytes arrive, and stores its blob when it is complete.
+
+A blob is checked against its header, then validated and stored by `Ingest.history`. Only blobs of
+stored headers are requested, so a client cannot make this node search for one that does not exist.
+A reader's request fetches a blob as long as its header lives, also one that the store has deleted.
+
+Source: LP-6421 §5.2; 21-37, 21-38; decisions J7, P28.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from luxrelay._relay.blobs.missing import PAUSE_MIN_MS, WantedBlob, WantedBlobs
+from luxrelay._relay.latency import LatencyHistogram
+from luxrelay._relay.log import field_log
+from luxrelay.bus import Code, NamespaceId, Verdict
+from luxrelay.bus._kzg_blob import claims, has_proofs, proves, unverifiable, wire_len
+from luxrelay.bus.header import check_wire_blob
+from luxrelay.errors import KzgUnavailableError, LuxRelayError
+from luxrelay.store import RelayStore
+from luxrelay.sync import RelaySyncClient, WireMessage
+from luxrelay.sync.fetch import Blame, FetchConfig, UnderWay, WantedRange
+from luxrelay.sync.rpc.blob_driver import BlobFetcher, FetchStats, OtherSources, sha3_matches
+
+log = field_log(logging.getLogger("luxrelay.node.blobs"))
+
+ROUND_MAX: Final = 256
+"""Missing blobs that one round asks for."""
+UNDER_WAY_MAX: Final = 256
+"""The most missing blobs that are being fetched or waiting for a link."""
+FETCHING: Final = FetchConfig(absent_s=PAUSE_MIN_MS / 2000)
+"""The node's fetch settings; `absent_s` is short because `WantedBlobs` has its own backoff."""
+CALLERS_MAX: Final = 4
+"""Callers of `MissingBlobs.one` that may wait for peers at once; others get None."""
+UNKEPT_BYTES_MAX: Final = 16 * 1024 * 1024
+"""Fetched blobs that the store did not keep, held for the reader that asks again."""
+UNKEPT_MAX: Final = 1024
+
+
+@dataclass(slots=True)
+class _Fetch:
+    """A running fetch, which callers can wait for."""
+
+    over: threading.Event = field(default_factory=threading.Event)
+    blob: bytes | None = None
+    """The received blob, whether or not it was stored."""
+
+
+class MissingBlobs:
+    """The node's side of a `BlobFetcher`; any thread may call it.
+
+    Args:
+        clients: Relays to ask.
+        store: Where blobs are looked for first.
+        take: Validates and stores messages of one parent.
+        wanted: What stored headers lack.
+        clock_ms: Unix milliseconds.
+        order: Sorts addresses, best first; those that it omits are not asked.
+        blamed: Called when a peer has sent wrong data.
+        others: Further peers to ask.
+        latency: Called with how long each fetched blob took, milliseconds.
+        kept: Called with the commitment and length of each blob that was fetched and stored.
+        config: Bounds of the fetches.
+
+    """
+
+    def __init__(
+        self,
+        clients: Sequence[RelaySyncClient],
+        store: RelayStore,
+        take: Callable[[NamespaceId, Sequence[WireMessage]], Sequence[Verdict]],
+        wanted: WantedBlobs,
+        *,
+        clock_ms: Callable[[], int],
+        order: Callable[[Sequence[str]], Sequence[str]],
+        blamed: Callable[[Blame], None],
+        others: OtherSources | None = None,
+        kept: Callable[[bytes, int], None] = lambda commitment, length: None,  # noqa: ARG005
+        latency: LatencyHistogram | None = None,
+        config: FetchConfig = FETCHING,
+    ) -> None:
+        self._store = store
+        self._take = take
+        self._wanted = wanted
+        self._kept = kept
+        self._latency = latency
+        self._clock_ms = clock_ms
+        self._callers = threading.Semaphore(CALLERS_MAX)
+        self._changed = threading.Condition()
+        self._ends: dict[bytes, _Fetch] = {}
+        """The running fetches, by commitment."""
+        self._came = 0
+        self._unkept: OrderedDict[bytes, bytes] = OrderedDict()
+        self._fetcher = BlobFetcher(
+            clients,
+            self._stored_blob,
+            on_blame=blamed,
+            order=order,
+            matches=self._matches,
+            others=others,
+            config=config,
+        )
+        wanted.arrivals.subscribe(self._fetcher.have)
+
+    def round(self, stopping: threading.Event) -> int:
+        """Start fetching each missing blob that is due, without waiting.
+
+        A running fetch continues, and also asks the peers that have announced the blob since. Only
+        this round's blobs are looked up in the store, however long the list is.
+
+        Returns:
+            How many blobs were stored since the last round.
+
+        Raises:
+            StoreError: the store cannot be read.
+
+        """
+        left = min(ROUND_MAX, len(self._wanted), self._free_fetches())
+        for wanted in self._wanted.take(left, self._clock_ms()) if left > 0 else ():
+            if stopping.is_set():
+                break
+            if self._store.is_erased(wanted.header, wanted.parent):
+                content = wanted.header.content_id
+                self._wanted.arrived(wanted.commitment, content, sidecar=wanted.sidecar)
+                continue
+            if self._settled(wanted) or self._copied(wanted):
+                continue
+            if self._wanted.coming(wanted.commitment):
+                self._fetcher.heard(wanted.commitment)
+            else:
+                self._begin(wanted)
+        with self._changed:
+            came, self._came = self._came, 0
+        return came
+
+    def settle(self, stopping: threading.Event) -> int:
+        """Start the fetches that are due, and wait until all running ones have ended.
+
+        Returns:
+            How many blobs were stored since the last round.
+
+        Raises:
+            StoreError: the store cannot be read.
+
+        """
+        came = self.round(stopping)
+        while not stopping.is_set():
+            with self._changed:
+                while self._ends and not stopping.is_set():
+                    self._changed.wait(0.5)
+            more = self.round(stopping)
+            came += more
+            with self._changed:
+                if not (more or self._ends):
+                    break
+        return came
+
+    def one(self, commitment: bytes) -> bytes | None:
+        """Fetch, store and return a blob that a stored header lacks; None if that fails.
+
+        The blob is returned even if it does not fit into the store.
+
+        Raises:
+            StoreError: the store cannot be read or written.
+
+        """
+        now_ms = self._clock_ms()
+        wanted = self._wanted.due(commitment, now_ms)
+        if wanted is None and self._wanted.find(commitment) is None:
+            if (header := self._store._header_lacking(commitment, now_ms)) is None:  # noqa: SLF001
+                return None
+            if (unkept := self._unkept.get(commitment)) is not None:
+                return unkept
+            parent = self._store.head(header.namespace_id).parent
+            sidecar = header.blob_commitment != commitment
+            self._wanted.add(header, parent, sidecar=sidecar, requested_ms=now_ms)
+            wanted = self._wanted.due(commitment, now_ms)
+        if wanted is None and self._wanted.coming(commitment):
+            wanted = self._wanted.find(commitment)  # join the running fetch
+        if wanted is None or not self._callers.acquire(blocking=False):
+            return None
+        try:
+            fetch = self._begin(wanted)
+            if fetch is None:
+                return None
+            fetch.over.wait()
+            return self._stored_blob(commitment) if fetch.blob is None else fetch.blob
+        finally:
+            self._callers.release()
+
+    def under_way(self) -> list[UnderWay]:
+        """Return the blobs that are being asked for, the oldest first."""
+        return self._fetcher.under_way()
+
+    def stats(self) -> FetchStats:
+        """Return the fetch counters."""
+        return self._fetcher.stats()
+
+    def close(self) -> None:
+        """Stop fetching; waiting callers get None."""
+        self._wanted.arrivals.unsubscribe(self._fetcher.have)
+        self._fetcher.close()
+
+    def _free_fetches(self) -> int:
+        """Return how many more may be fetched at once."""
+        with self._changed:
+            return UNDER_WAY_MAX - len(self._ends)
+
+    def _begin(self, wanted: WantedBlob) -> _Fetch | None:
+        """Start or join a blob's fetch and return it; None if it cannot be started."""
+        if unverifiable(wanted.header) and not wanted.sidecar:
+            return None  # we could not tell whether it is the right one
+        commitment, length = wanted.commitment, wire_len(wanted.header)
+        with self._changed:
+            known = self._ends.get(commitment)
+            if known is None:
+                fetch = self._ends[commitment] = _Fetch()
+                self._wanted.begun(commitment)
+        if known is not None:
+            self._fetcher.joined()
+            return known
+        result = WantedRange.REFUSED
+        try:
+            result = self._fetcher.begin(
+                commitment,
+                self._wanted.largest if wanted.sidecar else length,
+                partial(self._ended, wanted, fetch, time.monotonic()),
+                exact=not wanted.sidecar,
+            )
+        finally:
+            if result is not WantedRange.ASKED:
+                self._over(commitment)
+        return fetch if result is WantedRange.ASKED else None
+
+    def _ended(self, wanted: WantedBlob, fetch: _Fetch, began: float, blob: bytes | None) -> None:
+        """Store the fetched blob, and wake its waiting callers."""
+        try:
+            kzg = has_proofs(wanted.header) and not wanted.sidecar
+            if blob is not None and kzg != claims(wanted.commitment, blob):
+                # The header names a commitment of the other kind, so no blob fits it.
+                content = wanted.header.content_id
+                self._wanted.arrived(wanted.commitment, content, sidecar=wanted.sidecar)
+            elif blob is not None:
+                fetch.blob = blob
+                if self._latency is not None:
+                    self._latency.observe(round(1000 * (time.monotonic() - began)))
+                self._keep([(wanted, blob)])
+                if wanted.requested and not self._settled(wanted):
+                    self._hold(wanted, blob)
+        except LuxRelayError as error:  # for example a full disk; it is fetched again
+            log(logging.ERROR, "cannot keep a fetched blob", error=str(error))
+        finally:
+            self._over(wanted.commitment)
+            self._wanted.tell()  # the next round starts another fetch and counts this one
+
+    def _hold(self, wanted: WantedBlob, blob: bytes) -> None:
+        """Keep a blob in memory: one from a dialled provider comes after its reader has left."""
+        with self._changed:
+            held = self._unkept
+            held[wanted.commitment] = blob
+            while len(held) > UNKEPT_MAX or sum(map(len, held.values())) > UNKEPT_BYTES_MAX:
+                held.popitem(last=False)
+        self._wanted.arrived(wanted.commitment, wanted.header.content_id, sidecar=wanted.sidecar)
+
+    def _over(self, commitment: bytes) -> None:
+        self._wanted.ended(commitment, self._clock_ms())
+        with self._changed:
+            fetch = self._ends.pop(commitment, None)
+            self._changed.notify_all()
+        if fetch is not None:
+            fetch.over.set()
+
+    def _keep(self, found: Sequence[tuple[WantedBlob, bytes]]) -> None:
+        for parent in dict.fromkeys(wanted.parent for wanted, _ in found):
+            some = [each for each in found if each[0].parent == parent]
+            verdicts = self._take(parent, [_message(*each) for each in some])
+            for (wanted, _), verdict in zip(some, verdicts, strict=True):
+                if wanted.sidecar and verdict.code is Code.SIDECAR_INVALID:
+                    # The bytes match the commitment but are invalid, so no valid sidecar exists.
+                    self._wanted.arrived(wanted.commitment, wanted.header.content_id, sidecar=True)
+                elif not (verdict.accepted or verdict.code is Code.DUPLICATE):
+                    log(
+                        logging.WARNING,
+                        "a fetched blob is not kept",
+                        commitment=wanted.commitment.hex(),
+                        code=verdict.code.name.lower(),
+                        reason=verdict.reason,
+                    )
+        stored = [(wanted, blob) for wanted, blob in found if self._settled(wanted)]
+        for wanted, blob in stored:
+            self._kept(wanted.commitment, len(blob) if wanted.sidecar else wanted.header.blob_len)
+        with self._changed:
+            self._came += len(stored)
+
+    def _settled(self, wanted: WantedBlob) -> bool:
+        """Return whether the message has its blob; if so, stop wanting it."""
+        content = wanted.header.content_id
+        if not self._store.has_payload(content, sidecar=wanted.sidecar):
+            return False
+        self._wanted.arrived(wanted.commitment, content, sidecar=wanted.sidecar)
+        return True
+
+    def _copied(self, wanted: WantedBlob) -> bool:
+        """Give a message another message's equal blob; return False if the store has none."""
+        blob = self._stored_blob(wanted.commitment)
+        if blob is None:
+            return False
+        if wanted.sidecar or check_wire_blob(wanted.header, blob).accepted:
+            self._keep([(wanted, blob)])
+        else:  # its header names another length: no peer has a blob that fits
+            self._wanted.arrived(wanted.commitment, wanted.header.content_id)
+        return True
+
+    def _stored_blob(self, commitment: bytes) -> bytes | None:
+        return self._store.get_blob(commitment, self._clock_ms())
+
+    def _matches(self, commitment: bytes, blob: bytes) -> bool:
+        # Bytes that match the commitment are not the peer's fault, whatever a header says of them.
+        if not claims(commitment, blob):
+            return sha3_matches(commitment, blob)
+        with suppress(KzgUnavailableError):  # nor is our installation; ingest then refuses them
+            return not self._wanted.is_kzg(commitment) or proves(commitment, blob)
+        return True
+
+
+def _message(wanted: WantedBlob, found: bytes) -> WireMessage:
+    header = wanted.header.encode()
+    if wanted.sidecar:
+        return WireMessage(header=header, blob=b"", sidecar=found)
+    return WireMessage(header=header, blob=found)

@@ -1,0 +1,116 @@
+"""Fetches from hinted providers the blobs that no connected peer has.
+
+A hint holds peer ids and no addresses, and anybody can sign one. So it only chooses among the peers
+that discovery could dial anyway (`luxrelay.net._temporary`), and only for a blob that a stored
+header lacks. A provider that delivers nothing costs one of `CONNECTIONS_MAX` slots for a few
+seconds, and is not tried again for `RETRY_S`.
+
+Source: LP-6420 §3.2; decisions G10, P28.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Final
+
+import trio
+
+from luxrelay._relay.blobs.missing import WantedBlobs
+from luxrelay._relay.rounds import abandoned_on_cancel
+from luxrelay.gossip import PeerId
+
+CONNECTIONS_MAX: Final = 2
+"""Providers that are dialled or connected at once."""
+TICK_S: Final = 1.0
+"""Seconds between two scans of the missing blobs; each starts at most one dial."""
+GRACE_S: Final = 5.0
+"""Seconds for which a blob may be missing first. A new one is usually on its way to a neighbour,
+and all relays would otherwise dial its publisher."""
+RETRY_S: Final = 30.0
+"""Seconds before a provider is dialled again."""
+CONNECTION_S: Final = 120.0
+"""Longest life of a connection, seconds, or a provider could keep its slot with a trickle."""
+_MISSES_MAX: Final = 3
+"""Blobs that a provider may fail to deliver on one connection."""
+_SAMPLE: Final = 256
+"""Missing blobs whose providers are looked up in one tick."""
+
+
+class ProviderFetcher:
+    """Dials hinted providers for missing blobs; it runs on the loop.
+
+    Args:
+        wanted: The missing blobs.
+        providers: Returns the peers that should have a blob.
+        may_connect: Returns whether a peer can be dialled now.
+        connect: Connects to a peer for the duration of a block; yields whether it could.
+        fetch: Fetches a missing blob from the connected peers; blocks.
+        rng: Chooses the provider.
+
+    """
+
+    def __init__(
+        self,
+        wanted: WantedBlobs,
+        *,
+        providers: Callable[[bytes], Sequence[PeerId]],
+        may_connect: Callable[[PeerId], bool],
+        connect: Callable[[PeerId], AbstractAsyncContextManager[bool]],
+        fetch: Callable[[bytes], object],
+        rng: random.Random,
+    ) -> None:
+        self._wanted = wanted
+        self._providers = providers
+        self._may_connect = may_connect
+        self._connect = connect
+        self._fetch = fetch
+        self._rng = rng
+        self._missing_since: dict[bytes, float] = {}
+        self._retry_at: dict[PeerId, float] = {}
+        """Bounded by time: a tick adds one entry at most."""
+
+    async def run(self) -> None:
+        """Dial providers until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await trio.sleep(TICK_S)
+                now = trio.current_time()
+                if len(nursery.child_tasks) < CONNECTIONS_MAX and (offers := self._offers(now)):
+                    # At random: a preference for the newest or the most hints would favour a liar.
+                    peer = self._rng.choice(list(offers))
+                    self._retry_at[peer] = now + CONNECTION_S + RETRY_S
+                    nursery.start_soon(self._fetch_from, peer, offers[peer])
+
+    def _offers(self, now: float) -> dict[PeerId, list[bytes]]:
+        """Return the overdue blobs by the providers that may be dialled now."""
+        self._retry_at = {peer: at for peer, at in self._retry_at.items() if at > now}
+        since = {each: self._missing_since.get(each, now) for each in self._wanted.sought()}
+        self._missing_since = since
+        late = [x for x, at in since.items() if now - at >= GRACE_S and not self._wanted.coming(x)]
+        offers: dict[PeerId, list[bytes]] = {}
+        for commitment in self._rng.sample(late, min(len(late), _SAMPLE)):
+            for peer in self._providers(commitment):
+                if peer not in self._retry_at:
+                    offers.setdefault(peer, []).append(commitment)
+        return {peer: blobs for peer, blobs in offers.items() if self._may_connect(peer)}
+
+    async def _fetch_from(self, peer: PeerId, commitments: list[bytes]) -> None:
+        misses = 0
+        with trio.move_on_after(CONNECTION_S):
+            async with self._connect(peer) as connected:
+                while connected and commitments and misses < _MISSES_MAX:
+                    misses += not await self._fetch_one(peer, commitments.pop())
+        self._retry_at[peer] = trio.current_time() + RETRY_S
+
+    async def _fetch_one(self, peer: PeerId, commitment: bytes) -> bool:
+        # Twice, since the first call returns at once if a round is just starting the same fetch.
+        for _ in range(2):
+            if self._wanted.hear(commitment, peer):
+                await abandoned_on_cancel(partial(self._fetch, commitment))
+            if self._wanted.find(commitment) is None:
+                return True
+            await trio.sleep(TICK_S)
+        return False

@@ -1,0 +1,1 @@
+"""Fetches from other relays what this one has missed."""

@@ -1,1 +1,0 @@
-"""Storage receipts: signing them, and collecting those of peers."""

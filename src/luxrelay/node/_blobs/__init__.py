@@ -1,1 +1,0 @@
-"""Announcing, serving and fetching the payloads that travel apart from their headers."""

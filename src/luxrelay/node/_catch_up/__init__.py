@@ -1,1 +1,0 @@
-"""Fetching from other relays what this one has missed."""

@@ -1,1 +1,0 @@
-"""Erasure at a relay: the file of orders, their effect on the store, and their way to peers."""

@@ -1,0 +1,33 @@
+"""Builds a relay's parts for erasure."""
+
+from __future__ import annotations
+
+from luxrelay._cluster.erasure.book import OrderAuthority, OrderBook
+from luxrelay._cluster.erasure.eraser import Eraser
+from luxrelay._cluster.erasure.order_file import ORDERS_FILE, OrderFile
+from luxrelay._cluster.erasure.streams import ErasureStreams
+from luxrelay._cluster.refill import StartupRefill
+from luxrelay._mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.feed import CommitFeed
+from luxrelay.bus import SignatureScheme
+from luxrelay.node._parts.foundation import BaseParts
+from luxrelay.node.folder import STORE_FOLDER
+from luxrelay.store.maintenance._in_place import damaged_copy
+
+
+def erasure_of(
+    base: BaseParts, feed: CommitFeed, refill: StartupRefill
+) -> tuple[Eraser, ErasureStreams]:
+    """Return what applies the orders, and what exchanges them."""
+    config = base.config
+    file = OrderFile(config.data_dir / ORDERS_FILE)
+    book = OrderBook(file, OrderAuthority.of(config), base.clock.now_ms)
+    damaged = damaged_copy((config.data_dir / STORE_FOLDER).resolve())
+    eraser = Eraser(base.store, book, damaged, feed.forget_previews)
+    peers = listed_peers(config)
+    # The id of a relay ends with its Ed25519 key.
+    relays = (*peers, base.host.peer_id)
+    base.store.eraser.name_relays(bytes([SignatureScheme.ED25519]) + x[-32:] for x in relays)
+    return eraser, ErasureStreams(
+        base.host, peers, base.store, eraser, refilled=lambda: refill.done, rng=base.rng
+    )

@@ -1,0 +1,67 @@
+"""Builds the links of a relay to its configured peers."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+
+from luxrelay._cluster.link.links import PeerLinks
+from luxrelay._cluster.link.onward import OnwardGossip
+from luxrelay._cluster.link.outbound import LinkServer
+from luxrelay._cluster.link.parts import OwnSelection, StreamParts
+from luxrelay._cluster.replicas.storage_signer import StorageSigner
+from luxrelay._mesh.gossip.envelopes import GossipIngest
+from luxrelay._relay.commit.batch import Batch
+from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.commit.receipts import ReceiptIssuer
+from luxrelay._relay.commit.startup import StartupBarrier
+from luxrelay.bus.answers import DisplacedLoss
+from luxrelay.gossip import NodeRole, PeerId
+from luxrelay.net import GossipDriver
+from luxrelay.node._parts.foundation import BaseParts
+from luxrelay.node._parts.subscription_config import headers_only_of
+
+
+def links_of(
+    base: BaseParts,
+    ingest: Ingest,
+    barrier: StartupBarrier,
+    *,
+    signer: StorageSigner,
+    receipts: ReceiptIssuer,
+    driver: GossipDriver,
+    gossip: GossipIngest,
+    onward: OnwardGossip,
+    take_losses: Callable[[Sequence[DisplacedLoss]], None],
+    exchange_policies: Callable[[PeerId], Awaitable[None]],
+) -> PeerLinks:
+    """Return both sides of the links; the host answers them from now on."""
+    config = base.config
+
+    def arrived(batch: Batch) -> None:
+        now_ms = base.clock.now_ms()
+        gossip.latency.observe_all([now_ms - each.timestamp for each in batch.headers])
+        onward.announce(batch, now_ms)
+
+    own = OwnSelection(
+        base.hosted,
+        headers_only_of(config),
+        others_whole=config.peering.role != NodeRole.VALIDATOR,
+        fetches=config.following.blob_streams,
+    )
+    parts = StreamParts(
+        store=base.store,
+        names=base.names,
+        hosted=base.hosted,
+        policies=base.policies.store,
+        ingest=ingest,
+        own=own,
+        clock_ms=base.clock.now_ms,
+        sign=signer.sign_claims,
+        arrived=arrived,
+        shown=receipts.cache.shown,
+        take_losses=take_losses,
+        exchange_policies=exchange_policies,
+    )
+    server = LinkServer(parts, base.links, driver.set_direct, secrets.token_bytes)
+    return PeerLinks(parts, base.host, base.links, server, barrier)
