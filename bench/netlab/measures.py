@@ -35,7 +35,7 @@ MEANINGS: Final[dict[str, str]] = {
     "recovery_s": "from the mark until every measured relay had every message",
     "ideal_s": "the lower bound: the time to send each byte once over each link",
     "recovery_ratio": "`recovery_s` / `ideal_s`",
-    "recovery_beside": "`recovery_s` divided by that of a relay next to the source",
+    "recovery_beside": "the time from start to recovery, over that of a relay next to the source",
     "contact_s": "from the mark until packets passed both ways with the changed address",
     "rejoined_s": "from the mark until every other relay exchanged packets with it",
     "rejoined_after_contact_s": "the difference of the two",
@@ -237,9 +237,11 @@ def _recovery(record: RunRecord, context: MeasureContext, relays: tuple[int, ...
     if recovery is not None and ideal:
         found["recovery_ratio"] = recovery / ideal
     beside = [record.whole_s[r] for r in context.beside if r in record.whole_s]
-    started = record.marks.get("beside")
+    started = record.starts.get("beside")
     if recovery is not None and beside and started is not None and max(beside) > started:
-        found["recovery_beside"] = recovery / (max(beside) - started)
+        # From the processes' starts: catching up begins before the mark, which is polled, and takes
+        # no longer than a subscriber's pause between two attempts to connect.
+        found["recovery_beside"] = (ends - counts_from) / (max(beside) - started)
     return found
 
 

@@ -170,9 +170,10 @@ def test_a_wrong_clock_is_told_by_health() -> None:
 
 
 def test_recovery_is_beside_that_over_loopback() -> None:
-    """The relay beside its source counts from its own start."""
+    """Each relay counts from the start of its process, not from its first answer."""
     made = record()
-    made.marks |= {"started": 10.0, "beside": 50.0}
+    made.starts |= {"started": 10.0, "beside": 50.0}
+    made.marks |= {"started": 24.0, "beside": 51.0}
     made.whole_s = {1: 25.0, 0: 30.0}
     plan = MeasurePlan(relays=(1,), since="started")
 
