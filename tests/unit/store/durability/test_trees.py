@@ -33,6 +33,7 @@ def folder(forge: Any, open_store: Opener, now: int, tmp_path: Path) -> Path:
     store = open_store()
     store.put_many([forge.message(seq) for seq in range(1, 6)], now)
     store.close()
+    open_store().close()  # the first opening with messages writes the index of dead letters
     return tmp_path / "store"
 
 
