@@ -1121,7 +1121,7 @@ Global___GroupExchange: _TypeAlias = GroupExchange  # noqa: Y015
 
 @_typing.final
 class DeletedMark(_message.Message):
-    """The latest arrival in a lane whose messages are all deleted, among the topics that share a key."""
+    """The latest arrival in a lane whose last message is deleted. A key may come with several lanes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

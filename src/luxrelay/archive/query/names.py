@@ -35,7 +35,6 @@ from luxrelay.archive.tables.delta import (
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder, writing
 from luxrelay.archive.tables.root import Root
 from luxrelay.bus import VerifyKey, sender_address, topic_namespace
-from luxrelay.bus._envelope import ATTRIBUTES_MAX
 from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.errors import ArchiveArgumentError, KeyFormatError
 
@@ -112,7 +111,6 @@ def _records_in_delta_rs(steps: int) -> str:
     return f"WITH {opened} {_RECORDS.format(**_IN_DELTA_RS, payload='m.payload', index='m.index')}"
 
 
-CHAT_IN_DELTA_RS: Final = _chat_in_delta_rs(ATTRIBUTES_MAX)
 _VIEWS_IN_DELTA_RS: Final = {"chat": _chat_in_delta_rs, "records": _records_in_delta_rs}
 """Each returns its view for messages with up to so many attributes."""
 
