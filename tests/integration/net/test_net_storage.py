@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -104,7 +105,8 @@ class Relay:
         def submit(done: Any) -> PublishRequest:
             wanted = ReplicaRequest(replicas=2, nonce=NONCE, timeout_ms=timeout_ms)
             wait = self.replicas.open(wanted, caller, user=user)
-            request = PublishRequest(lambda: items, done, Payer(UNKNOWN), 0, replicas=wait)
+            decode = partial(Batch.from_items, items)
+            request = PublishRequest(decode, done, Payer(UNKNOWN), 0, replicas=wait)
             batch = request.read()
             for header, blob in zip(batch.headers, batch.blobs, strict=True):
                 self.put(header, blob)
