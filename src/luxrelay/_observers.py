@@ -24,17 +24,20 @@ class Observers(Generic[*_Event]):
     def __init__(self) -> None:
         # An ordered set: each of thousands of waiting clients may come and go for one event.
         self._observers: dict[Callable[[*_Event], object], None] = {}
+        self._listed: tuple[Callable[[*_Event], object], ...] | None = ()
+        """The same for `notify`; None after a change."""
         self._lock = threading.Lock()
 
     def subscribe(self, observer: Callable[[*_Event], object]) -> None:
         """Call ``observer`` for every event from now on."""
         with self._lock:
-            self._observers[observer] = None
+            self._observers[observer] = self._listed = None
 
     def unsubscribe(self, observer: Callable[[*_Event], object]) -> None:
         """Stop calling ``observer``, if it is subscribed."""
         with self._lock:
             self._observers.pop(observer, None)
+            self._listed = None
 
     @contextmanager
     def subscribed(self, observer: Callable[[*_Event], object]) -> Iterator[None]:
@@ -47,7 +50,8 @@ class Observers(Generic[*_Event]):
 
     def notify(self, *event: *_Event) -> None:
         """Report an event; only the part that owns this object does."""
-        with self._lock:
-            observers = tuple(self._observers)
+        if (observers := self._listed) is None:
+            with self._lock:
+                observers = self._listed = tuple(self._observers)
         for observer in observers:
             observer(*event)

@@ -80,8 +80,8 @@ class Price(IntEnum):
     """Checking and hashing a topic's name or a lane's id that a frame gives."""
     CONNECTION = 1_000
     """Accepting and closing a connection; for gRPC, including its greeting."""
-    HANDSHAKE = 1_500
-    """A TLS handshake, in addition to the connection."""
+    HANDSHAKE = 3_000
+    """A TLS handshake, in addition to the connection; it takes several turns on cold caches."""
     STREAMED = 100
     """A frame of a gRPC response stream, however small."""
     TURN = 200

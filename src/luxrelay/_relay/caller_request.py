@@ -18,7 +18,7 @@ from luxrelay.bus import NamespaceId, lane
 class CallerRequest(PublishRequest):
     """See `Relay.submit` for the arguments."""
 
-    __slots__ = ("_advance_us", "_caller", "_prepaid", "_rates")
+    __slots__ = ("_account", "_advance_us", "_caller", "_prepaid", "_rates")
 
     def __init__(
         self,
@@ -34,11 +34,11 @@ class CallerRequest(PublishRequest):
         metered = PAYER.get() is not None
         super().__init__(decode, done, payer_of(caller), size_bytes, caller.names, metered, hold)
         self._caller, self._rates, self._prepaid = caller, rates, prepaid
-        self._advance_us = 0.0
+        self._account, self._advance_us = rates.account(caller), 0.0
 
     def pay_in_advance(self) -> None:
         """Charge its bytes and its signatures; raises `GatewayError` if the caller is too fast."""
-        if not self._rates.prepaid_bytes(self._caller, self.size_bytes):
+        if not self._account.prepaid_bytes(self.size_bytes):
             self._rates.publish(self._caller, self.size_bytes, trio.current_time())
         # The operator pays afterwards: only an untrusted caller would send forgeries in bulk.
         if not (self._prepaid or self._caller.trusted):
@@ -62,7 +62,7 @@ class CallerRequest(PublishRequest):
         if not (self._prepaid or isinstance(outcome, Exception)):
             cost_us += price_of_refused(outcome)
         if cost_us != self._advance_us:
-            self._rates.account(self._caller).settle(cost_us - self._advance_us)
+            self._account.settle(cost_us - self._advance_us)
 
 
 def _topics_of(batch: Batch) -> Iterator[NamespaceId]:

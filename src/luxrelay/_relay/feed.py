@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Protocol
 
 from luxrelay._relay.commit.batch import Batch, Commit, Origin
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, MARKER
+from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.sync.report import ClaimedTail
 
@@ -31,6 +31,7 @@ RECENT_MAX: Final = 64
 """Messages remembered for the dashboard."""
 PREVIEW_BYTES: Final = 160
 """Bytes of a blob that are remembered with them, beside its envelope."""
+_KEPT_BYTES: Final = ENVELOPE_BYTES_MAX + PREVIEW_BYTES
 
 
 @dataclass(slots=True, kw_only=True)
@@ -104,8 +105,10 @@ class CommitFeed:
         self._lacking: dict[NamespaceId, CommitNotice] = {}
         self.expects = expects
         self._credit = credit
-        self._recent: deque[Preview] = deque(maxlen=RECENT_MAX)
-        """The newest stored messages, oldest first."""
+        self._recent = deque[tuple[MsgHeader, NamespaceId, int, bytes | None, Origin]](
+            maxlen=RECENT_MAX
+        )
+        """The newest stored messages, oldest first; `since` makes their previews."""
         self.stored_total = 0
         """Messages stored since the start."""
         self.turns = 0
@@ -120,12 +123,21 @@ class CommitFeed:
             self._enqueue([replace(each, displaced=True) for each in notices])
         if commit.completed.headers:
             self._arrived(commit.completed, blob=True)
-        if count := len(commit.stored.headers):
-            newest = [_preview(commit, row) for row in range(count)[-RECENT_MAX:]]
+        if count := len((stored := commit.stored).headers):
             with self._lock:
                 self.stored_total += count
-                self._recent.extend(newest)
-            self._arrived(commit.stored)
+                for row in range(max(0, count - RECENT_MAX), count):
+                    start = (blob := stored.blobs[row]) and blob[:_KEPT_BYTES]
+                    self._recent.append(
+                        (
+                            stored.headers[row],
+                            stored.parents[row],
+                            commit.at_ms,
+                            start,
+                            commit.origin,
+                        )
+                    )
+            self._arrived(stored)
 
     def lost(self, losses: Sequence[DisplacedLoss]) -> None:
         """Wake the listeners of lanes whose displaced messages a peer has dropped; any thread."""
@@ -216,7 +228,11 @@ class CommitFeed:
         """Return the number of stored messages, and the newest ones after the first ``seen``."""
         with self._lock:
             fresh = min(self.stored_total - seen, len(self._recent))
-            return self.stored_total, list(self._recent)[len(self._recent) - fresh :]
+            total, newest = self.stored_total, list(self._recent)[len(self._recent) - fresh :]
+        return total, [
+            Preview(header, parent, at_ms, blob and blob[: header.blob_len], origin)
+            for header, parent, at_ms, blob, origin in newest
+        ]
 
     @property
     def has_pending(self) -> bool:
@@ -285,11 +301,3 @@ def _notices(batch: Batch, *, blob: bool = False) -> list[CommitNotice]:
         )
         for header, parent, payload in zip(batch.headers, batch.parents, batch.blobs, strict=True)
     ]
-
-
-def _preview(commit: Commit, row: int) -> Preview:
-    header, blob = commit.stored.headers[row], commit.stored.blobs[row]
-    # An envelope is read only while somebody watches.
-    size = PREVIEW_BYTES + (ENVELOPE_BYTES_MAX if blob and blob.startswith(MARKER) else 0)
-    start = None if blob is None else blob[: min(size, header.blob_len)]
-    return Preview(header, commit.stored.parents[row], commit.at_ms, start, commit.origin)

@@ -173,6 +173,7 @@ class MsgHeader:
     _hash: bytes | None = field(default=None, init=False, repr=False, compare=False)
     _digest: Digest | None = field(default=None, init=False, repr=False, compare=False)
     _content: ContentId | None = field(default=None, init=False, repr=False, compare=False)
+    _slot: MessageId | None = field(default=None, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Refuse what the layout cannot hold."""
@@ -313,7 +314,10 @@ class MsgHeader:
     @property
     def message_id(self) -> MessageId:
         """SHA3-256(namespaceId ‖ seq): the slot, in gossip, queries and sync."""
-        return message_id(self.namespace_id, self.seq)
+        found = self._slot
+        if found is None:
+            _keep_slot(self, found := message_id(self.namespace_id, self.seq))
+        return found
 
     @property
     def sender_address(self) -> bytes:
@@ -380,8 +384,8 @@ class MsgHeader:
 
 
 # The setters of the slots themselves: a frozen class has no other, but for ``object.__setattr__``.
-_keep_raw, _keep_hash, _keep_digest, _keep_content = (
-    vars(MsgHeader)[name].__set__ for name in ("_raw", "_hash", "_digest", "_content")
+_keep_raw, _keep_hash, _keep_digest, _keep_content, _keep_slot = (
+    vars(MsgHeader)[name].__set__ for name in ("_raw", "_hash", "_digest", "_content", "_slot")
 )
 
 
@@ -412,7 +416,7 @@ class _HeaderDraft:
         ) = fields
         self.tfhe_sidecar = _sidecar_at_the_end(raw) if has_sidecar and raw else None
         self._raw = raw
-        self._hash = self._digest = self._content = None
+        self._hash = self._digest = self._content = self._slot = None
 
 
 def _sidecar_at_the_end(raw: bytes) -> TFHESidecarRef:

@@ -323,6 +323,8 @@ class Mesh:
         if self.pulls and now >= self._renew_at:
             self._renew_pull(now)
         for topic, mesh in self.topics.items():
+            if not (mesh or self._peers.subscribers(topic)):
+                continue
             self._prune_low_scores(topic, mesh, now)
             if len(mesh) < self._params.d_lo:
                 self._graft_some(topic, mesh, self._params.d - len(mesh), now)

@@ -9,8 +9,9 @@ Eviction takes the oldest messages of the account's largest namespace. One that 
 shrinks to the size of the others before any of them loses a message. Among many namespaces of which
 none stands out, as with a topic for each order, size is chance: the longest unchanged one loses.
 
-There is one entry per namespace; an account's heap is rebuilt when it has twice as many entries as
-members. Changes here also concern `writing.eviction` and docs/explanation/store.md.
+There is one entry per namespace. An account has a heap only from an eviction until that has twice
+as many entries as members. Changes here also concern `writing.eviction` and
+docs/explanation/store.md.
 
 Source: LP-6421 §1.1, "Why Per-Namespace Quotas?"; 21-31; decisions P13, P27, J6, J11.
 """
@@ -98,13 +99,16 @@ class _StorageAccount:
         if not size_bytes:
             return
         self.members[namespace] = size_bytes
-        heapq.heappush(self.heap, (-size_bytes, namespace))
-        if len(self.heap) > 2 * len(self.members) + 8:
-            self.heap = [(-size, name) for name, size in self.members.items()]
-            heapq.heapify(self.heap)
+        if len(self.heap) >= 2 * len(self.members) + 8:
+            self.heap = []
+        elif self.heap:
+            heapq.heappush(self.heap, (-size_bytes, namespace))
 
     def largest(self) -> list[tuple[int, NamespaceId]]:
         """Return the largest member and the next one, with their sizes."""
+        if not self.heap:
+            self.heap = [(-size, name) for name, size in self.members.items()]
+            heapq.heapify(self.heap)
         found: list[tuple[int, NamespaceId]] = []
         while self.heap and len(found) < 2:
             size, name = heapq.heappop(self.heap)

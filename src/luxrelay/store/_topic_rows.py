@@ -69,6 +69,10 @@ class TopicRows:
                 raise StoreError(what, hint="check the disk")
         return self._recovery.recovered
 
+    def is_generation(self, generation: int | None) -> bool:
+        """Return whether no write can have been lost since `generation` gave that number."""
+        return generation == self._recovery.recovered and not self._database.failed
+
     def write(self, names: Mapping[NamespaceId, str], gone: Sequence[NamespaceId] = ()) -> None:
         """Add and delete names in one batch."""
         self._on_change(names, gone)

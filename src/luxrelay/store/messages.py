@@ -145,6 +145,16 @@ class IncomingMessage:
             )
 
 
+class ClientMessage(IncomingMessage):
+    """A message that a client publishes, which loses a slot that its sender has used already.
+
+    Between relays the winner of a slot must not depend on the order of arrival, so there a sender's
+    second message may displace its first. A publishing client has been promised nothing yet.
+    """
+
+    __slots__ = ()
+
+
 @dataclass(slots=True, unsafe_hash=True)
 class StoredMessage:
     """A stored message, with exactly the bytes that arrived.

@@ -11,6 +11,7 @@ import trio
 from luxrelay._api.http.paid_reads import PaidReads
 from luxrelay._api.http.websocket import PARSED_BYTES
 from luxrelay._limits.cost import Price
+from luxrelay._relay.limits.cpu_account import OperatorAccount
 from luxrelay.bus import SigningKey
 
 from .test_group_commit import held, spy, thread_hops
@@ -108,8 +109,8 @@ def test_publishes_of_a_closed_connection_release_their_memory(stand, client, ev
     ],
     ids=["plain", "replicas", "dense JSON", "names", "lanes"],
 )
-def test_a_frame_pays_for_its_work_on_the_loop(stand, client, monkeypatch, members, range_us):
-    requests = spy(monkeypatch, stand.relay.rates, "prepaid_request")
+def test_a_frame_pays_for_its_work_on_the_loop(client, monkeypatch, members, range_us):
+    requests = spy(monkeypatch, OperatorAccount, "prepaid_request")
     client.ask("publish", signed(b"x"), **members)
     ((*_, cost_us),) = requests
     assert range_us[0] <= cost_us <= range_us[1]

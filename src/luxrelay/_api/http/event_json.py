@@ -23,7 +23,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import NAMED_MAX
 
-_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"))
 
 
 def json_text(value: dict[str, Any]) -> str:

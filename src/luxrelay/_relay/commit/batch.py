@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from luxrelay._model.publishing import PublishItem
 from luxrelay._relay.commit.claims import Claim
-from luxrelay.bus import Code, Digest, MsgHeader, NamespaceId, Verdict
+from luxrelay.bus import ACCEPTED, Code, Digest, MsgHeader, NamespaceId, Verdict
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.structure import structure_verdict
 from luxrelay.bus.verdict import reject
@@ -274,5 +274,7 @@ class Commit:
     """The accepted rows."""
 
     def __post_init__(self) -> None:
-        rows = [row for row, verdict in enumerate(self.verdicts) if verdict.accepted]
-        self.stored = self.batch if len(rows) == len(self.verdicts) else self.batch.select(rows)
+        self.stored = self.batch
+        if self.verdicts.count(ACCEPTED) < len(self.verdicts):
+            rows = [row for row, verdict in enumerate(self.verdicts) if verdict.accepted]
+            self.stored = self.batch.select(rows)

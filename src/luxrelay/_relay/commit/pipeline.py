@@ -21,7 +21,6 @@ from luxrelay._relay.blobs.arrivals import BlobArrivals
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.commit.batch import NO_MESSAGES, Batch, Checked, Commit, Origin, Served
 from luxrelay._relay.commit.fees import FeeCollector
-from luxrelay._relay.commit.slot_guard import SlotGuard, SlotStore
 from luxrelay._relay.commit.tracing import Traces
 from luxrelay._relay.commit.validate import DUPLICATE, ERASED, Validator
 from luxrelay._relay.commit.verdict_counts import VerdictCounts
@@ -39,6 +38,7 @@ from luxrelay.bus import (
 from luxrelay.bus.verdict import ignore
 from luxrelay.errors import StoreError
 from luxrelay.store import IncomingMessage, PutOutcome
+from luxrelay.store.messages import ClientMessage
 
 log = field_log(logging.getLogger("luxrelay.node.ingress"))
 
@@ -49,11 +49,12 @@ _OUTCOMES: Final = {
     PutOutcome.LOST_SLOT: ignore(Code.CONTENTION, "another message has won the slot"),
     PutOutcome.EXPIRED: ignore(Code.EXPIRED, "the message is past its time to live"),
 }
+_TAKEN: Final = ignore(Code.CONTENTION, "the sender has put another message into the slot")
 _DISK_FULL: Final = ignore(Code.LOCAL_FAULT, "the disk is full")
 _FAULT_LOG_INTERVAL_MS: Final = 60_000
 
 
-class IngestStore(SlotStore, Protocol):
+class IngestStore(Protocol):
     """What ingest needs of a store."""
 
     def put_many(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
@@ -116,7 +117,6 @@ class Ingest:
         self._is_unlisted = is_unlisted
         self._traces = traces if traces is not None and traces.on else None
         self._clock_ms = clock_ms
-        self._slots = SlotGuard(store)
         self._blobs = BlobArrivals(wanted, store.has_payload)
         self._fault_logged_ms = 0
         self.counts = VerdictCounts()
@@ -150,8 +150,6 @@ class Ingest:
                 span["accepted"] = len(commit.stored)
         if whole.reserved:
             self._settle([(batch.headers[x], commit.verdicts[x].accepted) for x in whole.reserved])
-        if commit.stored is not batch:
-            self._log_fault(commit.verdicts)
         commit.completed = self._blobs.record(batch, whole.verdicts, commit.verdicts)
         self.commits.notify(commit)
         return commit
@@ -197,41 +195,39 @@ class Ingest:
     def _write(self, checked: Checked) -> Commit:
         batch, origin, now_ms = checked.batch, checked.origin, self._clock_ms()
         verdicts, displaced = list(checked.verdicts), NO_MESSAGES
-        if origin is Origin.CLIENT:
-            locks = self._slots.lock(batch.headers, verdicts)
-            try:
-                self._slots.refuse_rivals(batch.headers, verdicts)
-                self._put(batch, verdicts, now_ms, replicated=False)
-            finally:
-                for lock in locks:
-                    lock.release()
-            self._sync_repeated(batch, verdicts, now_ms)
-        elif self.fitness.current.troubles.get(DISK_FULL):
+        if origin is Origin.CLIENT or not self.fitness.current.troubles.get(DISK_FULL):
+            displaced = self._put(batch, verdicts, now_ms, replicated=origin is not Origin.CLIENT)
+        else:
             # What is left of a full disk is for deleting, and for saving the progress of groups.
             verdicts = [_DISK_FULL if verdict.accepted else verdict for verdict in verdicts]
-        else:
-            displaced = self._put(batch, verdicts, now_ms, replicated=True)
-        return Commit(batch, origin, verdicts, displaced=displaced, at_ms=now_ms)
+        commit = Commit(batch, origin, verdicts, displaced=displaced, at_ms=now_ms)
+        if commit.stored is not batch:
+            if origin is Origin.CLIENT:
+                self._sync_repeated(batch, verdicts, now_ms)
+            self._log_fault(verdicts)
+        return commit
 
     def _put(
         self, batch: Batch, verdicts: list[Verdict], now_ms: int, *, replicated: bool
     ) -> Batch:
         """Store the accepted rows, and make their verdicts final; return the displaced ones."""
-        rows = [row for row, verdict in enumerate(verdicts) if verdict.accepted]
+        kind = IncomingMessage if replicated else ClientMessage
+        rows, incoming = [], []
+        for row, header in enumerate(batch.headers):
+            if verdicts[row].accepted:
+                message = kind(
+                    header=header,
+                    blob=batch.blobs[row],
+                    parent=batch.parents[row],
+                    received_at=now_ms,
+                    source=batch.sources[row],
+                    sidecar=batch.sidecars[row],
+                    replicated=replicated,
+                )
+                rows.append(row)
+                incoming.append(message)
         if not rows:
             return NO_MESSAGES
-        incoming = [
-            IncomingMessage(
-                header=batch.headers[row],
-                blob=batch.blobs[row],
-                parent=batch.parents[row],
-                received_at=now_ms,
-                source=batch.sources[row],
-                sidecar=batch.sidecars[row],
-                replicated=replicated,
-            )
-            for row in rows
-        ]
         displaced = NO_MESSAGES
         try:
             outcomes = self._store.put_many(incoming, now_ms)
@@ -244,15 +240,21 @@ class Ingest:
             for row in rows:
                 verdicts[row] = ignore(Code.LOCAL_FAULT, str(error))  # not the sender's fault
             return NO_MESSAGES
-        for row, message, outcome in zip(rows, incoming, outcomes, strict=True):
-            if outcome is PutOutcome.FULL:
-                # A client waits out a full store, and its later messages wait behind this one.
-                hopeless = not replicated and self._store.never_fits(message)
-                code = Code.BLOB_TOO_LARGE if hopeless else Code.STORE_FULL
-                verdicts[row] = ignore(code, self._store.why_full(message))
-            else:
-                verdicts[row] = _OUTCOMES[outcome]
+        if outcomes.count(PutOutcome.STORED) < len(rows):
+            for row, message, outcome in zip(rows, incoming, outcomes, strict=True):
+                verdicts[row] = self._verdict(message, outcome)
         return displaced
+
+    def _verdict(self, message: IncomingMessage, outcome: PutOutcome) -> Verdict:
+        if outcome is PutOutcome.FULL:
+            # A client waits out a full store, and its later messages wait behind this one.
+            hopeless = not message.replicated and self._store.never_fits(message)
+            code = Code.BLOB_TOO_LARGE if hopeless else Code.STORE_FULL
+            return ignore(code, self._store.why_full(message))
+        is_lane = message.header.namespace_id != message.parent
+        if outcome is PutOutcome.LOST_SLOT and is_lane and not message.replicated:
+            return _TAKEN
+        return _OUTCOMES[outcome]
 
     def _sync_repeated(self, batch: Batch, verdicts: list[Verdict], now_ms: int) -> None:
         """Sync the refused rows that the store has, because their receipts will say ``stored``.

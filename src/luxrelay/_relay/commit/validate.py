@@ -20,6 +20,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
+from itertools import compress
+from operator import not_
 from typing import Final, Protocol
 
 from luxrelay._relay.commit.batch import Batch, Origin
@@ -283,8 +285,7 @@ class Validator:
                     undecided.append(row)
         # Signatures last and together: one costs more than all cheap rules. Rates are charged after
         # them, or a forger could spend a sender's.
-        for row, verdict in zip(undecided, self._signatures(batch, undecided), strict=True):
-            verdicts[row] = verdict
+        self._verify(batch, undecided, verdicts)
         if not cleared:
             signed = [row for row in undecided if verdicts[row].accepted]
             for row, verdict in self._proofs.refusals(batch, signed, origin):
@@ -520,29 +521,28 @@ class Validator:
         stored = self._known.encoded_header(header.content_id)
         return stored is not None and _reference(stored) != _reference(header.encode())
 
-    def _signatures(self, batch: Batch, rows: Sequence[int]) -> list[Verdict]:
+    def _verify(self, batch: Batch, rows: Sequence[int], verdicts: list[Verdict]) -> None:
+        """Refuse those of some rows that have a false signature."""
         if len(rows) < _GROUP_MIN:
-            return self._check_signatures(batch, rows)
+            self._verify_part(batch, verdicts, rows)
+            return
         share = -(-len(rows) // self._config.threads)
         parts = [rows[i : i + share] for i in range(0, len(rows), share)]
-        checked = self._pool.map(partial(self._check_signatures, batch), parts)
-        return [verdict for part in checked for verdict in part]
+        list(self._pool.map(partial(self._verify_part, batch, verdicts), parts))
 
-    def _check_signatures(self, batch: Batch, rows: Sequence[int]) -> list[Verdict]:
-        """Return the verdicts on the announcers' signatures and then, at once, on the senders'."""
+    def _verify_part(self, batch: Batch, verdicts: list[Verdict], rows: Sequence[int]) -> None:
+        """Check the announcers' signatures and then, at once, the senders'."""
+        if any(batch.announcements):
+            for row in rows:
+                verdicts[row] = self._announcer(batch, row)
+            rows = [row for row in rows if verdicts[row].accepted]
         network = self._config.bound_network
-        verdicts, announced = [], []
-        for row in rows:
-            verdicts.append(verdict := self._announcer(batch, row))
-            if verdict.accepted:
-                announced.append(batch.headers[row])
-        valid = iter(verify_headers(announced, network))
-        for at, verdict in enumerate(verdicts):
-            if verdict.accepted and not next(valid):
-                forged = signature_verdict(holds=False)
-                hint = f"; sign bound to network {network!r}" if network else ""
-                verdicts[at] = replace(forged, reason=forged.reason + hint)
-        return verdicts
+        valid = verify_headers(map(batch.headers.__getitem__, rows), network)
+        if not all(valid):
+            forged = signature_verdict(holds=False)
+            hint = f"; sign bound to network {network!r}" if network else ""
+            for row in compress(rows, map(not_, valid)):
+                verdicts[row] = replace(forged, reason=forged.reason + hint)
 
     def _proven(
         self,

@@ -74,22 +74,6 @@ class Rates:
         if own and is_due and limiter.admit_all(caller.key, advance, 0, now):
             own.requests = advance
 
-    def prepaid_request(self, caller: Caller, cost_us: float) -> bool:
-        """Do as `request` does if that is covered by an advance; return whether it was."""
-        own = self._operator(caller)
-        if own is None or not own.requests or own.try_charge(cost_us):
-            return False
-        own.requests -= 1
-        return True
-
-    def prepaid_bytes(self, caller: Caller, size: int) -> bool:
-        """Do as `publish` does if that is covered by an advance; return whether it was."""
-        own = self._operator(caller)
-        if own is None or size > own.size_bytes:
-            return False
-        own.size_bytes -= size
-        return True
-
     def request_of(self, address: bytes) -> None:
         """Charge one request to a caller known only by its address; raises as `request`."""
         self.request(Caller(key=address, scopes=frozenset()), trio.current_time())
@@ -124,8 +108,9 @@ class Rates:
         payer = Payer.at(host)
         handshake_us = Price.HANDSHAKE * bool(self._config.tls_certificate)
         wait_s = self._meter.take(payer, Price.CONNECTION + handshake_us)
-        if wait_s:  # it is held for a while, and shakes hands then
-            self._meter.charge_refused(payer, Price.REFUSED + handshake_us)
+        if wait_s:  # only a handshake shows whether it has a token, so with TLS it is served later
+            cost_us = Price.CONNECTION + handshake_us if handshake_us else Price.REFUSED
+            self._meter.charge_refused(payer, cost_us)
         return wait_s
 
     def proved(self, host: str, user: bytes = b"") -> None:
@@ -181,9 +166,9 @@ class Rates:
             GatewayError: there are not as many left (``gateway.rate``).
 
         """
-        if self.prepaid_bytes(caller, size):
-            return
         own = self._operator(caller)
+        if own and own.prepaid_bytes(size):
+            return
         bytes_per_s = caller.publish_bytes_per_s or self._config.publish_bytes_per_s
         whose = "the token's " if caller.publish_bytes_per_s else "gateway."
         limit = f"{whose}publish_bytes_per_s"

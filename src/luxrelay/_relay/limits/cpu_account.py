@@ -43,6 +43,14 @@ class CpuAccount:
         """Charge work in advance and return 0, or return the seconds until the debt is paid."""
         return 0.0 if self._meter is None else self._meter.take(self._payer, cost_us)
 
+    def prepaid_request(self, cost_us: float) -> bool:  # noqa: ARG002  only an operator has advances
+        """Do as `Rates.request` does if an advance covers it; return whether one did."""
+        return False
+
+    def prepaid_bytes(self, size: int) -> bool:  # noqa: ARG002  the same
+        """Do as `Rates.publish` does if an advance covers it; return whether one did."""
+        return False
+
     async def charge(self, cost_us: float) -> None:
         """Wait until the payer is out of debt, then charge work in advance."""
         while wait_s := self.try_charge(cost_us):
@@ -109,6 +117,20 @@ class OperatorAccount(CpuAccount):
         self._unsettled_us = self._room_us = 0.0
         self.requests = self.size_bytes = 0
         """Taken from its rates in advance, and not used yet."""
+
+    def prepaid_request(self, cost_us: float) -> bool:
+        """See `CpuAccount`."""
+        if not self.requests or self.try_charge(cost_us):
+            return False
+        self.requests -= 1
+        return True
+
+    def prepaid_bytes(self, size: int) -> bool:
+        """See `CpuAccount`."""
+        if size > self.size_bytes:
+            return False
+        self.size_bytes -= size
+        return True
 
     def try_charge(self, cost_us: float) -> float:
         """See `CpuAccount`."""

@@ -55,6 +55,7 @@ class TopicDirectory:
         table: NameTable | None = None,
     ) -> None:
         self._store, self._rows = store, store.topic_rows
+        self._has_head = store._has_heads  # noqa: SLF001  no user needs it
         self._configured = configured
         self._expected_max = store.config.namespaces_max
         stored = self._rows.read()
@@ -161,10 +162,19 @@ class TopicDirectory:
             topics: Those of the messages; other names are ignored.
 
         """
-        named = self._by_id(names)
-        if topics is not None:
-            for other in named.keys() - topics:
-                del named[other]
+        named: dict[NamespaceId, str] = {}
+        # A known name stays while its topic has a head, and a failed write may have lost its row.
+        is_saved = self._rows.is_generation(self._generation)
+        for name in names:
+            topic = self._ids.get(name)
+            if topic is None and is_name(name):
+                topic = topic_namespace(name)
+            elif topic is None or (is_saved and self._has_head(topic)):
+                continue
+            if topics is None or topic in topics:
+                named[topic] = name
+        if not named:
+            return ()
         with self._lock:
             for topic in named:
                 self._giving[topic] = self._giving.get(topic, 0) + 1
@@ -232,12 +242,6 @@ class TopicDirectory:
             del self._numbers[topic], self._ids[name]
         if len(self._log) > 2 * len(self._names):
             self._log = [(number, topic) for topic, number in self._numbers.items()]
-
-    def _has_head(self, topic: NamespaceId) -> bool:
-        try:
-            return next(self.heads(topic), None) is not None
-        except StoreError:  # the next sweep decides
-            return True
 
     def _save(self, new: Names, gone: Sequence[NamespaceId] = ()) -> None:
         try:

@@ -664,6 +664,9 @@ class StoreReading:
         """Return the parents of all lanes that `heads` lists, even empty ones; reads no disk."""
         return set(self._ledger.topics)
 
+    def _has_heads(self, topic: NamespaceId) -> bool:
+        return topic in self._ledger.topics
+
     def forgotten_ms(self, topic: NamespaceId | None, beginning: str = "") -> int:
         """Return the latest arrival in a lane of a topic that `heads` no longer lists.
 

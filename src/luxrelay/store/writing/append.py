@@ -11,7 +11,6 @@ and tests/oracle/store.py.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from hashlib import sha3_256
 from typing import Final
 
 from luxrelay.bus import MsgHeader, NamespaceId
@@ -98,7 +97,7 @@ class Append:
         slot, timestamp, content = encoded[_SLOT], encoded[_TIMESTAMP], message.header.content_id
         lengths = len(blob), len(source), len(encoded)
         head = layout.pack_head(message.received_at, expires_at, 0, bool(blob), *lengths)
-        key, message_id, expiry = slot + content, sha3_256(slot).digest(), head[_EXPIRY]
+        key, message_id, expiry = slot + content, message.header.message_id, head[_EXPIRY]
         rows[layout.HEADERS + key] = self._cached[message_id] = head + source + encoded + blob
         rows[layout.TOPICS + message.parent + timestamp + key] = expiry
         rows[layout.TIMES + timestamp + key] = expiry

@@ -32,7 +32,7 @@ from luxrelay.store.displaced.changes import DisplacedChanges
 from luxrelay.store.displaced.rows import DisplacedRow
 from luxrelay.store.layout import BlobLocation, MessageRow
 from luxrelay.store.ledger import Ledger
-from luxrelay.store.messages import IncomingMessage, PutOutcome, StoredMessage
+from luxrelay.store.messages import ClientMessage, IncomingMessage, PutOutcome, StoredMessage
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
 from luxrelay.store.slices import NEVER, Slice, Slices, expiry_of
@@ -208,7 +208,7 @@ class PendingWrite:
                     return PutOutcome.EXPIRED
                 self._complete(state, slot + content, rows, message)
                 return PutOutcome.DUPLICATE
-            leaving = self._leaving(rows, header, now_ms)
+            leaving = self._leaving(rows, message, now_ms)
             if content in leaving:
                 return PutOutcome.LOST_SLOT
         row = new_row(message, expires_at, self._config.inline_blob_bytes_max)
@@ -540,12 +540,14 @@ class PendingWrite:
             if state.watermark is not None:
                 self._change(state)
 
-    def _leaving(self, rows: SlotRows, header: MsgHeader, now_ms: int) -> list[ContentId]:
+    def _leaving(self, rows: SlotRows, message: IncomingMessage, now_ms: int) -> list[ContentId]:
         """Return which contents the slot gives up for this one, perhaps this one itself."""
-        sender = header.sender_pub_key
+        header, sender = message.header, message.header.sender_pub_key
         candidates = [SlotCandidate(header.content_id, sender)]
         for content, value in rows.items():
             row = layout.decode_row(value)
+            if row.sender == sender and isinstance(message, ClientMessage):
+                return [header.content_id]
             if row.expires_at > now_ms:
                 candidates.append(SlotCandidate(content, row.sender))
                 if row.sender == sender:

@@ -239,7 +239,6 @@ class StoreWriter:
         return decided
 
     def _append(self, messages: Sequence[IncomingMessage], now_ms: int) -> int:
-        self._require_changeable()
         append = Append(self._database, self._ledger, self._config)
         count = append.take(messages, now_ms)
         if append.commit():

@@ -44,7 +44,7 @@ def test_a_connection_that_is_held_pays_its_handshake_too() -> None:
     waits = [made.connected(HOST) for _ in range(3)]
 
     assert 0 < waits[0] < waits[1] < waits[2]
-    assert paid(meter) - before == 3 * (Price.REFUSED + Price.HANDSHAKE)
+    assert paid(meter) - before == 3 * (Price.CONNECTION + Price.HANDSHAKE)
 
 
 def test_a_token_gives_its_connection_back_to_the_address() -> None:

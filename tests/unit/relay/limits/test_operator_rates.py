@@ -25,7 +25,7 @@ def admitted(call):
 
 
 def request(rates, cost_us):
-    if not rates.prepaid_request(CALLER, cost_us):
+    if not rates.account(CALLER).prepaid_request(cost_us):
         rates.request(CALLER, 0.0, cost_us)
 
 

@@ -173,7 +173,7 @@ class MultiplexSession:
             finally:  # also what cannot be parsed counts
                 kind = frames.Publish if known else frames.type_of(value)
                 cost_us = known.price_us if known else _price(kind, value, len(text), caller)
-                if not (prepaid := relay.rates.prepaid_request(caller, cost_us)):
+                if not (prepaid := self._account.prepaid_request(cost_us)):
                     await count_request(relay, caller, wait=kind in _DELAYED, cost_us=cost_us)
             frame = known.frame if known else frames.decode(value, binary=body is not None)
             if not isinstance(frame, frames.Publish):
