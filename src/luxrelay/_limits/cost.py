@@ -82,6 +82,8 @@ class Price(IntEnum):
     """Accepting and closing a connection; for gRPC, including its greeting."""
     HANDSHAKE = 3_000
     """A TLS handshake, in addition to the connection; it takes several turns on cold caches."""
+    GRPC_HANDSHAKE = 1_500
+    """The same inside gRPC, without the loop."""
     STREAMED = 100
     """A frame of a gRPC response stream, however small."""
     TURN = 200

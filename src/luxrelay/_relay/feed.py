@@ -30,7 +30,7 @@ EVERY_TOPIC: Final = NamespaceId(b"")
 RECENT_MAX: Final = 64
 """Messages remembered for the dashboard."""
 PREVIEW_BYTES: Final = 160
-"""Bytes of a blob that are remembered with them, beside its envelope."""
+"""Bytes of a payload that the dashboard shows."""
 _KEPT_BYTES: Final = ENVELOPE_BYTES_MAX + PREVIEW_BYTES
 
 

@@ -61,5 +61,6 @@ def test_a_handshake_is_paid_beside_its_connection(
 
     # Prices are those of another machine, and this one's pace is looked at again and again.
     pace = min(pace, metric(place.http, "luxrelay_cost_pace"))
-    owed = 0.9 * pace * COUNT * (Price.CONNECTION + Price.HANDSHAKE)
+    handshake_us = Price.HANDSHAKE if door == "gateway" else Price.GRPC_HANDSHAKE
+    owed = 0.9 * pace * COUNT * (Price.CONNECTION + handshake_us)
     eventually(lambda: charged_us(place.http) - before >= owed, 20)

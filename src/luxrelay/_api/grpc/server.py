@@ -345,7 +345,7 @@ class RelaySyncServer:
     def _charge_connection(self, host: str) -> None:
         if self.meter is not None:
             secure = self._tls is not None
-            self.meter.settle(Payer.at(host), Price.CONNECTION + Price.HANDSHAKE * secure)
+            self.meter.settle(Payer.at(host), Price.CONNECTION + Price.GRPC_HANDSHAKE * secure)
 
     def _charge_bytes(self, host: str, size: int) -> float:
         """Charge the bytes of a client without a token; return the seconds until the next read."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
 from typing import Final, Protocol
 
@@ -68,6 +68,9 @@ class IngestStore(Protocol):
 
     def has(self, content_id: ContentId) -> bool:
         """Return True when the content is stored."""
+
+    def slot_holders(self, namespace_id: NamespaceId, seq: int) -> Mapping[bytes, ContentId]:
+        """Return the senders that compete for a slot, each with the content that is kept."""
 
     def why_full(self, message: IncomingMessage) -> str:
         """Return which limit a message with the outcome FULL has met."""
@@ -251,9 +254,10 @@ class Ingest:
             hopeless = not message.replicated and self._store.never_fits(message)
             code = Code.BLOB_TOO_LARGE if hopeless else Code.STORE_FULL
             return ignore(code, self._store.why_full(message))
-        is_lane = message.header.namespace_id != message.parent
-        if outcome is PutOutcome.LOST_SLOT and is_lane and not message.replicated:
-            return _TAKEN
+        if outcome is PutOutcome.LOST_SLOT and not message.replicated:
+            header = message.header
+            if header.sender_pub_key in self._store.slot_holders(header.namespace_id, header.seq):
+                return _TAKEN
         return _OUTCOMES[outcome]
 
     def _sync_repeated(self, batch: Batch, verdicts: list[Verdict], now_ms: int) -> None:
