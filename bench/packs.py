@@ -4,7 +4,8 @@ There are three relays of `cluster init` and ``replicas=2``, beside a stream of 
 replicas that sync. Only LuxRelay signs and verifies. bench/figures.md describes each row. A rate is
 the median of the rounds, to two digits.
 
-``LUXRELAY_SPEEDUPS=0`` measures without luxrelay-speedups where that is installed.
+``LUXRELAY_SPEEDUPS=0`` measures without luxrelay-speedups where that is installed; the shape
+`speedups` measures both.
 
 Prints one JSON line a result.
 Usage: ``python bench/packs.py [SHAPE ...] [--rounds 3] [--scale 1]``
@@ -24,9 +25,11 @@ from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from statistics import median_low
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 from defaults import FETCH_MAX, rate
 from packs_client import RECORD_BYTES, SAMPLES, records
@@ -34,6 +37,7 @@ from release import RELEASE, ROOT, unpack_release
 from rounds import median_round
 from systems import WAIT_S, JetStream, Ours, our_servers, parse_options, their_servers
 
+from luxrelay.bus._ed25519 import SWITCH
 from luxrelay.bus._pack import PACK_BYTES_MAX
 from luxrelay.node.folder import read_runtime
 
@@ -194,6 +198,25 @@ def release(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
         yield compared(f"{name}, beside the release", median_round(pairs), peer, 1)
 
 
+def speedups(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
+    """Each of `STEPS` with luxrelay-speedups in relays and client, and without it, in turn."""
+    if find_spec("luxrelay_speedups") is None:
+        print("luxrelay-speedups is not installed, so its rows are left out", file=sys.stderr)
+        return
+
+    def measure(number: int, switch: str) -> dict[str, float]:
+        with (
+            patch.dict(os.environ, {SWITCH: switch}),
+            our_servers(folder / f"ours-{number}-{switch}", replicated=True) as relays,
+        ):
+            return {name: run(relays, step, scale)["rate"] for name, step in STEPS.items()}
+
+    found = [{x: measure(n, x) for x in ("01" if n % 2 else "10")} for n in range(rounds)]
+    for name in STEPS:
+        pairs = [(each["1"][name], each["0"][name]) for each in found]
+        yield compared(f"{name}, with speedups", median_round(pairs), "without")
+
+
 def delta(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
     """Spark appends ``rows=records`` to a Delta table, from packs and from plain messages."""
     from luxrelay.archive import ArchiveSession  # the other shapes need no Java
@@ -272,7 +295,7 @@ def memory(folder: Path, _: int, scale: float) -> Iterator[Row]:
         }
 
 
-SHAPES = {each.__name__: each for each in (rates, release, delta, disk, memory)}
+SHAPES = {each.__name__: each for each in (rates, speedups, release, delta, disk, memory)}
 
 
 def main() -> None:
