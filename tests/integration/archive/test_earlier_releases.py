@@ -75,10 +75,12 @@ def test_an_archive_stores_them_whole_and_shows_the_attributes_once_upgraded(
 
 
 @pytest.mark.parametrize("release", LATER_RELEASES)
-def test_a_job_that_copies_messages_keeps_their_attributes(release, relay, tmp_path):
+def test_a_job_that_copies_payloads_works_as_with_its_own_relay(release, relay, tmp_path):
     create_key_file(tmp_path / "key.pem", SigningKey.generate())
     python_of(release, "-c", COPY, relay.sync, relay.gateway)
 
     with Client(relay.gateway, (tmp_path / "token").read_text()) as client:
         copies = {each.text: (each.attributes, each.id) for each in client.history(COPIES)}
-    assert copies == {"plain": ({}, None), "job": (ATTRIBUTES, "17")}
+    # The source of 0.3.0 knows the envelope, and removes it from the column ``payload``.
+    job = ({}, None) if release == "5c3ce7e3" else (ATTRIBUTES, "17")
+    assert copies == {"plain": ({}, None), "job": job}

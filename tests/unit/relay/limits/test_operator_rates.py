@@ -48,7 +48,8 @@ def test_the_cpu_budget_is_overdrawn_by_a_hundredth_and_read_rarely(afterwards_u
 
     def call():
         request(rates, 500 - afterwards_us)
-        rates.account(CALLER).settle(afterwards_us)
+        if afterwards_us:
+            rates.account(CALLER).settle(afterwards_us)
 
     assert 10_000 <= admitted(call) <= 10_101
     assert len(reads) < 500
