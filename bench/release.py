@@ -1,8 +1,9 @@
 """The relay of this tree beside that of a release, in alternating rounds.
 
 Both serve this tree's client, with the shapes of `shapes` and new relays in each round. The tree
-that begins changes from round to round, and a row shows the round whose ratio is the median. The
-release is taken from the repository's history, and runs in this environment.
+that begins changes from round to round, and a row shows the round whose ratio is the median. For a
+lone publish they also take turns within a round, since the machine's speed changes within seconds.
+The release is taken from the repository's history, and runs in this environment.
 
 Prints one JSON line a result; the exit code is 1 if a lone publish misses `LONE_CPU_MAX`.
 Usage: ``python bench/release.py [SHAPE ...] [--rounds 3] [--scale 1]``; ``LUXRELAY_BENCH_RELEASE``
@@ -11,26 +12,33 @@ names another commit.
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
+import math
 import os
 import subprocess
 import sys
 import tarfile
 import tempfile
 from collections.abc import Sequence
+from contextlib import AsyncExitStack, ExitStack
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from rounds import median_round
-from shapes import measure_round
-from systems import Figure, parse_options
+from shapes import SHAPES, measure_round
+from systems import SMALL, Call, Figure, Ours, our_servers, parse_options, timed
 
 ROOT = Path(__file__).resolve().parents[1]
 RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "5c3ce7e3")
 LONE_CPU_MAX = 0.7
 """The relay's CPU time for a lone publish, as a part of the release's."""
+TURNS = 12
+TURN_MESSAGES = 100
 
 
 class Compared(NamedTuple):
@@ -60,6 +68,41 @@ def unpack_release(folder: Path) -> Path:
     return folder / "src"
 
 
+async def publish_in_turn(systems: Sequence[Ours], count: int) -> list[Figure]:
+    """Return each system's mean figure of `TURNS` turns with ``count`` awaited messages."""
+
+    async def repeat(publish: Call) -> None:
+        for _ in range(count):
+            await publish()
+
+    found: list[list[Figure]] = [[] for _ in systems]
+    async with AsyncExitStack() as stack:
+        calls = [partial(await each.publisher(stack), "one", SMALL) for each in systems]
+        for publish in calls:
+            await publish()
+        for _ in range(TURNS):
+            for system, publish, figures in zip(systems, calls, found, strict=True):
+                figures.append(await timed(count, partial(repeat, publish), system.pids))
+    return [Figure(*map(fmean, zip(*figures, strict=True))) for figures in found]
+
+
+def measure(folder: Path, name: str, sources: Sequence[Path], scale: float) -> list[Figure]:
+    """Return one round's figure of a shape for each tree."""
+    folders = [folder / str(number) for number in range(len(sources))]
+    if name not in SHAPES:
+        return [
+            measure_round(own, [name], scale, alone=True, source=source)[name][0]
+            for own, source in zip(folders, sources, strict=True)
+        ]
+    os.environ["XDG_STATE_HOME"] = str(folder / "state")
+    with ExitStack() as stack:
+        systems = [
+            stack.enter_context(our_servers(own, replicated=SHAPES[name].replicated, source=source))
+            for own, source in zip(folders, sources, strict=True)
+        ]
+        return asyncio.run(publish_in_turn(systems, math.ceil(scale * TURN_MESSAGES)))
+
+
 def result(name: str, rounds: Sequence[tuple[Figure, Figure]]) -> dict[str, Any]:
     """Return the row of a shape; its ratio is this tree's figure over the release's."""
     field, unit, aim = COMPARED[name]
@@ -85,14 +128,12 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as home:
         sources = ROOT / "src", unpack_release(Path(home))
         for number in range(options.rounds):
-            found = {}
-            for source in sources[:: -1 if number % 2 else 1]:
-                with tempfile.TemporaryDirectory() as folder:
-                    found[source] = measure_round(
-                        Path(folder), options.shapes, options.scale, alone=True, source=source
-                    )
+            order = -1 if number % 2 else 1
             for name, pairs in rounds.items():
-                pairs.append((found[sources[0]][name][0], found[sources[1]][name][0]))
+                with tempfile.TemporaryDirectory() as folder:
+                    found = measure(Path(folder), name, sources[::order], options.scale)
+                ours, theirs = found[::order]
+                pairs.append((ours, theirs))
     rows = {name: result(name, pairs) for name, pairs in rounds.items()}
     for row in rows.values():
         print(json.dumps(row), flush=True)

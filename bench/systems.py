@@ -59,8 +59,8 @@ class System(Protocol):
 class Ours:
     """Implements `System`."""
 
-    def __init__(self, addresses: Sequence[str], token: str) -> None:
-        self.addresses, self.token = list(addresses), token
+    def __init__(self, addresses: Sequence[str], token: str, pids: Sequence[int] = ()) -> None:
+        self.addresses, self.token, self.pids = list(addresses), token, pids
         self.replicas = min(2, len(addresses))
 
     def options(self, first: int = 0) -> dict[str, Any]:
@@ -146,17 +146,18 @@ class JetStream:
         return request
 
 
-def servers_cpu_s() -> float:
-    """Return the CPU time of the servers; those of one system run at a time."""
-    return sum(sum(child.cpu_times()[:2]) for child in psutil.Process().children())
+def servers_cpu_s(pids: Sequence[int] = ()) -> float:
+    """Return the CPU time of some servers; by default of all, as one system runs at a time."""
+    servers = map(psutil.Process, pids) if pids else psutil.Process().children()
+    return sum(sum(each.cpu_times()[:2]) for each in servers)
 
 
-async def timed(count: int, work: Call) -> Figure:
+async def timed(count: int, work: Call, pids: Sequence[int] = ()) -> Figure:
     """Return the figure of work that handles so many messages."""
-    servers_s, client_s, began = servers_cpu_s(), time.process_time(), time.perf_counter()
+    servers_s, client_s, began = servers_cpu_s(pids), time.process_time(), time.perf_counter()
     await work()
     took_s, client_s = time.perf_counter() - began, time.process_time() - client_s
-    servers_s = servers_cpu_s() - servers_s
+    servers_s = servers_cpu_s(pids) - servers_s
     return Figure(count / took_s, 1e6 * client_s / count, 1e6 * servers_s / count)
 
 
@@ -200,7 +201,7 @@ def our_servers(folder: Path, *, replicated: bool, source: Path | None = None) -
         for address in addresses:  # each reaches all the others
             with Client(address, token, replicas=len(relays)) as client:
                 client.publish("/bench/1/one", SMALL)
-        yield Ours(addresses, token)
+        yield Ours(addresses, token, [each.process.pid for each in relays if each.process])
     finally:
         with ThreadPoolExecutor() as threads:
             list(threads.map(RelayProcess.stop, relays))
