@@ -12,8 +12,7 @@ pages are then written from that file, at these marks:
     <!-- plan --> … <!-- /plan -->                   the machines for a fleet of devices
     <!-- source --> … <!-- /source -->               where the page's rows were measured
 
-A table has the values as they were recorded. Single values and rows are for users, and have two
-significant digits, since the machine's speed varies by more than that.
+The pages have two significant digits, since the machine's speed varies by more than that.
 """
 
 from __future__ import annotations
@@ -56,7 +55,9 @@ def table(run: dict[str, Any]) -> str:
     """Return a run as Markdown."""
     with_cpu = any("cpu_us" in row for row in run["results"])
     heads = ["Measure", "LuxRelay", "Compared with", "Ratio", *["µs CPU a message"] * with_cpu]
-    rows = [[row["name"], *_cells(row), row.get("cpu_us", "")] for row in run["results"]]
+    rows = [
+        [row["name"], *_cells(row), _all_rounded(row.get("cpu_us", ""))] for row in run["results"]
+    ]
     return f"{_markdown(heads, rows)}\n\nMeasured on {run['machine']}."
 
 
@@ -92,7 +93,13 @@ def _find(runs: Runs, part: str, name: str) -> dict[str, Any] | None:
 
 
 def _cells(row: dict[str, Any]) -> list[str]:
-    return [f"{_number(row['value'])} {row['unit']}", row["against"], _number(row["ratio"])]
+    peer, colon, figure = row["against"].rpartition(": ")
+    against = f"{peer}{colon}{_all_rounded(figure)}" if colon else figure
+    return [f"{_rounded(row['value'])} {row['unit']}", against, _rounded(row["ratio"])]
+
+
+def _all_rounded(text: str) -> str:
+    return re.sub(r"\d+(,\d+)*(\.\d+)?", lambda x: _rounded(float(x[0].replace(",", ""))), text)
 
 
 def _rounded_cells(row: dict[str, Any]) -> list[str]:
@@ -108,12 +115,6 @@ def _rounded_cells(row: dict[str, Any]) -> list[str]:
 def _markdown(heads: list[str], rows: list[list[str]]) -> str:
     first, *others = (f"| {' | '.join(cells[: len(heads)])} |" for cells in (heads, *rows))
     return "\n".join([first, "|---" * len(heads) + "|", *others])
-
-
-def _number(value: float | None) -> str:
-    if value is None:
-        return ""
-    return f"{value:,.0f}" if value >= 100 else f"{value:.2f}"
 
 
 def _rounded(value: float | None) -> str:

@@ -121,9 +121,9 @@ def test_only_a_run_of_a_clean_commit_is_recorded(tmp_path, monkeypatch) -> None
     with pytest.raises(SystemExit, match="uncommitted"):
         record("a", 9, "two+")
 
-    assert "| x | 1,234 s |" in page.read_text()
+    assert "| x | 1,200 s |" in page.read_text()
     assert "-->1,200<!--" in page.read_text()
-    assert "| x | 5,678 s |" in page.read_text()
+    assert "| x | 5,700 s |" in page.read_text()
 
 
 @pytest.mark.parametrize(("capacity", "machines"), [(200, 51), (2000, 15)])
