@@ -17,6 +17,8 @@ from luxrelay._relay.commit.batch import Batch, Origin
 from luxrelay._relay.commit.lanes import RECORDS_MAX, LaneTerms
 from luxrelay._relay.commit.rates import NodeRates
 from luxrelay._relay.commit.validate import StoreKnowledge, ValidatorConfig
+from luxrelay._relay.config import GatewayConfig
+from luxrelay._relay.limits.client_rates import Rates
 from luxrelay._relay.topics.directory import TopicDirectory
 from luxrelay._relay.topics.hosted import HostedNamespaces
 from luxrelay._relay.topics.name_table import NameTable
@@ -86,9 +88,8 @@ class Relay:
         ingest, clients = self.paths.ingest, self.paths.client_ingest
         with self.names.giving(names):
             if isinstance(source, Caller):
-                request = CallerRequest(
-                    source, None, partial(Batch.from_items, items), 0, None, prepaid=1, hold=0
-                )
+                rates, decode = Rates(GatewayConfig()), partial(Batch.from_items, items)
+                request = CallerRequest(source, rates, decode, 0, None, prepaid=1, hold=0)
                 try:
                     checked = clients.check(request.read())
                 except GatewayError as error:
