@@ -12,7 +12,7 @@ import os
 import random
 import shutil
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -206,8 +206,8 @@ _RELAY = trio.lowlevel.RunVar("relay")
 class _PausedFeed(CommitFeed):
     """Notifies subscribers only in `flush`, so that none reads while a step changes the store."""
 
-    def __init__(self, _soon: Any, clock_ms: Callable[[], int], **more: Any) -> None:
-        super().__init__(lambda _: None, clock_ms, **more)
+    def __init__(self, _soon: Any, **more: Any) -> None:
+        super().__init__(lambda _: None, **more)
 
     async def flush(self) -> None:
         """Notify, wait until all subscribers sleep again, and end their events with a beat."""

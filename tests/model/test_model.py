@@ -6,6 +6,7 @@ from functools import cache
 import pytest
 from model_histories import History, history_of, run
 
+from luxrelay._relay.commit.lanes import RuleTable
 from luxrelay.bus.semantics import SYNC_RULES
 
 pytestmark = pytest.mark.slow
@@ -80,8 +81,9 @@ def _history(stores: str, text: str) -> History:
 @cache
 def _seen(seed: int) -> Counter[str]:
     """Run a history in which relays postpone messages from the future, as for unlisted peers."""
+    postponing = RuleTable(SYNC_RULES, live=False, vouched=True)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("luxrelay._relay.commit.validate.PEER_SYNC_RULES", SYNC_RULES)
+        patch.setattr("luxrelay._relay.commit.validate.PEER_HISTORY", postponing)
         return run(history_of(seed, 100))
 
 
