@@ -140,7 +140,8 @@ def judge(run: Run, now: float) -> tuple[list[Finding], list[str]]:
         if timed := progress.longest(workload.waits(history), run.outages(), now):
             found += progress.check(history, timed, workload.bound_s)
             lines.append(f"{name}: waited at most {progress.summary(timed)}")
-    found += alarms.check(history, run.cluster.site_of)
+    provoked = {id(x) for each in run.workloads.values() for x in each.provoked_gaps(history)}
+    found += alarms.check([x for x in history if id(x) not in provoked], run.cluster.site_of)
     lines += alarms.summary(history)
     return found, lines
 

@@ -120,6 +120,10 @@ class Workload:
         """Return the broken promises that no waiting can make true; it is asked once."""
         return ()
 
+    def provoked_gaps(self, history: Sequence[Event]) -> Iterable[Event]:  # noqa: ARG002
+        """Return the gaps that the workload itself has caused, and no fault."""
+        return ()
+
     def waits(self, history: Sequence[Event]) -> Iterable[Wait]:  # noqa: ARG002
         """Return what was due to its clients so far; it may be asked at any time."""
         return ()

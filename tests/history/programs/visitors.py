@@ -18,9 +18,6 @@ from luxrelay.errors import PublishError
 from .common import SETTINGS, asked_to_stop, described, relays, tell
 
 JOBS, PREFIX, HOME = SETTINGS["jobs"], SETTINGS["prefix"], Path(SETTINGS["home"])
-POOLS = (2, 19)
-"""Sizes of two pools of senders that take turns: those of the first return just beyond the horizon,
-the others when a relay no longer has their heads on disk."""
 RELAY, NUMBERS = relays(), count(1)
 
 
@@ -58,7 +55,7 @@ def senders_of(number):
     yield "a lasting key", orders, HOME / "key.pem"
     for each in range(keys := SETTINGS["keys"]):
         yield "a new key", [JOBS, *visits[each::keys]], key_of(number, each)
-    pool = POOLS[number % 2]
+    pool = SETTINGS["pools"][number % 2]
     name = f"{pool}-{number // 2 % pool}"
     yield f"{name}, with its state", [JOBS], key_of("state", name), HOME / f"{name}.json"
     yield f"{name}, without its state", [JOBS], key_of("no state", name)

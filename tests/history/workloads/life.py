@@ -8,9 +8,11 @@ so a relay may be away for many times to live, but no reader may miss anything o
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 
 from ..clients import Client, program
@@ -30,6 +32,9 @@ NEW_LANES = KEYS + 2 * TOPICS + NODE_TOPICS
 TTL_MS = 1000 * PATIENCE_S + 60_000
 STEP_MS = TTL_MS * 11 // 20
 ROUNDS_A_FAULT = 12
+POOLS = (2, 19)
+"""Sizes of two pools of senders that take turns: those of the first return just beyond the horizon,
+the others when a relay no longer has their heads on disk."""
 
 
 class Life(Workload):
@@ -56,7 +61,16 @@ class Life(Workload):
         self._due.write_text("0")
         given = {"round": str(self._due), "prefix": PREFIX}
         self.publishers = [
-            add("visitors", program("visitors"), 0, **given, jobs=JOBS, keys=KEYS, topics=TOPICS),
+            add(
+                "visitors",
+                program("visitors"),
+                0,
+                **given,
+                jobs=JOBS,
+                keys=KEYS,
+                topics=TOPICS,
+                pools=POOLS,
+            ),
             add("node-visitors", COMMAND, 1, role="visit", **given, topics=NODE_TOPICS),
         ]
         self.readers = [
@@ -165,6 +179,16 @@ class Life(Workload):
 
     def findings(self) -> list[Finding]:
         return self._broken or self.sizes.findings(slack=LANES_MAX // 2)
+
+    def provoked_gaps(self, history: Sequence[Event]) -> list[Event]:
+        """A sender that goes on after the relays have dropped its head has a gap before it."""
+        forgotten = re.compile(rf"{POOLS[1]}-\d+, with its state")
+        words = {
+            x["word"] for x in of_kind(history, "sent") if forgotten.match(x.fields.get("by", ""))
+        }
+        returns = [x for x in of_kind(history, "delivered") if x["word"] in words]
+        holes = {(x["lane"], 1, x["seq"] - 1) for x in returns}
+        return [x for x in of_kind(history, "gap") if (x["lane"], x["first"], x["last"]) in holes]
 
     def summary(self) -> str:
         told = Counter(x.kind for each in self.readers for x in each.events())
