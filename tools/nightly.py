@@ -288,8 +288,8 @@ PART_S = 3600
 """A part that takes twice its 30 minutes hangs, and is ended."""
 END_S = 30
 """Seconds that a part which has had its time gets to end by itself."""
-PASSED = "passed.json"
-"""Which parts passed at which commit, in the folder of the log files."""
+PASSED = ".passed.json"
+"""Ends the name of a part's record. Each has its own, so that several runs can share a folder."""
 UNKNOWN = "of no known commit"
 LINES_SHOWN = 15
 """Last lines of a part that failed, as the summary repeats them."""
@@ -396,29 +396,29 @@ def commit() -> str:
     return f"commit {text.stdout.strip()}"
 
 
-def passed_before(folder: Path, *, short: bool) -> dict[str, Result]:
-    """Return the parts that passed at this commit; none when the tree has changes."""
+def passed_before(name: str, folder: Path, *, short: bool) -> Result | None:
+    """Return a part's result if it last passed at this commit; none when the tree has changes."""
     try:
-        kept = json.loads((folder / PASSED).read_text())
+        at, words, seconds, began = json.loads((folder / f"{name}{PASSED}").read_text())
     except (OSError, ValueError):
-        return {}
-    now = commit()
-    if kept.get("commit") != now or now.endswith("-dirty") or now == UNKNOWN:
-        return {}
-    return {
-        name: Result(name=name, code=0, seconds=seconds, log=folder / f"{name}.log", began=began)
-        for name, (words, seconds, began) in kept["parts"].items()
-        if name in PARTS and words == arguments_of(name, short=short)
-    }
+        return None
+    if at != commit() or at.endswith("-dirty") or at == UNKNOWN:
+        return None
+    if words != arguments_of(name, short=short):
+        return None
+    return Result(name=name, code=0, seconds=seconds, log=folder / f"{name}.log", began=began)
 
 
-def keep(folder: Path, passed: dict[str, Result], *, short: bool) -> None:
-    """Write down which parts passed, for `passed_before`."""
-    parts = {
-        name: (arguments_of(name, short=short), each.seconds, each.began)
-        for name, each in passed.items()
-    }
-    (folder / PASSED).write_text(json.dumps({"commit": commit(), "parts": parts}, indent=1))
+def run_and_record(name: str, make: str, folder: Path, *, short: bool) -> Result:
+    """Run a part, and write down for `passed_before` whether it passed."""
+    print(f"{datetime.now(UTC):%H:%M:%S} {name} …", flush=True)
+    record, words, at = folder / f"{name}{PASSED}", arguments_of(name, short=short), commit()
+    record.unlink(missing_ok=True)
+    result = run_part(name, [make, "--no-print-directory", *words], folder)
+    print(result.line(), flush=True)
+    if result.passed and commit() == at:  # else it is of two commits
+        record.write_text(json.dumps([at, words, result.seconds, result.began]))
+    return result
 
 
 def main(words: Sequence[str]) -> int:
@@ -445,19 +445,9 @@ def main(words: Sequence[str]) -> int:
         return 0
     arguments.folder.mkdir(parents=True, exist_ok=True)
     results: list[Result] = []
-    passed = passed_before(arguments.folder, short=short) if arguments.go_on else {}
     for name in names:
-        if name in passed:
-            results.append(passed[name])
-            continue
-        print(f"{datetime.now(UTC):%H:%M:%S} {name} …", flush=True)
-        command = [arguments.make, "--no-print-directory", *arguments_of(name, short=short)]
-        before = commit()
-        results.append(run_part(name, command, arguments.folder))
-        print(results[-1].line(), flush=True)
-        if results[-1].passed and commit() == before:  # else it is of two commits
-            passed[name] = results[-1]
-            keep(arguments.folder, passed, short=short)
+        kept = passed_before(name, arguments.folder, short=short) if arguments.go_on else None
+        results.append(kept or run_and_record(name, arguments.make, arguments.folder, short=short))
     text = summary(results)
     (arguments.folder / "summary.txt").write_text(text)
     print(f"\n{text}", end="", flush=True)

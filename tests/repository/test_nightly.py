@@ -96,17 +96,39 @@ def test_a_night_goes_on_where_it_was_ended(
     words.append("--short")
     assert ran() == {"mutants-1", "fuzz", "strangers"}  # the browser's settings are the same
     assert ran() == {"mutants-1"}
-    commits = iter(f"commit {number}" for number in range(100))
-    monkeypatch.setattr(nightly, "commit", lambda: next(commits))
-    assert ran() == {"browser", "mutants-1", "fuzz", "strangers"}
-    monkeypatch.setattr(nightly, "commit", lambda: "commit 1234567")
-    assert ran() == {"mutants-1"}  # nothing that ran over two commits was noted
     monkeypatch.setattr(nightly, "commit", lambda: "commit 1234567-dirty")
     assert ran() == {"browser", "mutants-1", "fuzz", "strangers"}
     monkeypatch.setattr(nightly, "commit", lambda: "commit 89abcde")
     assert ran() == {"browser", "mutants-1", "fuzz", "strangers"}
-    (folder / nightly.PASSED).write_text("{")
-    assert ran() == {"browser", "mutants-1", "fuzz", "strangers"}
+    (folder / f"fuzz{nightly.PASSED}").write_text("{")
+    assert ran() == {"mutants-1", "fuzz"}
+
+
+def test_runs_of_some_parts_add_up_and_the_last_result_counts(
+    nightly, maker, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr(nightly, "commit", lambda: "commit 1234567")
+    folder, broken = ["--folder", str(tmp_path / "logs")], ["--make", str(tmp_path / "nowhere")]
+    assert nightly.main([*folder, "--make", maker, "browser"]) == 0
+    assert nightly.main([*folder, "--make", maker, "fuzz"]) == 0
+
+    assert nightly.main([*folder, *broken, "--go-on", "browser", "fuzz"]) == 0
+
+    assert nightly.main([*folder, *broken, "fuzz"]) == 1
+    capsys.readouterr()
+    assert nightly.main([*folder, *broken, "--go-on", "browser", "fuzz"]) == 1
+    assert "1 of 2 parts passed" in capsys.readouterr().out
+
+
+def test_a_part_that_ran_over_two_commits_counts_for_neither(nightly, maker, tmp_path, monkeypatch):
+    words, commits = ["--folder", str(tmp_path / "logs"), "fuzz"], ["commit 1234567", "commit 89a"]
+    for at in commits:
+        changing = iter(commits)
+        monkeypatch.setattr(nightly, "commit", lambda each=changing: next(each, commits[-1]))
+        assert nightly.main([*words, "--make", maker]) == 0
+        monkeypatch.setattr(nightly, "commit", lambda at=at: at)
+
+        assert nightly.main([*words, "--go-on", "--make", str(tmp_path / "nowhere")]) == 1
 
 
 def test_a_part_that_hangs_is_ended_with_all_it_started(
