@@ -785,9 +785,15 @@ def test_how_to_erase(terminal: Terminal, eventually: Callable[..., Any]) -> Non
     terminal.begin("luxrelay dev --port 0 --dir .")
     eventually(lambda: "ready" in (terminal.folder / "log").read_text())
     terminal.type("luxrelay pub /chat/1/room secret harmless")
-    secret = json.loads(terminal.type("luxrelay sub /chat/1/room --last 2 --count 1 --json"))
+    terminal.type("luxrelay pub /chat/1/room --pack 'a secret' 'beside it'")
+    terminal.type("seq 60 | luxrelay pub /chat/1/room")  # more than a page
+    (search,) = blocks("docs/how-to/erase.md", "python")
+    (terminal.folder / "search.py").write_text(
+        search.replace("TOPIC", "/chat/1/room").replace("TEXT", "secret")
+    )
+    plain, pack = terminal.type(f"{shlex.quote(sys.executable)} search.py").split()
 
-    terminal.type(f"{order.replace('ID', secret['contentId'])} --yes")
+    terminal.type(f"{order.replace('ID', plain)} --message {pack} --yes")
 
     assert "all relays have confirmed" in terminal.type(look)
-    assert terminal.type("luxrelay sub /chat/1/room --last 2 --count 1").split() == ["harmless"]
+    assert terminal.type("luxrelay sub /chat/1/room --count 2").split() == ["harmless", "1"]
