@@ -229,7 +229,8 @@ def test_a_relay_that_was_away_repeats_no_lane_that_was_released_and_dropped(rel
     (path,) = (relays.folder / "relay-1" / "data" / "groups").glob("*.group")
     for number in range(12):
         submit(f"new-{number}")
-    eventually(lambda: len(read_group(path).lanes) <= 13)
+    # The file is rewritten once more lanes are dropped than kept: 14 of the 30, or up to 17.
+    eventually(lambda: len(read_group(path).lanes) <= 16)
     relays.stop(1)  # its journal has the ids no longer
     relays.start(1, 2)
     assert relays.work(2, 12) == [f"new-{number}" for number in range(12)]

@@ -446,13 +446,14 @@ def test_requests_without_a_message_cost_their_sender(metered: NodeProcess) -> N
     place = metered.start()
     before = charged_s(place.http)
     waiting: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    waiting.put(node_pb.PublishRequest())
+    for _ in range(200):  # one at a time, a busy machine would stay within the budget
+        waiting.put(node_pb.PublishRequest())
     text, asked = "", 0
     with grpc.insecure_channel(place.sync) as channel:
         try:
             for _ in RelayNodeStub(channel).Publish(iter(waiting.get, None), timeout=120):
                 asked += 1
-                if metric(place.http, "luxrelay_cost_waited_total"):
+                if asked % 200 == 0 and metric(place.http, "luxrelay_cost_waited_total"):
                     break
                 waiting.put(node_pb.PublishRequest())
         except grpc.RpcError as error:

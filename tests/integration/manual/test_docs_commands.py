@@ -785,7 +785,7 @@ def test_how_to_erase(terminal: Terminal, eventually: Callable[..., Any]) -> Non
     terminal.begin("luxrelay dev --port 0 --dir .")
     eventually(lambda: "ready" in (terminal.folder / "log").read_text())
     terminal.type("luxrelay pub /chat/1/room secret harmless")
-    terminal.type("luxrelay pub /chat/1/room --pack 'a secret' 'beside it'")
+    terminal.type("luxrelay pub /chat/1/room --pack 'a packed secret'")
     terminal.type("seq 60 | luxrelay pub /chat/1/room")  # more than a page
     (search,) = blocks("docs/how-to/erase.md", "python")
     (terminal.folder / "search.py").write_text(
