@@ -15,7 +15,7 @@ from surface import declared, entries, python_api, releases
 from surface.entries import Entry
 
 RECORDED = releases.recorded()
-LATEST = RECORDED["5c3ce7e3"]
+LATEST = RECORDED["72fc6e31"]
 
 
 def breaks(now):

@@ -35,7 +35,7 @@ class Platform:
 
 
 COMPOSE = Platform(
-    "Start with Compose", "", "luxrelay:0.4.0", "", "docker compose run --rm secrets",
+    "Start with Compose", "", "luxrelay:0.5.0", "", "docker compose run --rm secrets",
     (
         "docker compose down relay-2",
         "docker volume rm PROJECT_relay-2-data",
@@ -43,7 +43,7 @@ COMPOSE = Platform(
     ),
 )  # fmt: skip
 KUBERNETES = Platform(
-    "Start on Kubernetes", "bus", "example.org/luxrelay:0.4.0", ".luxrelay.bus.svc",
+    "Start on Kubernetes", "bus", "example.org/luxrelay:0.5.0", ".luxrelay.bus.svc",
     "kubectl apply -k .", ("kubectl -n bus delete pvc/data-relay-2 pod/relay-2",),
 )  # fmt: skip
 
