@@ -40,8 +40,10 @@ ENVELOPE_BYTES_MAX: Final = 16 * 1024
 _RETRY: Final = 0x01
 PACK_FLAG: Final = 0x02
 _GROUPS: Final = "luxrelay.groups"
-"""With the flag of a retry, this attribute is `MessageEnvelope.groups`. Earlier readers accept no
-other new field."""
+"""With the flag of a retry, this attribute lists its groups, cluster and originals. Earlier readers
+accept no new field and hide no other attribute, and no group's name has a colon."""
+_CLUSTER: Final = "cluster:"
+_ORIGINAL: Final = "original:"
 _FIXED: Final = struct.Struct(">BQ")
 _NAME: Final = re.compile(rf"[!-<>-~]{{1,{NAME_BYTES_MAX}}}")
 """Visible ASCII without ``=``, so that ``NAME=VALUE`` has one reading."""
@@ -62,6 +64,10 @@ class MessageEnvelope:
     """Of a retry: the groups that run it; empty for all."""
     pack: bool = False
     """The payload has records; see `_pack.py`."""
+    cluster: tuple[str, ...] = ()
+    """Of a retry: where ``groups`` are, by peer ids and their times of creation; empty for all."""
+    originals: tuple[str, ...] = ()
+    """Of a retry: the messages that it is a copy of; see `_retry.py`."""
 
     def encode(self) -> bytes:
         """Return the bytes that go in front of the payload.
@@ -78,7 +84,9 @@ class MessageEnvelope:
         if not isinstance(self.attributes, Mapping):
             what = f"expected a mapping of str to str, not {type(self.attributes).__name__}"
             raise BusArgumentError(what, where="attributes")
-        groups = {_GROUPS: ",".join(self.groups)} if self.groups else {}
+        listed = [*self.groups, *(_CLUSTER + each for each in self.cluster)]
+        listed += (_ORIGINAL + each for each in self.originals)
+        groups = {_GROUPS: ",".join(listed)} if listed else {}
         if (count := len(attributes := {**self.attributes, **groups})) > ATTRIBUTES_MAX:
             what = f"{count} attributes, of at most {ATTRIBUTES_MAX}"
             raise BusArgumentError(what, where="attributes", hint="move some into the payload")
@@ -145,10 +153,17 @@ def read_envelope(blob: bytes) -> tuple[MessageEnvelope, int] | None:
     except (struct.error, IndexError, ValueError):
         return None
     # Other flags are ignored, so that a later release can define them.
-    retry = bool(flags & _RETRY)
-    groups = tuple(attributes.pop(_GROUPS).split(",")) if retry and _GROUPS in attributes else ()
-    pack = bool(flags & PACK_FLAG)
-    return MessageEnvelope(attributes, job_id or None, delay_ms, retry, groups, pack), at
+    retry, pack = bool(flags & _RETRY), bool(flags & PACK_FLAG)
+    if not (retry and _GROUPS in attributes):
+        return MessageEnvelope(attributes, job_id or None, delay_ms, retry, (), pack), at
+    listed = attributes.pop(_GROUPS).split(",")
+    groups = tuple(each for each in listed if not each.startswith((_CLUSTER, _ORIGINAL)))
+    named = _values(listed, _CLUSTER), _values(listed, _ORIGINAL)
+    return MessageEnvelope(attributes, job_id or None, delay_ms, retry, groups, pack, *named), at
+
+
+def _values(listed: list[str], prefix: str) -> tuple[str, ...]:
+    return tuple(each.removeprefix(prefix) for each in listed if each.startswith(prefix))
 
 
 def _is_name(name: object) -> bool:

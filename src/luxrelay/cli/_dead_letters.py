@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import argparse
 import base64
-import json
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
@@ -16,12 +13,10 @@ from luxrelay._model.dead_letter import DeadLetter
 from luxrelay._model.groups import DEAD_LETTERS
 from luxrelay._parsing.wire import to_hex
 from luxrelay.bus import lane, topic_namespace
-from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus._pack import rows_of
-from luxrelay.bus._storage_receipt import peer_text
-from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli._envelope import labelled
-from luxrelay.cli._retried import PublishedLetter, RetryRecord
+from luxrelay.cli._retried import PublishedLetter, RetryRecord, signer_of
+from luxrelay.cli._retry_copies import RetryCopies
 from luxrelay.cli.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.output import payload_line, print_json, printable, table
@@ -29,11 +24,8 @@ from luxrelay.cli.passphrase import add_passphrase_file
 from luxrelay.cli.pubsub import chosen_key
 from luxrelay.cli.quotas import add_fee, chosen_fee
 from luxrelay.client import Checks, Query
-from luxrelay.client.calls import Call
 from luxrelay.client.publisher import Publisher, PublisherConfig
 from luxrelay.errors import (
-    BusArgumentError,
-    ClientRefusedError,
     ClientRemoteError,
     InputError,
     UsageError,
@@ -120,7 +112,7 @@ def _letters(arguments: argparse.Namespace) -> Iterator[PublishedLetter]:
                 # A first half without its second has finished no job, and is published again.
                 if half := data if letter.part == 1 else b"":
                     continue
-                original, signer = letter.header, peer_text(message.header.sender_pub_key[1:])
+                original, signer = letter.header, signer_of(message.header)
                 ours = original.namespace_id in {parent, lane(parent, original.sender_pub_key)}
                 if ours and arguments.group in {None, letter.group}:
                     yield PublishedLetter(message.header, letter, signer in relays)
@@ -170,40 +162,6 @@ def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> di
     }
 
 
-def _groups(arguments: argparse.Namespace) -> set[str] | None:
-    """Return the names of the topic's groups; None if the token may not list them."""
-    call = Call(
-        target="/v1/groups",
-        read=lambda answer: {
-            str(x["group"])
-            for x in json.loads(answer.body)["groups"]
-            if x["topic"] == arguments.topic
-        },
-    )
-    with suppress(ClientRefusedError), chosen_relays(arguments).client() as client:
-        return client.call(call)
-    return None
-
-
-def _retried(letters: Sequence[PublishedLetter], payload: bytes, groups: set[str] | None) -> bytes:
-    """Return the blob with which a job runs again in the groups that have failed it, at once."""
-    letter, failed = letters[0].letter, {each.letter.group for each in letters}
-    original = unwrap(letter.envelope)[0] or MessageEnvelope()
-    envelope = replace(original, delay_ms=0, retry=letter.id is not None, groups=())
-    # Not every reader knows envelopes, so a job without one gets one only against another group.
-    is_alone = groups is not None and groups <= failed
-    if letter.envelope or not is_alone:
-        with suppress(BusArgumentError):
-            blob = wrap(payload, replace(envelope, retry=True, groups=tuple(sorted(failed))))
-            if len(blob) <= MAX_BLOB_BYTES:
-                return blob
-    if not is_alone:
-        what = f"{letters[0].id[:_ID_CHARS]} has no room for its group's name, so all groups run it"
-        print(f"luxrelay: warning: {what}", file=sys.stderr)
-    # A payload that begins with the marker may leave no room for an envelope either.
-    return wrap(payload, envelope) if letter.envelope else payload
-
-
 def _named(given: str, letters: Sequence[PublishedLetter]) -> list[PublishedLetter]:
     """Return the letters of the jobs with an id, or else of the one job whose id begins so."""
     if found := [each for each in letters if each.letter.id == given]:
@@ -238,7 +196,7 @@ def _retry(arguments: argparse.Namespace) -> int:
         raise UsageError("give either ids or --all", where="ID")
     relays = chosen_relays(arguments)
     record = RetryRecord(relays, _source(arguments))
-    jobs, groups = _chosen(arguments, record), _groups(arguments)
+    jobs, copies = _chosen(arguments, record), RetryCopies(relays, arguments.topic)
     key, done, unrecorded = chosen_key(arguments), list[str](), list[PublishedLetter]()
     config, fee = PublisherConfig(remember=True), chosen_fee(arguments, key)
     try:
@@ -248,7 +206,7 @@ def _retry(arguments: argparse.Namespace) -> int:
                     print(f"luxrelay: {letters[0].id[:_ID_CHARS]} has no payload", file=sys.stderr)
                     continue
                 # Published first, so that a crash repeats a retry and loses none.
-                publisher._publish_blob(_retried(letters, payload, groups))  # noqa: SLF001
+                publisher._publish_blob(copies.blob(letters, payload))  # noqa: SLF001
                 done.append(letters[0].id)
                 unrecorded += letters
                 if len(unrecorded) >= _RECORDED_TOGETHER:

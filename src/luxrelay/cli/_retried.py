@@ -17,6 +17,7 @@ from luxrelay._model.dead_letter import DeadLetter
 from luxrelay._os.files import make_folder, write_whole
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.cli.output import printable
 from luxrelay.client._state.lane_mark import state_folder
 from luxrelay.client.calls import JSON_TYPE, Call, GatewayResponse
@@ -40,6 +41,11 @@ class PublishedLetter(NamedTuple):
     def id(self) -> str:
         """The original's content id, so that it is retried once however many groups failed."""
         return self.letter.header.content_id.hex()
+
+
+def signer_of(header: MsgHeader) -> str:
+    """Return the peer id of the relay that has published a dead letter."""
+    return peer_text(header.sender_pub_key[1:])
 
 
 class RetryRecord:

@@ -26,7 +26,7 @@ from luxrelay import (
     request,
 )
 from luxrelay.bus import Code, topic_namespace
-from luxrelay.bus._envelope import MARKER, MessageEnvelope, wrap
+from luxrelay.bus._envelope import MARKER, MessageEnvelope, unwrap, wrap
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
@@ -290,9 +290,8 @@ def test_a_dead_letter_keeps_them_and_runs_again_in_spite_of_its_id(run, relay, 
         assert run("group", "retry", topic, "--all")[0] == 0
         again = taken(jobs, 3)
     assert seen(again) == expected
-    first, _, last = held(relay, again[0].header.namespace_id)
-    envelope = MessageEnvelope(*expected[0][1:], retry=True, groups=("workers",))
-    assert (first, last) == (wrap(b"{}", envelope), b"plain")
+    envelopes = [unwrap(each)[0] for each in held(relay, again[0].header.namespace_id)]
+    assert [(x.retry, x.groups, x.delay_ms) for x in envelopes] == [(True, ("workers",), 0)] * 3
 
 
 def test_the_largest_jobs_are_put_back_from_their_dead_letters(run, relay, topic):

@@ -6,12 +6,14 @@ from itertools import count
 import pytest
 
 from luxrelay import Client
+from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
+from luxrelay.bus._retry import originals_of
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.cli.main import main
 
 from .conftest import TOPIC
 from .end_users import Issuer
-from .test_consumer_groups import DEAD, WAIT_S, relays  # noqa: F401
+from .test_consumer_groups import DEAD, WAIT_S, handle, relays  # noqa: F401
 
 # ruff: noqa: F811  the fixtures are imported
 
@@ -24,16 +26,25 @@ class Shop:
         self._homes = (tmp_path / f"machine-{n}" for n in count())
         self._setenv, self._capsys, self._eventually = monkeypatch.setenv, capsys, eventually
         self._key = str(tmp_path / "key.pem")
-        self._own = peer_text(relay.stand.relay.parts.identity.public_field[1:])
+        self._trusted = set()
         assert main(["keys", "new", self._key]) == 0
 
     def run(self, *words, home=None):
         self._setenv("XDG_STATE_HOME", str(home or next(self._homes)))
         self._setenv("LUXRELAY_TOKEN", self.token)
         self._capsys.readouterr()
-        common = "--gateway", self.relay.stand.address, "--trust", self._own, "--json"
+        stand = self.relay.stand  # it has a new identity after a restart
+        self._trusted.add(f"--trust={peer_text(stand.relay.parts.identity.public_field[1:])}")
+        common = "--gateway", stand.address, *self._trusted, "--json"
         assert main(["group", words[0], TOPIC, *words[1:], *common]) == 0
-        return json.loads(self._capsys.readouterr().out)
+        printed, self.warnings = self._capsys.readouterr()
+        return json.loads(printed)
+
+    def blobs(self):
+        """Return the topic's messages as they are signed, the oldest first."""
+        stored = self.relay.stand.relay.parts.store
+        headers = (each.header for each in self.client.history(TOPIC))
+        return [stored.get_blob(each.blob_commitment) for each in headers]
 
     def retry(self, *words, **more):
         return len(self.run("retry", *words, "--key", self._key, **more)["retried"])
@@ -107,3 +118,59 @@ def test_an_end_user_cannot_hide_a_dead_letter_from_the_operator(shop, tmp_path)
     assert [shop.retry("--all", home=tmp_path / "alice") for _ in range(2)] == [1, 0]
     shop.token = shop.relay.token
     assert [each["state"] for each in shop.run("dead-letters")] == ["dead"]
+
+
+def test_a_group_that_is_made_later_runs_a_plain_job_once(shop):
+    shop.client.publish(TOPIC, "order")
+    shop.fail("shipping")
+    assert shop.retry("--all") == 1
+    assert [shop.drain(each) for each in ("shipping", "audit")] == [[("order", None, {})]] * 2
+
+
+def test_a_partners_group_of_the_same_name_does_not_run_a_retry(shop, relays):
+    shop.client.publish(TOPIC, "order")
+    shop.fail("billing")
+    assert shop.retry("--all") == 1
+    partner = relays("partner")
+    partner.publish(*shop.blobs(), b"last")
+    assert handle(partner.member(), 2) == [b"order", b"last"]
+
+
+def test_a_relay_that_a_retry_does_not_name_knows_its_group_by_the_creation(shop):
+    member = shop.relay.member()
+    created = str(shop.relay.status().created_ms)
+    for name in "1", created:
+        envelope = MessageEnvelope(retry=True, groups=("billing",), cluster=("12D3KooWfar", name))
+        shop.relay.publish(wrap(name.encode(), envelope))
+    assert handle(member, 1) == [created.encode()]
+
+
+def test_a_retry_of_a_retry_names_both_originals(shop):
+    shop.client.publish(TOPIC, "order")
+    for _ in range(2):
+        shop.fail("shipping")
+        assert shop.retry("--all") == 1
+    named = [
+        (x.content_id, x.message_id, x.namespace_id, x.sender_address, x.timestamp)
+        for x in (each.header for each in shop.client.history(TOPIC))
+    ]
+    assert list(map(originals_of, shop.blobs())) == [[], named[:1], named[:2]]
+
+
+@pytest.mark.parametrize("name", [{}, {"member": "0f" * 16}])
+def test_workers_that_know_no_envelopes_get_the_plain_bytes_until_they_are_upgraded(
+    shop, eventually, name
+):
+    shop.client.publish(TOPIC, "order")
+    old = shop.relay.socket(window=1, **name)
+    old.send(type="report", reject=[shop.client.history(TOPIC).messages[0].header.content_id.hex()])
+    eventually(lambda: shop.run("dead-letters"))
+    old.close()
+    shop.relay.stand.stop()
+    shop.relay.start()
+    assert shop.retry("--all") == 1
+    assert "the group billing has workers that know no envelopes" in shop.warnings
+    assert shop.blobs() == [b"order"] * 2
+    shop.fail("billing")
+    assert (shop.retry("--all"), shop.warnings) == (1, "")
+    assert unwrap(shop.blobs()[-1])[0].groups == ("billing",)

@@ -37,6 +37,8 @@ def group_json(status: GroupStatus) -> dict[str, Any]:
         "group": status.name,
         "members": status.members,
         "owner": status.owner.partition(":")[0],
+        "createdAt": status.created_ms,
+        "envelopes": status.envelopes,
         "lag": status.lag,
         "due": status.due,
         "delayed": status.delayed,

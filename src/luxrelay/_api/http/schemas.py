@@ -367,6 +367,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "topic": _TEXT,
             "group": _TEXT,
             "members": _COUNT,
+            "createdAt": _U64,
+            "envelopes": _FLAG,
             "lag": _COUNT,
             "due": _COUNT,
             "delayed": _COUNT,

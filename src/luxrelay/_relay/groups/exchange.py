@@ -91,6 +91,9 @@ class GroupOffer(NamedTuple):
     attended_ms: int = 0
     """0 from a relay before 0.4.0."""
     losses: Sequence[LostJobs] = ()
+    old_member_changes: int = 0
+    """How often it has begun or ceased to have members that know no envelopes: odd while it has
+    some. It only rises, so the greater of two is the later."""
 
 
 class Frame(NamedTuple):
@@ -147,6 +150,7 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         running=offer.running,
         losses=(pb.GroupLoss(**each._asdict()) for each in offer.losses),
         attended_ms=offer.attended_ms,
+        old_member_changes=offer.old_member_changes,
         lanes=lanes,
         failures=(_from_failure(each, now_ms) for each in offer.failures),
         **asdict(record.settings),
@@ -199,6 +203,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         and ACK_WAIT_MS_MIN <= state.ack_wait_ms <= WAIT_MS_MAX
         and state.max_attempts <= ATTEMPTS_MAX
         and len(state.failures) <= FAILURES_MAX
+        and state.old_member_changes <= _NUMBER_MAX
         and max(state.generation, state.created_ms, state.configured_ms, state.attended_ms)
         <= _NUMBER_MAX
         and max(totals := Totals(state.redelivered, state.dead_lettered)) <= _NUMBER_MAX
@@ -230,6 +235,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         failures=[_to_failure(each, now_ms) for each in state.failures] or (),
         running=state.running,
         attended_ms=state.attended_ms,
+        old_member_changes=state.old_member_changes,
         losses=list(map(_to_loss, state.losses)) or (),
     )
 

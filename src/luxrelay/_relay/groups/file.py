@@ -71,6 +71,8 @@ class SavedGroup:
     forgotten: Forgotten = Forgotten()  # noqa: RUF009  immutable
     table: TableVersion | None = None
     """The state of the table of waiting jobs that goes with these lanes, if it has a table."""
+    old_member_changes: int = 0
+    """See `GroupOffer.old_member_changes`."""
     attended_ms: int = 0
     """When it last had a member at any relay; 0 in the file of a release before 0.4.0."""
     reported: Sequence[LostJobs] = ()
@@ -161,6 +163,7 @@ def read_group(path: Path) -> SavedGroup:
             forgotten=Forgotten(*map(int, last.get("forgotten", ()))),
             table=TableVersion(*map(int, last["table"])) if "table" in last else None,
             attended_ms=int(last.get("attended_ms", 0)),
+            old_member_changes=int(last.get("old_member_changes", 0)),
             reported=[_loss(_name(x), *y) for each in states for x, *y in each.get("reported", ())]
             or (),
         )
@@ -248,6 +251,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "details": details,
         "table": saved.table,
         "attended_ms": saved.attended_ms,
+        "old_member_changes": saved.old_member_changes,
         "reported": [[lane.hex(), *rest] for lane, *rest in saved.reported],
         "counted_elsewhere": any(elsewhere) and elsewhere,
     }

@@ -102,6 +102,7 @@ class GroupOverview:
             topic=record.topic,
             name=record.name,
             owner=record.owner,
+            created_ms=record.created_ms,
             members=clients,
             lag=lag,
             delayed=min(figures.delayed, lag - running),

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 import trio
 
-from luxrelay._model.groups import JoinRequest, MemberReport
+from luxrelay._model.groups import JoinRequest, MemberReport, knows_envelopes
 from luxrelay._relay.feed import PENDING_MAX, CommitNotice
 from luxrelay._relay.groups import comparison, reading
 from luxrelay._relay.groups.dead_letters import DeadLetters
@@ -105,8 +105,7 @@ class GroupRunner:
     ) -> None:
         self._peers, self._role = peers, role
         self._parts, self._work, self.record = parts, work, saved.record
-        self._topic = topic_namespace(saved.record.topic)
-        config, now = parts.config, trio.current_time()
+        self._topic, now = topic_namespace(saved.record.topic), trio.current_time()
         self._state = _machine(parts, saved, peers, now)
         self.warnings = GroupWarnings(lambda: self.record, self._state.counts, parts.clock_ms)
         self.letters = GroupLetters(parts, work, letters, self._state, self.warnings)
@@ -119,7 +118,7 @@ class GroupRunner:
             self._state,
             table,
             saved.table,
-            group=self.record.name,
+            record=lambda: self.record,
             warn=self.warnings.warn,
             is_queue=is_queue,
         )
@@ -141,7 +140,7 @@ class GroupRunner:
         self._release = QueueRelease(self._waiting.saved_seqs) if is_queue else None
         if self._release is not None:
             self._release.saved(saved.lanes, saved.checked_ms)
-        idle_max = min(config.group_lanes_max, parts.store.config.namespaces_max)
+        idle_max = min(parts.config.group_lanes_max, parts.store.config.namespaces_max)
         self._expiry = Expiry(parts.store, self._topic, self._state, idle_max, self._ask)
         self.finished = self._waiting.finished
         self._remembers_finished = is_queue and peers.connected()[1] > 0
@@ -169,6 +168,7 @@ class GroupRunner:
         self.attended_ms = saved.attended_ms or parts.clock_ms()
         """When it last had a member at any relay."""
         self._attended_saved_ms = saved.attended_ms
+        self._old_member_changes = saved.old_member_changes
         self._work_due = trio.Event()
         self._timer = trio.CancelScope()
         self._expiry_at = now + EXPIRY_CHECK_S
@@ -192,6 +192,7 @@ class GroupRunner:
             totals=self._state.counts.totals,
             running=sum(len(member.jobs) for member in self._members),
             attended_ms=self.attended_ms,
+            old_member_changes=self._old_member_changes,
         )
 
     @property
@@ -206,7 +207,8 @@ class GroupRunner:
 
     def status(self) -> GroupStatus:
         """Return its numbers; blocks."""
-        return self.overview.status(self.record, self.letters.evicted)
+        status = self.overview.status(self.record, self.letters.evicted)
+        return replace(status, envelopes=self._old_member_changes % 2 == 0)
 
     def _may_deliver(self) -> bool:
         return self._role is None or self._role.may_deliver(self.record.key)
@@ -241,6 +243,7 @@ class GroupRunner:
             self._attended(self._parts.clock_ms())
         self._members[member], self.unattended_since_ms = wake, 0
         self._state.join(member, request.holding, now)
+        self._note_old_members()
         self._peers.changed(self.record, (), ())
         self.step()
         return member
@@ -249,11 +252,21 @@ class GroupRunner:
         """Remove a member."""
         del self._members[member], self.letters.callers[member]
         self._attended(self._parts.clock_ms())
+        self._note_old_members()
         self._peers.changed(self.record, (), ())
         # Its jobs may fail in the timer's task, which no longer runs if it is the relay that stops.
         member.window = 0
         self._left.append(member)
         self._timer.cancel()
+
+    def _note_old_members(self, heard: int = 0) -> None:
+        """Remember whether the members know envelopes, for a retry while none is connected."""
+        changes = max(self._old_member_changes, heard)
+        if self._members:
+            changes += changes % 2 == all(knows_envelopes(x.name) for x in self._members)
+        if changes != self._old_member_changes:
+            self._old_member_changes = changes
+            self.saver.request()
 
     def expect(self, members: int) -> None:
         """Learn how many members a peer has; if it is lost, they will come here."""
@@ -536,6 +549,7 @@ class GroupRunner:
     def hear(self, offer: GroupOffer) -> None:
         """Learn a peer's totals, and when it last knew of a member."""
         self._attended(min(offer.attended_ms, self._parts.clock_ms()))
+        self._note_old_members(offer.old_member_changes)
         if self._state.counts.hear(offer.totals):
             self.saver.request()
 
@@ -606,6 +620,7 @@ class GroupRunner:
             lanes=self._saved.copy() if whole else changed,
             forgotten=lanes.forgotten,
             attended_ms=self.attended_ms,
+            old_member_changes=self._old_member_changes,
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],
         )
         state.losses.unsaved.clear()

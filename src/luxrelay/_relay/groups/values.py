@@ -193,6 +193,9 @@ class GroupStatus:
     """The part of ``lag`` that waits for a delay, a retry or another job; see `JobCensus`."""
     running: int = 0
     """The part that members have."""
+    created_ms: int = 0
+    envelopes: bool = True
+    """Its members, or the last that it had, remove a message's envelope."""
 
     @property
     def due(self) -> int:

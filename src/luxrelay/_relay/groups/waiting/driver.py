@@ -20,6 +20,7 @@ from luxrelay._relay.groups.state import READ_MAX, GroupMachine
 from luxrelay._relay.groups.values import (
     GroupPage,
     GroupRead,
+    GroupRecord,
     GroupTurn,
     JobFailure,
     JobId,
@@ -73,7 +74,7 @@ class WaitingDriver:
         state: The group.
         path: The table's file.
         version: What the group's file names; None for a group without a table.
-        group: The group's name.
+        record: Returns the group's.
         warn: Logs what the disk refuses.
         is_queue: The topic is a queue for this group.
 
@@ -87,11 +88,11 @@ class WaitingDriver:
         path: Path,
         version: TableVersion | None,
         *,
-        group: str,
+        record: Callable[[], GroupRecord],
         warn: WaitingLog,
         is_queue: bool,
     ) -> None:
-        self._group, self._is_queue = group, is_queue
+        self._record, self._is_queue = record, is_queue
         self._parts, self._work, self._state, self._warn = parts, work, state, warn
         self._topic = topic_namespace(state.topic)
         self._version = version or TableVersion(parts.clock_ms())
@@ -235,8 +236,12 @@ class WaitingDriver:
 
     def _marks(self, messages: Iterable[StoredMessage]) -> dict[ContentId, JobMarks]:
         found, per_sender = {}, self._state.dispatcher.settings.ids_per_sender
+        # Peers need not all list each other, but they agree on when the group was created.
+        record = self._record()
+        cluster = {*self._parts.replicas.relays, str(record.created_ms)}
         for message in messages:
-            if (marks := marks_of(message, per_sender=per_sender, group=self._group)) is not None:
+            marks = marks_of(message, per_sender=per_sender, group=record.name, cluster=cluster)
+            if marks is not None:
                 with suppress(OSError):  # a repeated job is better than a group that stands still
                     marks = self.table.look_up(marks, self._state.jobs.ids.window_ms)
                 found[message.header.content_id] = marks

@@ -12,7 +12,7 @@ different firsts and exchange their progress.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from hashlib import blake2b
 from typing import Final
 
@@ -26,15 +26,21 @@ UNSAVED_MAX: Final = 65_536
 """Finished ids that wait for a disk that refuses them; a further one makes the oldest run again."""
 
 
-def marks_of(message: StoredMessage, *, per_sender: bool, group: str = "") -> JobMarks | None:
-    """Return the id and the delay of a message; None if it has neither."""
+def marks_of(
+    message: StoredMessage, *, per_sender: bool, group: str = "", cluster: Container[str] = ()
+) -> JobMarks | None:
+    """Return the id and the delay of a message; None if it has neither.
+
+    ``cluster`` has the names by which a retry can mean the group here, and not a partner's.
+    """
     if not (blob := message.blob or b"").startswith(MARKER):
         return None
     header = message.header
     if (found := read_envelope(blob[: header.blob_len])) is None:  # KZG proofs may follow
         return None
     envelope, time_ms, job_id = found[0], min(header.timestamp, TIME_MS_MAX), None
-    if envelope.groups and group not in envelope.groups:
+    is_elsewhere = envelope.cluster and not any(each in cluster for each in envelope.cluster)
+    if is_elsewhere or (envelope.groups and group not in envelope.groups):
         return JobMarks(None, is_foreign=True)
     if envelope.id is not None and not envelope.retry:
         scope = header.sender_address if per_sender else b""

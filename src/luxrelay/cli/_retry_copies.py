@@ -1,0 +1,87 @@
+"""`RetryCopies`: makes the messages with which dead letters run again."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
+from luxrelay.bus._retry import originals_after
+from luxrelay.bus.constants import MAX_BLOB_BYTES
+from luxrelay.cli._retried import PublishedLetter, signer_of
+from luxrelay.cli.output import printable
+from luxrelay.client.calls import Call, GatewayResponse
+from luxrelay.client.connection import Connection
+from luxrelay.errors import BusArgumentError, ClientRefusedError
+
+_PEERS_MAX: Final = 16
+"""Peers of the relay that a retry names; the others know their group by its time of creation."""
+_UNERASED: Final = "an erasure of the original does not find it"
+
+
+class _Group(NamedTuple):
+    created_ms: int = 0
+    knows_envelopes: bool = True
+
+
+class RetryCopies:
+    """For the groups of one topic, as a relay has them when this is made."""
+
+    def __init__(self, relays: Connection, topic: str) -> None:
+        self._topic, self._groups, self._warned = topic, dict[str, _Group](), set[str]()
+        with relays.client() as client:
+            limits = client.described("/v1/limits")
+            with suppress(ClientRefusedError):  # a limited token may not list groups
+                self._groups = client.call(Call(target="/v1/groups", read=self._read))
+        peers = limits.get("peerId"), *limits.get("replicaRelays", ())[:_PEERS_MAX]
+        self._peers = {str(each) for each in peers if each}
+        self._unknown = _Group(knows_envelopes=bool(limits.get("envelopes")))
+        if not self._unknown.knows_envelopes:  # the workers of such a relay are no newer
+            self._groups = {}
+
+    def _read(self, answer: GatewayResponse) -> dict[str, _Group]:
+        return {
+            str(x["group"]): _Group(int(x.get("createdAt", 0)), bool(x.get("envelopes", True)))
+            for x in json.loads(answer.body)["groups"]
+            if x["topic"] == self._topic
+        }
+
+    def blob(self, letters: Sequence[PublishedLetter], payload: bytes) -> bytes:
+        """Return the blob with which a job runs again, at once, in the groups that failed it."""
+        letter, names = letters[0].letter, sorted({each.letter.group for each in letters})
+        groups = {name: self._groups.get(name, self._unknown) for name in names}
+        old = [name for name, group in groups.items() if not group.knows_envelopes]
+        if old and not letter.envelope:
+            self._warn(
+                f"the group {old[0]} has workers that know no envelopes, as before 0.3.0. So every "
+                f"group of the topic runs such a retry, also a partner's, and {_UNERASED}"
+            )
+            return payload
+        sent = unwrap(letter.envelope)[0] or MessageEnvelope()
+        bare = replace(sent, delay_ms=0, retry=True, groups=(), cluster=(), originals=())
+        named = replace(bare, groups=tuple(names))
+        cluster = self._peers | {signer_of(each.header) for each in letters}
+        cluster |= {str(each.created_ms) for each in groups.values() if each.created_ms}
+        originals = originals_after(letter.header, sent)
+        whole = replace(named, cluster=tuple(sorted(cluster)), originals=originals)
+        for envelope in whole, named:
+            with suppress(BusArgumentError):
+                if len(blob := wrap(payload, envelope)) <= MAX_BLOB_BYTES:
+                    if envelope is named:
+                        self._warn_of_size(letters[0], "a partner's group of the same name runs")
+                    return blob
+        self._warn_of_size(letters[0], "all groups run")
+        # A payload that begins with the marker may leave no room for an envelope either.
+        return wrap(payload, bare) if letter.envelope else payload
+
+    def _warn_of_size(self, letter: PublishedLetter, who: str) -> None:
+        self._warn(f"{letter.id[:12]} has too little room left, so {who} it, and {_UNERASED}")
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            print(f"luxrelay: warning: {printable(text)}", file=sys.stderr)
