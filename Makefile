@@ -165,7 +165,7 @@ mutants: setup s3 npm  ## remove each defence; the test named for it must fail; 
 
 .PHONY: properties
 properties: $(STAMPS)/packages  ## the unit and property tests in random order with new examples; HYPOTHESIS_PROFILE=long for more
-	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-random} $(BIN)/pytest --randomly-seed=$(DAY) -n $(JOBS) --dist worksteal tests/unit tests/property
+	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-random} $(BIN)/pytest --randomly-seed=$(DAY) -n $(JOBS) --dist worksteal tests/unit tests/property tests/integration/sync/test_paging.py
 
 .PHONY: bench-short
 bench-short:  ## six parts at a small size, to show that they still run; their figures mean nothing

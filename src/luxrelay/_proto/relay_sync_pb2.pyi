@@ -125,7 +125,8 @@ Global___SyncRequest: _TypeAlias = SyncRequest  # noqa: Y015
 @_typing.final
 class LaneRange(_message.Message):
     """One namespace of several in one call. They are served in order until the page is full; each that
-    was begun ends with a status that names it, those after it were not looked at.
+    was begun ends with a status that names it, those after it were not looked at. Only the last may
+    have more; a relay before 0.5.0 may go on after such a lane, and the reader ignores the rest.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -59,7 +59,13 @@ from luxrelay.sync.rpc.config import (
     require_id,
 )
 from luxrelay.sync.rpc.connection import RelayConnection, Streaming
-from luxrelay.sync.rpc.frames import PageCheck, read_page_frame, to_head, to_message
+from luxrelay.sync.rpc.frames import (
+    PageCheck,
+    PageOverrunError,
+    read_page_frame,
+    to_head,
+    to_message,
+)
 from luxrelay.sync.rpc.node_calls import NodeCalls
 from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.set_calls import SetCalls
@@ -612,12 +618,13 @@ class RelaySyncClient(
 
         size = 0
         try:
-            for frame in self._stream(start, scope):
-                check.take(frame)
-                if flow is not None:
-                    flow.took(check.size_bytes - size)
-                    flow.so_far(check.messages)
-                size = check.size_bytes
+            with closing(self._stream(start, scope)) as frames, suppress(PageOverrunError):
+                for frame in frames:
+                    check.take(frame)
+                    if flow is not None:
+                        flow.took(check.size_bytes - size)
+                        flow.so_far(check.messages)
+                    size = check.size_bytes
         except ValueError as error:
             raise self._bad(str(error)) from None
         except SyncUnreachableError:

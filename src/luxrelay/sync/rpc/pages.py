@@ -32,7 +32,7 @@ from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.heads import SeqRange
 from luxrelay.sync.messages import LaneRange, SyncStatus
 from luxrelay.sync.rpc.backing import ArchiveFallback, StoreHead, StorePage, StoreRow, SyncStore
-from luxrelay.sync.rpc.config import PAGE_MESSAGES_DEFAULT, SyncServerConfig
+from luxrelay.sync.rpc.config import PAGE_BYTES_MAX, PAGE_MESSAGES_DEFAULT, SyncServerConfig
 from luxrelay.sync.rpc.frames import from_status
 
 _HEADER: Final = b"\x0a"
@@ -51,6 +51,9 @@ _BATCH: Final = b"\x4a"
 _SEQ: Final = slice(c.OFFSET_SEQ, c.OFFSET_SEQ + 8)
 _CACHED: Final = 4_096
 """Prefixes remembered; lengths and the upper bits of times repeat from message to message."""
+_READ_BYTES_MAX: Final = 4 * PAGE_BYTES_MAX
+"""Bytes read from the store after which a page ends. A page without its blobs reads more than it
+sends, and its reader hears nothing meanwhile."""
 
 
 class FrameBytes:
@@ -216,6 +219,12 @@ class ServedPageRequest:
         """True when timestamps decide as well, so that rows alone show no gaps."""
         return bool(self.from_time or self.to_time)
 
+    def sent_of(self, blob_len: int) -> int:
+        """Return how many bytes of a blob are sent."""
+        if blob_len > self.blob_size:
+            return 0
+        return min(blob_len, 1) if self.blob_marks else blob_len
+
 
 class PageTurn(Protocol):
     """One read of the store, as the scheduler accounts for it."""
@@ -281,6 +290,7 @@ class PageReader:
         """Messages sent so far."""
         self.size_bytes = 0
         """Their header and blob bytes."""
+        self._read_bytes = 0
 
     def frames(self) -> Iterator[bytes]:
         """Yield the frames of the page, each an encoded `StoredMessage`.
@@ -302,6 +312,8 @@ class PageReader:
             if self._frame.count >= self._request.frame_rows:
                 yield from self._flush()
             self._frame.end(from_status(status, lane.namespace_id))
+            if status.has_more:
+                break  # a reader continues only the last lane of a page, even if more would fit
         yield from self._flush()
 
     def _rows(self, scan: _LaneScan) -> Iterator[bytes]:
@@ -311,7 +323,7 @@ class PageReader:
             page, sizes = self._read(self._slice(scan.lane, cursor, scan.gaps_left))
             if cursor == scan.lane.cursor:
                 scan.begin(page.earliest_seq)
-            rows = page.messages[: scan.admit(page.messages[: self._fitting(sizes)])]
+            rows = page.messages[: scan.admit(page.messages[: len(sizes)])]
             if self._request.timed:
                 scan.note(page.gaps)
             cut, cursor = len(rows) < len(page.messages), page.next_cursor
@@ -334,7 +346,7 @@ class PageReader:
         while scan.more:
             asked = self._slice(scan.lane, cursor, 0)
             page, sizes = self._read(replace(asked, descending=True, gaps_max=scan.gaps_left))
-            rows = page.messages[: self._fitting(sizes)]
+            rows = page.messages[: len(sizes)]
             scan.descend(page, rows)
             cut, cursor = len(rows) < len(page.messages), page.next_cursor
             scan.more = page.has_more or cut
@@ -346,10 +358,10 @@ class PageReader:
                 break
 
     def _read(self, asked: NamespaceQuery) -> tuple[StorePage, list[int]]:
-        """Return a page and the sizes of its messages."""
+        """Return a slice, and the sizes of those of its messages that still belong to the page."""
         with self._turns() as turn:
             page = self._store.query(asked, self._now_ms)
-            sizes = _sizes(page, self._request.blob_size)
+            sizes = self._fitting(page)
             turn.read(sum(sizes))
         if self._beyond is None:
             return page, sizes
@@ -357,20 +369,19 @@ class PageReader:
         if whole is page:
             return page, sizes
         with self._turns() as turn:  # for what is held now in the place of the page
-            sizes = _sizes(whole, self._request.blob_size)
+            sizes = self._fitting(whole)
             turn.read(sum(sizes))
         return whole, sizes
 
-    def _fitting(self, sizes: Sequence[int]) -> int:
-        """Return how many of these still belong to the page, by their bytes."""
-        total = self.size_bytes
-        if total + sum(sizes) <= self._request.size:
-            return len(sizes)
-        for index, size in enumerate(sizes):
-            total += size
-            if total > self._request.size and (index or self.messages):
-                return index
-        return len(sizes)
+    def _fitting(self, page: StorePage) -> list[int]:
+        """Return the bytes of each message as it is sent, up to the last one that fits."""
+        request, rows = self._request, page.messages
+        sizes = [len(row.header_bytes) + len(row.blob or b"") for row in rows]
+        self._read_bytes += sum(sizes)
+        if request.blob_marks or max(sizes, default=0) > request.blob_size:
+            sizes = [len(row.header_bytes) + request.sent_of(len(row.blob or b"")) for row in rows]
+        fitting = bisect_right(list(accumulate(sizes)), request.size - self.size_bytes)
+        return sizes[: max(fitting, not self.messages)]  # the first message always fits
 
     def _filled(self, rows: Sequence[StoreRow], sizes: Sequence[int]) -> Iterator[bytes]:
         """Yield the frames that ``rows`` fill, and leave the last of them open."""
@@ -411,7 +422,7 @@ class PageReader:
     def _full(self) -> bool:
         """Return True when the page ends here, whether or not there is more."""
         full = self.messages >= self._request.rows or self.size_bytes >= self._request.size
-        return full or (self.messages > 0 and self._stop())
+        return full or (self.messages > 0 and (self._read_bytes >= _READ_BYTES_MAX or self._stop()))
 
 
 class _LaneScan:
@@ -522,17 +533,6 @@ class _LaneScan:
         seal = CursorSeal.of_page(request.cursor_key, lane.namespace_id, seqs, times)
         seal = seal.ordered(descending=request.descending)
         return seal.seal(row.seq.to_bytes(8, "big") + row.header.content_id)
-
-
-def _sizes(page: StorePage, blob_max: int) -> list[int]:
-    """Return the bytes of each message as it is sent."""
-    if blob_max >= c.MAX_WIRE_BLOB_BYTES:
-        return [len(row.header_bytes) + len(row.blob or b"") for row in page.messages]
-    blobs = [len(row.blob or b"") for row in page.messages]
-    return [
-        len(row.header_bytes) + (size if size <= blob_max else 0)
-        for row, size in zip(page.messages, blobs, strict=True)
-    ]
 
 
 def to_frame(row: StoreRow, blob_max: int = c.MAX_BLOB_BYTES) -> pb.StoredMessage:
