@@ -389,6 +389,8 @@ export class LaneWriter {
     if (!failed) return;
     for (const entry of [this.outbox, ...this.#spools].flatMap(({ entries }) => entries)) {
       if (entry.header || entry.outcome || entry.payload.length < failed.payload.length) continue;
+      // Without a budget it may be a limit on one message, which smaller packs pass.
+      if (entry.parts?.[1] && !failed.verdict?.budget) continue;
       [entry.outcome, entry.verdict] = ["refused", failed.verdict];
     }
   }

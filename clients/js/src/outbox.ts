@@ -53,6 +53,8 @@ const SOME_RELAY = "";
 /** Relays whose clocks are further apart do not share the lower bound of timestamps. */
 const CLOCKS_APART_MS = 5000;
 const QUEUES_MAX = 64;
+/** Full packs differ by up to a record. From this part of a pack's size on, a message joins its batch. */
+const SAME_SIZE = 15 / 16;
 
 export type Outcome = "stored" | "refused" | "unknown";
 
@@ -282,8 +284,11 @@ export class Outbox {
   batch(countMax: number, leadMs = 0): Signed[] {
     if (!this.entries.some(isSigned)) {
       if (this.packBytesMax < PACK_BYTES_MAX) this.entries = this.entries.flatMap((entry) => this.#cutAgain(entry));
-      let seq = 0;
+      let [seq, packBytes] = [0, 0];
       for (const entry of this.entries.slice(0, countMax)) {
+        // The parts of a refused pack need the following sequences, so nothing clearly smaller may take one.
+        if (entry.payload.length < SAME_SIZE * packBytes) break;
+        if (entry.parts?.[1]) packBytes = Math.max(packBytes, entry.payload.length);
         const keeps = entry.earlier.at(-1)?.seq === this.#resumeSeq;
         seq = keeps ? this.#resumeSeq : Math.max(seq, this.usedSeq) + 1;
         this.#resumeSeq = keeps ? seq + 1 : 0;
@@ -400,8 +405,9 @@ export class Outbox {
   #shrinks({ payload, verdict }: Signed): boolean {
     const isRate = verdict?.code === Code.rateLimited;
     if (!isRate && verdict?.code !== Code.blobTooLarge) return false;
-    const shrinks = !!rowsOf(payload)?.[1] && payload.length > this.largestStored;
-    if (shrinks) this.packBytesMax = Math.min(payload.length, PACK_BYTES_MAX) >> 1;
+    const shrinks = !!rowsOf(payload)?.[1];
+    // Whatever was stored before: the limit may have been lowered, or be another relay's.
+    if (shrinks) [this.packBytesMax, this.largestStored] = [Math.min(payload.length >> 1, this.packBytesMax), -1];
     else if (isRate) this.packBytesMax = PACK_BYTES_MAX; // a budget is used up, which says nothing of later packs
     return shrinks;
   }

@@ -1,7 +1,12 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import { test } from "node:test";
 
 import { memoryStore } from "../dist/store.js";
+import { startRelay } from "./dev-relay.js";
 import { a, keyNumber, loseRequest, Network, numbered, openPublisher, openSubscriber } from "./support.js";
 import { direct, eventually, storedIn, strict } from "./support.js";
 
@@ -45,6 +50,25 @@ test("packs shrink to a relay's limit, and only the record that is too large fai
   await Promise.all([...texts.slice(0, 1000), large, ...texts.slice(1000)].map((each) => publisher.send(each)));
   await assert.rejects(publisher.flush(), { payloads: [large] });
   assert.deepEqual(textsOf(await receive(await openSubscriber(t, { relay: direct(strict) }), 2000)), texts);
+});
+
+test("packs shrink to a limit that was lowered", async (t) => {
+  const [folder, children] = [mkdtempSync(join(tmpdir(), "luxrelay-js-")), []];
+  t.after(async () => {
+    await Promise.all(children.filter((child) => child.kill("SIGKILL")).map((child) => once(child, "exit")));
+    rmSync(folder, { recursive: true });
+  });
+  const low = await startRelay(folder, "low", { NODE_NETWORK_ID: "0a0b", STORE_BLOB_BYTES_MAX: 8192 }, children);
+  const [network, texts] = [new Network(), numbered(4600).map((text) => text.padEnd(25))];
+  const publisher = await openPublisher(t, { relay: network.connect([a, low]), pack: true });
+  const ship = () => Promise.all([...texts.map((text) => publisher.send(text)), publisher.flush()]);
+  await ship();
+  await ship();
+  network.stop(a);
+  await publisher.publish("moved");
+  await ship(); // two full packs, and a last one that the relay would take
+  const messages = await receive(await openSubscriber(t, { relay: direct(low) }), 1 + texts.length);
+  assert.deepEqual(textsOf(messages), ["moved", ...texts]);
 });
 
 test("an error gives back each record of a refused pack", async (t) => {

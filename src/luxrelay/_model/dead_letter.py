@@ -11,11 +11,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
+from luxrelay._model.record import Record, records_of
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader, check_blob, verify_headers
 from luxrelay.bus._envelope import MessageEnvelope, read_envelope, unwrap
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus._pack import rows_of
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import ClientRemoteError, HeaderError
 
@@ -37,7 +39,8 @@ class DeadLetter:
     header: MsgHeader
     """The original header, as its sender signed it."""
     payload: bytes | None
-    """The original payload; None in a ``part``, if the relay lacked it, or it is unverifiable."""
+    """The original payload; None in a ``part``, if the relay lacked it, or it is unverifiable.
+    That of a pack is binary data: use `records`."""
     error: str = ""
     """What the last worker reported as the cause, if anything."""
     envelope: bytes = b""
@@ -54,6 +57,14 @@ class DeadLetter:
     def id(self) -> str | None:
         """The id that the job was published with; None without ``payload``."""
         return self._decoded_envelope().id
+
+    @property
+    def records(self) -> list[Record]:
+        """The records of a pack, in their order; any other job has one, if it has a payload."""
+        if self.payload is None:
+            return []
+        rows = rows_of(self.envelope + self.payload)
+        return records_of(rows) if rows else [Record(self.payload, self.attributes, 0)]
 
     def _decoded_envelope(self) -> MessageEnvelope:
         return unwrap(self.envelope)[0] or MessageEnvelope()

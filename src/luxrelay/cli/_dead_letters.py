@@ -148,9 +148,13 @@ def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> di
         encoded = None if payload is None else base64.b64encode(payload).decode()
         sender = to_hex(letter.header.sender_address)
         job = {"payload": encoded, "jobId": letter.id, "attributes": letter.attributes}
-        return {"id": found.id, **shown, **texts, "sender": sender, **job}
-    if payload and (rows := rows_of(letter.envelope + payload)):
-        payload = b"\n".join(each for each, _ in rows)
+        records = [
+            {"payload": base64.b64encode(each.payload).decode(), "attributes": each.attributes}
+            for each in letter.records
+        ]
+        packed = {"records": records} if rows_of(letter.envelope + (payload or b"")) else {}
+        return {"id": found.id, **shown, **texts, "sender": sender, **job, **packed}
+    payload = payload and b"\n".join(each.payload for each in letter.records)
     line = "(not included)" if payload is None else payload_line(payload[: 4 * _PAYLOAD_CHARS])
     line = line if len(line) <= _PAYLOAD_CHARS else line[: _PAYLOAD_CHARS - 3] + "..."
     safe = {name: printable(text[:200]) for name, text in texts.items()}

@@ -12,12 +12,12 @@ import sys
 from contextlib import closing, suppress
 
 from luxrelay._model.groups import WAIT_MS_MAX, WINDOW_MAX
+from luxrelay._model.record import Record
 from luxrelay._parsing.wire import to_hex
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_first_contact, add_gateway
 from luxrelay.cli.pubsub import add_group_settings, chosen_group, relay_with_warnings
 from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.message import Record
 from luxrelay.client._workers import RETRY_DELAYS_S, JobRules
 from luxrelay.client.client import Client
 from luxrelay.client.connection import CONNECT_S
@@ -99,14 +99,22 @@ class _Program:
                 process.communicate(record.payload, self._timeout_s)
             except subprocess.TimeoutExpired:
                 _kill(process)
-                self._rules.time_out(job)
+                self._fail(job, record, f"the handler ran longer than {self._timeout_s} s")
                 return False
             finally:
                 self._running.discard(process)
         if code := process.returncode:
             how = f"exit code {code}" if code > 0 else f"signal {-code}"
-            self._rules.fail_and_log(job, f"the program ended with {how}")
+            self._fail(job, record, f"the program ended with {how}")
         return not code
+
+    def _fail(self, job: TopicMessage, record: Record, error: str) -> None:
+        if job.packed:
+            following, last = record.index + 1, len(job.records) - 1
+            rest = f"record {last}" if following == last else f"records {following} to {last}"
+            unrun = f", and {rest} did not run" if following <= last else ""
+            error = f"record {record.index} failed{unrun}: {error}"
+        self._rules.fail_and_log(job, error)
 
     def close(self) -> None:
         """Kill what still runs after a second Ctrl-C; its jobs go to other workers."""

@@ -18,6 +18,7 @@ from typing import Any, BinaryIO
 
 from luxrelay._model.events import Live
 from luxrelay._model.groups import ATTEMPTS_MAX, WAIT_MS_MAX
+from luxrelay._model.record import Record
 from luxrelay._model.requests import LAST_MAX
 from luxrelay._os.files import make_folder, read_bounded
 from luxrelay._parsing.text import json_text
@@ -44,7 +45,6 @@ from luxrelay.cli.quotas import add_quota, chosen_payer
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.event_log import EventLog
-from luxrelay.client._core.message import Record
 from luxrelay.client._core.requests.caller import TIMEOUT_S
 from luxrelay.client._core.subscriptions.start import Last, Start
 from luxrelay.client.client import Client

@@ -16,6 +16,7 @@ from luxrelay._model.events import (
     Withheld,
 )
 from luxrelay._model.groups import Blocked
+from luxrelay._model.record import Record
 from luxrelay._model.topics import TopicInfo
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.verdict import Receipt
@@ -36,7 +37,6 @@ from luxrelay.client.values import (
 if TYPE_CHECKING:
     from luxrelay.client._blocks import BlockFilter, subscribe_blocks, subscribe_blocks_async
     from luxrelay.client._core.history import HistoryPage
-    from luxrelay.client._core.message import Record
     from luxrelay.client._core.requests.envelopes import Reply, Request
     from luxrelay.client._core.subscriptions.start import Last
     from luxrelay.client.client import AsyncClient, Client
@@ -154,7 +154,6 @@ _HOMES = {
     "AsyncSubscriber": "subscriber",
     "Subscriber": "subscriber",
     "SubscriberConfig": "subscriber",
-    "Record": "_core.message",
     "TopicMessage": "subscriber",
 }
 

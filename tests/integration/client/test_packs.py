@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from luxrelay import Client, Publisher
+from luxrelay import Client, DeadLetter, Publisher
 from luxrelay.bus._pack import encode_attributes, pack
 from luxrelay.errors import ClientArgumentError
 
@@ -51,6 +51,16 @@ def test_a_pack_is_one_job(relay, topic, caplog):
     assert "as one payload" not in caplog.text
 
 
+@pytest.mark.parametrize("packs", [True, False])
+def test_a_dead_letter_gives_the_records_of_its_job(relay, topic, packs):
+    with Client(relay, pack=packs) as client:
+        client.send(topic, "job", attributes={"n": "1"})
+        client.subscribe(topic, group="g").receive(PATIENCE_S).reject()
+        letter = client.subscribe(f"{topic}/dead-letters").receive(PATIENCE_S)
+    (record,) = DeadLetter.decode(letter.payload).records
+    assert (record.text, record.attributes, record.index) == ("job", {"n": "1"}, 0)
+
+
 def test_packs_have_no_kzg_commitments(relay):
     with pytest.raises(ClientArgumentError, match="pack or kzg"):
         Client(relay, pack=True, kzg=True)
@@ -75,4 +85,7 @@ def test_a_program_gets_each_record_and_a_failure_ends_the_pack(run, begin, tmp_
     begin([*words, str(seen := tmp_path / "seen")], "work.log", "exit code 1")
     run("sub", f"{ROOM}/dead-letters", "--count", "1")
     assert "a\\nbad\\nc" in run("group", "dead-letters", ROOM)
+    (letter,) = json.loads(run("group", "dead-letters", ROOM, "--json"))
+    assert letter["error"].startswith("record 1 failed, and record 2 did not run: the program")
+    assert letter["records"][0] == {"payload": "YQ==", "attributes": {"n": "1"}}
     assert seen.read_text().splitlines() == ['a 0 {"n": "1"}', "bad 1 {}"]

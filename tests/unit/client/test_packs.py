@@ -133,12 +133,27 @@ async def test_packs_shrink_to_a_limit_of_the_relay(code):
     assert len(relay.sent) - len(relay.log) == 4
 
 
+@pytest.mark.parametrize("code", [Code.BLOB_TOO_LARGE, Code.RATE_LIMITED])
+@pytest.mark.parametrize("count", [100, 640, 3000], ids=["one pack", "a small last one", "many"])
 @virtual
-async def test_only_the_record_that_is_too_large_fails():
-    lanes = await sent(relay := Relay(bytes_max=5000), [b"a", bytes(6000), b"b"])
+async def test_packs_shrink_to_a_limit_that_was_lowered(code, count):
+    await (lanes := await sent(relay := Relay(code=code), LINES)).flush()
+    for relay.bytes_max in (5000, 1000):
+        for line in LINES[:count]:
+            await lanes.lane(TOPIC).send((line, b""))
+        await lanes.lane(TOPIC).send(b"plain")
+        await lanes.flush()
+    assert relay.payloads() == [*LINES, *2 * [*LINES[:count], b"plain"]]
+    assert [each.header.seq for each in relay.log] == list(range(1, len(relay.log) + 1))
+
+
+@pytest.mark.parametrize("code", [Code.BLOB_TOO_LARGE, Code.RATE_LIMITED])
+@virtual
+async def test_only_the_record_that_is_too_large_fails(code):
+    lanes = await sent(relay := Relay(bytes_max=5000, code=code), [b"a", bytes(6000), *LINES])
     with pytest.raises(PublishError, match="message 2 was refused") as caught:
         await lanes.flush()
-    assert (caught.value.payloads, relay.payloads()) == ((bytes(6000),), [b"a", b"b"])
+    assert (caught.value.payloads, relay.payloads()) == ((bytes(6000),), [b"a", *LINES])
 
 
 @virtual

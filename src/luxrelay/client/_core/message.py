@@ -8,9 +8,10 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Self
 
 from luxrelay._model.history import cursor_of
+from luxrelay._model.record import Record, records_of
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import unwrap
-from luxrelay.bus._pack import decode_attributes, layout, unpack
+from luxrelay.bus._pack import layout, unpack
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.proof_file import ProofParts
 from luxrelay.errors import ClientArgumentError
@@ -20,21 +21,6 @@ class _Signed:
     """What `TopicMessage.proof` needs. These are no fields, so `dataclasses.asdict` omits them."""
 
     __slots__ = ("_bound_network", "_envelope", "_pack")
-
-
-@dataclass(slots=True)
-class Record:
-    """What one call of ``send`` or ``publish`` has put into a message."""
-
-    payload: bytes
-    attributes: Mapping[str, str]
-    index: int
-    """Its place in the message, from 0. With the message's ``content_id`` it names the record."""
-
-    @property
-    def text(self) -> str:
-        """The payload decoded as UTF-8, with invalid bytes replaced."""
-        return self.payload.decode(errors="replace")
 
 
 @lru_cache(maxsize=1024)
@@ -112,10 +98,7 @@ class TopicMessage(_Signed):
         """The records of a pack, in their order; any other message has one."""
         if not self.packed or (rows := unpack(self._content)) is None:
             return [Record(self.payload, self.attributes, 0)]
-        return [
-            Record(payload, decode_attributes(attributes) if attributes else {}, index)
-            for index, (payload, attributes) in enumerate(rows)
-        ]
+        return records_of(rows)
 
     @property
     def _content(self) -> bytes:

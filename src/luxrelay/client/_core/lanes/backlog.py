@@ -321,8 +321,10 @@ class PublishBacklog(SigningQueue):
         code = message.receipt.code
         if code not in {Code.BLOB_TOO_LARGE, Code.RATE_LIMITED}:
             return False
-        if message.count > 1 and message.size_bytes > self._largest:
-            self._packs, self._pack_bytes_max = True, message.size_bytes // 2
+        if message.count > 1:
+            # Whatever was stored before: the limit may have been lowered, or be another relay's.
+            self._packs, self._largest = True, -1
+            self._pack_bytes_max = min(self._pack_bytes_max, message.size_bytes // 2)
             return True
         if code == Code.RATE_LIMITED:  # a budget is used up, which says nothing of later packs
             self._pack_bytes_max = PACK_BYTES_MAX
@@ -336,7 +338,8 @@ class PublishBacklog(SigningQueue):
                     receipt = Receipt(
                         verdict=got.verdict, code=got.code, reason=got.reason, budget=got.budget
                     )
-                    self._refuse_unsigned(receipt, message.size_bytes)
+                    # Without a budget it may be a limit on one message, which smaller packs pass.
+                    self._refuse_unsigned(receipt, message.size_bytes, packs_too=bool(got.budget))
                 return  # the later ones were refused for this one, and not for their own size
 
     def park(self, away: set[int]) -> list[QueuedMessage]:

@@ -12,7 +12,8 @@ again, so it leaves no hole.
 *A message larger than all that were stored* ends its batch: if its size is refused, nothing is
 stored above it.
 *Records* wait together as one *run*, which is cut into packs when a batch is about to leave. A pack
-that is refused for its size is cut again, since relays do not announce all their limits.
+that is refused for its size is cut again, since relays do not announce all their limits. Its parts
+need the following sequences, so a clearly smaller message does not follow it in one batch.
 *A message that cannot be signed*, because no quota covers it, is refused here and uses no sequence.
 *Bounds*: the caller bounds `SigningQueue.add` by ``len`` and ``size_bytes``.
 """
@@ -37,6 +38,8 @@ from luxrelay.errors import QuotaError
 
 AGED_MS: Final = 10_000
 """From this age on, a refused timestamp is blamed on the delay in transit, not on the clock."""
+_SAME_SIZE: Final = 15 / 16
+"""Full packs differ by up to a record. From this part of a pack's size on, a message joins it."""
 _DRAFT_AGE_MAX_MS: Final = 1000
 """Age up to which a draft is sent; its timestamp is early by that much."""
 
@@ -191,8 +194,10 @@ class SigningQueue:
         """Return what to send next; its last message may go beyond ``bytes_max``."""
         if not self.signed:
             self._cut(count_max)
-            size = 0
+            size = pack_bytes = 0
             while self._unsigned and len(self.signed) < count_max and size < bytes_max:
+                if self._unsigned[0].size_bytes < _SAME_SIZE * pack_bytes:
+                    break
                 message = self._unsigned.popleft()
                 self.signed.append(message)
                 if self.spent >= self.signer.next_seq != message.seq:
@@ -202,6 +207,8 @@ class SigningQueue:
                     continue
                 self._header_bytes = len(message.header)
                 size += len(message.header) + message.size_bytes
+                if message.count > 1:
+                    pack_bytes = max(pack_bytes, message.size_bytes)
                 if message.size_bytes > self._largest:
                     break
         for message in self.signed[:count_max]:
@@ -243,12 +250,14 @@ class SigningQueue:
             sidecar=message.sidecar,
         )
 
-    def _refuse_unsigned(self, receipt: Receipt, size_min: int = 0) -> None:
+    def _refuse_unsigned(
+        self, receipt: Receipt, size_min: int = 0, *, packs_too: bool = True
+    ) -> None:
         self._cut()
         waiting, self._unsigned = self._unsigned, deque()
         self._drafts.clear()
         for message in waiting:
-            if message.size_bytes < size_min:
+            if message.size_bytes < size_min or (message.count > 1 and not packs_too):
                 self._unsigned.append(message)
             else:
                 self.signed.append(message)
