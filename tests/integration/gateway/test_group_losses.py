@@ -11,11 +11,12 @@ from contextlib import closing
 import pytest
 import trio
 
-from luxrelay._relay.groups import exchange
+from luxrelay._relay.groups import exchange, state
 from luxrelay._relay.groups.absence import ASKING_S, Absence
 from luxrelay._relay.groups.exchange import Frame
 from luxrelay._relay.groups.runner import GroupRunner
 from luxrelay._relay.subscriptions import horizon
+from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.client import Live, Message, Missed, Place, RelayClient, Subscribe, subscribe
 
 from .conftest import PARENT, TTL_MS, now_ms
@@ -82,6 +83,65 @@ def test_they_are_lost_once_no_peer_has_them(pair):
     assert (small.group.lacks_jobs, small.status().expired) == (False, evicted)
     small.work(5 - evicted)
     assert [(x.first, x.last, x.reason) for x in small.gaps] == [(1, evicted, "evicted")]
+
+
+def seq_of(job):
+    return job["header"]["seq"]
+
+
+def hold(small, large):
+    """Have a member of an ordered group wait at the small relay, for jobs that the peer has."""
+    socket = small.socket(1, ordered=True)
+    small.eventually(lambda: small.group._state.jobs)
+    for _ in range(3):
+        ask(small, large)
+    socket.send(type="report", id=1, sync=True)
+    assert {each["type"] for each in socket.until("saved")} == {"saved"}
+    return socket, small.stand.store.head(small.lanes()[0]).floor
+
+
+def test_an_ordered_lane_waits_until_a_peer_has_run_its_deleted_jobs(pair):
+    small, large = pair
+    socket, evicted = hold(small, large)
+    large.take(large.socket(1), evicted)
+    large.eventually(lambda: large.status().lag == 5 - evicted)
+    offers = [large.group.progress.offer(x, ()) for x in large.lanes()]
+    small.on_loop(small.group.progress.merge, offers)
+    ask(small, large)
+    (job,) = small.take(socket, 1)
+    assert (seq_of(job), job.get("late", False), small.gaps) == (evicted + 1, False, [])
+
+
+def test_an_ordered_lane_goes_on_after_the_gap_once_no_peer_has_them(pair):
+    small, large = pair
+    socket, evicted = hold(small, large)
+    for _ in range(4):
+        ask(small)
+    assert seq_of(*small.take(socket, 1)) == evicted + 1
+    assert [(x.first, x.last, x.reason) for x in small.gaps] == [(1, evicted, "evicted")]
+
+
+def test_a_peer_that_takes_over_too_late_marks_the_earlier_jobs(pair, monkeypatch):
+    small, large = pair
+    socket, evicted = hold(small, large)
+    monkeypatch.setattr(state, "HOLD_S", 0.0)
+    ask(small, large)
+    small.take(socket, 5 - evicted)
+    assert [(x.first, x.last, x.reason) for x in small.gaps] == [(1, evicted, "missing")]
+    small.eventually(lambda: small.status().lag == 0)
+    (name,) = small.lanes()
+    contents, _ = small.on_loop(small.group.progress.contents, name, [(1, 5)], 10)
+    large.on_loop(large.group.progress.merge, [small.group.progress.offer(name, contents)])
+    jobs = large.take(large.socket(1, ordered=True), evicted)
+    assert [(seq_of(x), x.get("late")) for x in jobs] == [(n + 1, True) for n in range(evicted)]
+    assert small.status().expired == 0
+
+
+def test_a_copy_that_was_read_ahead_makes_no_earlier_job_late(works):
+    relay, with_id = works(), wrap(b"once", MessageEnvelope(id="17"))
+    relay.send(sender(), with_id, b"second", b"third", with_id, b"fifth")
+    jobs = relay.take(relay.socket(1, ordered=True), 4)
+    assert [(seq_of(x), x.get("late", False)) for x in jobs] == [(n, False) for n in (1, 2, 3, 5)]
 
 
 def cut_off(relay):

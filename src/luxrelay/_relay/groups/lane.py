@@ -11,7 +11,7 @@ from luxrelay._relay.groups.records import GroupJob
 from luxrelay._relay.groups.values import LostJobs, OnDisk, SavedJob, SavedLane, Slot, WaitingRow
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
-from luxrelay.bus.seq_ranges import inside, minus, union, within
+from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within
 
 CONTESTED_MAX: Final = 256
 """Finished contents of contested slots that a lane remembers; a restart may repeat further ones."""
@@ -40,6 +40,9 @@ class GroupLaneState:
     """The sequence of the last job, and its time in the order of delivery."""
     on_disk: OnDisk = _NO_ROWS
     unreported: Sequence[LostJobs] = ()
+    given_up_to: int = 0
+    """An ordered group no longer waits for those of them up to this sequence."""
+    erased: SeqRanges = ()
 
     @classmethod
     def load(cls, name: NamespaceId, saved: SavedLane, now: float) -> GroupLaneState:
@@ -148,6 +151,14 @@ class GroupLaneState:
         """
         passed = [(1, self.progress.position)] if self.progress.position else []
         return minus(passed, union(self.unfinished(span=span), self.progress.lost))
+
+    def awaited(self, seq: int) -> SeqRanges:
+        """Return the deleted jobs before a sequence that a peer may still hand out."""
+        return within(((x.first, x.last) for x in self.unreported), self.given_up_to + 1, seq - 1)
+
+    def is_overtaken(self, seq: int) -> bool:
+        """Return whether a later job was handled, at whichever relay."""
+        return bool(within(minus(self.finished(), self.erased), seq + 1, self.progress.position))
 
     def remember_contested(self, content_ids: Iterable[ContentId], now: float) -> None:
         """Remember finished contents of a slot that has several."""

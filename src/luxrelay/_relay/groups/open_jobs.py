@@ -2,6 +2,9 @@
 
 A job is offered to the dispatcher when it is read, or in an ordered group when it is its lane's
 next one. Only then can it become the first of its id, so two senders never wait for each other.
+
+An ordered lane is *held* while a peer may have earlier jobs that were deleted here; see `losses`.
+Its jobs end in their order, copies too, so a job that has a finished one behind it is late.
 """
 
 from __future__ import annotations
@@ -27,8 +30,8 @@ from luxrelay._relay.groups.values import (
     WaitingRow,
 )
 from luxrelay._relay.groups.waiting.ids import JobIds
-from luxrelay.bus import ContentId
-from luxrelay.bus.seq_ranges import SeqRanges, inside
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.seq_ranges import SeqRanges, inside, union
 from luxrelay.store import StoredMessage
 
 FINISHED_MAX: Final = 4096
@@ -69,6 +72,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self.ids, self._handled, self.epoch_ms = ids, handled, epoch_ms
         self.finished = OrderedDict.fromkeys(x for lane in lanes.values() for x in lane.contested)
         self._new: list[GroupJob] = []
+        self._read: list[GroupLaneState] = []
+        self.held: dict[NamespaceId, None] = {}
         self.doubted: dict[GroupJob, None] = {}
         """Copies whose first may be gone; only a new read, with its look at the table, tells."""
 
@@ -109,15 +114,34 @@ class OpenJobs(dict[ContentId, GroupJob]):
                     lane.remember_contested([content_id], now)
                 if marks and content_id in self.finished:  # acknowledged before it was read
                     self._finish_unread(FinishedMessage(name, seq, content_id), marks, now)
-        if ordered and (current := _advance(lane)) is not None:
-            self._new.append(current)
+        if ordered:
+            lane.erased = page.head.erased
+            self._read.append(lane)
 
     def offer_new(self, now: float) -> None:
         """Offer the jobs that `make` has made, so that the oldest of an id is its first."""
-        new, self._new = self._new, []
+        new = [*self._new, *filter(None, map(self._advance, self._read))]
+        self._new, self._read = [], []
         for job in sorted(new, key=lambda each: each.order):
             if job.content_id in self:
                 self._offer(job, now)
+
+    def _advance(self, lane: GroupLaneState) -> GroupJob | None:
+        """Choose the next job of an ordered lane that has none, and return it."""
+        if lane.current is not None or not lane.jobs:
+            return None
+        job = min(lane.jobs.values(), key=lambda each: each.order)
+        if lane.unreported and lane.awaited(job.seq):
+            self.held[lane.progress.namespace_id] = None
+            return None
+        lane.current, job.late = job, job.late or lane.is_overtaken(job.seq)
+        return job
+
+    def resume_held(self, now: float) -> None:
+        """Go on in the lanes that no longer wait for a peer's jobs."""
+        self._read += filter(None, map(self.lanes.get, self.held))
+        self.held = {}
+        self.offer_new(now)
 
     def _add(self, lane: GroupLaneState, job: GroupJob, saved: SavedJob, now: float) -> None:
         job.attempts = lane.attempts.get(job.seq, 0)
@@ -160,6 +184,9 @@ class OpenJobs(dict[ContentId, GroupJob]):
                 self._offer(job, now)
 
     def _offer(self, job: GroupJob, now: float) -> None:
+        if job.is_void:
+            self._finish_copy(job, now)
+            return
         if job.job_id is not None:
             firsts = [each.due for each in self.ids.copies(job.job_id) if each.is_first]
             firsts += [] if job.first_due_ms is None else [self.time_of(job.first_due_ms)]
@@ -190,10 +217,13 @@ class OpenJobs(dict[ContentId, GroupJob]):
         """Learn that a message with an id has run; finish the copies that no member works on."""
         self.ids.finish(job_id, content_id)
         for copy in self.ids.copies(job_id):
-            if copy.content_id != content_id and copy.holder is None:
+            if copy.content_id != content_id and copy.content_id in self and copy.holder is None:
                 self._finish_copy(copy, now)
 
     def _finish_copy(self, job: GroupJob, now: float) -> None:
+        job.is_void = True
+        if self.dispatcher.settings.ordered and self.lanes[job.order[1]].current is not job:
+            return
         self.ids.duplicates += 1
         self._handled(FinishedMessage(job.order[1], job.seq, job.content_id))
         self.close(job.content_id, now)
@@ -219,10 +249,16 @@ class OpenJobs(dict[ContentId, GroupJob]):
             self._doubt(x for x in self.ids.copies(job.job_id) if x.is_copy)
         if lane.current is job:
             lane.current = None
-            if (current := _advance(lane)) is not None:
+            if (current := self._advance(lane)) is not None:
                 self._offer(current, now)
         if len(lane.jobs) <= 1:
             self.schedule.resume(job.order[1])
+
+    def close_erased(self, job: GroupJob, now: float) -> None:
+        """End a job that was erased, perhaps before its turn."""
+        lane = self.lanes[job.order[1]]
+        lane.erased = union(lane.erased, [(job.seq, job.seq)])
+        self.close(job.content_id, now)
 
     def drop(self, job: GroupJob, now: float) -> GroupLaneState:
         """Remove a job from memory, and return its lane."""
@@ -257,12 +293,13 @@ class OpenJobs(dict[ContentId, GroupJob]):
     def unload(self, job: GroupJob, until: float, now: float) -> None:
         """Have a waiting job read again at a time; in an ordered group with its whole lane."""
         lane = self.lanes[name := job.order[1]]
-        jobs = list(lane.jobs.values()) if lane.current is job else [job]
+        ordered = self.dispatcher.settings.ordered
+        jobs = list(lane.jobs.values()) if ordered else [job]
         rows = list(map(self.retry_row, jobs))
         for each in jobs:
             self.drop(each, now)
         lane.reopen(rows, {(name, each.seq) for each in jobs if each.contested})
-        if lane.current is job:
+        if ordered:
             lane.current = None
             self.schedule.sleep(name, until)
         else:
@@ -296,11 +333,3 @@ class OpenJobs(dict[ContentId, GroupJob]):
             job.is_early = job.not_before_ms > now_ms
             job.due = self._end_of_delay(job, now) if job.is_early else now
         self._doubt(job for job in delayed if job.is_copy and job.due <= now)
-
-
-def _advance(lane: GroupLaneState) -> GroupJob | None:
-    """Choose the next job of an ordered lane that has none, and return it."""
-    if lane.current is not None or not lane.jobs:
-        return None
-    lane.current = min(lane.jobs.values(), key=lambda job: job.order)
-    return lane.current

@@ -60,6 +60,8 @@ class GroupJob:
     """It runs for its id."""
     is_copy: bool = False
     """It waits for another job with its id."""
+    is_void: bool = False
+    """It is finished without a delivery when its turn in an ordered group comes."""
     first_due_ms: int | None = None
     """When the first of its id is due, if that was on disk when this one was read."""
     not_before_ms: int = 0

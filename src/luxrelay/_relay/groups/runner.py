@@ -310,7 +310,7 @@ class GroupRunner:
             self._erasures_seen, self._expiry_at = eraser.changes, now
         for job in list(jobs.values()):
             if eraser.orders.covers(job.message.header, self._topic, job.message.blob):
-                jobs.close(job.content_id, now)
+                jobs.close_erased(job, now)
 
     def _tell_peers(self) -> None:
         state = self._state
@@ -509,6 +509,8 @@ class GroupRunner:
     def _check_losses(self) -> None:
         losses = self._state.losses
         self.warnings.gaps(self._state.report_losses(losses.check()))
+        delivers = bool(self._members) and self._may_deliver()
+        self._state.check_held(trio.current_time(), delivers=delivers)
         if losses.lanes:
             self._ask(losses.lanes)
 

@@ -72,6 +72,8 @@ LANE_READ_MAX: Final = 8
 lane, because one sender must not use up the group's limit."""
 REJOIN_S: Final = 3.0
 """How long deliveries wait for the members of an earlier run, or of a peer, and their reports."""
+HOLD_S: Final = 60.0
+"""How long ordered lanes wait for a peer that has their deleted jobs, and does not take over."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,6 +119,7 @@ class GroupMachine:
         self.expected = counts.members
         """How many members the first deliveries wait for."""
         self._rejoin_by: float | None = None
+        self._holds_since: float | None = None
         self.doubted: dict[NamespaceId, list[Arrival]] = {}
         """The lanes that may have begun again, with the notices that wait for their comparison."""
         self._load(lanes, epoch_ms)
@@ -433,8 +436,12 @@ class GroupMachine:
                 self._schedule.add(read.namespace_id, read.from_ms)
             else:
                 gaps += self._page(read, page, now, now_ms, long)
+        return self._after_pages(gaps, now)
+
+    def _after_pages(self, gaps: list[Gap], now: float) -> list[Gap]:
+        told = self.tell(gaps)  # first, since a loss may hold its lane
         self.jobs.offer_new(now)
-        return self.tell(gaps)
+        return told
 
     def _page(
         self, read: GroupRead, page: GroupPage, now: float, now_ms: int, long: bool
@@ -488,8 +495,7 @@ class GroupMachine:
             lane.reopen(own, [(name, seq)] if others else ())
             if inside(lane.progress.unread, seq):
                 gaps += self._page(GroupRead(0, name, seq - 1, seq), page, now, now_ms, False)
-        self.jobs.offer_new(now)
-        return self.tell(gaps)
+        return self._after_pages(gaps, now)
 
     def reopen_rows(self, rows: Iterable[WaitingRow], shared: Container[Slot]) -> None:
         """Have rows that were taken read again; ``shared`` are the slots with other contents."""
@@ -536,6 +542,20 @@ class GroupMachine:
         self.dispatcher.tell(gaps)
         return gaps
 
+    def check_held(self, now: float, *, delivers: bool) -> None:
+        """Resume the ordered lanes whose losses are settled, or after `HOLD_S` all, with a gap."""
+        if not (delivers and self.losses.lanes):
+            self._holds_since = None
+        elif self._holds_since is None:
+            self._holds_since = now if self.jobs.held else None
+        elif now - self._holds_since >= HOLD_S:
+            parent = topic_namespace(self.topic)
+            for name in self.jobs.held.keys() & self.losses.lanes:
+                ranges = union((lane := self.lanes[name]).awaited(MAX_U64))
+                self.dispatcher.tell([Gap(name, *x, "missing", self.topic, parent) for x in ranges])
+                lane.given_up_to = ranges[-1][1] if ranges else lane.given_up_to
+        self.jobs.resume_held(now)
+
     def expirable(self) -> list[GroupJob]:
         """Return the jobs that may wait for ever."""
         waiting = (job for job in self.jobs.values() if job.holder is None)
@@ -551,13 +571,16 @@ class GroupMachine:
 
     def expire_jobs(self, gone: Iterable[tuple[GroupJob, NamespaceHead]], now: float) -> list[Gap]:
         """Report and return the loss of jobs that have left the store, unless a member has them."""
-        gaps = []
+        gaps, lost = list[Gap](), list[ContentId]()
         for job, head in gone:
             if job.content_id in self.jobs and job.holder is None:
                 gaps += self.lanes[head.namespace_id].progress.lose([(job.seq, job.seq)], head)
-                self.jobs.close(job.content_id, now)
-                del self.jobs.finished[job.content_id]  # another relay may bring it again
-        return self.tell(gaps)
+                lost.append(job.content_id)
+        told = self.tell(gaps)  # first, since a loss may hold its lane
+        for content_id in lost:
+            self.jobs.close(content_id, now)
+            del self.jobs.finished[content_id]  # another relay may bring it again
+        return told
 
     def drop(self, heads: Iterable[NamespaceHead]) -> list[NamespaceId]:
         """Forget idle lanes; return their names."""
