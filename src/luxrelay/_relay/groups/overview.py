@@ -22,9 +22,15 @@ from luxrelay._relay.groups.values import (
 )
 from luxrelay._relay.groups.waiting.driver import WaitingDriver
 from luxrelay._relay.parts import RelayParts
-from luxrelay.bus import topic_namespace
+from luxrelay.bus import MsgHeader, topic_namespace
 
 _BLOCKED_SENT_MAX: Final = 256
+_EXPIRING_SHARE: Final = 3
+"""A job is *expiring* once it has been due for a third of the time to live. A delay takes half of
+that time at most, so a sixth is always left."""
+_EXPIRING_CHECKS: Final = 30
+"""Checks within a time to live, since each may read a backlog."""
+_EXPIRING_PAUSE_MS_MAX: Final = 60_000
 
 
 class GroupOverview:
@@ -44,6 +50,9 @@ class GroupOverview:
         self._parts, self._key, self._state, self._waiting = parts, key, state, waiting
         self._members, self._peers, self._role = members, peers, role
         self._clock = trio.lowlevel.current_clock()
+        self.expiring: tuple[MsgHeader, int] | None = None
+        """The oldest job and when it expires, if it has waited for long; see `check_expiring`."""
+        self._checked_ms = 0
 
     def _at_coordinator(self) -> GroupActivity | None:
         return self._role.activity(self._key) if self._role else None
@@ -89,6 +98,20 @@ class GroupOverview:
         """Return whether a job waits for a member; blocks."""
         heads = heads_of(self._parts.store, topic_namespace(self._key[0]))
         return self._waiting.census.count(heads, now, self._parts.clock_ms()).oldest is not None
+
+    def check_expiring(self, record: GroupRecord, lag: int) -> None:
+        """Renew `expiring`, if that is due; blocks."""
+        ttl_ms = self._parts.store.config.ttl_ms_of(topic_namespace(record.topic), record.topic)
+        pause_ms = min(ttl_ms // _EXPIRING_CHECKS, _EXPIRING_PAUSE_MS_MAX)
+        if not lag:
+            self.expiring = None
+        elif self.expiring or abs(self._parts.clock_ms() - self._checked_ms) >= pause_ms:
+            self._checked_ms, status = self._parts.clock_ms(), self.status(record, 0)
+            job = status.oldest if status.due else None
+            if job is not None and _EXPIRING_SHARE * job.age_ms >= ttl_ms:
+                self.expiring = job.header, job.header.timestamp + ttl_ms
+            else:
+                self.expiring = None
 
     def status(self, record: GroupRecord, dead_letters_evicted: int) -> GroupStatus:
         """Return its numbers; blocks."""

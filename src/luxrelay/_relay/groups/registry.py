@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial, reduce
@@ -443,6 +443,10 @@ class Groups:
     def statuses(self) -> list[GroupStatus]:
         """Return every group, ordered by topic and name; blocks, and any thread may call it."""
         return [runner.status() for _, runner in sorted(self.runners.copy().items())]
+
+    def queue_groups(self, topic: str) -> Collection[str]:
+        """Return the groups for which a topic is a queue."""
+        return self._parts.queues.get(topic, ())
 
     def splits(self) -> Mapping[GroupKey, bool]:
         """Return `Coordination.splits`; any thread may call it."""

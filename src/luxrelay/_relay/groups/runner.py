@@ -518,7 +518,11 @@ class GroupRunner:
         attended = self._members or self.overview.members_elsewhere()
         self._attended(now_ms if attended else 0)
         has_due_jobs = partial(self.overview.has_due_jobs, trio.current_time())
-        matters = lag and not attended and not is_visitor(self.record.owner)
+        if is_visitor(self.record.owner):  # no warning is about such a group
+            return
+        if lag or self.overview.expiring:
+            await self._work.wait_and_run(partial(self.overview.check_expiring, self.record, lag))
+        matters = lag and not attended
         waits = matters and await self._work.wait_and_run(has_due_jobs) and not self._members
         self.unattended_since_ms = (self.unattended_since_ms or now_ms) if waits else 0
 

@@ -27,7 +27,8 @@ class GroupWarnings:
         self._record, self._counts, self._clock_ms = record, counts, clock_ms
         self._logged_at: dict[str, float] = {}
         self.expired_at_ms = 0
-        """When a message last expired unhandled."""
+        """When a message last expired unhandled, or was evicted."""
+        self.was_evicted = False
 
     def warn(self, event: str, **fields: object) -> None:
         """Log an event, unless it was logged lately."""
@@ -39,7 +40,8 @@ class GroupWarnings:
 
     def gaps(self, gaps: Sequence[Gap]) -> None:
         """Warn if some of these gaps are losses."""
-        if any(gap.expired for gap in gaps):
+        if lost := [gap for gap in gaps if gap.expired]:
+            self.was_evicted = lost[-1].reason == "evicted"
             self.expired_at_ms = self._clock_ms()
             words = "messages expired before their group handled them"
             self.warn(words, total=self._counts.expired)

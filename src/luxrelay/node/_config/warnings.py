@@ -14,7 +14,9 @@ from typing import Any, Final
 
 from luxrelay._relay.limits.capacity import Capacity
 from luxrelay._settings.load import Document
+from luxrelay._settings.units import duration_text
 from luxrelay.bus._topic_warning import topic_warning
+from luxrelay.node._config.namespaces import NamespaceEntry
 from luxrelay.node._config.node import NodeConfig
 from luxrelay.node._parts.peering import outbound_max
 from luxrelay.node.settings import KEYS, PROFILES
@@ -159,10 +161,23 @@ def _of_namespaces(config: NodeConfig) -> Iterator[tuple[int, str, str]]:
         if entry.queue_groups and not config.gateway.listen:
             reason = "needs gateway.listen: without groups, a full queue never gets room"
             yield index, "queue_groups", reason
+        if entry.queue_groups and _has_default_ttl(config, entry):
+            reason = (
+                f"the jobs of {entry.content_topic} expire after the default of "
+                f"{duration_text(config.ttl_ms)}, also if they are unfinished; give this table "
+                'and that of its dead letters a ttl_ms, such as "7d"'
+            )
+            yield index, "queue_groups", reason
         if entry.thin_ratio and config.store_limits.thin_after_ms >= (
             entry.ttl_ms or config.ttl_ms
         ):
             yield index, "thin_ratio", "has no effect: messages expire before store.thin_after_ms"
+
+
+def _has_default_ttl(config: NodeConfig, entry: NamespaceEntry) -> bool:
+    chosen = entry.ttl_ms or config.topic_rules.resolve(entry.namespace_id, entry.content_topic)[0]
+    default = next(each.default for each in KEYS if each.key == "store.ttl_ms")
+    return not chosen and config.ttl_ms == default
 
 
 def _is_address(text: str) -> bool:

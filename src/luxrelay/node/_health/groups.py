@@ -56,14 +56,57 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
         text = f"{_named(idle)} has a backlog and no members"
         remedy = "start its workers before the messages expire, or delete the group"
         yield Problem("group-backlog", text, remedy, failing=False)
+    yield from _losses(groups, runners, now_ms)
+
+
+def _losses(groups: Groups, runners: list[GroupRunner], now_ms: int) -> Iterator[Problem]:
+    if expiring := [(x, job) for x in runners if (job := x.overview.expiring)]:
+        expiring.sort(key=lambda each: each[1][1])
+        first, (header, at_ms) = expiring[0]
+        text = (
+            f"{_named([x for x, _ in expiring])} has not finished message {header.seq}, "
+            f"which expires in {_duration(at_ms - now_ms)}"
+        )
+        yield Problem("group-expiring", text, _sooner_or_longer(first), failing=False)
     if losing := [x for x in runners if x.warnings.expired_at_ms > now_ms - EXPIRED_MS]:
-        text = f"{_named(losing)} has lost messages that expired or were evicted unhandled"
-        remedy = "add workers, raise the topic's ttl_ms, or make it a queue with queue_groups"
+        first, was_evicted = losing[0], losing[0].warnings.was_evicted
+        how = "were evicted" if was_evicted else "expired"
+        text = f"{_named(losing)} has lost messages that {how} unhandled"
+        remedy = _more_room(groups, first) if was_evicted else _sooner_or_longer(first)
         yield Problem("group-expired", text, remedy, failing=False)
     if evicted := [x for x in runners if x.letters.evicted_at_ms > now_ms - EXPIRED_MS]:
         text = f"{_named(evicted)} has lost dead letters, because their topic or the store is full"
         remedy = "put the others back with `group retry`, and raise their topic's quota_bytes"
         yield Problem("group-dead-letters", text, remedy, failing=False)
+
+
+def _sooner_or_longer(runner: GroupRunner) -> str:
+    if not (runner.members or runner.overview.members_elsewhere()):
+        sooner = "start its workers"
+    elif runner.overview.blocked() or runner.overview.overdue():
+        sooner = "free the job that is blocked or hangs"
+    elif runner.record.settings.ordered:
+        sooner = "speed up its workers, which run one job of a sender at a time"
+    else:
+        sooner = "add workers"
+    return f"{sooner}, or raise the topic's ttl_ms at each relay, which covers stored jobs too"
+
+
+def _more_room(groups: Groups, runner: GroupRunner) -> str:
+    if not (counted := groups.queue_groups(runner.record.topic)):
+        return "raise the topic's quota_bytes, or make it a queue with queue_groups"
+    if runner.record.name not in counted:
+        return "add the group to the topic's queue_groups"
+    return (
+        "give all relays the same queue_groups, and room for the queue in store.max_storage_bytes"
+    )
+
+
+def _duration(left_ms: int) -> str:
+    seconds = max(0, left_ms // 1000)
+    if seconds < 120:
+        return f"{seconds} s"
+    return f"{seconds // 60} minutes" if seconds < 7200 else f"{seconds // 3600} hours"
 
 
 def _named(runners: list[GroupRunner]) -> str:

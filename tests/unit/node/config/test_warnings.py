@@ -104,3 +104,18 @@ def test_commands_warn_of_a_topic_in_their_arguments(tmp_path, capsys):
     topics = ["--topic", "/a", "--topic", "/shop/*"]
     assert main(["node", "init", *topics, "--out", str(tmp_path / "relay.toml")]) == 0
     assert capsys.readouterr().err.count("no wildcards") == 1
+
+
+@pytest.mark.parametrize(
+    ("before", "inside", "after", "warns"),
+    [
+        ("", "", "", True),
+        ("", 'ttl_ms = "10m"', "", False),
+        ('store.ttl_ms = "1d"', "", "", False),
+        ("", "", '[[retention]]\nprefix = "/a/"\nttl_ms = "7d"', False),
+    ],
+)
+def test_a_queue_on_the_default_time_to_live_is_pointed_out(check, before, inside, after, warns):
+    queue = namespace(more=f'queue_groups = ["g"]\n{inside}')
+    said = check(f'gateway.listen = "127.0.0.1:0"\n{before}\n{queue}\n{after}')
+    assert ["/a/1/b expire after the default of 10m" in each for each in said] == [True] * warns

@@ -1,0 +1,67 @@
+"""The health page warns before a job expires, and says what would have saved a lost one."""
+
+import pytest
+
+from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.node._health.groups import group_problems
+
+from .conftest import TOPIC, TTL_MS, now_ms
+from .test_group_lanes import sender, works
+
+__all__ = ["works"]
+
+
+def said(relay, check):
+    problems = group_problems(relay.stand.relay.groups, now_ms)
+    return [f"{each.text}: {each.remedy}" for each in problems if each.check == check]
+
+
+@pytest.mark.parametrize(
+    ("join", "remedy"),
+    [(None, "start its workers"), ({}, "add workers"), ({"ordered": True}, "speed up its workers")],
+)
+def test_a_due_job_is_announced_well_before_it_expires(works, join, remedy):
+    relay = works()
+    relay.send(sender(), b"waits")
+    busy = None if join is None else relay.socket(0, **join)
+    relay.pass_time(TTL_MS // 4)
+    assert said(relay, "group-expiring") == []
+    relay.pass_time(TTL_MS // 4)
+    (warning,) = said(relay, "group-expiring")
+    assert f"message 1, which expires in {TTL_MS // 120_000} minutes: {remedy}" in warning
+    if busy:
+        busy.close()
+    relay.work(1)
+    relay.checked()
+    assert said(relay, "group-expiring") == []
+
+
+def test_a_delay_is_no_cause_until_the_job_has_been_due_for_long(works):
+    relay = works()
+    relay.send(sender(), wrap(b"later", MessageEnvelope(delay_ms=TTL_MS // 2)))
+    relay.pass_time(6 * TTL_MS // 10)
+    assert said(relay, "group-expiring") == []
+    relay.pass_time(TTL_MS // 4)
+    assert len(said(relay, "group-expiring")) == 1
+
+
+def test_an_expired_job_is_not_cured_by_a_queue(works):
+    relay = works()
+    relay.send(sender(), b"lost")
+    relay.pass_time(TTL_MS + 1000)
+    (warning,) = said(relay, "group-expired")
+    assert ("raise the topic's ttl_ms" in warning, "queue" in warning) == (True, False)
+    assert said(relay, "group-expiring") == []
+
+
+@pytest.mark.parametrize(
+    ("counted", "remedy"), [((), "make it a queue"), (("other",), "add the group to")]
+)
+def test_an_evicted_job_is(works, monkeypatch, counted, remedy):
+    relay, one = works(namespace_quota_bytes=20_000), sender()
+    monkeypatch.setitem(relay.stand.relay.parts.queues, TOPIC, counted)
+    for _ in range(5):
+        relay.send(one, bytes(6000))
+    relay.checked()
+    (warning,) = said(relay, "group-expired")
+    assert remedy in warning
