@@ -6,6 +6,8 @@ lane does not use goes to the others. A range that a lane passes unread is recor
 as *owed* (`_position`), and is read once a relay has it, unless it expires first. The stream of
 ``ingest`` records no such ranges, because ``ingest`` keeps its own account, which also covers
 rejected rows.
+
+A range that not every listed relay reports as deleted is such a hole too (`_agreement`).
 """
 
 from __future__ import annotations
@@ -16,7 +18,8 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 
-from luxrelay.archive.source._arrivals import arrivals
+from luxrelay.archive.source._arrivals import ArrivalFinder
+from luxrelay.archive.source._losses import data_loss
 from luxrelay.archive.source._position import OWED_MAX, Newness, Position
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source._time_order import RelayTimes, advance_in_time
@@ -37,11 +40,14 @@ _LOG = logging.getLogger("luxrelay.archive")
 
 @dataclass(slots=True)
 class BatchEnd:
-    """The planning of one micro-batch; `position` raises as `arrivals`."""
+    """The planning of one micro-batch; `position` raises as `ArrivalFinder`, or for a loss."""
 
     options: SourceOptions
     survey: Survey
+    finder: ArrivalFinder
     now_ms: int
+    horizon_ms: int
+    """Every listed relay may have forgotten the lanes that are no newer."""
     room: int | None
     """Sequences that the batch may still take; None for all."""
     waiting: set[str] = field(default_factory=set)
@@ -69,7 +75,8 @@ class BatchEnd:
         for name in added:
             if name in self.survey.reach:
                 begin[name] = max(begin.get(name, 0), self._before_first(name, target[name]))
-        owed, given_up = self._still_owed(start.owed) if retry else (list(start.owed), [])
+        owed, given_up = self._still_owed(start) if retry else (list(start.owed), [])
+        self._refuse_loss(beside(start.unconfirmed, beside(start.unconfirmed, given_up)))
         lasts, passed = self._advance(begin, target)
         selection = self.options.scope, self.options.pattern_texts, self.survey.reach.keys()
         end = replace(start.selecting(*selection), lasts=lasts)
@@ -85,22 +92,33 @@ class BatchEnd:
         if given_up:
             text = described(given_up, self.survey.names_of(given_up))
             _LOG.warning("source luxrelay: no longer waiting for %s", text)
-        # The start of a lane that no relay had may have been read before the lane was dropped.
-        given_up = [span for span in given_up if span.first > 1 or not start.horizon_ms]
         expired = expired_spans(spans_between(begin, lasts), self.survey.reach)
-        lost = sum(span.size for span in joined([*expired, *given_up]))
-        return replace(end, owed=tuple(kept), lost=start.lost + lost)
+        known = [x for x in expired if newness.get(x.namespace.hex()) is Newness.KNOWN]
+        if start.horizon_ms:  # the start of a lane may have been read before the lane was dropped
+            given_up, known = ([x for x in each if x.first > 1] for each in (given_up, known))
+        lost = sum(span.size for span in beside([*expired, *given_up], kept))
+        unconfirmed = tuple(beside(kept, beside(kept, [*start.unconfirmed, *known])))
+        return replace(end, owed=tuple(kept), unconfirmed=unconfirmed, lost=start.lost + lost)
+
+    def _refuse_loss(self, lost: Sequence[Span]) -> None:
+        """Fail for a loss that the last relay has now confirmed, as if it had answered at once."""
+        if self.options.pass_erasures:
+            lost = beside(lost, self.survey.called_erased(lost))
+        if lost and self.options.fail_on_data_loss:
+            raise data_loss(lost, (), self.survey.names_of(lost))
 
     def _before_first(self, name: str, last: int) -> int:
         return min(self.survey.reach[name].earliest - 1, last)
 
-    def _still_owed(self, owed: Sequence[Span]) -> tuple[list[Span], list[Span]]:
+    def _still_owed(self, start: Position) -> tuple[list[Span], list[Span]]:
         """Return what stays owed, and what has expired."""
         kept, expired = list[Span](), list[Span]()
-        for found in arrivals(self.options, self.survey.heads, owed):
+        for found in self.finder.arrivals(start.owed):
             name = found.span.namespace
             awaited = found.awaited()
-            if name.hex() not in self.survey.reach and not self.survey.down:
+            if name.hex() not in self.survey.reach and (
+                self.survey.listed == 1 or start.dates.get(name.hex(), 0) < self.horizon_ms
+            ):
                 awaited = []  # the relays have forgotten the lane
             whole = [Span(name, seq, seq) for seq in sorted(found.whole)]
             expired += beside([found.span], [*awaited, *whole])
@@ -113,6 +131,7 @@ class BatchEnd:
     def _advance(self, begin: Offsets, target: Offsets) -> tuple[Offsets, list[Span]]:
         """Return the last sequences of the batch, and what it passes unread."""
         lasts, passed = dict(begin), list[Span]()
+        is_final = self.options.rows == "raw" and self.options.deliver == "rows"
         while self.room != 0:
             going = {
                 name: last
@@ -124,8 +143,9 @@ class BatchEnd:
             if self.options.heads == "latest":
                 return lasts | {span.namespace.hex(): span.last for span in spans}, passed
             waiting = len(self.waiting)
-            for found in arrivals(self.options, self.survey.heads, spans, now_ms=self.now_ms):
-                name, passage = found.span.namespace.hex(), found.passage(self.now_ms)
+            for found in self.finder.arrivals(spans, self.now_ms):
+                name = found.span.namespace.hex()
+                passage = found.passage(self.now_ms, is_final=is_final)
                 last = min(passage.last, target[name])
                 if last >= found.span.first:
                     lasts[name] = last
@@ -150,7 +170,7 @@ class BatchEnd:
             # `ingest` has no watermark, and equal shares keep a busy lane from delaying the others.
             end = advance(start, target, self.room)
         else:
-            with closing(RelayTimes(self.options, self.survey.heads)) as times:
+            with closing(RelayTimes(self.finder)) as times:
                 end = advance_in_time(start, target, self.room, times)
         return {name: last for name, last in end.items() if last > start[name]}
 

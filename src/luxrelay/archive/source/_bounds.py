@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._agreement import SKEW_MS, Heads
+from luxrelay.archive.source._asking import ask_each, no_relay_answers
 from luxrelay.archive.source._headers import firsts_since
+from luxrelay.archive.source._verifier import Verifier
 from luxrelay.archive.source.offsets import (
     Offsets,
     Reach,
@@ -18,19 +21,13 @@ from luxrelay.archive.source.offsets import (
     starting_offsets,
 )
 from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.source.relays import connect
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._patterns import looks_like_pattern
 from luxrelay.errors import ArchiveArgumentError
-from luxrelay.sync.heads import PeerHead
-
-Heads = Mapping[str, Sequence[PeerHead]]
-"""The heads of each relay that answered."""
+from luxrelay.sync.rpc.client import RelaySyncClient
 
 LATEST: Final = {"latest": 0}
 """The offset before the first batch of ``startingOffsets=latest``; never in a checkpoint."""
-_SKEW_MS: Final = 60_000
-"""How far this machine's clock may be behind the one that ``startingTimestamp`` was read from."""
 _WHERE: Final = "source luxrelay"
 
 
@@ -72,22 +69,37 @@ def first_offsets(options: SourceOptions, reach: Mapping[str, Reach], heads: Hea
 
     Raises:
         ArchiveArgumentError: ``startingTimestamp`` is in the future.
-        SyncUnreachableError: a relay stops answering while it is asked for a time.
-        SyncRemoteError: its answer cannot be used.
+        SyncUnreachableError: every relay fails when it is asked for a time.
 
     """
     if options.starting_ms is None:
         return starting_offsets(options.starting, reach)
-    if options.starting_ms > time.time_ns() // 1_000_000 + _SKEW_MS:
+    if options.starting_ms > time.time_ns() // 1_000_000 + SKEW_MS:
         what = "startingTimestamp is in the future"
         raise ArchiveArgumentError(what, where=_WHERE, hint="give a time in the past")
     offsets = end_offsets(reach)
     found: dict[str, int] = {}
-    for relay, held in heads.items():
-        stored = [x for x in held if x.earliest_seq and x.namespace_id.hex() in offsets]
-        with connect(relay, options) as client:
-            for name, first in firsts_since(client, stored, options.starting_ms):
-                found[name] = min(first.seq - 1, found.get(name, MAX_I64))
+    verifier, since_ms = Verifier(options), options.starting_ms
+
+    def ask(relay: str, client: RelaySyncClient) -> dict[str, int]:
+        stored = {x.namespace_id.hex(): x for x in heads[relay] if x.earliest_seq}
+        firsts = firsts_since(client, [stored[x] for x in stored if x in offsets], since_ms)
+        return {
+            name: first.seq
+            for name, first in firsts
+            if len(options.relays) == 1
+            or first.message is None
+            or (
+                first.timestamp >= since_ms
+                and verifier.valid(relay, stored[name].parent_id, [first.message])
+            )
+        }
+
+    answers, faults = ask_each(options, heads, ask, len(offsets))
+    if not answers:
+        raise no_relay_answers(faults)
+    for name, seq in (each for firsts in answers.values() for each in firsts.items()):
+        found[name] = min(seq - 1, found.get(name, MAX_I64))
     return offsets | found
 
 

@@ -2,7 +2,8 @@
 
 A relay serves one content of such a sequence in its pages, and lists the others as displaced. A
 reader may have been served either, so a *contest* has them all, with when each relay received each.
-Relays of earlier releases have no list. Nothing is verified here.
+Relays of earlier releases have no list. With several relays, a listed message counts
+only with a valid signature, and its payload is taken from whichever relay has the right one.
 """
 
 from __future__ import annotations
@@ -13,12 +14,15 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from luxrelay.archive.source._asking import Faults, ask_each
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._position import Content
+from luxrelay.archive.source._verifier import Verifier, warn_of_bad_copy
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect, is_whole, sidecar_of
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import HeaderError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.displaced import DisplacedPage
 from luxrelay.sync.messages import WireMessage
@@ -26,6 +30,8 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 
 PAGES_MAX: Final = 2_048
 """Pages of one relay in one poll; a full list has about half as many."""
+_LISTED: Final = 10_000
+"""Headers for which a poll allows time."""
 _WINNERS_AT_ONCE: Final = 16
 """They come with their payloads: 32 MiB at most."""
 
@@ -88,48 +94,61 @@ class Contests:
         self._contests: dict[tuple[Span, bytes], Contest] = {}
         self._winners: dict[str, dict[bytes, Contest]] = {}  # still to be fetched, by relay
         self.lost: dict[bytes, Span] = {}
-        """By namespace: the range in which a sender displaced more messages than relays keep."""
+        """By namespace: the range in which a sender displaced more than any relay keeps."""
         self._lost_until: dict[bytes, int] = {}
+        self._lost_at: dict[bytes, dict[str, Span]] = {}
+        self._verifier = Verifier(options) if len(options.relays) > 1 else None
+        self.faults: Faults = {}
+        """The relays that failed in the last poll."""
 
     def __iter__(self) -> Iterator[Contest]:
         return iter(self._contests.values())
 
     def poll(self, relays: Iterable[str]) -> list[str]:
         """Fetch the new displaced messages, and return the relays that answered."""
-        answered = []
-        for relay in relays:
-            with connect(relay, self._options) as client:
-                try:
-                    self._list(relay, client)
-                    self._fetch_winners(relay, client)
-                except (SyncUnreachableError, SyncRemoteError):
-                    continue
-            answered.append(relay)
-        return answered
+        listed, self.faults = ask_each(self._options, [*relays], self._list, _LISTED)
+        for relay, pages in listed.items():
+            for page in pages:
+                self._take(relay, page)
+                self._cursors[relay] = page.next_cursor
+        waiting = [relay for relay in listed if self._winners.get(relay)]
+        winners, faults = ask_each(self._options, waiting, self._fetch_winners, _LISTED)
+        for relay, found in winners.items():
+            # One that is absent has been displaced, and is listed itself.
+            contests = self._winners.pop(relay)
+            for header, message, whole in found:
+                contest = contests.get(header.content_id)
+                is_in_slot = contest and (header.namespace_id, header.seq) == contest.slot[:2]
+                if contest and is_in_slot and self._is_valid(relay, contest.parent, message):
+                    contest.note(relay, header, message, whole=whole)
+        self.faults |= faults
+        return [relay for relay in listed if relay not in faults]
+
+    def _is_valid(self, relay: str, parent: bytes, message: WireMessage) -> bool:
+        return self._verifier is None or bool(self._verifier.valid(relay, parent, [message]))
 
     def forget(self, before_ms: int) -> None:
         """Forget the contests that had expired by then."""
         self._contests = {key: x for key, x in self._contests.items() if x.expires_at > before_ms}
         self._lost_until = {x: at for x, at in self._lost_until.items() if at > before_ms}
         self.lost = {name: span for name, span in self.lost.items() if name in self._lost_until}
+        self._lost_at = {x: by for x, by in self._lost_at.items() if x in self._lost_until}
         for relay, winners in self._winners.items():
             self._winners[relay] = {
                 key: x for key, x in winners.items() if x.expires_at > before_ms
             }
 
-    def _list(self, relay: str, client: RelaySyncClient) -> None:
-        parents = self._options.parents
+    def _list(self, relay: str, client: RelaySyncClient) -> list[DisplacedPage]:
+        parents, cursor, pages = self._options.parents, self._cursors.get(relay, b""), []
         for _ in range(PAGES_MAX):
             page = client._list_displaced(  # noqa: SLF001
-                parents[0] if len(parents) == 1 else None,
-                self._cursors.get(relay, b""),
-                blob_bytes_max=1,
-                held=self._held,
+                parents[0] if len(parents) == 1 else None, cursor, blob_bytes_max=1, held=self._held
             )
-            self._take(relay, page)
-            self._cursors[relay] = page.next_cursor
+            pages.append(page)
+            cursor = page.next_cursor
             if not page.has_more:
-                return
+                break
+        return pages
 
     def _reads(self, namespace: bytes, parent: bytes) -> bool:
         options = self._options
@@ -140,6 +159,8 @@ class Contests:
     def _take(self, relay: str, page: DisplacedPage) -> None:
         for message, parent, winner, held in page.messages:
             if (header := _decoded(message)) and self._reads(header.namespace_id, parent):
+                if not self._is_valid(relay, parent, message):
+                    return  # the rest of a liar's page is not worth its signature checks
                 key = (
                     Span(bytes(header.namespace_id), header.seq, header.seq),
                     header.sender_pub_key,
@@ -149,28 +170,31 @@ class Contests:
                 self._winners.setdefault(relay, {})[winner] = contest
         for name, parent, first, last, expires_at in page.lost:
             self._lost_until[name] = max(expires_at, self._lost_until.get(name, 0))
-            known = self.lost.get(name, Span(name, first, last))
+            by_relay = self._lost_at.setdefault(name, {})
+            known = by_relay.get(relay, Span(name, first, last))
             wider = Span(bytes(name), min(first, known.first), max(last, known.last))
-            if self._reads(name, parent) and self.lost.get(name) != wider:
-                self.lost[name] = wider
+            if self._reads(name, parent) and by_relay.get(relay) != wider:
+                by_relay[relay] = wider
+                _, firsts, lasts = zip(*by_relay.values(), strict=True)
+                if len(by_relay) == len(self._options.relays) and max(firsts) <= min(lasts):
+                    self.lost[name] = Span(bytes(name), max(firsts), min(lasts))
                 logging.getLogger("luxrelay.archive").warning(
                     "source luxrelay: relay %s has dropped displaced messages between sequences %d"
                     " and %d of %s, whose sender signed too many sequences twice",
                     relay, wider.first, wider.last, name.hex(),
                 )  # fmt: skip
 
-    def _fetch_winners(self, relay: str, client: RelaySyncClient) -> None:
-        winners = self._winners.get(relay, {})
-        ids = list(winners)
-        for first in range(0, len(ids), _WINNERS_AT_ONCE):
-            some = ids[first : first + _WINNERS_AT_ONCE]
-            for message in client.get_contents(some)[0]:
-                header = _decoded(message)
-                contest = header and winners.get(header.content_id)
-                if header and contest and (header.namespace_id, header.seq) == contest.slot[:2]:
-                    contest.note(relay, header, message, whole=is_whole(message))
-            for content_id in some:  # one that is absent has been displaced, and is listed itself
-                del winners[content_id]
+    def _fetch_winners(
+        self, relay: str, client: RelaySyncClient
+    ) -> list[tuple[MsgHeader, WireMessage, bool]]:
+        """Return each winner without its payload, and whether the relay has that."""
+        ids = list(self._winners[relay])
+        return [
+            (header, replace(message, blob=b""), is_whole(message))
+            for first in range(0, len(ids), _WINNERS_AT_ONCE)
+            for message in client.get_contents(ids[first : first + _WINNERS_AT_ONCE])[0]
+            if (header := _decoded(message))
+        ]
 
     def served_first(self, contest: Contest, down: Sequence[str]) -> tuple[set[Content], bool]:
         """Return what the relays served for a sequence before its contest, and whether all answer.
@@ -198,6 +222,7 @@ class Contests:
             _content(header): message.received_at
             for message in messages
             if (header := _decoded(message)) and header.sender_pub_key == contest.sender
+            if self._is_valid(relay, contest.parent, message)
         }
 
 
@@ -224,7 +249,7 @@ def fetched(
     """Yield each message with its relay and parent; without its payload if that has gone.
 
     Raises:
-        SyncUnreachableError: none of its holders answers.
+        SyncUnreachableError: no other relay has it, and a holder does not answer.
 
     """
     for offer in offers:
@@ -240,16 +265,23 @@ def fetched(
 
 def _fetch(options: SourceOptions, offer: Offer) -> tuple[str, WireMessage]:
     message, faults = offer.message, []
-    commitment = MsgHeader.decode(message.header).blob_commitment
-    for relay in offer.holders:
+    header, several = MsgHeader.decode(message.header), len(options.relays) > 1
+    if is_whole(message) and not offer.holders:
+        return offer.relay, message
+    # A relay may list a message as displaced that the others still have in its slot.
+    for relay in dict.fromkeys([*offer.holders, *(options.relays if several else ())]):
         try:
             with connect(relay, options) as client:
-                blob = b"" if is_whole(message) else client.get_blob(commitment)
-                if blob is not None:
-                    sidecar = sidecar_of(client, message.header)
-                    return relay, replace(message, blob=blob, sidecar=sidecar)
+                blob = b"" if is_whole(message) else client.get_blob(header.blob_commitment)
+                if blob is None:
+                    continue
+                if several and not (verdict := check_wire_blob(header, blob)).accepted:
+                    warn_of_bad_copy(relay, header.namespace_id, header.seq, verdict.reason)
+                    continue
+                sidecar = sidecar_of(client, message.header)
+                return relay, replace(message, blob=blob, sidecar=sidecar)
         except SyncUnreachableError as error:
-            faults.append(error)
+            faults += [error] if relay in offer.holders else []
         except SyncRemoteError:
             continue
     if faults:

@@ -17,7 +17,7 @@ from typing import Final
 
 from luxrelay.archive._times import period_text
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._losses import data_loss, held_back
+from luxrelay.archive.source._losses import data_loss
 from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source.offsets import NAMESPACES_MAX, Span, end_offsets
@@ -60,6 +60,11 @@ def is_stale(position: Position, now_ms: int, horizon: HorizonFields) -> bool:
     return now_ms - position.complete_ms >= min(max(idle_ms, IDLE_MIN_MS), IDLE_MAX_MS)
 
 
+def forgotten_unread_ms(options: SourceOptions, horizon: HorizonFields) -> int:
+    """Return the latest arrival in a forgotten lane that no hold of this reader has covered."""
+    return horizon.unread_ms if options.handoff else horizon.forgotten_ms
+
+
 def missed_since(
     options: SourceOptions, start: Position, known_ms: int, survey: Survey, horizon: HorizonFields
 ) -> tuple[int, int] | None:
@@ -70,22 +75,19 @@ def missed_since(
         start: A position that was saved, not the first of a query.
         known_ms: Up to when it is complete; 0 for a checkpoint of 0.2.0, which does not say.
         survey: The heads that count.
-        horizon: What the relays that answer agree on.
+        horizon: What all listed relays agree on.
 
     Raises:
         ArchiveError: ``archive.data_loss``: the position has certainly missed messages.
-        SyncUnreachableError: it has, unless a relay that does not answer still has them.
 
     """
-    forgotten_ms = horizon.unread_ms if options.handoff else horizon.forgotten_ms
+    forgotten_ms = forgotten_unread_ms(options, horizon)
     if forgotten_ms <= known_ms:
         return None
     lost = _lost(start, known_ms, survey, horizon)
     if lost and options.fail_on_data_loss:
-        if survey.down and options.outage_ms:
-            raise held_back([*lost], survey.down)
         names = {x.namespace: survey.topics[y] for x, y in lost.items() if y in survey.topics}
-        raise data_loss([*lost], survey.down, names, at_least=True)
+        raise data_loss([*lost], (), names, at_least=True)
     if lost or known_ms or not _is_recent(start, survey, horizon):
         return known_ms, forgotten_ms
     return None

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.relays import CHUNK_ALONE, timestamp_of
 from luxrelay.errors import SyncRemoteError
@@ -27,6 +28,8 @@ class First(NamedTuple):
 
     seq: int
     timestamp: int
+    message: WireMessage | None = None
+    """None if the relay has not shown it."""
 
 
 def headers_at(client: RelaySyncClient, slots: Sequence[Slot]) -> Iterator[tuple[Slot, SyncPage]]:
@@ -37,6 +40,20 @@ def headers_at(client: RelaySyncClient, slots: Sequence[Slot]) -> Iterator[tuple
         pages = _pages(client, lanes, CHUNK_ALONE)
         yield from zip(some, pages, strict=False)
         done += len(pages)
+
+
+def message_near(
+    client: RelaySyncClient, head: PeerHead, seq: int, *, below: bool = False
+) -> list[WireMessage]:
+    """Return the first header from a sequence upwards or downwards; raises as `firsts_since`."""
+    bounds = (0, seq) if below else (seq - 1, MAX_I64)
+    asked: dict[str, Any] = {"held": True, "flow": HEADERS_ONLY, "descending": below}
+    try:
+        return client.sync_page(head.namespace_id, *bounds, 1, **asked).messages
+    except SyncRemoteError as error:
+        if below and error.unimplemented:
+            return []
+        raise
 
 
 def headers_within(client: RelaySyncClient, span: Span) -> Sequence[WireMessage]:
@@ -68,7 +85,8 @@ def firsts_since(
         for lane, page in zip(some, pages, strict=False):
             name = lane.namespace_id
             if page.messages:
-                yield name.hex(), First(page.messages[0].seq, timestamp_of(page.messages[0]))
+                first = page.messages[0]
+                yield name.hex(), First(first.seq, timestamp_of(first), first)
             elif page.status.has_more and (empty := empty + 1) < _PAGES_MAX:
                 lanes.insert(0, replace(lane, cursor=page.status.next_cursor))
             elif page.status.has_more:  # rather too much than too little

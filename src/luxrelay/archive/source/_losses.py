@@ -1,12 +1,10 @@
-"""The errors of a read whose messages no relay serves, and which of those were erased."""
+"""The errors of a read whose messages no relay serves."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
 from luxrelay.archive.source.offsets import Span, lane_text
-from luxrelay.bus.answers import Head
-from luxrelay.bus.seq_ranges import minus, union, within
 from luxrelay.errors import (
     ArchiveError,
     SyncUnreachableError,
@@ -36,14 +34,6 @@ def data_loss(
         where=f"namespace {lane_text(first.namespace, topics)}",
         code="archive.data_loss",
     )
-
-
-def erased_parts(span: Span, heads: Sequence[Head]) -> list[Span]:
-    """Return what of a span is erased at some relay, and at all whose lane reaches that far."""
-    found = within(union(*(head.erased for head in heads)), span.first, span.last)
-    for head in heads if found else ():
-        found = minus(found, minus([(0, head.latest_seq)], head.erased))
-    return [Span(span.namespace, *each) for each in found]
 
 
 def held_back(spans: Sequence[Span], down: Sequence[str]) -> SyncUnreachableError:

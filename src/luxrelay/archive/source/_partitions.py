@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import pyarrow as pa
@@ -27,10 +27,13 @@ from luxrelay.archive.source._records import records
 from luxrelay.archive.source._survey import Survey
 from luxrelay.archive.source.offsets import (
     Span,
+    joined,
     split,
 )
 from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.relays import Copies
 from luxrelay.archive.source.task_source import Planned, deliver
+from luxrelay.bus.seq_ranges import inside
 
 
 @dataclass
@@ -59,6 +62,8 @@ class RelayPartition(InputPartition):
     """The known names of its topics, by id."""
     windows: Mapping[bytes, Window] = field(default_factory=dict)
     """The window of each lane that has restarted its sequence."""
+    copies: Copies = field(default_factory=dict)
+    """Messages of its ranges that the planner has verified because not every relay had them."""
 
     @property
     def names(self) -> dict[bytes, str]:
@@ -75,9 +80,11 @@ def partitions_of(
     *,
     exact: bool = False,
     windows: Mapping[bytes, Window] | None = None,
+    copies: Copies | None = None,
 ) -> list[RelayPartition]:
     """Return the tasks of some spans, which are late ones without ``newness``."""
-    ranges = readable(options, survey, spans, newness, exact=exact)
+    kept = joined(Span(name, seq, seq) for name, seq in copies or ())
+    ranges = readable(options, survey, spans, newness, exact=exact, kept=kept)
     parts = split(ranges.spans, options.partitions)
     planned = ranges.planned if options.deliver == "tasks" else Planned()
     if planned.spans and not parts:
@@ -93,9 +100,17 @@ def partitions_of(
             Planned() if number else planned,
             topics=survey.topics_of(x.namespace for x in part),
             windows=windows_within(windows or {}, part),
+            copies=_copies_within(copies or {}, part),
         )
         for number, part in enumerate(parts)
     ]
+
+
+def _copies_within(copies: Copies, spans: Iterable[Span]) -> Copies:
+    lanes: dict[bytes, list[tuple[int, int]]] = {}
+    for name, first, last in spans if copies else ():
+        lanes.setdefault(name, []).append((first, last))
+    return {(x, seq): copy for (x, seq), copy in copies.items() if inside(lanes.get(x, ()), seq)}
 
 
 def windows_of(position: Position) -> dict[bytes, Window]:
@@ -129,6 +144,8 @@ class RelayTask:
     """Relays, and how they are read."""
     partition: RelayPartition
     """The ranges."""
+    distrusted: frozenset[str] = frozenset()
+    """Relays that have served invalid copies of them."""
 
     @property
     def planned(self) -> Planned:
@@ -151,6 +168,8 @@ class RelayTask:
                 exact=part.exact,
                 windows=part.windows,
                 topics=part.names,
+                copies=part.copies,
+                distrusted=self.distrusted,
             ):
                 rows = without(read, part.contested)
                 # `ingest` merges by content, and asks for what it lacks after the batch.
@@ -175,11 +194,15 @@ def read_partition(
 
 
 def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
+    def reread(spans: Sequence[Span], relays: Collection[str]) -> Iterator[pa.RecordBatch]:
+        part = replace(task.partition, spans=tuple(spans), offers=())
+        return RelayTask(task.options, part, frozenset(relays)).rows()
+
     spans = task.partition.spans
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
         raw = RelayTask(task.options, replace(task.partition, spans=part)).rows()
         with carried():
-            yield from messages(task.options, raw)
+            yield from messages(task.options, raw, reread)
 
 
 def _shaped(rows: pa.RecordBatch, columns: pa.Schema, partition: RelayPartition) -> pa.RecordBatch:

@@ -13,6 +13,7 @@ other keys are there only when needed:
     complete                            when relays last had nothing unseen, by their clocks
     missed:<since>                      end of a time in which lanes may have come and gone unseen
     owed:<namespace>:<first>            last sequence of a range that was passed unread
+    open:<namespace>:<first>            the same, if all relays that answered had deleted the range
     scope:<namespace>                   0; a topic or namespace that the options named
     pattern:<text>                      0; a pattern of the options
     left:<namespace>                    0; a lane that was read before, and that no pattern matches
@@ -95,6 +96,8 @@ class Position:
     horizon_ms: int = 0
     complete_ms: int = 0
     missed: tuple[int, int] | None = None
+    unconfirmed: tuple[Span, ...] = ()
+    """The owed ranges that are a loss as soon as a relay that did not answer confirms it."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -104,7 +107,8 @@ class Position:
             ArchiveArgumentError: a key or a value is none of an offset.
 
         """
-        lasts, owed, dates, restarts, missed = lasts_of(offset), [], {}, {}, None
+        lasts, dates, restarts, missed = lasts_of(offset), {}, {}, None
+        ranges: dict[str, list[Span]] = {"owed": [], "open": []}
         named: dict[str, set[str]] = {"scope": set(), "pattern": set(), "left": set()}
         contents: dict[str, dict[Content, int]] = {"late": {}, "read": {}}
         for key in offset.keys() - lasts.keys():
@@ -118,14 +122,14 @@ class Position:
                     missed = int(since), value
                 case ["scope" | "pattern" | "left" as kind, *parts]:
                     named[kind].add(":".join(parts))
-                case ["owed", name, first]:
-                    owed.append(Span(bytes.fromhex(name), int(first), value))
+                case ["owed" | "open" as kind, name, first]:
+                    ranges[kind].append(Span(bytes.fromhex(name), int(first), value))
                 case [kind, name, seq, content]:
                     one = Content(bytes.fromhex(name), int(seq), bytes.fromhex(content))
                     contents[kind][one] = value
         return cls(
             lasts,
-            tuple(sorted(owed)),
+            tuple(joined([*ranges["owed"], *ranges["open"]])),
             frozenset(named["scope"]),
             **contents,
             lost=offset.get("lost", 0),
@@ -136,11 +140,17 @@ class Position:
             horizon_ms=offset.get("horizon", 0),
             complete_ms=offset.get("complete", 0),
             missed=missed,
+            unconfirmed=tuple(sorted(ranges["open"])),
         )
 
     def offset(self) -> Offsets:
         """Return it as Spark keeps it; equal positions have equal JSON."""
-        keys = {f"owed:{span.namespace.hex()}:{span.first}": span.last for span in self.owed}
+        holes = beside(self.owed, self.unconfirmed)
+        keys = {
+            f"{kind}:{span.namespace.hex()}:{span.first}": span.last
+            for kind, spans in (("owed", holes), ("open", beside(self.owed, holes)))
+            for span in spans
+        }
         for kind, names in (("scope", self.scope), ("pattern", self.patterns), ("left", self.left)):
             keys |= {f"{kind}:{name}": 0 for name in names}
         for kind, contents in (("late", self.late), ("read", self.read)):
@@ -210,6 +220,7 @@ class Position:
             horizon_ms=max(self.horizon_ms, other.horizon_ms),
             complete_ms=max(self.complete_ms, other.complete_ms),
             missed=max(filter(None, (self.missed, other.missed)), default=None),
+            unconfirmed=tuple(joined([*mine.unconfirmed, *theirs.unconfirmed])),
         )
 
     def _outside(self, other: Position) -> Position:

@@ -1,7 +1,7 @@
 """Splits a planned read into what relays can still serve and losses, which may stop the query.
 
-Only a message that expired before the query could read it stops the query. A sequence that relays
-still expect is a hole, which any sender can create, and messages that expired before the query
+Only a message that expired before the query could read it stops the query. A sequence that a relay
+still expects is a hole, which any sender can create, and messages that expired before the query
 began to read a lane are not a loss.
 """
 
@@ -11,6 +11,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._losses import data_loss, held_back
 from luxrelay.archive.source._position import Newness
 from luxrelay.archive.source._survey import Survey
@@ -36,6 +37,7 @@ def readable(
     newness: Mapping[str, Newness] | None,
     *,
     exact: bool,
+    kept: Sequence[Span] = (),
 ) -> Readable:
     """Return what of ``spans`` is to be read, and warn of what is not.
 
@@ -45,6 +47,7 @@ def readable(
         spans: What was planned.
         newness: For each namespace; None for owed ranges, which may never have existed.
         exact: The planner has seen each message, so an apparent hole is at an absent relay.
+        kept: The planner has copies of these messages, so no relay needs to hold them.
 
     Raises:
         ArchiveError: ``archive.data_loss``.
@@ -60,15 +63,24 @@ def readable(
     }
     lenient = frozenset(name for name, how in stands.items() if how is not Newness.KNOWN)
     erased = survey.erased(spans)
-    passed = erased if options.pass_erasures else []
-    wanted = beside(spans, passed) if passed else spans
-    unheld, expired = lost_spans(wanted, reach), expired_spans(wanted, reach)
+    wanted = beside(spans, erased) if erased and options.pass_erasures else spans
+    needed = beside(wanted, kept) if kept else wanted
+    unheld, expired = lost_spans(needed, reach), expired_spans(needed, reach)
     reached = [Span(name, 1, reach[name.hex()].last) for name in stands if name.hex() in reach]
+    reached += [Span(name, 1, survey.doubted.get(name.hex(), 0)) for name in stands]
     ahead = beside(unheld, reached)
     holes = beside(unheld, [*expired, *ahead])
     if exact and survey.down:
-        ahead, holes = sorted([*ahead, *holes]), []
+        # An added lane begins at its first message, whatever was before that.
+        earlier = [Span(x, 1, reach[x.hex()].earliest - 1) for x in lenient if x.hex() in reach]
+        earlier += [Span(x, 1, MAX_I64) for x in lenient if x.hex() not in reach]
+        ahead = sorted([*ahead, *beside(holes, earlier)])
+        holes = beside(holes, ahead)
     too_late = [span for span in expired if span.namespace not in lenient]
+    if survey.down and options.deliver == "tasks" and options.heads == "contiguous":
+        too_late = []  # a gap of the archive, which the absent relay may fill
+    if options.pass_erasures:
+        too_late = beside(too_late, survey.called_erased(too_late))
     if options.fail_on_data_loss and (lost := sorted([*too_late, *ahead])):
         # A read that waits for absent relays does not call lost what they may still have.
         if survey.down and (not too_late or options.outage_ms):
@@ -93,5 +105,5 @@ def readable(
         )
     # An added namespace begins at the first message that a task finds.
     owed = (x._replace(first=x.last + 1) if x.namespace in added else x for x in spans)
-    planned = Planned(tuple(owed), sum(span.size for span in expired_owed), passed=tuple(passed))
+    planned = Planned(tuple(owed), sum(span.size for span in expired_owed))
     return Readable(beside(wanted, [*expired, *holes]), lenient, planned)

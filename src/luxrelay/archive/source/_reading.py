@@ -6,6 +6,10 @@ decides as a new plan without that relay would: a hole that was waited for is pa
 else the absent relays are asked again, once or for ``outageTimeoutMs``, and then the task fails:
 the batch's end is in the checkpoint already, so going on would skip the message.
 
+With several relays, a message that the plan has seen is given up at once only if all of them report
+it as deleted (`_agreement`). Otherwise the task takes the planner's copy, or asks again for
+``holePatienceMs``: the relay that has shown it may lie, and the others may be about to get it.
+
 Short ranges of many namespaces are asked for together, up to ``LANES_MAX`` in one call. What is
 past its time at a relay and waits for the archive is asked for as well.
 
@@ -17,7 +21,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import compress
 from types import TracebackType
 from typing import Final, NamedTuple, Self
@@ -25,9 +29,11 @@ from typing import Final, NamedTuple, Self
 import pyarrow as pa
 
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._losses import data_loss, erased_parts, held_back
+from luxrelay.archive.source._agreement import erased_by_any, gone_upto
+from luxrelay.archive.source._losses import data_loss, held_back
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._raw_rows import BATCH_BYTES, RawRows
+from luxrelay.archive.source._verifier import is_of_lane, warn_of_bad_copy
 from luxrelay.archive.source.offsets import (
     Span,
     beside,
@@ -39,6 +45,7 @@ from luxrelay.archive.source.relays import (
     CHUNK_ALONE,
     CONTENTS_MAX,
     PAGE_BYTES,
+    Copies,
     Served,
     connect,
     due_ms,
@@ -53,13 +60,14 @@ from luxrelay.errors import (
     SyncRemoteError,
     SyncUnreachableError,
 )
-from luxrelay.sync.heads import SeqRange, holes_between
-from luxrelay.sync.messages import SLOT, LaneRange, SyncPage, WireMessage
+from luxrelay.sync.heads import PeerHead, SeqRange, holes_between
+from luxrelay.sync.messages import SLOT, LaneRange, SyncPage, SyncStatus, WireMessage
 
 CHUNK_SEQUENCES: Final = 500
 """Sequences asked of each relay in turn, so that the copies of a message stand close together."""
 LANES_MAX: Final = 200
 """Namespaces asked for in one call."""
+_PAUSE_S: Final = 0.25
 
 
 class Window(NamedTuple):
@@ -77,6 +85,16 @@ class Window(NamedTuple):
         return timestamp <= self.until_ms and (seq > self.upto or timestamp > self.since_ms)
 
 
+class _Lanes(NamedTuple):
+    """What the plan says of a task's lanes; the fields are the arguments of `read_spans`."""
+
+    parents: Mapping[bytes, bytes]
+    lenient: Collection[bytes]
+    windows: Mapping[bytes, Window]
+    topics: Mapping[bytes, str]
+    copies: Copies
+
+
 def read_spans(
     options: SourceOptions,
     spans: Sequence[Span],
@@ -87,6 +105,8 @@ def read_spans(
     exact: bool = False,
     windows: Mapping[bytes, Window] | None = None,
     topics: Mapping[bytes, str] | None = None,
+    copies: Copies | None = None,
+    distrusted: Collection[str] = (),
 ) -> Iterator[pa.RecordBatch]:
     """Yield what the relays serve of ``spans`` as raw batches, and warn of what they do not.
 
@@ -99,13 +119,16 @@ def read_spans(
         exact: The plan has seen each message at some relay, and with ``rows=messages`` its payload.
         windows: By lane; another message counts as not served.
         topics: Names by lane, for warnings and errors.
+        copies: Those of the planner, for what no relay serves now.
+        distrusted: Relays that have served invalid copies of these spans, and are not asked.
 
     Raises:
         SyncUnreachableError: no relay served a range, and a relay failed meanwhile.
         ArchiveError: ``archive.data_loss``: every relay has forgotten a range meanwhile.
     """
     rows = RawRows(parents or {})
-    with _Readers(options, down, lenient, windows or {}, topics or {}, exact=exact) as readers:
+    lanes = _Lanes(parents or {}, lenient, windows or {}, topics or {}, copies or {})
+    with _Readers(options, down, distrusted, lanes, exact=exact) as readers:
         for group in _groups(spans, CHUNK_ALONE if len(options.relays) == 1 else CHUNK_SEQUENCES):
             for relay, namespace, part in readers.read(group):
                 yield from rows.add(relay, namespace, part)
@@ -217,14 +240,17 @@ class _Readers:
         self,
         options: SourceOptions,
         down: Sequence[str],
-        lenient: Collection[bytes],
-        windows: Mapping[bytes, Window],
-        topics: Mapping[bytes, str],
+        distrusted: Collection[str],
+        lanes: _Lanes,
         *,
         exact: bool,
     ) -> None:
-        self._options, self._lenient, self._exact = options, lenient, exact
-        self._windows, self._topics = windows, topics
+        self._options, self._lanes, self._exact = options, lanes, exact
+        self._several = len(options.relays) > 1
+        self._trusted = [relay for relay in options.relays if relay not in distrusted]
+        down = [relay for relay in down if relay not in distrusted]
+        self._patience_s = options.hole_patience_ms / 1000
+        self._named: set[str] = set()
         self.holes, self.bare = list[Span](), list[Span]()
         """The ranges that were not served, and those served only without payloads."""
         self.missed = dict.fromkeys(down)
@@ -232,10 +258,8 @@ class _Readers:
         self._unplanned = frozenset(down)
         # The relays that are skipped now, and why; None for one that has not been asked.
         self._down: dict[str, LuxRelayError | None] = dict.fromkeys(down)
-        self._recalled = False
-        self._clients = {
-            relay: connect(relay, options) for relay in options.relays if relay not in down
-        }
+        self._recalled, self._asked_at = False, 0.0
+        self._clients = {x: connect(x, options) for x in self._trusted if x not in down}
 
     def __enter__(self) -> Self:
         return self
@@ -256,10 +280,12 @@ class _Readers:
         slot, or before a sidecar.
         """
         outage, each_relay = Outage(self._options.outage_ms), self._options.read_mode == "all"
+        windows = self._lanes.windows
         given: dict[str, list[bytes]] = {}  # headers, by relay where copies count
         while True:
             before = {source: set(headers) for source, headers in given.items()}
-            answers = {x.namespace: _ChunkResult(x, self._windows.get(x.namespace)) for x in group}
+            answers = {x.namespace: _ChunkResult(x, windows.get(x.namespace)) for x in group}
+            self._asked_at = time.monotonic()
             try:
                 for relay, namespace, served in self.gather(answers):
                     source = relay if each_relay else ""
@@ -272,7 +298,14 @@ class _Readers:
                 outage.pause(error)
                 self._reconnect()
             else:
-                break
+                if not (self._patience_s > 0 and any(map(self._may_come, answers.values()))):
+                    break
+                self._pause()
+        yield from self._rest(answers)
+
+    def _rest(self, answers: Mapping[bytes, _ChunkResult]) -> Iterator[tuple[str, bytes, Served]]:
+        """Note what is missing, and yield the headers that were held back for their payloads."""
+        each_relay = self._options.read_mode == "all"
         for name, answer in answers.items():
             self.holes += [Span(name, *hole) for hole in answer.holes()]
             self.bare += [Span(name, seq, seq) for seq in answer.bare]
@@ -283,6 +316,7 @@ class _Readers:
     def gather(self, answers: Mapping[bytes, _ChunkResult]) -> Iterator[tuple[str, bytes, Served]]:
         """Yield messages of a group; while a relay is absent, holes are asked for a second time."""
         yield from self._fetch(answers)
+        yield from self._planned_copies(answers) if self._lanes.copies else ()
         holed = {name: answer for name, answer in answers.items() if answer.holes()}
         if not holed or not self._down:
             return
@@ -291,6 +325,44 @@ class _Readers:
         if any(not answer.passed or answer.forgotten() for answer in holed.values()):
             self._recall()
         yield from self._fetch(holed)  # also what has reached the others meanwhile
+
+    def _planned_copies(
+        self, answers: Mapping[bytes, _ChunkResult]
+    ) -> Iterator[tuple[str, bytes, Served]]:
+        for name, answer in answers.items():
+            for part in answer.lacking():
+                for seq in range(part.first, part.last + 1):
+                    if copy := self._lanes.copies.get((name, seq)):
+                        page = SyncPage(messages=[copy[1]], status=SyncStatus())
+                        yield copy[0], name, answer.note(copy[0], page, [part])
+
+    def _may_come(self, answer: _ChunkResult) -> bool:
+        """Return whether a message that the plan has seen is missing, and not yet a loss."""
+        name = answer.chunk.namespace
+        if not (self._exact and self._several) or name in self._lanes.lenient:
+            return False
+        if answer.bare and self._options.rows != "raw":
+            return True
+        holes = answer.holes()
+        return bool(holes) and holes[-1].last > self._gone(self._heads(name))
+
+    def _pause(self) -> None:
+        """Wait before a group is asked for again; all groups of a task share one patience."""
+        time.sleep(min(_PAUSE_S, self._patience_s))
+        self._patience_s -= max(_PAUSE_S, time.monotonic() - self._asked_at)
+        self._reconnect()
+
+    def _heads(self, namespace: bytes) -> list[PeerHead]:
+        heads = []
+        for relay, client in list(self._clients.items()):
+            try:
+                heads.append(client.get_head(namespace))
+            except (SyncUnreachableError, SyncRemoteError) as error:
+                self._lose(relay, error)
+        return heads
+
+    def _gone(self, heads: Sequence[PeerHead]) -> int:
+        return gone_upto([head.contiguous_seq for head in heads], len(self._trusted))
 
     def _passes(self, namespace: bytes, seq: int) -> bool:
         """Return whether a relay that answers lets a read go past a hole that ends at ``seq``."""
@@ -355,11 +427,28 @@ class _Readers:
                 room -= len(page.messages)
                 if room < 0:
                     raise _endless(relay, namespace)
-                yield namespace, page
+                yield namespace, self._of_lane(relay, namespace, page)
                 if relay not in self._clients:  # it failed at a sidecar of that page
                     return
         except (SyncUnreachableError, SyncRemoteError) as error:
             self._lose(relay, error)
+
+    def _of_lane(self, relay: str, namespace: bytes, page: SyncPage) -> SyncPage:
+        """Leave out what another key has signed: it would be valid, and take a message's place."""
+        parent = self._lanes.parents.get(namespace)
+        if not (parent and self._several and page.messages):
+            return page
+        first = page.messages[0]
+        key_end = c.OFFSET_KEY_LEN + 2 + int.from_bytes(first.header[c.OFFSET_KEY_LEN :][:2])
+        key, at = first.header[c.OFFSET_KEY_LEN : key_end], c.OFFSET_KEY_LEN
+        if is_of_lane(first, parent) and all(x.header.startswith(key, at) for x in page.messages):
+            return page
+        kept = [is_of_lane(each, parent) for each in page.messages]
+        if relay not in self._named and not all(kept):
+            self._named.add(relay)
+            seq = page.messages[kept.index(False)].seq
+            warn_of_bad_copy(relay, namespace, seq, "it does not have the key of its lane")
+        return replace(page, messages=[*compress(page.messages, kept)])
 
     def _answers(
         self, relay: str, wanted: Mapping[bytes, Sequence[SeqRange]]
@@ -428,17 +517,22 @@ class _Readers:
             raise fault or SyncUnreachableError("no relay is left to try", where=", ".join(down))
         if down and not answer.passed and (fault or strict):
             raise fault or held_back([Span(name, *hole) for hole in holes], down)
-        if strict and name not in self._lenient and (lost := self._unexcused(answer.forgotten())):
+        if strict and name not in self._lanes.lenient and (lost := self._lost(answer.forgotten())):
             if down and self._options.outage_ms:
                 raise fault or held_back(lost, down)
-            raise fault or data_loss(lost, down, self._topics)
+            raise fault or data_loss(lost, down, self._lanes.topics)
 
-    def _unexcused(self, lost: list[Span]) -> list[Span]:
-        """Leave out what was erased since the plan was made, if the options allow that."""
-        if not (lost and self._options.pass_erasures) or self._down:
-            return lost
-        heads = [client.get_head(lost[0].namespace) for client in self._clients.values()]
-        return beside(lost, (part for span in lost for part in erased_parts(span, heads)))
+    def _lost(self, unheld: list[Span]) -> list[Span]:
+        """Return what all relays that answer have deleted, apart from erasures that may pass."""
+        if not unheld or not (self._several or self._options.pass_erasures):
+            return unheld
+        name = unheld[0].namespace
+        heads = self._heads(name)
+        if self._several:
+            gone = gone_upto([head.contiguous_seq for head in heads], len(heads))
+            unheld = beside(unheld, [Span(name, gone + 1, MAX_I64)])
+        erased = (part for span in unheld for part in erased_by_any(span, heads))
+        return beside(unheld, erased) if self._options.pass_erasures else unheld
 
 
 def _without(served: Served, headers: set[bytes] | None) -> Served:

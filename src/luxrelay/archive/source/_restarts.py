@@ -6,28 +6,30 @@ newer message at or below its entry was not read. The lane is then read again fr
 
 Only a head that is newer than the entry is looked into, by the headers at the ends of
 what was read. Relays learn of a restart at different times, so a head from before it is left out.
+A restart counts if a relay shows such a message with a valid signature, or all of them report it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._asking import AnswerT, ask_each, no_relay_answers
 from luxrelay.archive.source._contests import Contests
 from luxrelay.archive.source._headers import Slot, firsts_since, headers_at, headers_within
 from luxrelay.archive.source._position import Position, Restart
 from luxrelay.archive.source._survey import Survey
+from luxrelay.archive.source._verifier import Verifier
 from luxrelay.archive.source.offsets import Span, head_seq
 from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.source.relays import connect, timestamp_of
-from luxrelay.errors import SyncRemoteError, SyncUnreachableError
+from luxrelay.archive.source.relays import timestamp_of
 from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient
 
 _NO_RESTART: Final = Restart(0)
-_Answer = TypeVar("_Answer")
 
 
 class Renewal(NamedTuple):
@@ -38,6 +40,8 @@ class Renewal(NamedTuple):
     """The timestamp of the first such message, or a later time."""
     beside_older: bool
     """The relay may still have messages from before."""
+    shown: WireMessage | None = None
+    """That message, if the relay has served it."""
 
 
 class View(NamedTuple):
@@ -60,8 +64,11 @@ def view_of(options: SourceOptions, start: Position, survey: Survey) -> View:
     restarts, postponed = _undated(options, start, survey), set[tuple[str, str]]()
     for name, heads in survey.by_lane(found.keys()).items():
         last, relays = start.lasts[name], found[name]
-        after, first_ms, _ = map(min, zip(*relays.values(), strict=True))
-        if any(head_seq(x) > last and x.newest_ms < first_ms for x in heads):
+        after, first_ms = map(min, zip(*(x[:2] for x in relays.values()), strict=True))
+        if any(
+            head_seq(x) > last and x.newest_ms < first_ms and (x.earliest_seq or survey.listed == 1)
+            for x in heads
+        ):
             # The earlier messages first, or their loss: afterwards their heads no longer count.
             postponed |= {(relay, name) for relay in relays}
         else:
@@ -136,22 +143,44 @@ def _renewals(
 
     """
 
-    def ask(relay: str, held: list[PeerHead]) -> dict[str, Renewal]:
+    def ask(relay: str, client: RelaySyncClient) -> dict[str, Renewal]:
+        held = survey.heads[relay]
         newer = [x for x in held if x.newest_ms > position.dates.get(x.namespace_id.hex(), MAX_I64)]
-        with connect(relay, options) as client:
-            return dict(_renewed(client, position, newer))
+        return dict(_renewed(client, position, newer))
 
-    found: dict[str, dict[str, Renewal]] = {}
-    for relay, renewed in (answering := _of_answering(survey, ask)).items():
+    def is_proven(relay: str, name: str, message: WireMessage | None) -> bool:
+        if message is None or timestamp_of(message) <= position.dates[name]:
+            return False
+        parent = bytes.fromhex(survey.parents.get(name, name))
+        return message.seq <= position.lasts[name] and bool(
+            verifier.valid(relay, parent, [message])
+        )
+
+    found, verifier = dict[str, dict[str, Renewal]](), Verifier(options)
+    for relay, renewed in (answering := _of_answering(options, survey, ask)).items():
         for name, renewal in renewed.items():
             found.setdefault(name, {})[relay] = renewal
-    if found:  # a second message for a stored sequence is a contest, and is read as one
-        contests = Contests(options)
-        contests.poll(answering)
-        for lane, seq, _ in (contest.slot for contest in contests):
-            if any(each.after == seq - 1 for each in found.get(lane.hex(), {}).values()):
-                del found[lane.hex()]
+    for name, relays in found.items():
+        if len(relays) < survey.listed:
+            found[name] = {x: y for x, y in relays.items() if is_proven(x, name, y.shown)}
+    if any(found.values()):
+        _leave_out_contests(options, answering, found)
+    found = {name: relays for name, relays in found.items() if relays}
     return found, survey.with_heads({relay: survey.heads[relay] for relay in answering})
+
+
+def _leave_out_contests(
+    options: SourceOptions, relays: Iterable[str], found: Mapping[str, dict[str, Renewal]]
+) -> None:
+    """Remove the renewals that are a second message for a stored sequence: that is a contest."""
+    contests = Contests(options)
+    contests.poll(relays)
+    for contest in contests:
+        lane, seq, _ = contest.slot
+        renewals = found.get(lane.hex(), {})
+        for relay in contest.received.keys() & renewals.keys():
+            if renewals[relay].after == seq - 1:
+                del renewals[relay]
 
 
 def _renewed(
@@ -168,14 +197,18 @@ def _renewed(
         first = dict(firsts_since(client, [head], 0)).get(name)
         if first is None or first.timestamp > date:
             first_ms = first.timestamp if first else head.newest_ms
-            yield name, Renewal(min(floor, last), first_ms, bool(head.newest_timestamp))
+            shown = first.message if first else None
+            yield name, Renewal(min(floor, last), first_ms, bool(head.newest_timestamp), shown)
         # A namespace of many senders has no order in time, nor has a hole that was signed late.
         elif head.namespace_id != head.parent_id and (
             not head.newest_timestamp or first.timestamp > head.latest_timestamp
         ):
             new = dict(firsts_since(client, [head], date + 1)).get(name)
             if new is not None and new.seq <= last:
-                yield name, Renewal(new.seq - 1, new.timestamp, beside_older=True)
+                yield (
+                    name,
+                    Renewal(new.seq - 1, new.timestamp, beside_older=True, shown=new.message),
+                )
 
 
 def _suspects(
@@ -249,14 +282,13 @@ def _cut_at_earlier_messages(options: SourceOptions, start: Position, survey: Su
     if not start.restarts:
         return survey
 
-    def cut(relay: str, head: PeerHead) -> PeerHead:
+    def cut(client: RelaySyncClient, head: PeerHead) -> PeerHead:
         name = head.namespace_id.hex()
         _, upto, since_ms = start.restarts.get(name, _NO_RESTART)
         if not head.latest_timestamp <= since_ms < head.newest_ms or head.latest_seq > upto:
             return head
         last = start.lasts[name]
-        with connect(relay, options) as client:
-            messages = headers_within(client, Span(head.namespace_id, last + 1, upto))
+        messages = headers_within(client, Span(head.namespace_id, last + 1, upto))
         seqs = sorted({each.seq for each in messages if timestamp_of(each) > since_ms})
         contiguous = max(last, min(head.floor_seq, max(seqs, default=last)))
         for seq in seqs:
@@ -265,22 +297,19 @@ def _cut_at_earlier_messages(options: SourceOptions, start: Position, survey: Su
         earliest = head.earliest_seq if head.earliest_seq <= latest else 0
         return replace(head, earliest_seq=earliest, contiguous_seq=contiguous, latest_seq=latest)
 
-    return survey.with_heads(_of_answering(survey, lambda x, held: [cut(x, y) for y in held]))
+    def ask(relay: str, client: RelaySyncClient) -> list[PeerHead]:
+        return [cut(client, head) for head in survey.heads[relay]]
+
+    return survey.with_heads(_of_answering(options, survey, ask))
 
 
 def _of_answering(
-    survey: Survey, ask: Callable[[str, list[PeerHead]], _Answer]
-) -> dict[str, _Answer]:
+    options: SourceOptions, survey: Survey, ask: Callable[[str, RelaySyncClient], AnswerT]
+) -> dict[str, AnswerT]:
     """Return what each relay that has not failed answers; raises as `view_of`."""
-    answers, faults = {}, []
-    for relay, held in survey.heads.items():
-        try:
-            answers[relay] = ask(relay, held)
-        except (SyncUnreachableError, SyncRemoteError) as error:
-            faults.append(error)
+    answers, faults = ask_each(options, survey.heads, ask, len(survey.reach))
     if faults and not answers:
-        where = ", ".join(survey.heads)
-        raise SyncUnreachableError(f"no relay answers: {faults[0].what}", where=where)
+        raise no_relay_answers(faults)
     return answers
 
 
@@ -305,6 +334,8 @@ def _returning(options: SourceOptions, start: Position, survey: Survey) -> dict[
         reach = survey.reach[name]
         floors = (x.floor_seq for x in heads if 0 < x.floor_ms <= start.horizon_ms)
         after = min(max(floors, default=0), reach.earliest - 1)
+        if survey.listed > 1:  # the others may still get what one relay has deleted
+            after = 0 if survey.down and options.heads == "contiguous" else min(after, reach.gone)
         if after or name in old:
             found[name] = Restart(after, end_of_old(name) if name in old else 0)
     return found
@@ -314,18 +345,23 @@ def _with_old_messages(
     options: SourceOptions, survey: Survey, lanes: Mapping[str, Iterable[PeerHead]], time_ms: int
 ) -> set[str]:
     """Return those of some lanes that may have a message dated up to a time."""
+    if options.deliver != "tasks" or not lanes:
+        return set()
     found: set[str] = set()
-    for relay, held in survey.heads.items() if options.deliver == "tasks" else ():
+    firsts: dict[str, list[Slot]] = {}
+    for relay, held in survey.heads.items():
         stored = [x for x in held if x.earliest_seq and x.namespace_id.hex() in lanes]
         found |= {x.namespace_id.hex() for x in stored if x.latest_timestamp <= time_ms}
-        firsts = [(x, x.earliest_seq) for x in stored if x.earliest_seq < x.latest_seq]
-        unsure = {head.namespace_id.hex() for head, _ in firsts}
-        with connect(relay, options) as client:
-            try:
-                for (head, _), page in headers_at(client, firsts):
-                    if min(map(timestamp_of, page.messages), default=0) > time_ms:
-                        unsure.remove(head.namespace_id.hex())
-            except (SyncUnreachableError, SyncRemoteError):
-                pass  # a task may still reach it
-        found |= unsure
+        firsts[relay] = [(x, x.earliest_seq) for x in stored if x.earliest_seq < x.latest_seq]
+
+    def ask(relay: str, client: RelaySyncClient) -> set[str]:
+        return {
+            head.namespace_id.hex()
+            for (head, _), page in headers_at(client, firsts[relay])
+            if min(map(timestamp_of, page.messages), default=0) > time_ms
+        }
+
+    newer, _ = ask_each(options, firsts, ask, len(lanes))  # a task may still reach one that fails
+    for relay, slots in firsts.items():
+        found |= {head.namespace_id.hex() for head, _ in slots} - newer.get(relay, set())
     return found

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from luxrelay.archive.source._asking import ask_each
 from luxrelay.archive.source._signed_again import signed_again
 from luxrelay.archive.source._survey import Surveyor
 from luxrelay.archive.source.offsets import (
@@ -23,6 +24,7 @@ from luxrelay.errors import (
     SyncUnreachableError,
 )
 from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.rpc.client import RelaySyncClient
 
 UNLISTED_MAX: Final = 20
 """Namespaces of a checkpoint that a relay is asked for by name because its list lacks them."""
@@ -39,7 +41,7 @@ def relay_standings(
     ``resumed`` has the offsets from which this run began, and when they were reached.
     """
     try:
-        options, by_relay = surveyor.options, surveyor.survey().heads
+        options, by_relay = surveyor.options, surveyor.survey().stated
     except SyncUnreachableError:
         return {}
     found = standings_by_heads(options, by_relay, offsets)
@@ -57,17 +59,15 @@ def standings_by_heads(
     """Return `relay_standings` from heads that were listed already."""
     named = {namespace.hex() for namespace in options.namespaces}
     read = {name: seq for name, seq in offsets.items() if seq and (not named or name in named)}
-    found = {}
-    for relay, listed in heads.items():
+
+    def ask(relay: str, client: RelaySyncClient) -> RelayStanding:
+        listed = heads[relay]
         unlisted = sorted(read.keys() - {head.namespace_id.hex() for head in listed})
-        try:
-            with connect(relay, options) as client:
-                asked = [client.get_head(bytes.fromhex(name)) for name in unlisted[:UNLISTED_MAX]]
-        except (SyncUnreachableError, SyncRemoteError):
-            continue
+        asked = [client.get_head(bytes.fromhex(name)) for name in unlisted[:UNLISTED_MAX]]
         # A store may leave idle namespaces out of its list. One that knows any of those asked for
         # is taken to know the rest.
         spared = set(unlisted[UNLISTED_MAX:]) if any(map(head_seq, asked)) else set()
         judged = {name: seq for name, seq in read.items() if name not in spared}
-        found[relay] = standing([*listed, *asked], judged)
-    return found
+        return standing([*listed, *asked], judged)
+
+    return ask_each(options, heads, ask)[0]

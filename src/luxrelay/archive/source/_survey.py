@@ -1,7 +1,8 @@
-"""`Surveyor`: collects the heads of all relays when a read is planned."""
+"""`Surveyor`: collects the heads of all relays for a plan, as far as `_agreement` believes them."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
@@ -10,13 +11,25 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._agreement import (
+    SKEW_MS,
+    Disputes,
+    agreed_horizon,
+    agreed_now_ms,
+    believed,
+    disputes,
+    erased_by_all,
+    erased_by_any,
+)
+from luxrelay.archive.source._asking import Faults, no_relay_answers
 from luxrelay.archive.source._listing import Listing
-from luxrelay.archive.source._losses import erased_parts
-from luxrelay.archive.source.offsets import Reach, Span, union_reach
+from luxrelay.archive.source._proofs import Prover
+from luxrelay.archive.source._verifier import Verifier
+from luxrelay.archive.source.offsets import Reach, Span, head_seq, union_reach
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import SURVEY_THREADS
 from luxrelay.bus import topic_namespace
-from luxrelay.errors import ArchiveArgumentError, LuxRelayError, SyncUnreachableError
+from luxrelay.errors import ArchiveArgumentError
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc._changed_heads_calls import HorizonFields
 
@@ -41,6 +54,14 @@ class Survey(NamedTuple):
     """Whether every relay that answered reports a horizon."""
     dates: Mapping[str, int] = MappingProxyType({})
     """The newest timestamp of each namespace in ``reach``, where relays report one."""
+    stated: Mapping[str, list[PeerHead]] = MappingProxyType({})
+    """The heads as the relays gave them."""
+    doubted: Mapping[str, int] = MappingProxyType({})
+    """The highest sequence that a relay states, in the namespaces where that is not believed."""
+
+    def as_stated(self) -> Survey:
+        """Return it with all that any relay states, for a report of what may be missing."""
+        return self.with_heads(dict(self.stated))
 
     def with_heads(self, heads: dict[str, list[PeerHead]]) -> Survey:
         """Return it with other heads; a relay that has none there is down."""
@@ -76,11 +97,21 @@ class Survey(NamedTuple):
         return found
 
     def erased(self, spans: Sequence[Span]) -> list[Span]:
-        """Return what of some spans is erased; a relay that is down may still have them."""
-        heads = {} if self.down else self.by_lane({span.namespace.hex() for span in spans})
+        """Return what of some spans every listed relay has erased."""
+        heads, listed = self.by_lane({x.namespace.hex() for x in spans}), self.listed
         return [
-            x for span in spans for x in erased_parts(span, heads.get(span.namespace.hex(), ()))
+            y for x in spans for y in erased_by_all(x, heads.get(x.namespace.hex(), ()), listed)
         ]
+
+    def called_erased(self, spans: Sequence[Span]) -> list[Span]:
+        """Return what of some spans any relay has erased."""
+        heads = self.by_lane({span.namespace.hex() for span in spans})
+        return [y for x in spans for y in erased_by_any(x, heads.get(x.namespace.hex(), ()))]
+
+    @property
+    def listed(self) -> int:
+        """How many relays the options list."""
+        return len(self.heads) + len(self.down)
 
     def names_of(self, spans: Iterable[Span]) -> dict[bytes, str]:
         """Return the known names of the topics of some spans, by lane."""
@@ -111,11 +142,15 @@ class Surveyor:
 
     def __init__(self, options: SourceOptions) -> None:
         self.options = options
-        self.faults: dict[str, LuxRelayError] = {}
+        self.faults: Faults = {}
         """The error of each relay that failed in the last survey."""
+        self.verifier, self._prover = Verifier(options), Prover(options)
+        self._disputed: Disputes = {}
+        self.forgotten_by_any_ms = 0
+        """The latest arrival in a lane that one relay says it has forgotten."""
         self._listings = {relay: Listing(relay, options) for relay in options.relays}
         self.horizon: HorizonFields | None = None
-        """The horizon that is valid at all relays that reported one in the last survey."""
+        """The horizon on which the relays that answered the last survey agree."""
         self._forget_names()
         self._kept: set[str] = set()
 
@@ -163,8 +198,7 @@ class Surveyor:
         self.faults = {x: fault for x, fault in zip(asked, faults, strict=True) if fault}
         answering = {relay: each for relay, each in asked.items() if relay not in self.faults}
         if not answering:
-            first, *_ = self.faults.values()
-            raise SyncUnreachableError(f"no relay answers: {first.what}", where=", ".join(asked))
+            raise no_relay_answers(self.faults)
         if self.options.patterns and not any(x.knows_names for x in self._listings.values()):
             raise ArchiveArgumentError(
                 "no relay knows the names of topics, so a pattern can match none",
@@ -175,13 +209,24 @@ class Surveyor:
             self._learn(listing)
         if self._names_max is None:
             self._names_max = 2 * len(self._names) + NAMES_SLACK
-        horizons = [x.horizon for x in answering.values() if x.horizon and x.horizon.horizon_ms]
-        self.horizon, all_report = _agreed(horizons), len(horizons) == len(answering)
+        horizons = {
+            x: y.horizon if y.horizon and y.horizon.horizon_ms else None
+            for x, y in answering.items()
+        }
+        reported, own_ms = [*filter(None, horizons.values())], time.time_ns() // 1_000_000
+        all_report = len(reported) == len(answering)
         versions = [(relay, each.version) for relay, each in answering.items()]
         state = versions, len(self._names), all_report
         if self._last is None or self._last[0] != state:
-            survey = self._joined({x: each.heads for x, each in answering.items()})
-            self._last = state, survey._replace(tell_horizons=all_report)
+            until_ms = max(own_ms, min((x.now_ms for x in reported), default=0)) + SKEW_MS
+            survey = self._joined({x: each.heads for x, each in answering.items()}, until_ms)
+            # A relay that failed to back its heads is asked again, although they have not changed.
+            whole = survey.heads.keys() == answering.keys()
+            self._last = state if whole else None, survey._replace(tell_horizons=all_report)
+        now_ms = agreed_now_ms(reported, len(self.options.relays), own_ms)
+        self.horizon = agreed_horizon(horizons, self._disputed, now_ms)
+        unread = (x.unread_ms if self.options.handoff else x.forgotten_ms for x in reported)
+        self.forgotten_by_any_ms = max(unread, default=0)
         return self._last[1]
 
     def _learn(self, listing: Listing) -> None:
@@ -191,7 +236,7 @@ class Surveyor:
                 self._matched.add(topic_id)
         listing.new_names.clear()
 
-    def _joined(self, heads: dict[str, list[PeerHead]]) -> Survey:
+    def _joined(self, heads: dict[str, list[PeerHead]], until_ms: int) -> Survey:
         unnamed = 0
         if self.options.patterns:
             others = [x for held in heads.values() for x in held if x.parent_id not in self._names]
@@ -203,17 +248,25 @@ class Surveyor:
                 relay: [head for head in held if head.parent_id in chosen]
                 for relay, held in heads.items()
             }
+        listed = len(self.options.relays)
+        self._disputed = disputed = disputes(heads, listed)
+        stored = {
+            relay: [x for x in held if x.earliest_seq and x.namespace_id in disputed]
+            for relay, held in heads.items()
+        }
+        proofs, faults = self._prover.proofs(stored, self.verifier, until_ms)
+        self.faults |= faults
+        if not (heads := {relay: held for relay, held in heads.items() if relay not in faults}):
+            raise no_relay_answers(self.faults)
         down = tuple(relay for relay in self.options.relays if relay not in heads)
-        return Survey({}, down, {}, {}, self._names, unnamed).with_heads(heads)
-
-
-def _agreed(reported: Sequence[HorizonFields]) -> HorizonFields | None:
-    if not reported:
-        return None
-    nows, horizons, forgotten, unread, lanes = zip(*reported, strict=True)
-    times = min(nows), min(horizons), max(forgotten), max(unread)
-    agreed = HorizonFields(*(min(each, MAX_I64) for each in times))
-    return agreed._replace(last_forgotten=[*chain.from_iterable(lanes)])
+        survey = Survey({}, down, {}, {}, self._names, unnamed, stated=heads)
+        survey = survey.with_heads(believed(heads, disputed, proofs, listed))
+        highest = {x.hex(): max(map(head_seq, y.values())) for x, y in disputed.items()}
+        known = survey.by_lane(highest.keys())
+        doubted = {
+            x: y for x, y in highest.items() if y > max(map(head_seq, known.get(x, ())), default=0)
+        }
+        return survey._replace(doubted=doubted)
 
 
 def survey_of(options: SourceOptions) -> Survey:

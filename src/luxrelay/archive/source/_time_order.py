@@ -11,10 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
-from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._headers import HEADERS_ONLY, headers_at
+from luxrelay.archive.source._arrivals import ArrivalFinder
+from luxrelay.archive.source._headers import headers_at, message_near
 from luxrelay.archive.source.offsets import Offsets, advance, head_seq
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect, timestamp_of
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.heads import PeerHead
@@ -101,18 +100,14 @@ class _UnreadRange:
 
 
 class RelayTimes:
-    """`Times` from the first relay that holds each slot.
+    """`Times` from the first relay that holds each slot, among those that the finder asks."""
 
-    Args:
-        options: How relays are reached.
-        heads: Those of each relay that answers.
-
-    """
-
-    def __init__(self, options: SourceOptions, heads: Mapping[str, Sequence[PeerHead]]) -> None:
-        self._options = options
+    def __init__(self, finder: ArrivalFinder) -> None:
+        self._options, self._finder = finder.options, finder
         self._heads = {
-            relay: {head.namespace_id.hex(): head for head in held} for relay, held in heads.items()
+            relay: {head.namespace_id.hex(): head for head in held}
+            for relay, held in finder.heads.items()
+            if relay not in finder.faults
         }
         self._clients: dict[str, RelaySyncClient] = {}
 
@@ -142,9 +137,13 @@ class RelayTimes:
             if relay not in self._clients:
                 self._clients[relay] = connect(relay, self._options)
             try:
-                for name, message in _first_messages(self._clients[relay], held):
-                    found[name] = self._time_of(message)
+                for head, messages in _first_messages(self._clients[relay], held):
+                    if verifier := self._finder.verifier:
+                        messages = verifier.valid(relay, head.parent_id, messages)  # noqa: PLW2901
+                    if messages:
+                        found[head.namespace_id.hex()] = self._time_of(messages[0])
             except (SyncUnreachableError, SyncRemoteError) as error:
+                self._finder.faults[relay] = error
                 del self._heads[relay]
                 if not self._heads and isinstance(error, SyncUnreachableError):
                     raise
@@ -156,13 +155,7 @@ class RelayTimes:
 
 def _first_messages(
     client: RelaySyncClient, slots: Sequence[tuple[PeerHead, int]]
-) -> Iterator[tuple[str, WireMessage]]:
+) -> Iterator[tuple[PeerHead, list[WireMessage]]]:
     """Yield the message in each slot, or the first one after it."""
     for (head, seq), page in headers_at(client, slots):
-        name = head.namespace_id
-        messages = (
-            page.messages
-            or client.sync_page(name, seq - 1, MAX_I64, 1, held=True, flow=HEADERS_ONLY).messages
-        )
-        if messages:
-            yield name.hex(), messages[0]
+        yield head, page.messages or message_near(client, head, seq)

@@ -12,7 +12,8 @@ no partition. A task keeps one page of one relay and one Arrow batch in memory.
 
 A lane of a stream waits at a missing message or payload, for ``holePatienceMs``, while the others
 go on (`_batch_end`). A batch read waits as long for payloads that are on their way, reads all that
-the relays have then, and warns of the rest.
+the relays have then, and warns of the rest. `_agreement` decides which of the relays'
+statements count.
 
 Source: LP-6421 §2.2; decisions P23, P25, P26, P42, H16, H18, J8.
 """
@@ -22,8 +23,10 @@ from __future__ import annotations
 import json
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pyarrow as pa
@@ -41,7 +44,7 @@ from pyspark.sql.types import StructType
 from luxrelay._deprecated import behaves_as
 from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._arrivals import await_payloads
+from luxrelay.archive.source._arrivals import ArrivalFinder, await_payloads
 from luxrelay.archive.source._batch_end import BatchEnd
 from luxrelay.archive.source._bounds import LATEST, first_offsets, last_offsets, require_known
 from luxrelay.archive.source._clock import Clock
@@ -52,6 +55,7 @@ from luxrelay.archive.source._forgetting import (
     complete_ms,
     dated,
     expected,
+    forgotten_unread_ms,
     is_stale,
     missed_since,
     pruned,
@@ -71,7 +75,7 @@ from luxrelay.archive.source._partitions import (
     windows_of,
     with_offers,
 )
-from luxrelay.archive.source._position import Newness, Position, Restart
+from luxrelay.archive.source._position import OWED_MAX, Newness, Position, Restart
 from luxrelay.archive.source._pyspark import (
     FILTERS,
     READ_LIMITS,
@@ -94,6 +98,7 @@ from luxrelay.archive.source.offsets import (
     spans_between,
 )
 from luxrelay.archive.source.options import OUTAGE_MS, SourceOptions, table_options
+from luxrelay.archive.source.relays import Copies
 from luxrelay.archive.source.task_source import TASKS_DDL
 from luxrelay.errors import ArchiveArgumentError, SyncUnreachableError
 
@@ -112,6 +117,10 @@ left alone for ``REST_TIMES`` as long, up to the second: Spark plans a hundred t
 WATCH_S: Final = 60.0
 """Seconds between a stream's checks whether relays are behind its checkpoint."""
 
+_FORGOTTEN_BY_SOME: Final = (
+    "messages may have been missed: not all relays confirm it, but one reports that it has deleted"
+    " lanes which this query has not seen"
+)
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _KEPT: Final = "luxrelay.options"
 """Key of a table's options in the metadata of its first column."""
@@ -224,11 +233,13 @@ class RelayBatchReader(DataSourceReader):
         options = self._options
         with carried():
             survey = survey_of(options)
-            require_known(options, survey.heads)
+            require_known(options, survey.stated)
             begin, survey = view_of(options, _first_position(options, survey), survey)
             start = dict(begin.lasts)
             end = last_offsets(options, survey.reach, start)
             spans = self._wanted.cut(spans_between(start, end))
+            if warning := _doubts(survey, start):
+                _LOG.warning("source luxrelay: %s", warning)
             if options.heads == "contiguous":
                 await_payloads(options, survey.heads, spans, self._clock)
             newness, contests = _at_first(options, start, survey), Contests(options)
@@ -296,6 +307,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._idle: _Idle | None = None
         self._parsed: tuple[dict[str, int], Position] = {}, Position()
         self._proposed = self._parsed
+        # Of the last planning, for its tasks: the verified copies, and the parents of their lanes.
+        self._copies: Copies = {}
+        self._parents: dict[str, str] = {}
         # The offset has this only as of the last batch.
         self._complete_ms = 0
         # Until the query's first micro-batch is planned: the relays that were down at its start.
@@ -317,9 +331,14 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _first_offsets(self) -> dict[str, int]:
         survey = self._take_survey()
-        require_known(self._options, survey.heads)
+        require_known(self._options, survey.stated)
         self._first = set(survey.down)
-        return _first_position(self._options, survey).offset()
+        first, horizon = _first_position(self._options, survey), self._surveyor.horizon
+        if survey.doubted and isinstance(self._options.starting, str):
+            # Should the other relays confirm these deletions, they were before the query began.
+            now_ms = horizon.now_ms if horizon else time.time_ns() // 1_000_000
+            first = replace(first, horizon_ms=now_ms)
+        return first.offset()
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802  # PySpark's name
         """Return the limit of a micro-batch, which counts the rows of all relays."""
@@ -332,7 +351,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if start == LATEST:
             survey = self._await_survey()
             with carried():
-                require_known(self._options, survey.heads)
+                require_known(self._options, survey.stated)
             scope, patterns = self._options.scope, self._options.pattern_texts
             survey, horizon = current(Position(), survey), self._surveyor.horizon
             newest = Position(end_offsets(survey.reach), scope=scope, patterns=patterns)
@@ -395,8 +414,17 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         room = max(1, limit.max_rows // copies) if isinstance(limit, ReadMaxRows) else None
         retry = bool(self._end) or began >= self._retry_at
         waiting = set() if retry else self._waiting
-        batch = BatchEnd(options, survey, time.time_ns() // 1_000_000, room, waiting)
-        end = batch.position(begin, target, self._newness(start, survey), retry=retry)
+        # `ingest` needs no proof of each message: its account finds what a batch has lacked.
+        verifies = len(options.relays) > 1 and options.deliver == "rows"
+        finder = ArrivalFinder(options, survey.heads, self._surveyor.verifier if verifies else None)
+        horizon = self._surveyor.horizon
+        horizon_ms = horizon.horizon_ms if horizon and survey.tell_horizons else 0
+        now_ms, horizon_ms = time.time_ns() // 1_000_000, 0 if survey.down else horizon_ms
+        batch = BatchEnd(options, survey, finder, now_ms, horizon_ms, room, waiting)
+        with carried():
+            end = batch.position(begin, target, self._newness(start, survey), retry=retry)
+        self._copies, self._parents = finder.copies, survey.parents
+        self._rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
         end = dated(begin, end, survey)
         settled = end == start and not start.owed and not spans_between(start.lasts, target)
         self._idle = (
@@ -417,7 +445,13 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         known_ms = max(start.complete_ms, self._complete_ms)
         idle = self._idle is not None and self._idle.start is start
         now_ms = max(known_ms, horizon.now_ms if idle else complete_ms(end, survey, horizon))
-        if missed := self._missed(start, known_ms, survey):
+        if self._surveyor.forgotten_by_any_ms > known_ms > 0 and (
+            survey.down or forgotten_unread_ms(options, horizon) <= known_ms
+        ):
+            self._warn_once("forgotten", _FORGOTTEN_BY_SOME)
+        if survey.down and known_ms and forgotten_unread_ms(options, horizon) > known_ms:
+            now_ms = known_ms  # that time is judged when all relays answer
+        elif missed := self._missed(start, known_ms, survey):
             end, now_ms = with_missed(end, *missed), max(now_ms, missed[1])
         elif start.complete_ms:
             self._complete_ms = now_ms
@@ -428,7 +462,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _missed(self, start: Position, known_ms: int, survey: Survey) -> tuple[int, int] | None:
         horizon = self._surveyor.horizon
-        if horizon is None or (self._first is not None and not known_ms):  # it begins now
+        begins_now = self._first is not None and not known_ms
+        if horizon is None or begins_now or survey.down:
             return None
         with carried():
             return missed_since(self._options, start, known_ms, survey, horizon)
@@ -436,7 +471,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def _with_contests(self, start: Position, end: Position, survey: Survey) -> Position:
         if self._options.deliver == "tasks":  # `ingest` knows which contents it has
             return end
+        began = time.monotonic()
         self._contests.poll(survey.heads)
+        self._rest(self._contests.faults, began)
         return with_contests(
             start,
             end,
@@ -513,16 +550,28 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             for lane, until_ms in later.items():
                 windows[lane] = windows.get(lane, Window())._replace(until_ms=until_ms)
         exact = options.heads == "contiguous" and options.deliver == "rows"
+        # Beyond this limit a lane passes holes that it does not record.
+        exact &= max(Counter(x.namespace for x in end.owed).values(), default=0) < OWED_MAX
+        copies = self._copies if end is self._proposed[1] else {}
+        if copies:
+            survey = survey._replace(parents=self._parents | survey.parents)
+        kept = {name for name, _ in copies}
         late = [
-            x for x in end.late_since(begin) if survey.down or x.namespace.hex() in survey.reach
+            x
+            for x in end.late_since(begin)
+            if survey.down or x.namespace.hex() in survey.reach or x.namespace in kept
         ]
-        tasks = partitions_of(options, survey, spans, newness, exact=exact, windows=windows)
+        tasks_of = partial(partitions_of, exact=exact, windows=windows, copies=copies)
+        tasks = tasks_of(options, survey, spans, newness)
         if tasks and options.deliver == "tasks":
             lanes = (span.namespace.hex() for span in spans)
             dates = ((bytes.fromhex(x), start.dates.get(x, 0), end.dates.get(x, 0)) for x in lanes)
             tasks[0].planned = tasks[0].planned._replace(dates=tuple(dates))
-        tasks += partitions_of(options, survey, late, None, exact=exact, windows=windows)
-        return with_offers(tasks, survey, self._offers(start, end, survey), [*end.late, *end.read])
+        tasks += tasks_of(options, survey, late, None)
+        offers = self._offers(start, end, survey)
+        # A content that relays no longer list as contested may still be in its slot.
+        apart = [*start.late, *end.read, *(offer.content for offer in offers)]
+        return with_offers(tasks, survey, offers, apart)
 
     def _offers(self, start: Position, end: Position, survey: Survey) -> list[Offer]:
         """Return the contested messages that a batch delivers."""
@@ -563,11 +612,15 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             self._resting.clear()
             return self._take_survey()
         self._outage.allow(options.outage_ms)
+        self._rest(self._surveyor.faults, began)
+        return survey
+
+    def _rest(self, failed: Iterable[str], began: float) -> None:
+        """Leave relays out for a while that have failed in a slow step."""
         waited_s = time.monotonic() - began
         if waited_s > SLOW_S:
             end = began + waited_s + min(REST_TIMES * waited_s, REST_MAX_S)
-            self._resting |= dict.fromkeys(self._surveyor.faults, end)
-        return survey
+            self._resting |= dict.fromkeys(failed, end)
 
     def _watch(self, survey: Survey, start: Position) -> None:
         """Warn of relays that are behind the offsets; again only when the numbers change."""
@@ -576,11 +629,28 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             return
         self._watch_at = time.monotonic() + (float("inf") if self._end else WATCH_S)
         offsets = expected(self._options, start, survey, self._surveyor.horizon)
-        for relay, stands in standings_by_heads(self._options, survey.heads, offsets).items():
-            warning = stands.warning(relay)
-            if warning and warning != self._warned.get(relay):
-                _LOG.warning("source luxrelay: %s", warning)
-            self._warned[relay] = warning
+        for relay, stands in standings_by_heads(self._options, survey.stated, offsets).items():
+            self._warn_once(relay, stands.warning(relay))
+        self._warn_once("doubts", _doubts(survey, start.lasts))
+
+    def _warn_once(self, subject: str, warning: str) -> None:
+        if warning and warning != self._warned.get(subject):
+            _LOG.warning("source luxrelay: %s", warning)
+        self._warned[subject] = warning
+
+
+def _doubts(survey: Survey, lasts: Mapping[str, int]) -> str:
+    """Return the warning of sequences that only some relays state; it cannot say who is right."""
+    known = {
+        x: max(survey.reach[x].last if x in survey.reach else 0, lasts.get(x, 0))
+        for x in survey.doubted
+    }
+    if survey.down or not (spans := spans_between(known, survey.doubted)):
+        return ""
+    return (
+        f"no relay shows a signed message for {described(spans, survey.names_of(spans))}, and only"
+        " some say that they exist. They may have been deleted; they are read if they come"
+    )
 
 
 def _first_position(options: SourceOptions, survey: Survey) -> Position:

@@ -8,8 +8,8 @@ holds any more, and which task reads what.
 An offset names, for each namespace, the last sequence that has been read; the next read begins
 one above. The end of a read is the union over the relays: the newest message that any of them
 reports. `_batch_end` decides where a stream waits before that.
-*Relays that lie*: whatever heads a relay reports, a run must end, and an offset must not pass
-messages that other relays have yet to deliver. So a message more than ``LEAP_MAX`` above a relay's
+*Relays that lie*: `_agreement` has cut the heads back to what exists. But a sender may sign any
+sequence, and a single relay is believed. So a message more than ``LEAP_MAX`` above a relay's
 contiguous head, or its first message, is not read until the older ones have expired. Neither is a
 range that far above what another relay reports for the same namespace near the offset.
 *Bounds*: ``NAMESPACES_MAX`` namespaces in one offset; a micro-batch takes at most the sequences
@@ -44,7 +44,7 @@ LEAP_MAX: Final = 1_000_000
 _NAMESPACE: Final = re.compile(r"[0-9a-f]{40}")
 _OF_POSITION: Final = re.compile(
     r"lost|horizon|complete|missed:[0-9]{1,20}|(at|scope|left):[0-9a-f]{40}|pattern:(?s:.+)"
-    r"|owed:[0-9a-f]{40}:[0-9]{1,19}|again:[0-9a-f]{40}:[0-9]{1,19}:[0-9]{1,19}"
+    r"|(owed|open):[0-9a-f]{40}:[0-9]{1,19}|again:[0-9a-f]{40}:[0-9]{1,19}:[0-9]{1,19}"
     r"|(late|read):[0-9a-f]{40}:[0-9]{1,19}:[0-9a-f]{64}"
 )
 """The other keys of a stream's offset (`_position`), which users copy into options."""
@@ -94,7 +94,8 @@ class Reach:
     said: tuple[int, ...] = field(default=(), compare=False)
     """The head of each relay that knows the namespace, also of one that holds nothing any more."""
     gone: int = field(default=0, compare=False)
-    """Highest contiguous head: what no relay holds up to here has expired, above it is a hole."""
+    """Lowest contiguous head, 0 if a relay does not know the namespace: what no relay holds up to
+    here is deleted at all of them, and above it is a hole."""
 
     def believed(self, start: int) -> int:
         """Return how far a read from ``start`` goes: up to the first leap that others do not make.
@@ -184,10 +185,11 @@ def lasts_of(offset: Mapping[Any, Any]) -> Offsets:
 def union_reach(heads: Iterable[Iterable[HeadView]]) -> dict[str, Reach]:
     """Return how far relays with these heads reach together, by namespace, keys in order."""
     lasts: dict[str, int] = {}
-    gone: dict[str, int] = {}
+    gone: dict[str, list[int]] = {}
     ranges: dict[str, list[tuple[int, int]]] = {}
     said: dict[str, list[int]] = {}
-    for relay in heads:
+    relays = [*heads]
+    for relay in relays:
         for head in relay:
             if (head.earliest_seq or head.contiguous_seq) > MAX_I64:
                 continue  # a sender may begin a lane where no column can follow
@@ -196,7 +198,7 @@ def union_reach(heads: Iterable[Iterable[HeadView]]) -> dict[str, Reach]:
             near = max(head.contiguous_seq, head.earliest_seq) + LEAP_MAX
             last = min(head_seq(head), near)
             lasts[name] = max(lasts.get(name, 0), last)
-            gone[name] = max(gone.get(name, 0), min(head.contiguous_seq, last))
+            gone.setdefault(name, []).append(min(head.contiguous_seq, last))
             if last:
                 said.setdefault(name, []).append(last)
             if 0 < head.earliest_seq <= last:
@@ -208,7 +210,12 @@ def union_reach(heads: Iterable[Iterable[HeadView]]) -> dict[str, Reach]:
             hint="read them in groups with the option namespaces",
         )
     return {
-        name: Reach(last, tuple(union(ranges.get(name, []))), tuple(said[name]), gone[name])
+        name: Reach(
+            last,
+            tuple(union(ranges.get(name, []))),
+            tuple(said[name]),
+            min(gone[name]) if len(gone[name]) >= len(relays) else 0,
+        )
         for name, last in sorted(lasts.items())
         if last > 0
     }
@@ -300,7 +307,7 @@ def lost_spans(spans: Iterable[Span], reach: Mapping[str, Reach]) -> list[Span]:
 
 
 def expired_spans(spans: Iterable[Span], reach: Mapping[str, Reach]) -> list[Span]:
-    """Return the parts of ``spans`` that no relay holds, and that one of them has gone past."""
+    """Return the parts of ``spans`` that no relay holds, and that all of them have gone past."""
     expired = []
     for span in lost_spans(spans, reach):
         reached = reach.get(span.namespace.hex())

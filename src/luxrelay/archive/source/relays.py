@@ -29,6 +29,8 @@ _NO_PAYLOAD: Final = bytes(4)
 
 Served = tuple[list[WireMessage], list[int]]
 """Messages of one namespace, and their sequences."""
+Copies = dict[tuple[bytes, int], tuple[str, WireMessage]]
+"""Messages that the planner has verified, by lane and sequence, each with the relay that had it."""
 
 
 def connect(relay: str, options: SourceOptions) -> RelaySyncClient:

@@ -49,8 +49,6 @@ class Planned(NamedTuple):
     """Sequences in them that had expired."""
     dates: tuple[tuple[bytes, int, int], ...] = ()
     """The date of each namespace in the offsets before and after the batch; 0 for none."""
-    passed: tuple[Span, ...] = ()
-    """The parts of the ranges that the relays have erased, if they are to be no gaps."""
 
 
 class ReadTask(Protocol):

@@ -182,7 +182,6 @@ class _Stage:
     def plan(self, planned: Planned) -> None:
         self._note.planned += planned.spans
         self._note.lost += planned.lost
-        self._note.passed += planned.passed
         self._note.dates |= {name.hex(): (before, after) for name, before, after in planned.dates}
 
     def take(self, checked: pa.RecordBatch) -> pa.RecordBatch:

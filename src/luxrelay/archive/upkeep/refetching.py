@@ -25,7 +25,7 @@ from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64, PASSED
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.source._arrivals import arrivals
+from luxrelay.archive.source._arrivals import ArrivalFinder
 from luxrelay.archive.source._contests import Contests, Offer
 from luxrelay.archive.source._position import Position
 from luxrelay.archive.source._reading import Window
@@ -187,7 +187,7 @@ def offered(
             whole = [
                 span
                 for part in _parts(_bridged(wanted))
-                for found in arrivals(options, {relay: heads}, part)
+                for found in ArrivalFinder(options, {relay: heads}).arrivals(part)
                 for span in joined(Span(found.span.namespace, seq, seq) for seq in found.whole)
             ]
             offers[relay] = beside(wanted, beside(wanted, whole))

@@ -1,0 +1,59 @@
+"""Asks several relays at once, so that none of them can hold up a planning for long."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack
+from typing import Final, TypeVar
+
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.relays import connect
+from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
+from luxrelay.sync.rpc.client import RelaySyncClient
+from luxrelay.sync.rpc.config import SyncClientConfig
+
+_HEADERS_PER_S: Final = 200
+_TIMEOUTS_MAX: Final = 10
+"""A question may take one timeout, and longer for many headers: at this rate, up to this many."""
+
+AnswerT = TypeVar("AnswerT")
+Faults = dict[str, LuxRelayError]
+"""The error of each relay that failed."""
+
+
+def ask_each(
+    options: SourceOptions,
+    relays: Collection[str],
+    ask: Callable[[str, RelaySyncClient], AnswerT],
+    headers: int = 0,
+) -> tuple[dict[str, AnswerT], Faults]:
+    """Return the answers in the order of ``relays``, and the faults of the others.
+
+    Each call has its own timeout, but a relay could answer slowly in many calls. So if other
+    relays are listed, the whole question has a deadline too, which grows with its ``headers``.
+    """
+    answers, faults = dict[str, AnswerT](), Faults()
+    if not relays:
+        return answers, faults
+    timeout_s = options.timeout_ms / 1000 if options.timeout_ms else SyncClientConfig().page_s
+    deadline_s = min(timeout_s + headers / _HEADERS_PER_S, timeout_s * _TIMEOUTS_MAX)
+    # The clients are closed first, which ends the calls of the threads that are late.
+    with ThreadPoolExecutor(len(relays)) as pool, ExitStack() as clients:
+        asked = {x: pool.submit(ask, x, clients.enter_context(connect(x, options))) for x in relays}
+        done, _ = wait(asked.values(), deadline_s if len(options.relays) > 1 else None)
+    for relay, future in asked.items():
+        if future not in done:
+            faults[relay] = SyncUnreachableError(f"no answer in {deadline_s:.0f} s", where=relay)
+            continue
+        try:
+            answers[relay] = future.result()
+        except (SyncUnreachableError, SyncRemoteError) as error:
+            faults[relay] = error
+    return answers, faults
+
+
+def no_relay_answers(faults: Faults) -> SyncUnreachableError:
+    """Return the error for a question at which every relay has failed."""
+    first, *_ = faults.values()
+    return SyncUnreachableError(f"no relay answers: {first.what}", where=", ".join(faults))
