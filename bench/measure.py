@@ -39,12 +39,13 @@ PARTS = {
     "whole": ("whole",),
     "archive": ("archive",),
     "channel": ("channel", "channel_relays"),
+    "spark-reads": ("spark_reads",),
     "archive-spark": ("archive_spark",),
     "archive-growth": ("archive_growth",),
     "archive-stream": ("archive_stream",),
 }
 """Each part's programs, with their arguments."""
-ON_REQUEST = {"archive-spark", "archive-growth", "archive-stream", "packs", "whole"}
+ON_REQUEST = {"archive-spark", "archive-growth", "archive-stream", "packs", "spark-reads", "whole"}
 """Parts that are measured only when they are named: each takes ten minutes or more."""
 TIMEOUT_S = 5_400
 """Longest that a program may take on a machine that has other work."""

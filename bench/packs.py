@@ -31,7 +31,7 @@ from statistics import median_low
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from defaults import FETCH_MAX, rate
+from defaults import FETCH_MAX
 from packs_client import RECORD_BYTES, SAMPLES, records
 from release import RELEASE, ROOT, unpack_release
 from rounds import median_round
@@ -39,7 +39,6 @@ from systems import WAIT_S, JetStream, Ours, our_servers, parse_options, their_s
 
 from luxrelay.bus._ed25519 import SWITCH
 from luxrelay.bus._pack import PACK_BYTES_MAX
-from luxrelay.node.folder import read_runtime
 
 CLIENT = Path(__file__).with_name("packs_client.py")
 PACKED, PLAIN, AWAITED, LONG = 1_000_000, 16_000, 800, 10_000_000
@@ -217,40 +216,6 @@ def speedups(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
         yield compared(f"{name}, with speedups", median_round(pairs), "without")
 
 
-def delta(folder: Path, rounds: int, scale: float) -> Iterator[Row]:
-    """Spark appends ``rows=records`` to a Delta table, from packs and from plain messages."""
-    from luxrelay.archive import ArchiveSession  # the other shapes need no Java
-    from luxrelay.archive.session import SessionConfig
-
-    steps = Step("send", "large", 2 * PACKED, pack=True), Step("send", "bulk", 2 * PLAIN)
-    config = SessionConfig(master="local[2]", tasks=2, quick=False)
-    with our_servers(folder, replicated=True) as relays:
-        for step in steps:
-            run(relays, step, scale)
-        runtimes = [read_runtime(each) for each in folder.glob("relay-*/data")]
-        options = {"relays": ",".join(x.sync for x in runtimes if x), "readMode": "any"}
-        with ArchiveSession(config) as session:
-
-            def append(step: Step) -> float:
-                count, table = math.ceil(scale * step.records), tempfile.mkdtemp(dir=folder)
-                source = session.spark.read.format("luxrelay").options(**options, rows="records")
-                source = source.option("topics", f"/bench/1/{step.topic}")
-                found = rate(count, lambda: source.load().write.format("delta").save(table))
-                if sum(map(_parquet_rows, Path(table).glob("*.parquet"))) != count:
-                    raise RuntimeError("the table lacks records")
-                return found
-
-            append(steps[1])  # warms the JVM
-            pairs = [(append(steps[0]), append(steps[1])) for _ in range(rounds)]
-    yield compared("into Delta, packed", median_round(pairs), "plain messages")
-
-
-def _parquet_rows(path: Path) -> int:
-    import pyarrow.parquet as pq  # as for Spark
-
-    return int(pq.read_metadata(path).num_rows)
-
-
 def disk(folder: Path, _: int, scale: float) -> Iterator[Row]:
     """The files of one stopped server, divided by its records."""
     steps = {"packed": STEPS["send, packed"], "plain": Step("send", "bulk", 2 * PLAIN)}
@@ -295,7 +260,7 @@ def memory(folder: Path, _: int, scale: float) -> Iterator[Row]:
         }
 
 
-SHAPES = {each.__name__: each for each in (rates, speedups, release, delta, disk, memory)}
+SHAPES = {each.__name__: each for each in (rates, speedups, release, disk, memory)}
 
 
 def main() -> None:
