@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from luxrelay._limits.fairness import FairnessConfig, FairQueue, Grant
-from luxrelay.errors import SyncUnreachableError
+from luxrelay.errors import GatewayError, SyncUnreachableError
 
 
 @dataclass(slots=True)
@@ -32,15 +32,15 @@ class ScheduledCall:
         self._call = call
 
     @contextmanager
-    def turn(self) -> Iterator[ActiveTurn]:
+    def turn(self, patience_s: float | None = None) -> Iterator[ActiveTurn]:
         """Wait until the call may read; its client must have received the previous read.
 
         Raises:
             SyncUnreachableError: the call has ended meanwhile.
+            GatewayError: ``gateway.rate``: no turn within ``patience_s``; close the call.
 
         """
-        self._scheduler.wait(self._call)
-        taken = ActiveTurn()
+        taken = ActiveTurn(self._scheduler.wait(self._call, patience_s))
         try:
             yield taken
         finally:
@@ -58,9 +58,11 @@ class ScheduledCall:
 class ActiveTurn:
     """A turn in progress."""
 
-    __slots__ = ("size_bytes",)
+    __slots__ = ("delay", "size_bytes")
 
-    def __init__(self) -> None:
+    def __init__(self, delay: tuple[float, str]) -> None:
+        self.delay = delay
+        """The seconds by which a rate has delayed it, and that rate's setting."""
         self.size_bytes = 0
         """Bytes read in this turn."""
 
@@ -85,7 +87,12 @@ class FairScheduler:
         """Calls cancelled because their client stopped reading."""
 
     def enter(
-        self, peer: str, cancel: Callable[[], object], *, weight: float = 1.0, limited: bool = True
+        self,
+        peer: str,
+        cancel: Callable[[], object],
+        *,
+        weight: float = 1.0,
+        exempt: frozenset[str] = frozenset(),
     ) -> tuple[ScheduledCall | None, str]:
         """Admit a call that ``cancel`` ends; return its handle, or None and the reason."""
         with self._changed:
@@ -94,7 +101,7 @@ class FairScheduler:
             self._next += 1
             call = self._next
             why, after_s = self._queue.open(
-                call, peer, weight=weight, limited=limited, now=time.monotonic()
+                call, peer, weight=weight, exempt=exempt, now=time.monotonic()
             )
             if why:
                 return None, f"{why}; ask again in {max(0.1, after_s):.1f} s"
@@ -104,24 +111,25 @@ class FairScheduler:
                 self._watcher.start()
         return ScheduledCall(self, call), ""
 
-    def wait(self, call: int) -> None:
-        """Return when it is the call's turn.
-
-        Raises:
-            SyncUnreachableError: the call has been ended.
-
-        """
+    def wait(self, call: int, patience_s: float | None = None) -> tuple[float, str]:
+        """Wait for the call's turn and return its `FairQueue.delay`; raises as `ScheduledCall`."""
         with self._changed:
             waiter = self._waiters[call]
             if not waiter.ended:
                 waiter.granted.clear()
-                self._queue.ask(call, time.monotonic())
+                now = time.monotonic()
+                delay = self._queue.delay(call, now)
+                self._queue.ask(call, now)
                 cancels = self._act()
         if not waiter.ended:
             _run(cancels)
-            waiter.granted.wait()
+            if not waiter.granted.wait(patience_s):
+                setting = delay[1] if delay[0] else "sync.peer_streams_max"
+                why = f"more calls wait than this relay serves in time ({setting})"
+                raise GatewayError(f"{why}; ask again in 0.1 s", code="gateway.rate")
         if waiter.ended:
             raise SyncUnreachableError("the call ended while it waited for its turn")
+        return delay
 
     def done(self, call: int, size_bytes: int) -> None:
         """End the call's turn."""
@@ -151,10 +159,12 @@ class FairScheduler:
             cancels = self._act()
         _run(cancels)
 
-    def received(self, peer: str, size_bytes: int, *, limited: bool = True) -> float:
+    def received(
+        self, peer: str, size_bytes: int, *, exempt: frozenset[str] = frozenset()
+    ) -> float:
         """Charge published bytes; return the seconds to wait before accepting more."""
         with self._changed:
-            return self._queue.received(peer, size_bytes, limited=limited, now=time.monotonic())
+            return self._queue.received(peer, size_bytes, exempt=exempt, now=time.monotonic())
 
     @property
     def waiting(self) -> int:

@@ -12,7 +12,7 @@ because its peer has too many; which is cancelled because its client stopped rea
 and *sending* (`done`: its page stays in memory until the client has received it), and is closed. A
 **peer** keeps its calls in order of arrival; the first ``peer_streams_max`` compete for turns, and
 later ones wait. Its buckets limit bytes and requests; they may go into debt, and a peer in debt
-waits.
+waits. A peer that is exempt from a total rate neither waits for it nor uses it up.
 
 *Order*: start-time fair queueing. A peer's turn starts where its last one ended or, if it was idle,
 up to `credit_bytes` before the queue's virtual time; it ends ``bytes / weight`` later. The lowest
@@ -52,6 +52,9 @@ from luxrelay.errors import SyncArgumentError
 
 RECENT_MS: Final = 60_000
 """Messages younger than this count as recent (LP-6421 §6.2)."""
+PEER_RATES: Final = frozenset({"peer_bytes_per_s", "peer_requests_per_s"})
+LIMITS: Final = PEER_RATES | {"out_bytes_per_s", "in_bytes_per_s", "peer_streams_max"}
+"""The fields of `FairnessConfig` from which a caller can be exempt."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,26 +71,31 @@ class FairnessConfig:
     sending_s: float = 0.1
     """Bytes unsent for this many seconds are waiting for a slow client, not for this server."""
     peer_streams_max: int = setting(4, key="sync.peer_streams_max", unit="calls", low=1, high=100)
-    """Maximum calls of one peer that are served concurrently; further ones wait."""
+    """Maximum calls of one peer that are served concurrently; further ones wait. The default
+    spares known callers."""
     peer_calls_max: int = 32
     """Calls of one peer, waiting ones included; further ones are refused."""
     out_bytes_per_s: float = setting(
         8.0 * 1024 * 1024, key="sync.out_bytes_per_s", unit="bytes/s", high=2**40
     )
-    """Maximum send rate of the sync port; 0 for no limit (LP-6421 §6.1)."""
+    """Maximum send rate of the sync port, and of the gateway's gRPC port; 0 for no limit (LP-6421
+    §6.1). The default spares known callers: tokens, client certificates, configured peers and
+    known_hosts. A value that you set applies to everybody."""
     in_bytes_per_s: float = setting(
         8.0 * 1024 * 1024, key="sync.in_bytes_per_s", unit="bytes/s", high=2**40
     )
-    """Maximum rate at which the sync port accepts published bytes; 0 for no limit."""
+    """Maximum rate at which the sync port accepts published bytes; 0 for no limit. The default
+    spares known callers."""
     peer_bytes_per_s: float = setting(
         1024.0 * 1024, key="sync.peer_bytes_per_s", unit="bytes/s", high=2**40
     )
-    """Maximum rate to or from one peer; 0 for no limit. Unless this or peer_requests_per_s is set,
-    neither applies to client certificates and configured peers. See exempt_loopback."""
+    """Maximum rate to or from one peer; 0 for no limit. The default spares known callers. See
+    exempt_loopback."""
     peer_requests_per_s: float = setting(
         20.0, key="sync.peer_requests_per_s", unit="calls/s", high=1_000_000
     )
-    """Maximum call rate of one peer; 0 for no limit. See exempt_loopback."""
+    """Maximum call rate of one peer; 0 for no limit. The default spares known callers. See
+    exempt_loopback."""
     burst_s: float = 2.0
     """The burst and the debt limit of each rate, in seconds of that rate."""
     stall_s: float = 10.0
@@ -149,6 +157,10 @@ class CallStalled:
     """The call's id."""
 
 
+_PeerKey = tuple[str, frozenset[str]]
+"""A name and its exemptions: one address may call both with a token and without."""
+
+
 @dataclass(slots=True)
 class _Peer:
     """The state of one client."""
@@ -156,6 +168,9 @@ class _Peer:
     outgoing: TokenBucket
     incoming: TokenBucket
     requests: TokenBucket
+    total_out: TokenBucket
+    total_in: TokenBucket
+    streams_max: int
     calls: list[int] = field(default_factory=list)
     """Its calls in the order of arrival."""
     finish: float = 0.0
@@ -164,7 +179,7 @@ class _Peer:
 
 @dataclass(slots=True)
 class _QueuedCall:
-    peer: str
+    peer: _PeerKey
     weight: float
     not_before: float
     asked_at: float = 0.0
@@ -193,7 +208,7 @@ class FairQueue:
         self._in = TokenBucket.full(
             config.in_bytes_per_s, config.in_bytes_per_s * config.burst_s, now
         )
-        self._peers: dict[str, _Peer] = {}
+        self._peers: dict[_PeerKey, _Peer] = {}
         self._calls: dict[int, _QueuedCall] = {}
         self._holding: dict[int, _QueuedCall] = {}
         """The calls with unsent bytes; there are few, however many calls wait."""
@@ -206,7 +221,13 @@ class FairQueue:
     # Inputs
 
     def open(
-        self, call: int, peer: str, *, weight: float, limited: bool, now: float
+        self,
+        call: int,
+        peer: str,
+        *,
+        weight: float,
+        now: float,
+        exempt: frozenset[str] = frozenset(),
     ) -> tuple[str, float]:
         """Admit or refuse a call.
 
@@ -214,23 +235,24 @@ class FairQueue:
             call: Its id.
             peer: The caller's name.
             weight: From `FairnessConfig.weight`.
-            limited: False exempts the peer from the rates per peer; the total rates still apply.
             now: Monotonic seconds.
+            exempt: The `LIMITS` that do not apply to the caller.
 
         Returns:
             The reason for a refusal, empty if admitted; and the seconds to wait before a retry.
 
         """
         config = self._config
-        record = self._peer(peer, limited=limited, now=now)
+        record = self._peer((peer, exempt), now)
         if len(record.calls) >= config.peer_calls_max:
             return f"{config.peer_calls_max} calls of this peer are waiting already", 1.0
         if max(0.0, -record.requests.refill(now)) + 1 > record.requests.burst:  # the most debt
             wait = record.requests.wait_s(now)
-            return f"more than {config.peer_requests_per_s:g} calls a second", wait
+            rate = config.peer_requests_per_s
+            return f"more than {rate:g} calls a second (sync.peer_requests_per_s)", wait
         record.requests.take(1, now)
         record.calls.append(call)
-        self._calls[call] = _QueuedCall(peer, weight, now + record.requests.wait_s(now))
+        self._calls[call] = _QueuedCall((peer, exempt), weight, now + record.requests.wait_s(now))
         return "", 0.0
 
     def ask(self, call: int, now: float) -> None:
@@ -258,7 +280,7 @@ class FairQueue:
         if size:
             self._holding[call] = entry
         peer.outgoing.take(size, now)
-        self._out.take(size, now)
+        peer.total_out.take(size, now)
         self._pump(now)
 
     def close(self, call: int, now: float) -> None:
@@ -278,12 +300,14 @@ class FairQueue:
             self._forget()
         self._pump(now)
 
-    def received(self, peer: str, size: int, *, limited: bool, now: float) -> float:
+    def received(
+        self, peer: str, size: int, *, now: float, exempt: frozenset[str] = frozenset()
+    ) -> float:
         """Charge ``size`` published bytes; return the seconds to wait before accepting more."""
-        record = self._peer(peer, limited=limited, now=now)
+        record = self._peer((peer, exempt), now)
         record.incoming.take(size, now)
-        self._in.take(size, now)
-        return max(record.incoming.wait_s(now), self._in.wait_s(now))
+        record.total_in.take(size, now)
+        return max(record.incoming.wait_s(now), record.total_in.wait_s(now))
 
     def wake(self, now: float) -> None:
         """Handle the timers that are due."""
@@ -299,6 +323,16 @@ class FairQueue:
         """Return the actions since the last call, in order."""
         actions, self._actions = self._actions, []
         return actions
+
+    def delay(self, call: int, now: float) -> tuple[float, str]:
+        """Return the seconds for which rates delay the call's next turn, and the rate's setting."""
+        entry = self._calls[call]
+        peer = self._peers[entry.peer]
+        return max(
+            (peer.total_out.wait_s(now), "sync.out_bytes_per_s"),
+            (peer.outgoing.wait_s(now), "sync.peer_bytes_per_s"),
+            (entry.not_before - now, "sync.peer_requests_per_s"),
+        )
 
     def wake_at(self) -> float | None:
         """Return when `wake` has something to do, monotonic seconds; None for never."""
@@ -347,7 +381,6 @@ class FairQueue:
         best: int | None = None
         lowest = float("inf")
         pause = float("inf")
-        general = self._out.wait_s(now)
         ageing = self._config.ageing_bytes_per_s
         for call, entry in self._calls.items():
             # Check rates only for a call that would win: this loop visits all calls each turn.
@@ -355,9 +388,9 @@ class FairQueue:
             if key >= lowest:
                 continue
             peer = self._peers[entry.peer]
-            if call not in peer.calls[: self._config.peer_streams_max]:
+            if call not in peer.calls[: peer.streams_max]:
                 continue  # needs no timer: only `close` frees one of the peer's streams
-            wait = max(entry.not_before - now, peer.outgoing.wait_s(now), general)
+            wait, _ = self.delay(call, now)
             if wait > 0:
                 pause = min(pause, wait)
                 continue
@@ -373,19 +406,23 @@ class FairQueue:
 
     # Peers
 
-    def _peer(self, name: str, *, limited: bool, now: float) -> _Peer:
-        record = self._peers.get(name)
+    def _peer(self, key: _PeerKey, now: float) -> _Peer:
+        record = self._peers.get(key)
         if record is None:
-            config = self._config
-            rate = config.peer_bytes_per_s if limited else 0.0
-            requests = config.peer_requests_per_s if limited else 0.0
+            config, exempt, unlimited = self._config, key[1], TokenBucket.full(0, 0)
+            rate = 0.0 if "peer_bytes_per_s" in exempt else config.peer_bytes_per_s
+            requests = 0.0 if "peer_requests_per_s" in exempt else config.peer_requests_per_s
+            all_at_once = "peer_streams_max" in exempt
             record = _Peer(
                 finish=self._virtual,
                 outgoing=TokenBucket.full(rate, rate * config.burst_s, now),
                 incoming=TokenBucket.full(rate, rate * config.burst_s, now),
                 requests=TokenBucket.full(requests, requests * config.burst_s, now),
+                total_out=unlimited if "out_bytes_per_s" in exempt else self._out,
+                total_in=unlimited if "in_bytes_per_s" in exempt else self._in,
+                streams_max=config.peer_calls_max if all_at_once else config.peer_streams_max,
             )
-            self._peers[name] = record
+            self._peers[key] = record
             self._forget()
         return record
 

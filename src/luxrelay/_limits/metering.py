@@ -217,11 +217,17 @@ class SharedMeter:
             with self._lock:
                 self._meter.earn(payer, earned_us, self._clock())
 
-    def wait_turn(self, payer: Payer, cost_us: float, ended: threading.Event) -> str:
+    def wait_turn(
+        self,
+        payer: Payer,
+        cost_us: float,
+        ended: threading.Event,
+        on_wait: Callable[[float], object] = bool,
+    ) -> str:
         """Wait for the budget and charge it; return the reason for a refusal, or an empty string.
 
         Blocks the calling thread. Unless too many are waiting, a caller is delayed before it is
-        refused, so that immediate retries cost little.
+        refused, so that immediate retries cost little. ``on_wait`` gets the seconds of each delay.
         """
         config = self.config
         until = self._clock() + config.wait_max_s
@@ -243,6 +249,7 @@ class SharedMeter:
                 ahead_us = before * cost_us * self.pace()
                 return self.refuse(payer, wait + ahead_us / max(1.0, self._rate(payer)))
             try:
+                on_wait(min(wait, left))
                 ended.wait(min(wait, left))
             finally:
                 with self._lock:
@@ -255,7 +262,7 @@ class SharedMeter:
         self.charge_refused(payer)
         rate, payer = self._rate(payer), self._who(payer)
         who, has_token = self._describe(payer), payer.known or payer.user
-        setting = "sync.known_ms_per_s" if payer.known else self._setting
+        setting = self.setting_of(payer)
         with self._lock:
             self._refused += 1
         self._warn("refused", who, rate, setting)
@@ -263,6 +270,10 @@ class SharedMeter:
             f"{who} costs more than {rate / 1000:g} ms of CPU time a second ({setting}); "
             f"ask again in {max(0.1, wait_s):.1f} s{'' if has_token else ', or with a token'}"
         )
+
+    def setting_of(self, payer: Payer) -> str:
+        """Return the configuration key of the payer's budget."""
+        return "sync.known_ms_per_s" if self.knows(payer) else self._setting
 
     def note_delayed(self) -> None:
         """Count and log that an end user's work waits for the budget; waiting costs it nothing."""

@@ -315,6 +315,8 @@ class SyncStatus(_message.Message):
     NEXT_CURSOR_FIELD_NUMBER: _builtins.int
     NAMESPACE_ID_FIELD_NUMBER: _builtins.int
     DESCENDING_FIELD_NUMBER: _builtins.int
+    SLOWED_BY_FIELD_NUMBER: _builtins.int
+    SLOWED_MS_FIELD_NUMBER: _builtins.int
     complete: _builtins.bool
     """nothing in the asked range is missing from this answer"""
     last_seq: _builtins.int
@@ -329,6 +331,10 @@ class SyncStatus(_message.Message):
     """in a call with lanes: which one ends here"""
     descending: _builtins.bool
     """it was served so; an older relay leaves this out and ascends"""
+    slowed_by: _builtins.str
+    """since 0.5.0: the relay's setting that delayed this answer most"""
+    slowed_ms: _builtins.int
+    """by how much, since the last status of the call"""
     @_builtins.property
     def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeqRange]:
         """sequences in the covered range that the relay does not hold"""
@@ -344,10 +350,12 @@ class SyncStatus(_message.Message):
         next_cursor: _builtins.bytes = ...,
         namespace_id: _builtins.bytes = ...,
         descending: _builtins.bool = ...,
+        slowed_by: _builtins.str = ...,
+        slowed_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "descending", b"descending", "earliest_seq", b"earliest_seq", "gaps", b"gaps", "has_more", b"has_more", "last_seq", b"last_seq", "namespace_id", b"namespace_id", "next_cursor", b"next_cursor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "descending", b"descending", "earliest_seq", b"earliest_seq", "gaps", b"gaps", "has_more", b"has_more", "last_seq", b"last_seq", "namespace_id", b"namespace_id", "next_cursor", b"next_cursor", "slowed_by", b"slowed_by", "slowed_ms", b"slowed_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

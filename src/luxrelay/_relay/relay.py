@@ -115,6 +115,7 @@ class Relay:
         where: str = "",
         by_topic: bool = False,
         user_waits: bool = False,
+        bulk: bool = False,
     ) -> Caller:
         """Authenticate a request, count it against its caller's rate, and authorize it.
 
@@ -129,6 +130,8 @@ class Relay:
             by_topic: The call goes on to `publish`, `subscribe` or `queries`, which check its
                 topics. Any other call is refused to a token that is limited to topics.
             user_waits: See `Rates.request`.
+            bulk: The call reads over gRPC, as a partner's Spark does. The operator has issued each
+                stored token, so a limited one is not held to an end user's CPU budget. A JWT is.
 
         Raises:
             GatewayError: the token is invalid or lacks the scope, the caller is too fast, or it is
@@ -143,6 +146,8 @@ class Relay:
             except GatewayError:
                 self.rates.request_of(address)  # or guessing tokens would be free
                 raise
+        if bulk and caller.user and not caller.token_digest:
+            caller = replace(caller, reads_in_bulk=True)
         self.rates.request(caller, trio.current_time(), user_waits=user_waits)
         if caller.user:
             self.parts.revocations.require_fetched()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import json
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -31,6 +33,13 @@ if TYPE_CHECKING:
     from luxrelay.archive.upkeep.maintenance import RetainReport, RetentionConfig
     from luxrelay.archive.upkeep.statements import Statements
 
+_FILES: Final = (
+    ("--tls-ca", "tlsCa", "PEM file with the CA of the relays"),
+    ("--tls-certificate", "tlsCertificate", "PEM file with the client certificate"),
+    ("--tls-key", "tlsKey", "PEM file with its key"),
+    ("--token-file", "tokenFile", "file with a token for a gateway's gRPC port"),
+)
+_OF_RELAY: Final = re.compile(r"([^/=]+:[0-9]{1,5})=(.+)", re.DOTALL)
 _SESSION: Final = argparse.ArgumentParser(add_help=False)
 _SESSION.add_argument(
     "--master", default="local[2]", metavar="URL", help="Spark master (default %(default)s)"
@@ -111,7 +120,7 @@ def add_relays(parser: argparse.ArgumentParser, *, required: bool) -> None:
         action="append",
         default=[],
         metavar="HOST:PORT",
-        help="sync port of a relay; repeatable"
+        help="sync port of a relay, or with a token its gateway's gRPC port; repeatable"
         + (f" (default: the current context's, else {DEFAULT_RELAY})" if required else ""),
     )
     add_context_name(parser, "--relay")
@@ -124,21 +133,33 @@ def _use_named_context(arguments: argparse.Namespace) -> None:
 
 
 def add_tls(parser: argparse.ArgumentParser) -> None:
-    """Add the files by which relays are spoken to over TLS."""
-    for name, text in (
-        ("ca", "the CA of the relays"),
-        ("certificate", "the client certificate"),
-        ("key", "its key"),
-    ):
+    """Add the files by which relays are reached: for TLS, and with a token."""
+    for flag, _, text in _FILES:
         parser.add_argument(
-            f"--tls-{name}", metavar="FILE", help=f"PEM file with {text}, read where tasks run"
+            flag,
+            action="append",
+            default=[],
+            metavar="FILE",
+            help=f"{text}, read where tasks run; as HOST:PORT=FILE for one relay, repeatable",
         )
+    parser.add_argument(
+        "--token-in-clear", action="store_true", help="send a token to another machine without TLS"
+    )
 
 
 def tls_of(arguments: argparse.Namespace) -> dict[str, str]:
     """Return the options of the source that name such files."""
-    names = {"tlsCa": "tls_ca", "tlsCertificate": "tls_certificate", "tlsKey": "tls_key"}
-    return {key: value for key, name in names.items() if (value := getattr(arguments, name))}
+    options = {"tokenInClear": "true"} if arguments.token_in_clear else {}
+    for flag, option, _ in _FILES:
+        given: list[str] = getattr(arguments, flag[2:].replace("-", "_"))
+        own = [_OF_RELAY.fullmatch(each) for each in given]
+        common = [path for path, found in zip(given, own, strict=True) if not found][-1:]
+        if files := {found[1]: found[2] for found in own if found}:
+            others = {relay: path for relay in arguments.relay for path in common}
+            options[option] = json.dumps(others | files)
+        elif any(common):
+            options[option] = common[0]
+    return options
 
 
 def add_rules(parser: argparse.ArgumentParser) -> None:

@@ -61,6 +61,7 @@ carry = "open"
 listen = "127.0.0.1:{}"
 allow_publish = true
 allow_handoff = true
+known_hosts = ["127.0.0.1"]
 
 [http]
 listen = "127.0.0.1:{}"

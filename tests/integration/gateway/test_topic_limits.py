@@ -41,10 +41,9 @@ pytestmark = pytest.mark.slow
 OTHER, UNNAMED = "/bank/1/payments", "/chat/1/café, late"
 FILES = (relay_sync_pb2, relay_node_pb2, relay_gateway_pb2)
 WHOLE_RELAY = {
-    "GET /v1/peers", "GET /v1/status", "GET /dashboard/live", "RelaySync/GetMessages",
+    "GET /v1/peers", "GET /v1/status", "GET /dashboard/live",
     "RelaySync/Reconcile", "RelayNode/SetWatermarks", "RelayGateway/ListPeers", "GET /v1/blocks",
     "RelayGateway/DescribeNode", "GET /v1/groups", "RelayNode/ExchangePolicies",
-    "RelaySync/ListChangedHeads", "RelaySync/ListTopics",
 }  # fmt: skip
 """Public calls that a limited token may not make, even for its own topic."""
 
@@ -275,6 +274,10 @@ def grpc_call(channel: grpc.Channel, method: Any) -> Ask:
                 for reply in replies:
                     if hasattr(reply, "window_start_ms"):
                         reply.window_start_ms = 0
+                    if hasattr(reply, "horizon"):  # its times are those of the call
+                        reply.horizon.now_ms = reply.horizon.horizon_ms = 0
+                        for head in reply.heads:
+                            head.window_start_ms = 0
                     answer += reply.SerializeToString()
                     if any(each.HasField("live") for each in getattr(reply, "events", ())):
                         replies.cancel()
@@ -341,7 +344,8 @@ def test_no_call_reads_or_writes_another_topic(world: World, kind: str) -> None:
         "RelaySync/SyncNamespace", "RelaySync/GetNamespaceHead", "RelaySync/ListHeads",
         "RelaySync/ListHeld", "RelaySync/GetBlob", "RelaySync/GetBlobParts", "RelayNode/Publish",
         "RelayNode/Subscribe", "RelayNode/GetReceipts", "RelayGateway/SearchMessages",
-        "RelayGateway/ReadBlob", "RelayNode/PublishReplicated",
+        "RelayGateway/ReadBlob", "RelayNode/PublishReplicated", "RelaySync/GetMessages",
+        "RelaySync/ListChangedHeads", "RelaySync/ListDisplaced",
     }  # fmt: skip
     assert stand.store.head(own.lane).latest_seq == 3
 

@@ -62,9 +62,18 @@ def pages_of(release):
 def serving(stack, release, messages, config):
     """Return a harbour, and the address of a relay in it that has these messages."""
     if release:
-        for name in ("PageReader", "ServedPageRequest"):
-            earlier = getattr(pages_of(release), name)
-            stack.enter_context(patch(f"luxrelay.sync.rpc.reading.{name}", earlier))
+        pages = pages_of(release)
+
+        def reader(*given, **named):
+            del named["delay"]
+            return pages.PageReader(*given, **named)
+
+        earlier = patch.multiple(
+            "luxrelay.sync.rpc.reading",
+            PageReader=reader,
+            ServedPageRequest=pages.ServedPageRequest,
+        )
+        stack.enter_context(earlier)
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     harbour = stack.enter_context(closing(Harbour(folder)))
     return harbour, harbour.serve(harbour.store(messages), config)

@@ -211,7 +211,7 @@ class MemoryClient:
 def memory_relays(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRelays]:
     """Relays in memory in place of the gRPC client; every client must be closed in the end."""
     relays = MemoryRelays()
-    monkeypatch.setattr("luxrelay.archive.source.relays.RelaySyncClient", relays.client)
+    monkeypatch.setattr("luxrelay.archive.source.relays.SourceClient", relays.client)
     yield relays
     assert relays.open_clients == 0
 

@@ -9,6 +9,8 @@ from dataclasses import replace
 import pytest
 
 from luxrelay._limits.fairness import (
+    LIMITS,
+    PEER_RATES,
     RECENT_MS,
     CallStalled,
     FairnessConfig,
@@ -38,10 +40,10 @@ class World:
         self.numbers = itertools.count(1)
         self.peer_of: dict[int, str] = {}
 
-    def open(self, peer: str, *, weight: float = 1.0, limited: bool = True) -> int:
+    def open(self, peer: str, *, weight: float = 1.0, exempt=frozenset()) -> int:
         """Open a call and let it wait for its turn; return it."""
         call = next(self.numbers)
-        refused, _ = self.queue.open(call, peer, weight=weight, limited=limited, now=self.now)
+        refused, _ = self.queue.open(call, peer, weight=weight, exempt=exempt, now=self.now)
         assert not refused
         self.peer_of[call] = peer
         self.queue.ask(call, self.now)
@@ -75,6 +77,23 @@ class World:
 # Rates
 
 
+def test_an_exempt_caller_neither_waits_for_the_total_rate_nor_uses_it_up() -> None:
+    """Also when it calls from the address of a caller that is limited."""
+    config = replace(FREE, out_bytes_per_s=1.0 * MIB, burst_s=1.0)
+    world, alone = World(config), World(config)
+    world.open("host")
+    known = world.open("host", exempt=LIMITS)
+    world.peer_of[known] = "known"
+    alone.open("host")
+
+    got = world.serve(10, 64 * 1024)
+
+    assert got["host"] == pytest.approx(alone.serve(10, 64 * 1024)["host"], rel=0.02)
+    assert got["known"] > 600 * MIB
+    assert world.queue.delay(known, world.now)[0] == 0
+    assert world.queue.received("host", 10**12, now=world.now, exempt=LIMITS) == 0
+
+
 def test_out_rate_holds_for_all_together() -> None:
     """21-40: all peers together get the burst and then the rate."""
     world = World(replace(FREE, out_bytes_per_s=8.0 * MIB, burst_s=2.0))
@@ -102,7 +121,7 @@ def test_no_peer_rate_for_a_program_of_this_machine() -> None:
     """A peer that is not limited is held by the rate of all together alone."""
     world = World(replace(FREE, peer_bytes_per_s=1.0, peer_requests_per_s=0.001))
     for _ in range(3):
-        world.open("local", limited=False)
+        world.open("local", exempt=PEER_RATES)
 
     assert world.serve(1.0, MIB)["local"] > 32 * MIB
 
@@ -125,7 +144,7 @@ def test_request_rate_delays_and_then_refuses() -> None:
     assert times[:10] == [0.0] * 10
     assert times[10:] == pytest.approx([0.1, 0.2, 0.3, 0.4, 0.5])
     patient = FairQueue(replace(FREE, peer_requests_per_s=10.0, burst_s=1.0), 0.0)
-    answers = [patient.open(n, "a", weight=1, limited=True, now=0.0)[0] for n in range(25)]
+    answers = [patient.open(n, "a", weight=1, now=0.0)[0] for n in range(25)]
     assert [bool(each) for each in answers] == [False] * 20 + [True] * 5
     assert "10 calls a second" in answers[-1]
 
@@ -134,12 +153,12 @@ def test_incoming_bytes_are_paid_afterwards() -> None:
     """21-40: published bytes beyond the burst make their sender wait as long as they take."""
     queue = FairQueue(replace(FREE, in_bytes_per_s=100.0, burst_s=1.0), 0.0)
 
-    assert queue.received("a", 100, limited=True, now=0.0) == 0.0
-    assert queue.received("b", 50, limited=True, now=0.0) == pytest.approx(0.5)
-    assert queue.received("a", 0, limited=True, now=0.5) == 0.0
+    assert queue.received("a", 100, now=0.0) == 0.0
+    assert queue.received("b", 50, now=0.0) == pytest.approx(0.5)
+    assert queue.received("a", 0, now=0.5) == 0.0
     own = FairQueue(replace(FREE, peer_bytes_per_s=100.0, burst_s=1.0), 0.0)
-    assert own.received("a", 150, limited=True, now=0.0) == pytest.approx(0.5)
-    assert own.received("b", 100, limited=True, now=0.0) == 0.0
+    assert own.received("a", 150, now=0.0) == pytest.approx(0.5)
+    assert own.received("b", 100, now=0.0) == 0.0
 
 
 # Shares
@@ -271,10 +290,10 @@ def test_calls_above_the_places_of_a_peer_wait() -> None:
 def test_refuse_calls_above_the_bound_of_a_peer() -> None:
     """P34: peer_calls_max calls of a peer are taken in, others of it refused, other peers not."""
     queue = FairQueue(replace(FREE, peer_calls_max=2), 0.0)
-    opened = [queue.open(n, "a", weight=1, limited=True, now=0.0)[0] for n in range(3)]
+    opened = [queue.open(n, "a", weight=1, now=0.0)[0] for n in range(3)]
 
     assert [bool(each) for each in opened] == [False, False, True]
-    assert not queue.open(9, "b", weight=1, limited=True, now=0.0)[0]
+    assert not queue.open(9, "b", weight=1, now=0.0)[0]
 
 
 def test_nobody_reads_while_too_much_is_held() -> None:
@@ -326,13 +345,13 @@ def test_a_reader_that_takes_something_is_not_stalled() -> None:
 def test_idle_peers_are_forgotten() -> None:
     """Peers beyond peers_max are forgotten, the longest idle first, never one with a call."""
     queue = FairQueue(replace(FREE, peers_max=3), 0.0)
-    queue.open(1, "busy", weight=1, limited=True, now=0.0)
+    queue.open(1, "busy", weight=1, now=0.0)
     for number in range(2, 20):
-        queue.open(number, f"peer {number}", weight=1, limited=True, now=0.0)
+        queue.open(number, f"peer {number}", weight=1, now=0.0)
         queue.close(number, 0.0)
 
     assert queue.peers == 3
-    assert not queue.open(99, "busy", weight=1, limited=True, now=0.0)[0]
+    assert not queue.open(99, "busy", weight=1, now=0.0)[0]
 
 
 def test_a_call_closed_while_it_reads_gives_its_turn_back() -> None:

@@ -53,7 +53,12 @@ class TokenGuard:
             try:
                 # `TopicInterceptor` knows the method, and refuses those that ignore topics.
                 return self._relay.admit(
-                    token, key, Scope(scope), anonymous=self._anonymous, by_topic=True
+                    token,
+                    key,
+                    Scope(scope),
+                    anonymous=self._anonymous,
+                    by_topic=True,
+                    bulk=Scope(scope) is Scope.READ,
                 )
             except GatewayError as error:
                 self._relay.rates.refusals.note(error, address)
@@ -78,7 +83,7 @@ class TokenCredentials:
     @property
     def key(self) -> str:
         """The key under which the caller's streams are counted: its token or its address."""
-        if self.caller.user:
+        if self.caller.user and not self.caller.reads_in_bulk:
             return payer_of(self.caller).name
         return f"{'token' if self.caller.name else 'address'}:{self.caller.key.hex()}"
 

@@ -31,6 +31,7 @@ from luxrelay._limits.acceptor import AcceptorStats, GrpcAcceptor
 from luxrelay._limits.connection_table import ConnectionTableConfig
 from luxrelay._limits.cost import Payer, Price, price_of_piece
 from luxrelay._limits.fair_queue import FairScheduler
+from luxrelay._limits.fairness import PEER_RATES
 from luxrelay._limits.metering import MeterStats, SharedMeter
 from luxrelay._limits.peer_meter import PeerMeter
 from luxrelay._limits.pending_calls import PendingRequests, ReflectionLimit
@@ -167,10 +168,11 @@ class RelaySyncServer:
         self._counters = counters or SyncCounters()
         self._streams, self._publishers, self._subscribers = _stream_limiters(self.config)
         self._turns = FairScheduler(self.config.fairness, name="luxrelay-sync-turns")
+        exempt = self.config._known_exempt  # noqa: SLF001
         tracker = partial(
             CallTracker,
             limit_local=self.config.limit_local,
-            limit_known=self.config.limit_known,
+            known_exempt=exempt if self.config.limit_known else exempt | PEER_RATES,
             meter=meter,
             peers=peers,
             record_call=self._record_call,

@@ -1,8 +1,8 @@
 """`TopicInterceptor`: applies a token's topic limit to the gateway's gRPC methods.
 
 RelaySync's servicer reads the store without `Relay`, because the sync port uses it too; its
-requests are therefore checked here. A method that neither table names is refused to a limited
-token, so a new one cannot forget the limit.
+requests are therefore checked here, and those that list or search get a `TopicScope`. A method
+that neither table names is refused to a limited token, so a new one cannot forget the limit.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from luxrelay._limits.metering import PAYER
 from luxrelay._proto import relay_sync_pb2 as pb
 from luxrelay._relay.access.auth import Caller, Scope, authorize
 from luxrelay._relay.access.topic_limit import TOPIC_HEADER, topics_in
+from luxrelay._relay.access.visibility import Visibility
 from luxrelay._relay.limits.client_rates import payer_of
 from luxrelay._relay.queries import Queries
 from luxrelay._relay.relay import Relay
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import GatewayError
+from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
 from luxrelay.sync.rpc.calls import gateway_status
 
 _PACKAGE: Final = "/lux.relay.v1."
@@ -51,10 +53,22 @@ async def _lanes(queries: Queries, request: pb.SyncRequest) -> None:
     await queries.require([*named, request.namespace_id] if request.namespace_id else named)
 
 
-async def _parent(
-    queries: Queries, request: pb.ListHeadsRequest | pb.ListHeldRequest | pb.ListDisplacedRequest
-) -> None:
+async def _parent(queries: Queries, request: pb.ListHeadsRequest | pb.ListHeldRequest) -> None:
     await queries.require([request.parent_id])
+
+
+async def _displaced(queries: Queries, request: pb.ListDisplacedRequest) -> None:
+    if request.parent_id:
+        await queries.require([request.parent_id])
+
+
+async def _contents(queries: Queries, request: pb.GetMessagesRequest) -> None:
+    if not request.content_ids:  # the answer by slots applies no scope
+        await queries.require([])
+
+
+async def _scoped(queries: Queries, request: object) -> None:
+    """Let a request pass whose answer the servicer limits by the `TopicScope`."""
 
 
 async def _namespace(queries: Queries, request: pb.DigestsRequest) -> None:
@@ -82,7 +96,10 @@ _CHECKS: Final[dict[str, Callable[[Queries, Any], Awaitable[Any]]]] = {
     "RelaySync/SyncNamespace": _lanes,
     "RelaySync/ListHeads": _parent,
     "RelaySync/ListHeld": _parent,
-    "RelaySync/ListDisplaced": _parent,
+    "RelaySync/ListDisplaced": _displaced,
+    "RelaySync/GetMessages": _contents,
+    "RelaySync/ListChangedHeads": _scoped,
+    "RelaySync/ListTopics": _scoped,
     "RelaySync/GetDigests": _namespace,
     "RelaySync/GetNamespaceHead": _head,
     "RelaySync/GetBlob": partial(_blob, pb.GetBlobResponse),
@@ -129,6 +146,7 @@ class TopicInterceptor(grpc.ServerInterceptor):
         credentials.caller = self._relay.with_topics(credentials.caller, topics_in(",".join(named)))
         if credentials.caller.topics is None or method in _CHECKED_BY_RELAY:
             return None
+        TOPIC_SCOPE.set(Visibility(self._relay.parts, credentials.caller))
         try:
             return self._loop.run(self._run_check, credentials.caller, method, request)
         except GatewayError as error:

@@ -55,6 +55,8 @@ class Caller:
     """When its token was made, or else the earliest time that is possible; Unix milliseconds."""
     is_revoked: Callable[[], bool] = field(default=lambda: False, compare=False)
     """Returns True once its token, user or issuer's key is withdrawn; call it on the loop."""
+    reads_in_bulk: bool = field(default=False, compare=False)
+    """Whether it has the CPU budget of the operator's tokens, although it is limited to topics."""
     trusted: bool = field(init=False, compare=False)
     """Whether it has a token of the operator, and so skips the default message rates."""
     user: bytes = field(init=False, compare=False)

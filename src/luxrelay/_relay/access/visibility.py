@@ -7,7 +7,7 @@ whether or not it exists, so a token cannot probe for the topics, senders or pay
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from hashlib import sha3_256
 from itertools import islice
@@ -20,9 +20,12 @@ from luxrelay._relay.access.auth import Caller, Scope, authorize
 from luxrelay._relay.history.archive_fallback import place_of
 from luxrelay._relay.history.store_and_archive import Found
 from luxrelay._relay.parts import RelayParts
+from luxrelay._relay.topics.listing import selected
+from luxrelay._relay.topics.selection import TopicSelection
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.constants import ZERO_HASH
-from luxrelay.errors import SyncArgumentError
+from luxrelay.errors import GatewayError, SyncArgumentError
 from luxrelay.store import NamespaceHead, SenderQuery, TimeQuery
 from luxrelay.sync.cursors import CursorSeal
 
@@ -70,6 +73,23 @@ class Visibility:
             yield from heads
             if not after:
                 return
+
+    def within(self, patterns: Sequence[TopicPattern]) -> list[TopicPattern]:
+        """Return the parts of some patterns that the caller may read; of none, all that it may."""
+        selection = self._selection(patterns)
+        return [] if selection is None else [*selection.patterns]
+
+    def names(self, patterns: Sequence[TopicPattern], after: str, limit: int) -> list[str]:
+        """Return the first known names above ``after`` that are `within` some patterns."""
+        if (selection := self._selection(patterns)) is None:
+            return []
+        return list(islice(selected(self._parts.names, selection, after), limit))
+
+    def _selection(self, patterns: Sequence[TopicPattern]) -> TopicSelection | None:
+        try:
+            return TopicSelection.of(self._caller, patterns or [TopicPattern.parse("**")])
+        except GatewayError:  # the token allows no name that they match
+            return None
 
     def sees_blob(self, commitment: bytes) -> bool:
         """Return whether a message of the caller's topics has this blob, or waits for it."""

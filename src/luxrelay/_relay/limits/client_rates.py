@@ -206,7 +206,7 @@ def _too_fast(why: str, wait_s: float, exceeded: Exceeded, limit: str = "") -> G
 
 def payer_of(caller: Caller) -> Payer:
     """Return what a caller's work is charged to: its token, or its address."""
-    if caller.user:
+    if caller.user and not caller.reads_in_bulk:
         return _user_payer(caller.key, caller.share)
     return _payer(caller.key, bool(caller.name), caller.share)
 

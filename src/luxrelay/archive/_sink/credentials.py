@@ -6,8 +6,8 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-from luxrelay._parsing.textfile import read_text
-from luxrelay.archive._sink.options import SinkOptions, refusal
+from luxrelay.archive._sink.options import WHERE, SinkOptions, refusal
+from luxrelay.archive._token_file import read_token
 from luxrelay.bus import FeePayer, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client import Connection, connect
@@ -15,7 +15,6 @@ from luxrelay.client._fee_file import read_fee, read_quotas
 from luxrelay.errors import BusArgumentError, InputError, KeyFileError
 from luxrelay.keyfile import needs_passphrase, read_key_file
 
-_TOKEN_BYTES_MAX: Final = 16 * 1024
 _EVERYWHERE: Final = "the file must be at this path on every executor"
 
 
@@ -75,22 +74,11 @@ def connection(options: SinkOptions) -> Connection:
     """
     return connect(
         options.gateway,
-        _token(options.token_file) if options.token_file else None,
+        read_token(Path(options.token_file), WHERE) if options.token_file else None,
         context=options.context,
         tls=_tls(options.tls_ca) if options.tls_ca else None,
         token_in_clear=options.token_in_clear,
     )
-
-
-def _token(path: str) -> str:
-    try:
-        token = read_text(Path(path), _TOKEN_BYTES_MAX).strip()
-    except OSError as error:
-        # Without the path: it may be the token itself.
-        raise refusal(f"tokenFile cannot be read: {error.strerror}", _EVERYWHERE) from None
-    if not token:
-        raise refusal("tokenFile is empty", "`luxrelay node token new` makes a token")
-    return token
 
 
 def _tls(path: str) -> ssl.SSLContext:

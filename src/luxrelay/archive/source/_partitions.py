@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import median_low
+from typing import Final
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -30,10 +32,14 @@ from luxrelay.archive.source.offsets import (
     joined,
     split,
 )
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.source.options import PARTITIONS_MAX, SourceOptions
 from luxrelay.archive.source.relays import Copies
 from luxrelay.archive.source.task_source import Planned, deliver
 from luxrelay.bus.seq_ranges import inside
+from luxrelay.sync.rpc.config import MESSAGE_BYTES_MAX
+
+_SIGNATURE_BYTES: Final = 4_096
+"""Reading and writing this many bytes costs a task about as much as checking one signature."""
 
 
 @dataclass
@@ -85,7 +91,7 @@ def partitions_of(
     """Return the tasks of some spans, which are late ones without ``newness``."""
     kept = joined(Span(name, seq, seq) for name, seq in copies or ())
     ranges = readable(options, survey, spans, newness, exact=exact, kept=kept)
-    parts = split(ranges.spans, options.partitions)
+    parts = _split_by_bytes(options, survey, ranges.spans)
     planned = ranges.planned if options.deliver == "tasks" else Planned()
     if planned.spans and not parts:
         parts = [()]  # a loss is recorded by a task as well
@@ -111,6 +117,21 @@ def _copies_within(copies: Copies, spans: Iterable[Span]) -> Copies:
     for name, first, last in spans if copies else ():
         lanes.setdefault(name, []).append((first, last))
     return {(x, seq): copy for (x, seq), copy in copies.items() if inside(lanes.get(x, ()), seq)}
+
+
+def _split_by_bytes(
+    options: SourceOptions, survey: Survey, spans: Sequence[Span]
+) -> list[tuple[Span, ...]]:
+    """Return the ranges of each task, by the average size of a message in each lane."""
+    sizes = {}
+    for name, heads in survey.by_lane({span.namespace.hex() for span in spans}).items():
+        # The median, so that one relay cannot ask for a thousand tasks.
+        averages = [head.size_bytes // head.messages for head in heads if head.messages]
+        sizes[bytes.fromhex(name)] = min(median_low(averages or [0]), MESSAGE_BYTES_MAX)
+    total = sum(span.size * sizes.get(span.namespace, 0) for span in spans)
+    count = -(-total // options.task_bytes) if options.task_bytes else 0
+    weights = {name: 1 + size // _SIGNATURE_BYTES for name, size in sizes.items()}
+    return split(spans, min(max(options.partitions, count), PARTITIONS_MAX), weights=weights)
 
 
 def windows_of(position: Position) -> dict[bytes, Window]:

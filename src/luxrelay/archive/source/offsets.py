@@ -412,7 +412,11 @@ def standing(heads: Iterable[HeadView], offsets: Mapping[str, int]) -> RelayStan
 
 
 def split(
-    spans: Sequence[Span], partitions: int, *, sequences_min: int = 256
+    spans: Sequence[Span],
+    partitions: int,
+    *,
+    sequences_min: int = 256,
+    weights: Mapping[bytes, int] | None = None,
 ) -> list[tuple[Span, ...]]:
     """Return the spans dealt to tasks: small ones together, a large one cut by range.
 
@@ -423,24 +427,21 @@ def split(
         spans: What to read.
         partitions: How many parts there may be, 1 or more.
         sequences_min: A part smaller than this is not worth a task of its own.
+        weights: By namespace, for how many sequences each of its own counts; 1 if it has none.
 
     """
-    total = sum(span.size for span in spans)
+    weighed = [(span, (weights or {}).get(span.namespace, 1)) for span in spans]
+    total = sum(span.size * weight for span, weight in weighed)
     count = min(max(1, partitions), max(1, total // max(1, sequences_min)))
     size = max(1, -(-total // count))
-    parts: list[tuple[Span, ...]] = []
-    part: list[Span] = []
-    room = size
-    for span in spans:
+    parts: dict[int, list[Span]] = {}
+    dealt = 0
+    for span, weight in weighed:
         first = span.first
         while first <= span.last:
-            last = min(span.last, first + room - 1)
-            part.append(Span(span.namespace, first, last))
-            room -= last - first + 1
+            number, used = divmod(dealt, size)
+            last = min(span.last, first + (size - used - 1) // weight)
+            parts.setdefault(number, []).append(Span(span.namespace, first, last))
+            dealt += (last - first + 1) * weight
             first = last + 1
-            if room == 0:
-                parts.append(tuple(part))
-                part, room = [], size
-    if part:
-        parts.append(tuple(part))
-    return parts
+    return [*map(tuple, parts.values())]

@@ -6,11 +6,14 @@ value of them, so that every mistake is found before a relay is asked.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any, Final, Literal
+from uuid import uuid4
 
 from luxrelay._parsing.text import parse_json
 from luxrelay._parsing.wire import from_hex
@@ -29,6 +32,7 @@ OUTAGE_MS: Final = 300_000
 """How long a stream waits for relays unless ``outageTimeoutMs`` is given."""
 OUTAGE_MAX_MS: Final = 604_800_000
 PARTITIONS_MAX: Final = 1_024
+TASK_BYTES: Final = 64 * 1024 * 1024
 TOPICS_MAX: Final = 256
 """Topics and parents of one read; each costs a call to every relay in each survey."""
 PATH_CHARS_MAX: Final = 4_096
@@ -100,7 +104,7 @@ class SourceOptions:
     fail_on_data_loss: bool = True
     """``failOnDataLoss``: stop when every relay has forgotten what was not read yet."""
     partitions: int = 2
-    """``numPartitions``: parallel tasks of one read, 1 to 1,024."""
+    """``numPartitions``: parallel tasks of one read, 1 to 1,024; if not given, at least these."""
     timeout_ms: int | None = None
     """``timeoutMs``: how long a relay may take for one call, 100 ms to ten minutes; when not
     given, ten seconds for heads and thirty for a page."""
@@ -114,7 +118,8 @@ class SourceOptions:
     """``pushFilters``: a batch read takes over filters on namespace and sequence."""
     tls_ca: str = ""
     """``tlsCa``: a PEM file with the authority of the relays; TLS is spoken when any of the three
-    is given. The files are read where tasks run."""
+    is given. The files are read where tasks run. Each option that names a file may instead be a
+    JSON object with a file for some of the relays (`file_for`)."""
     tls_certificate: str = ""
     """``tlsCertificate``: a PEM file with our own certificate, for mutual TLS."""
     tls_key: str = ""
@@ -140,6 +145,14 @@ class SourceOptions:
     """The same of ``endingOffsets``."""
     include_attributes: bool = False
     """``includeAttributes``: messages have the columns ``attributes``, ``id`` and ``delay_s``."""
+    token_file: str = ""
+    """``tokenFile``: a file with the token for a gateway's gRPC port, read where tasks run."""
+    token_in_clear: bool = False
+    """``tokenInClear``: send a token to another machine without TLS."""
+    task_bytes: int = TASK_BYTES
+    """A read has a task for about this many bytes; 0 if ``numPartitions`` fixes their number."""
+    read_id: str = field(default_factory=lambda: uuid4().hex, compare=False, repr=False)
+    """The same in all tasks of one read, so that a process gives each warning once."""
 
     @property
     def parents(self) -> tuple[bytes, ...]:
@@ -191,7 +204,7 @@ class SourceOptions:
                 raise _wrong(option, given[option.lower()], "it with rows=messages or rows=records")
         if given.get("rows") in _VERIFIED and given.get("deliver") == "tasks":
             raise _wrong("deliver", "tasks", "it with rows=raw")
-        values: dict[str, object] = {}
+        values: dict[str, object] = {"task_bytes": 0} if "numpartitions" in given else {}
         for key, value in given.items():
             option, parser = _PARSERS[key]
             values.update(parser(option, value))
@@ -199,7 +212,26 @@ class SourceOptions:
             values.setdefault("fail_on_unknown", True)
         known_fields = {entry.name for entry in fields(cls)}
         assert set(values) <= known_fields
-        return cls(**values)  # type: ignore[arg-type]  # each parser returns its own fields
+        parsed = cls(**values)  # type: ignore[arg-type]  # each parser returns its own fields
+        _check_files(given, parsed.relays)
+        return parsed
+
+
+def _check_files(given: Mapping[str, str], relays: tuple[str, ...]) -> None:
+    for key, value in given.items():
+        option, parser = _PARSERS[key]
+        if isinstance(parser, _PathText) and not _by_relay(value).keys() <= {*relays}:
+            raise _wrong_file(option, "a JSON object whose keys are addresses in relays")
+
+
+def file_for(value: str, relay: str) -> Path | None:
+    """Return the file that the checked value of an option names for a relay, if any."""
+    path = _by_relay(value).get(relay) if value.startswith("{") else value
+    return Path(path) if path else None
+
+
+def _by_relay(value: str) -> dict[str, Any]:
+    return json.loads(value) if value.startswith("{") else {}
 
 
 def table_options(properties: Mapping[str, str]) -> dict[str, str]:
@@ -254,9 +286,22 @@ class _PathText:
     name: str
 
     def __call__(self, option: str, value: str) -> dict[str, object]:
-        if not value or "\0" in value or len(value) > PATH_CHARS_MAX:
-            raise _wrong(option, value, "the path of a file")
+        expected = "the path of a file, or a JSON object with a path for each relay"
+        try:
+            files = parse_json(value) if value.startswith("{") else {"": value}
+        except ValueError:
+            raise _wrong_file(option, expected) from None
+        assert isinstance(files, dict), "JSON that begins with a brace"
+        for path in files.values():
+            if not (isinstance(path, str) and 0 < len(path) <= PATH_CHARS_MAX) or "\0" in path:
+                raise _wrong_file(option, expected)
         return {self.name: value}
+
+
+def _wrong_file(option: str, expected: str) -> ArchiveArgumentError:
+    # Without the value: it may be the token or the key itself.
+    what = f"{option} cannot be used"
+    return ArchiveArgumentError(what, where="source luxrelay", hint=f"give {expected}")
 
 
 def _relays(option: str, value: str) -> dict[str, object]:
@@ -415,6 +460,8 @@ _TABLE: Final = (
     ("tlsCa", _PathText("tls_ca")),
     ("tlsCertificate", _PathText("tls_certificate")),
     ("tlsKey", _PathText("tls_key")),
+    ("tokenFile", _PathText("token_file")),
+    ("tokenInClear", _Flag("token_in_clear")),
     ("faultRows", _Flag("fault_rows")),
     ("sidecar", _Flag("sidecar")),
     ("lateColumn", _Flag("late")),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive._token_file import read_token
+from luxrelay.archive.source._client import SourceClient
+from luxrelay.archive.source.options import SourceOptions, file_for
 from luxrelay.bus import constants as c
+from luxrelay.gate import is_loopback
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncClientConfig
@@ -25,6 +27,8 @@ A relay keeps four candidates per slot, and an archive served as a relay a few m
 SURVEY_THREADS: Final = 8
 """Relays asked for their heads at once."""
 
+_BUSY_CALLS: Final = 6
+"""For so many timeouts of a call, a read waits for its only relay while that says it is busy."""
 _NO_PAYLOAD: Final = bytes(4)
 
 Served = tuple[list[WireMessage], list[int]]
@@ -34,21 +38,35 @@ Copies = dict[tuple[bytes, int], tuple[str, WireMessage]]
 
 
 def connect(relay: str, options: SourceOptions) -> RelaySyncClient:
-    """Return a client of a relay, by TLS when the options name files for it.
+    """Return a client of a relay, with the token and the TLS files that the options name for it.
 
     Raises:
-        SyncArgumentError: a file cannot be read here.
+        SyncArgumentError: a TLS file cannot be read here.
+        ArchiveArgumentError: the token cannot.
 
     """
     config = SyncClientConfig()
     if options.timeout_ms is not None:
         config = SyncClientConfig.waiting(options.timeout_ms / 1000)
-    settings: dict[str, Any] = {"config": replace(config, held=True)}
-    named = [path or None for path in (options.tls_ca, options.tls_certificate, options.tls_key)]
-    if any(named):
-        ca, certificate, key = (None if path is None else Path(path) for path in named)
-        settings["tls"] = ClientTls.from_files(ca, certificate, key)
-    return RelaySyncClient(relay, **settings)
+    token_file = file_for(options.token_file, relay)
+    token = "" if token_file is None else read_token(token_file, "source luxrelay")
+    files = [file_for(x, relay) for x in (options.tls_ca, options.tls_certificate, options.tls_key)]
+    in_clear = not token or options.token_in_clear or is_loopback(relay.rpartition(":")[0])
+    config = replace(
+        config,
+        # A gateway keeps what waits for an archive from all tokens but an administrator's.
+        held=not token,
+        # The tasks of a read compete for one budget, and a relay that is busy is not down.
+        busy_wait_s=config.call_s * (_BUSY_CALLS if len(options.relays) == 1 else 1),
+    )
+    return SourceClient(
+        relay,
+        options=options,
+        config=config,
+        tls=None if in_clear and not any(files) else ClientTls.from_files(*files),
+        token=token,
+        token_in_clear=options.token_in_clear,
+    )
 
 
 def is_whole(message: WireMessage) -> bool:

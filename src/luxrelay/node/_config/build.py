@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from luxrelay._limits.fairness import LIMITS
 from luxrelay._parsing.wire import from_hex
 from luxrelay._relay.config import GatewayConfig
 from luxrelay._relay.provider.config import ProviderConfig
@@ -32,7 +33,6 @@ from luxrelay.node.settings import SECTIONS
 
 _T = TypeVar("_T")
 _BLOB_RATES: Final = ("gossip.blob_bytes_per_s", "gossip.blob_requests_per_s")
-_PEER_RATES: Final = ("sync.peer_bytes_per_s", "sync.peer_requests_per_s")
 _QUOTAS_IN_STORE: Final = 4
 _STORE_BYTES_MAX: Final = 2**50
 
@@ -66,7 +66,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
         sync_limits=build(
             SyncLimits,
             validator_keys=frozenset(validators),
-            limit_known=any(map(document.sets, _PEER_RATES)),
+            known_exempt=frozenset(x for x in LIMITS if not document.sets(f"sync.{x}")),
         ),
         limits=build(RateLimits).limit_config(document.sets),
         prepaid_issuers=_key_fields(values["fees.prepaid_issuers"], document, "fees"),

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from luxrelay._limits.cost import CostConfig
-from luxrelay._limits.fairness import FairnessConfig
+from luxrelay._limits.fairness import LIMITS, FairnessConfig
 from luxrelay._settings.checks import list_of, match
 from luxrelay._settings.field import setting, setting_of
 from luxrelay._settings.paths import path_text
@@ -102,8 +102,8 @@ class SyncLimits:
     exempt_loopback: bool = setting(True, key="sync.exempt_loopback")
     """Exempt programs on this machine from peer_bytes_per_s and peer_requests_per_s. The total
     rates still apply."""
-    limit_known: bool = False
-    """Whether those two rates also apply to known callers; true if the file sets one of them."""
+    known_exempt: frozenset[str] = LIMITS
+    """The limits that do not apply to known callers: those that the file does not set."""
     connections_max: int = setting_of(SyncServerConfig, "connections_max")
     address_connections_per_s: int = setting_of(SyncServerConfig, "address_connections_per_s")
     address_connections_burst: int = setting_of(SyncServerConfig, "address_connections_burst")
@@ -120,8 +120,9 @@ class SyncLimits:
         key="sync.known_hosts",
         check=list_of(match(r"[0-9a-fA-F.:]{2,45}", "an IP address"), 1024),
     )
-    """IP addresses that get known_ms_per_s without a token, such as an archive or a relay that
-    catches up. The addresses in gossip.peers and sync.peers always do."""
+    """IP addresses that count as known without a token, such as Spark's or a relay's that catches
+    up: they get known_ms_per_s, and the default rates spare them. The addresses in gossip.peers and
+    sync.peers always do."""
     known_ms_per_s: int = setting_of(CostConfig, "known_us_per_s")
     reconcile_ranges_max: int = setting_of(SyncServerConfig, "reconcile_ranges_max")
     validator_keys: frozenset[bytes] = setting(

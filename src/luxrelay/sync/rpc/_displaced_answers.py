@@ -10,6 +10,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.displaced import PAGE_RECORDS_MAX
+from luxrelay.sync.rpc._topic_scope import is_visible
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX
 from luxrelay.sync.rpc.pages import to_frame
 from luxrelay.sync.rpc.set_answers import check_length
@@ -40,14 +41,15 @@ def list_displaced(
         for record in records:
             if isinstance(record, DisplacedLoss):
                 lane, parent, first, last, expires_at = record
-                page.lost.add(
-                    namespace_id=lane,
-                    parent_id=parent,
-                    first=first,
-                    last=last,
-                    expires_at=expires_at,
-                )
-            elif (row := losers.read(record)) is not None:
+                if is_visible(parent):
+                    page.lost.add(
+                        namespace_id=lane,
+                        parent_id=parent,
+                        first=first,
+                        last=last,
+                        expires_at=expires_at,
+                    )
+            elif (row := losers.read(record)) is not None and is_visible(row.parent):
                 page.messages.append(_from_row(row, request.max_blob_bytes))
                 size_bytes += page.messages[-1].ByteSize()
         page.has_more = losers.has_changed(scope, mark)

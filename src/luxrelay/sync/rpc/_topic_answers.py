@@ -7,9 +7,11 @@ from typing import Final, Protocol
 
 from luxrelay._model.topics import TopicInfo
 from luxrelay._proto import relay_sync_pb2 as pb
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._patterns import PATTERNS_MAX, TopicPattern
+from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.errors import BusArgumentError, SyncArgumentError
+from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE, is_visible
 
 TOPICS_MAX: Final = 1000
 """Topics in one answer, and ids in one request."""
@@ -47,13 +49,21 @@ def list_topics(directory: Directory, request: pb.ListTopicsRequest) -> pb.ListT
         what = f"at most {PATTERNS_MAX} patterns and {TOPICS_MAX} ids"
         raise SyncArgumentError(what, where="ListTopicsRequest")
     patterns = patterns_of(request.patterns, "ListTopicsRequest.patterns")
-    page = pb.ListTopicsResponse()
+    page, scope = pb.ListTopicsResponse(), TOPIC_SCOPE.get()
+    limit = min(request.limit or TOPICS_MAX, TOPICS_MAX)
     if request.namespace_ids:
-        known = filter(None, (directory.name_of(NamespaceId(x)) for x in request.namespace_ids))
+        ids = filter(is_visible, map(NamespaceId, request.namespace_ids))
+        known = filter(None, map(directory.name_of, ids))
         names = [x for x in known if not patterns or any(each.matches(x) for each in patterns)]
-    else:
-        limit = min(request.limit or TOPICS_MAX, TOPICS_MAX)
+    elif scope is None:
         names, page.next_cursor, page.has_more = directory.since(request.cursor, limit, patterns)
+    else:  # by name, and from the start again after the end: the log's cursor counts other topics
+        last = NamespaceId(request.cursor)
+        after = directory.name_of(last) if len(last) == NAMESPACE_BYTES and scope.sees(last) else ""
+        names = scope.names(patterns, after, limit + 1)
+        if len(names) > limit:
+            del names[limit:]
+            page.next_cursor, page.has_more = topic_namespace(names[-1]), True
     for each in map(directory.describe if request.counts else TopicInfo, names):
         page.topics.add(
             name=each.name,
@@ -62,6 +72,6 @@ def list_topics(directory: Directory, request: pb.ListTopicsRequest) -> pb.ListT
             lanes=each.lanes,
             last_timestamp=each.last_timestamp,
         )
-    if request.counts:
+    if request.counts and scope is None:
         page.unnamed = len(directory.unnamed())
     return page

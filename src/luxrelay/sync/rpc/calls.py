@@ -5,8 +5,10 @@ Source: LP-6421 §8; decisions P34, J10.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
@@ -18,6 +20,7 @@ import grpc
 from luxrelay._limits.callers import CallerIdentity, caller_of
 from luxrelay._limits.cost import Payer, Price, price_of_bytes
 from luxrelay._limits.fair_queue import FairScheduler, ScheduledCall
+from luxrelay._limits.fairness import PEER_RATES
 from luxrelay._limits.metering import PAYER, SharedMeter
 from luxrelay._limits.peer_meter import PeerMeter
 from luxrelay._limits.stream_limit import StreamLimiter, StreamOwner
@@ -41,6 +44,10 @@ _AFFORD_S: Final = 1.0
 _STREAM_PAUSE_S: Final = 0.2
 """The shortest pause of a response that is over budget. One that took each refill at once would
 keep its address in debt, and the address's other connections would never be read."""
+_DELAYED_S: Final = 3.0
+"""A page that a rate delays ends after this long, so that its peer's waiting calls get a turn."""
+_QUEUED_S: Final = 60.0
+"""The longest wait of a page for its first turn, if its deadline is far off."""
 _GATEWAY: Final = {
     "gateway.token": grpc.StatusCode.UNAUTHENTICATED,
     "gateway.scope": grpc.StatusCode.PERMISSION_DENIED,
@@ -57,7 +64,9 @@ class ServedCall:
     """One call while it is served."""
 
     __slots__ = (
+        "_began",
         "_context",
+        "_delays_s",
         "_ends_at_s",
         "_meter",
         "_scheduled",
@@ -75,7 +84,10 @@ class ServedCall:
     ) -> None:
         self._context = context
         self._meter = meter
+        self._began = time.monotonic()
         self._scheduled: ScheduledCall | None = None
+        self._delays_s: defaultdict[str, float] = defaultdict(float)
+        """How long limits have delayed it, by setting."""
         self._ends_at_s = 0.0
         """Time remaining at which a stream that has waited for its budget should end."""
         self.caller = caller
@@ -132,17 +144,64 @@ class ServedCall:
             SyncUnreachableError: the call has ended meanwhile.
 
         """
-        shared = at_once() if self._scheduled is None else self._scheduled.turn()
+        return self._turn(cost_us, self.pay if refusable else self.afford, None)
+
+    def page_turn(self, *, begun: bool) -> AbstractContextManager[PageTurn]:
+        """Return a `turn` of a page, which a limit must not delay beyond its client's deadline.
+
+        A client asks again after a refusal if it has received nothing yet. So a page is refused
+        before it has begun, and later becomes `too_slow` instead.
+        """
+        if begun:
+            return self._turn(Price.TURN, self._pay_or_owe, None)
+        return self._turn(Price.TURN, self.pay, min(self._context.time_remaining() / 2, _QUEUED_S))
+
+    def _turn(
+        self, cost_us: float, charge: Callable[[float], None], patience_s: float | None
+    ) -> AbstractContextManager[PageTurn]:
+        scheduled = self._scheduled
+        shared = at_once() if scheduled is None else self._scheduled_turn(scheduled, patience_s)
         if self._meter is None:
             return shared
-        return self._charged(self._meter, shared, cost_us, self.pay if refusable else self.afford)
+        return self._charged(self._meter, shared, cost_us, charge)
+
+    @contextmanager
+    def _scheduled_turn(
+        self, scheduled: ScheduledCall, patience_s: float | None
+    ) -> Iterator[PageTurn]:
+        with scheduled.turn(patience_s) as turn:
+            delay_s, setting = turn.delay
+            self._delays_s[setting] += delay_s
+            if delay_s and time.monotonic() - self._began > _DELAYED_S:
+                self._ends_at_s = math.inf
+            yield turn
+
+    def take_delay(self) -> tuple[str, int]:
+        """Return the setting that has delayed it most since the last time, and by how many ms."""
+        delays, self._delays_s = self._delays_s, defaultdict(float)
+        setting = max(delays, key=delays.__getitem__, default="")
+        delay_ms = int(1000 * delays[setting])
+        return setting if delay_ms else "", delay_ms
+
+    def _note_budget_delay(self, delay_s: float) -> None:
+        assert self._meter is not None, "only a meter has a budget"
+        self._delays_s[self._meter.setting_of(self.caller.payer)] += delay_s
 
     def pay(self, cost_us: float) -> None:
         """Charge the caller before work for it begins; refuse the call when it may not."""
-        if self._meter is not None:
-            why = self._meter.wait_turn(self.caller.payer, cost_us, self.ended)
-            if why:
-                self.refuse(grpc.StatusCode.RESOURCE_EXHAUSTED, why)
+        if why := self._await_budget(cost_us):
+            self.refuse(grpc.StatusCode.RESOURCE_EXHAUSTED, why)
+
+    def _pay_or_owe(self, cost_us: float) -> None:
+        if self._await_budget(cost_us):
+            self.settle(cost_us)
+            self._ends_at_s = math.inf
+
+    def _await_budget(self, cost_us: float) -> str:
+        if self._meter is None:
+            return ""
+        payer = self.caller.payer
+        return self._meter.wait_turn(payer, cost_us, self.ended, self._note_budget_delay)
 
     def afford(self, cost_us: float) -> None:
         """Charge before work of a stream that lasts; wait for as long as its caller may not."""
@@ -167,11 +226,13 @@ class ServedCall:
         half_s = self._context.time_remaining() / 2
         for frame in frames:
             while wait_s := meter.take(self.caller.payer, Price.STREAMED):
-                self._ends_at_s = half_s
+                self._ends_at_s = max(self._ends_at_s, half_s)
                 if self.too_slow() or self.ended.is_set():
                     self.settle(Price.STREAMED)
                     break
-                self.ended.wait(min(max(wait_s, _STREAM_PAUSE_S), _AFFORD_S))
+                pause_s = min(max(wait_s, _STREAM_PAUSE_S), _AFFORD_S)
+                self._note_budget_delay(pause_s)
+                self.ended.wait(pause_s)
             yield frame
 
     def too_slow(self) -> bool:
@@ -231,7 +292,7 @@ class CallTracker:
         scheduler: FairScheduler,
         *,
         limit_local: bool = False,
-        limit_known: bool = True,
+        known_exempt: frozenset[str] = frozenset(),
         meter: SharedMeter | None = None,
         peers: PeerMeter | None = None,
         record_call: Callable[[str, bool, Payer | None], AbstractContextManager[None]]
@@ -243,8 +304,8 @@ class CallTracker:
         self._record_call = record_call or (lambda _peer, _known, _relay: nullcontext())
         self._gate = gate
         self._scheduler = scheduler
-        self._limit_local = limit_local
-        self._limit_known = limit_known
+        self._local_exempt = frozenset() if limit_local else PEER_RATES
+        self._known_exempt = known_exempt
 
     @contextmanager
     def call(
@@ -315,7 +376,7 @@ class CallTracker:
         caller = call.caller
         while True:
             scheduled, why = self._scheduler.enter(
-                caller.name, context.cancel, limited=self._limited(caller)
+                caller.name, context.cancel, exempt=self._exempt(caller)
             )
             if scheduled is not None:
                 break
@@ -335,7 +396,7 @@ class CallTracker:
     def pace(self, call: ServedCall, size_bytes: int) -> None:
         """Charge what a client has sent, and wait as long as its rate asks for (21-40)."""
         pause_s = self._scheduler.received(
-            call.caller.name, size_bytes, limited=self._limited(call.caller)
+            call.caller.name, size_bytes, exempt=self._exempt(call.caller)
         )
         if pause_s:
             call.ended.wait(pause_s)
@@ -382,7 +443,7 @@ class CallTracker:
     ) -> None:
         caller = call.caller
         scheduled, why = self._scheduler.enter(
-            caller.name, context.cancel, weight=weigh(caller), limited=self._limited(caller)
+            caller.name, context.cancel, weight=weigh(caller), exempt=self._exempt(caller)
         )
         if scheduled is None:
             call.refuse(grpc.StatusCode.RESOURCE_EXHAUSTED, why)
@@ -405,11 +466,12 @@ class CallTracker:
         if not context.add_callback(end):
             end()  # the call has already ended
 
-    def _limited(self, caller: CallerIdentity) -> bool:
-        if caller.local and not self._limit_local:
-            return False
+    def _exempt(self, caller: CallerIdentity) -> frozenset[str]:
+        """Return the limits of the scheduler that do not apply to a caller."""
+        exempt = self._local_exempt if caller.local else frozenset()
         meter = self._peers if caller.payer.share else self._meter
-        return self._limit_known or meter is None or not meter.knows(caller.payer)
+        is_known = caller.payer.known or (meter is not None and meter.knows(caller.payer))
+        return exempt | self._known_exempt if is_known else exempt
 
 
 def gateway_status(

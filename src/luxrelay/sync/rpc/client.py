@@ -631,6 +631,11 @@ class RelaySyncClient(
             if flow is None or not check.begun or request.descending:
                 raise
             check.cut()
+        for setting, delay_ms in check.delays_ms.items():
+            self._slowed(setting, delay_ms)
+
+    def _slowed(self, setting: str, delay_ms: int) -> None:
+        """Hear that a limit of the relay has delayed a page; the name is the relay's own text."""
 
     def _get_messages(self, ids: Sequence[bytes], ends_at: float | None) -> pb.GetMessagesResponse:
         request, timeout = pb.GetMessagesRequest(ids=ids), self.config.call_s

@@ -165,8 +165,7 @@ class SyncServerConfig:
     fairness: FairnessConfig = field(default_factory=FairnessConfig)
     """How clients share turns, bytes and calls (P33, P34)."""
     limit_local: bool = False
-    """Whether the rates of a peer hold for programs of this machine as well; the rates of all
-    together always do."""
+    """Whether the rates of a peer hold for programs of this machine as well."""
     limit_known: bool = True
     """The same for callers with a token or a certificate, and peers that a relay is configured
     with."""
@@ -232,6 +231,8 @@ class SyncServerConfig:
     """Time to live of the store behind, milliseconds; heads say where the window begins."""
     namespace_windows: Mapping[NamespaceId, int] = field(default_factory=dict, hash=False)
     """The times to live of the namespaces that have their own, in place of ``window_ms``."""
+    _known_exempt: frozenset[str] = frozenset()
+    """The limits of `fairness` that spare known callers; a node names those left at defaults."""
 
     def __post_init__(self) -> None:
         """Refuse values that cannot work, alone or together."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
@@ -228,12 +228,18 @@ class RelayConnection:
                 self._channel = None
             if self._channel is None:
                 channel = with_token(self._dial(), self._token)
+                for name, value in self._beside_token() if self._token else ():
+                    channel = grpc.intercept_channel(channel, _CredentialsInterceptor(name, value))
                 if proof := self._identity_proof:
                     channel = grpc.intercept_channel(
                         channel, _CredentialsInterceptor(IDENTITY_METADATA, proof)
                     )
                 self._channel = self._with_deadlines(channel)
             return self._channel
+
+    def _beside_token(self) -> Iterable[tuple[str, str]]:
+        """Return the further metadata of each call with a token."""
+        return ()
 
     def _has_failed_too_long(self) -> bool:
         if not self._is_failing():

@@ -34,8 +34,9 @@ _AGAIN: Final = re.compile(
 )
 _SILENT: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
 _LONGER: Final = (
-    "is it a relay's sync port (sync.listen), with TLS on both sides or on neither? A longer wait: "
-    "call_s, page_s, connect_s of the client, --timeout-s of a command"
+    "is it a relay's sync port (sync.listen), or for a token its gateway.grpc_listen, with TLS on "
+    "both sides or on neither? A longer wait: call_s, page_s, connect_s of the client, --timeout-s "
+    "of a command"
 )
 _UNPROVEN: Final = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED})
 _SHOW: Final = "show a token or a certificate that it knows, with the scope that the call needs"
@@ -109,11 +110,20 @@ def translated(
     if code is grpc.StatusCode.UNIMPLEMENTED:
         what, hint = f"the relay does not offer this call ({detail})", "ask another relay"
     else:
-        what = f"the relay refused the call with {code.name} ({detail})"
+        what = f"{_refused_with(code)} ({detail})"
         hint = _SHOW if code in _UNPROVEN else None
     refused = SyncRemoteError(what, where=address, hint=hint)
     refused.unimplemented = code is grpc.StatusCode.UNIMPLEMENTED
     return refused
+
+
+def is_denied(error: SyncRemoteError) -> bool:
+    """Return whether the relay has accepted the caller's token, but not for this call."""
+    return error.what.startswith(_refused_with(grpc.StatusCode.PERMISSION_DENIED))
+
+
+def _refused_with(code: grpc.StatusCode) -> str:
+    return f"the relay refused the call with {code.name}"
 
 
 def unreachable(what: str, address: str) -> SyncUnreachableError:

@@ -8,6 +8,7 @@ Source: LP-6421 §2.2; decisions P18, P22, P23, P35, P36.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
@@ -118,6 +119,8 @@ class PageCheck:
         self._any = False
         self._lane: _IncomingLane | None = None
         self._done: list[_IncomingLane] = []
+        self.delays_ms: Counter[str] = Counter()
+        """How long the relay says that its limits have delayed the page, by setting."""
 
     def take(self, frame: pb.StoredMessage | list[WireMessage]) -> None:
         """Add the contents of a frame from `read_page_frame`.
@@ -284,6 +287,8 @@ class PageCheck:
         named = frame.namespace_id if self._several or asked is None else asked.asked.namespace_id
         lane = self._current(named)
         lane.status = self._checked(to_status(frame), lane)
+        if frame.slowed_ms:
+            self.delays_ms[frame.slowed_by] += frame.slowed_ms
         self._done.append(lane)
         self._lane = None
 

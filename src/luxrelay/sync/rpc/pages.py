@@ -262,6 +262,7 @@ class PageReader:
         stop: True when the page must end at the next slice, because its time is up.
         turns: Waits until it is this page's turn to read the next slice.
         beyond: The archive that serves what the store no longer has, if there is one.
+        delay: Returns the setting that has delayed the page since the last call, and the ms.
 
     """
 
@@ -275,7 +276,9 @@ class PageReader:
         stop: Callable[[], bool],
         turns: Turns = at_once,
         beyond: ArchiveFallback | None = None,
+        delay: Callable[[], tuple[str, int]] = lambda: ("", 0),
     ) -> None:
+        self._delay = delay
         self._store = store
         self._beyond = beyond
         self._config = config
@@ -305,13 +308,15 @@ class PageReader:
             if self.messages and scan.more and not scan.messages:
                 break  # its first message does not fit; it was not looked at
             status = scan.status(self._now_ms)
+            last = from_status(status, lane.namespace_id if self._request.several else b"")
+            last.status.slowed_by, last.status.slowed_ms = self._delay()
             if not self._request.several:
                 yield from self._flush()
-                yield from_status(status).SerializeToString()
+                yield last.SerializeToString()
                 continue
             if self._frame.count >= self._request.frame_rows:
                 yield from self._flush()
-            self._frame.end(from_status(status, lane.namespace_id))
+            self._frame.end(last)
             if status.has_more:
                 break  # a reader continues only the last lane of a page, even if more would fit
         yield from self._flush()

@@ -6,7 +6,7 @@ Source: LP-6421 §2.2; decisions P18, P22, P23, P35, J6; 21-18 to 21-24, 21-53, 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial
 from math import ceil
 from typing import Final
@@ -28,6 +28,7 @@ from luxrelay.sync.rpc._earlier_store import completed
 from luxrelay.sync.rpc._horizon_answers import horizon_of
 from luxrelay.sync.rpc._listing_answers import ListingAnswers
 from luxrelay.sync.rpc._topic_answers import Directory, list_topics
+from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
 from luxrelay.sync.rpc.backing import ArchiveFallback, Hold, KeyedStore, StoreHead, SyncStore
 from luxrelay.sync.rpc.calls import CallTracker, ServedCall
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, SyncServerConfig
@@ -93,12 +94,13 @@ class SyncServicer(RelaySyncServicer):
             "SyncNamespace", context, stream=True, weigh=partial(self._weigh, request)
         ) as call:
             store, margin_s = self._open_store(call), self._config.deadline_margin_s
-            reader = PageReader(
+            reader: PageReader = PageReader(
                 store,
                 self._config,
                 ServedPageRequest.check(request, self._config, store.cursor_key),
-                turns=call.turn,
+                turns=lambda: call.page_turn(begun=reader.messages > 0),
                 beyond=self._beyond,
+                delay=call.take_delay,
                 now_ms=self._clock_ms(),
                 stop=lambda: context.time_remaining() < margin_s or call.too_slow(),
             )
@@ -165,19 +167,26 @@ class SyncServicer(RelaySyncServicer):
                 return pb.ListChangedHeadsResponse(horizon=horizon)
             ours = request.cursor.startswith(self._instance)
             cursor = request.cursor.removeprefix(self._instance) if ours else b""
-            page = changed(cursor, self._config.heads_read)
-            turn.read(len(page.names) * HEAD_BYTES)
-            if page.names:  # an empty poll serves nothing
-                self._calls.counters.sent(heads=len(page.names))
-            answer = pb.ListChangedHeadsResponse(
-                heads=[self._head(store.head(name), now_ms) for name in page.names],
-                next_cursor=self._instance + page.cursor,
-                has_more=page.has_more,
-                restarted=page.restarted,
+            if (scope := TOPIC_SCOPE.get()) is None:
+                page = changed(cursor, self._config.heads_read)
+                heads: Sequence[StoreHead] = [store.head(name) for name in page.names]
+                following, has_more, restarted = page.cursor, page.has_more, page.restarted
+            else:  # a complete list each time: the log would show when other topics change
+                heads, following = scope.heads(cursor, self._config.heads_read)
+                has_more, restarted = bool(following), not cursor
+            turn.read(len(heads) * HEAD_BYTES)
+            if heads:  # an empty poll serves nothing
+                self._calls.counters.sent(heads=len(heads))
+            horizon = None
+            if request.HasField("horizon") and not has_more:
+                horizon = horizon_of(store, self._directory, request.horizon, now_ms)
+            return pb.ListChangedHeadsResponse(
+                heads=[self._head(head, now_ms) for head in heads],
+                next_cursor=self._instance + following,
+                has_more=has_more,
+                restarted=restarted,
+                horizon=horizon,
             )
-            if request.HasField("horizon") and not page.has_more:
-                answer.horizon.CopyFrom(horizon_of(store, self._directory, request.horizon, now_ms))
-            return answer
         raise AssertionError  # the call above returns or aborts
 
     def ListHeld(  # noqa: N802 - the name in relay_sync.proto

@@ -6,6 +6,7 @@ Source: decisions P22, P26, J4, J11; ADR 0006 §8.
 from __future__ import annotations
 
 from hashlib import sha3_256
+from itertools import filterfalse
 from typing import Final
 
 from luxrelay._proto import relay_sync_pb2 as pb
@@ -14,6 +15,7 @@ from luxrelay.bus.header import ContentId, NamespaceId
 from luxrelay.errors import SyncArgumentError
 from luxrelay.store import NamespaceQuery
 from luxrelay.sync.held import BLOCK_SEQS, held_spans, to_steps
+from luxrelay.sync.rpc._topic_scope import is_visible
 from luxrelay.sync.rpc.backing import StoreHead, SyncStore
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, SyncServerConfig
 from luxrelay.sync.rpc.pages import to_frame
@@ -99,9 +101,10 @@ class SetAnswers:
         while done < len(wanted) and size < size_max:
             asked = wanted[done : done + self._config.ids_read]
             rows, missing = store.get_contents(asked, now_ms)
-            answered = set(missing)
-            answer.missing.extend(missing)
-            for row in rows:
+            hidden = [row for row in rows if not is_visible(row.namespace_id)]
+            answered = {*missing, *(row.header.content_id for row in hidden)}
+            answer.missing.extend(each for each in asked if each in answered)
+            for row in filterfalse(hidden.__contains__, rows):
                 blob_bytes = len(row.blob or b"")
                 row_bytes = len(row.header_bytes) + (blob_bytes if blob_bytes <= blob_max else 0)
                 if answer.found and size + row_bytes > ceiling:

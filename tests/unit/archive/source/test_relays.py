@@ -437,12 +437,12 @@ def test_a_long_range_is_proven_by_its_last_message(
     last: int, forge: Forge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A number alone keeps no run busy for ever: such a relay counts as one that is down."""
-    monkeypatch.setattr(module, "RelaySyncClient", Boaster(forge, last, serves=1))
+    monkeypatch.setattr(module, "SourceClient", Boaster(forge, last, serves=1))
 
     with pytest.raises(SyncUnreachableError, match=f"does not serve {last}"):
         list_heads(_options("a:1"))
 
-    monkeypatch.setattr(module, "RelaySyncClient", Boaster(forge, 2 + LEAP_MAX, 2 + LEAP_MAX))
+    monkeypatch.setattr(module, "SourceClient", Boaster(forge, 2 + LEAP_MAX, 2 + LEAP_MAX))
     heads, down = list_heads(_options("a:1"))
     assert (heads[0][0].contiguous_seq, down) == (2 + LEAP_MAX, ())
 
@@ -464,7 +464,7 @@ def test_an_answer_that_never_ends_is_cut_off(
             pass
 
     monkeypatch.setattr(
-        module, "RelaySyncClient", lambda relay, **_: Endless() if relay == "a:1" else honest(relay)
+        module, "SourceClient", lambda relay, **_: Endless() if relay == "a:1" else honest(relay)
     )
 
     rows = _read(_options(faultRows="true"), Span(NS, 1, 2))

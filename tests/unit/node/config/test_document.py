@@ -135,7 +135,7 @@ def test_the_template_says_what_holds_anyway(profile: str) -> None:
     assert parse(spoken) == replace(
         written,
         limits=replace(written.limits, trusted_skip=frozenset()),
-        sync_limits=replace(written.sync_limits, limit_known=True),
+        sync_limits=replace(written.sync_limits, known_exempt=frozenset()),
         following=replace(written.following, blob_limit_known=True),
     )
     assert parse(text).profile == profile

@@ -119,6 +119,9 @@ def test_the_report_of_rates_tells_trusted_from_untrusted(tmp_path):
     assert "untrustedSenderMessagesPerS" not in shown
 
 
-def test_known_callers_meet_the_sync_port_s_peer_rates_only_when_they_are_set(tmp_path):
-    assert not config_with("", tmp_path).sync_limits.limit_known
-    assert config_with("[sync]\npeer_bytes_per_s = 1048576", tmp_path).sync_limits.limit_known
+def test_known_callers_meet_only_the_sync_port_s_limits_that_are_set(tmp_path):
+    exempt = config_with("", tmp_path).sync_limits.known_exempt
+    written = config_with("[sync]\npeer_bytes_per_s = 1048576", tmp_path).sync_limits.known_exempt
+
+    assert {"out_bytes_per_s", "peer_requests_per_s"} < written < exempt
+    assert exempt - written == {"peer_bytes_per_s"}

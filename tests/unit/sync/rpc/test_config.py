@@ -26,6 +26,7 @@ def test_refuse_a_server_bound_out_of_range(name: str) -> None:
         "namespace_windows",
         "limit_local",
         "limit_known",
+        "_known_exempt",
         "entrance",
         "validators",
         "validator_keys",

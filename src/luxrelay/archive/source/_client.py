@@ -1,0 +1,167 @@
+"""`SourceClient`: the source's client of one relay, at a sync port or at a gateway with a token."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import Counter
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import closing
+from functools import lru_cache
+from typing import Any, Final
+from urllib.parse import quote
+
+from luxrelay._proto import relay_sync_pb2 as pb
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.bus import topic_namespace
+from luxrelay.errors import SyncRemoteError
+from luxrelay.sync.displaced import DisplacedPage
+from luxrelay.sync.heads import PeerHead
+from luxrelay.sync.messages import LanePage, LaneRange, SyncPage, SyncStatus
+from luxrelay.sync.rpc.client import RelaySyncClient
+from luxrelay.sync.rpc.faults import is_denied
+
+SLOWED_MS: Final = 1_000
+"""A limit is reported once it has delayed a read for this long."""
+_NAMES_BYTES_MAX: Final = 3_000
+"""Of the names in a call; a gateway takes 12 KiB of metadata, and a JWT may have 8."""
+_SETTING: Final = re.compile(r"[a-z_]{1,20}\.[a-z_]{1,40}")
+_READS_MAX: Final = 64
+_LOG: Final = logging.getLogger("luxrelay.archive")
+_NOTHING: Final = SyncStatus()
+
+
+class SourceClient(RelaySyncClient):
+    """To a token that is limited to topics, a relay looks as if it carried no others."""
+
+    def __init__(self, relay: str, options: SourceOptions, **settings: Any) -> None:
+        super().__init__(relay, **settings)
+        self._source = options
+        self._denied: set[bytes] = set()
+        self._is_checked = False
+
+    def list_heads(self, parent: bytes | None = None, **more: Any) -> Generator[PeerHead]:
+        """Yield the heads; none of a topic that the token denies, if it allows another."""
+        try:
+            yield from super().list_heads(parent, **more)
+        except SyncRemoteError as error:
+            if parent is None or not self._is_denied(error):
+                raise
+            self._denied.add(parent)
+            if len(self._source.relays) == 1 or self._denied.issuperset(self._source.parents):
+                raise
+            named = (x for x in self._source.topics if topic_namespace(x) == parent)
+            topic = next(named, parent.hex())
+            if _reported(self._source.read_id).is_new(self.address, topic):
+                text = "source luxrelay: the token for %s does not allow reading the topic %r"
+                _LOG.warning(text, self.address, topic)
+
+    def sync_page(self, namespace_id: bytes, *bounds: int, **more: Any) -> SyncPage:
+        """Return a page; an empty one of a lane that the token denies."""
+        try:
+            if namespace_id not in self._denied:
+                return super().sync_page(namespace_id, *bounds, **more)
+        except SyncRemoteError as error:
+            # A gateway also denies a lane that it does not have, since it cannot tell its topic.
+            if not self._is_denied(error):
+                raise
+            self._require_topics()
+        return SyncPage(messages=[], status=_NOTHING)
+
+    def sync_lanes(self, lanes: Sequence[LaneRange], *count: int, **more: Any) -> list[LanePage]:
+        """Return a page of some lanes, in which those that the token denies are empty."""
+        allowed = [x for x in lanes if x.namespace_id not in self._denied]
+        try:
+            pages = super().sync_lanes(allowed, *count, **more) if allowed else []
+        except SyncRemoteError as error:
+            if not self._is_denied(error):
+                raise
+            self._require_topics()
+            # The refusal does not say which. A head is never refused, and is empty if denied.
+            names = (x.namespace_id for x in allowed)
+            if not (denied := [x for x in names if not self.get_head(x).earliest_seq]):
+                raise
+            self._denied.update(denied)
+            return self.sync_lanes(lanes, *count, **more)
+        return list(_with_empty(lanes, pages, self._denied))
+
+    def _require_topics(self) -> None:
+        """Raise as the planner would with this token; an executor may have been given another."""
+        if not self._is_checked:
+            for parent in self._source.parents:
+                with closing(self.list_heads(parent)) as heads:
+                    next(heads, None)
+            if not self._source.scope:
+                self.list_topics(limit=1)
+        self._is_checked = True
+
+    def _is_denied(self, error: SyncRemoteError) -> bool:
+        return bool(self._token) and is_denied(error)
+
+    def _request(self, *limits: int, held: bool) -> pb.SyncRequest:
+        return super()._request(*limits, held=held and self.config.held)
+
+    def _list_displaced(self, *wanted: Any, held: bool = False, **more: Any) -> DisplacedPage:
+        return super()._list_displaced(*wanted, held=held and self.config.held, **more)
+
+    def _beside_token(self) -> Sequence[tuple[str, str]]:
+        """Name the topics, for a token with a prefix at a relay that does not know their names."""
+        text = ",".join(quote(name, safe="") for name in self._source.topics)
+        if len(text) > _NAMES_BYTES_MAX:
+            text = text[:_NAMES_BYTES_MAX].rpartition(",")[0]
+        return [("luxrelay-topic", text)] if text else []
+
+    def _slowed(self, setting: str, delay_ms: int) -> None:
+        reported = _reported(self._source.read_id)
+        setting = setting if _SETTING.fullmatch(setting) else "a limit"
+        if reported.is_slowed(setting, delay_ms):
+            _LOG.warning(
+                "source luxrelay: relay %s slows this read down by %s. Its operator can raise that."
+                " Its defaults spare a reader with a token or a client certificate, and the"
+                " addresses in sync.known_hosts",
+                self.address,
+                setting,
+            )
+
+
+def _with_empty(
+    lanes: Sequence[LaneRange], pages: Sequence[LanePage], denied: set[bytes]
+) -> Iterable[LanePage]:
+    """Yield the pages in the order of the lanes, up to the first lane that has more to read."""
+    served = iter(pages)
+    for lane in lanes:
+        if lane.namespace_id in denied:
+            yield LanePage(namespace_id=lane.namespace_id, messages=[], status=_NOTHING)
+            continue
+        if (page := next(served, None)) is None:
+            return
+        yield page
+        if page.status.has_more:
+            return
+
+
+class _Reported:
+    """What this process has warned of for one read, over all its tasks and connections."""
+
+    def __init__(self) -> None:
+        self._delays_ms: Counter[str] = Counter()
+        self._denials: set[tuple[str, str]] = set()
+
+    def is_slowed(self, setting: str, delay_ms: int) -> bool:
+        """Add a delay; return whether it makes the setting worth a warning."""
+        if setting not in self._delays_ms and len(self._delays_ms) >= _READS_MAX:
+            return False  # a relay may invent names
+        self._delays_ms[setting] += delay_ms
+        return 0 <= self._delays_ms[setting] - SLOWED_MS < delay_ms
+
+    def is_new(self, relay: str, topic: str) -> bool:
+        """Record a denied topic; return whether this is the first time."""
+        known = len(self._denials)
+        self._denials.add((relay, topic))
+        return len(self._denials) > known
+
+
+@lru_cache(_READS_MAX)
+def _reported(read_id: str) -> _Reported:
+    del read_id  # the key of the cache
+    return _Reported()

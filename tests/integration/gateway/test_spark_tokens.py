@@ -1,0 +1,208 @@
+"""The Spark source reads at a gateway's gRPC port, with a token for each relay; without a JVM."""
+
+import json
+import pickle
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from mixed_traffic import Pack, busy_senders, signed
+from planned_stream import PlannedStream
+
+from luxrelay._limits.cost import CostConfig
+from luxrelay._limits.metering import SharedMeter
+from luxrelay.archive.source import LuxRelaySource
+from luxrelay.bus import topic_namespace
+from luxrelay.errors import ArchiveArgumentError, LuxRelayError
+from luxrelay.sync import RelaySyncClient
+
+from .conftest import GENEROUS, TOPIC, Stand, now_ms
+from .end_users import Issuer
+from .test_topic_limits import Topic
+
+pytestmark = pytest.mark.slow
+SHARED, PRIVATE = "/freight/1/orders", "/firm/1/wages"
+CONFIG = replace(GENEROUS, anonymous="nobody", grpc_listen="127.0.0.1:0")
+SMALL = [[7, Pack(3)], [0, 70_000]]
+
+
+@pytest.fixture
+def relay(tmp_path):
+    started = []
+
+    def start(config=CONFIG, meter=None):
+        folder = tmp_path / str(len(started))
+        folder.mkdir()
+        started.append(Stand(folder, config, meter, named=[SHARED, PRIVATE]))
+        return started[-1]
+
+    yield start
+    for stand in started:
+        stand.stop()
+
+
+def store(stands, topic, shapes):
+    """Store some traffic at relays; return its records."""
+    sent = [x for lane in signed(topic_namespace(topic), shapes, now_ms() - 1_000) for x in lane]
+    for stand in stands:
+        stand.store.put_many([x.stored for x in sent], now_ms())
+    return [(topic, record) for x in sent for record in x.records]
+
+
+def token_file(stand, text=None, **limits):
+    path = stand.folder / f"token{len(list(stand.folder.glob('token*')))}"
+    path.write_text(f"{text or stand.token('read', **limits)}\n")
+    return str(path)
+
+
+def read(*, stream=False, **options):
+    source = LuxRelaySource({"rows": "records"} | options)
+    if stream:
+        reader = source.streamReader(source.schema())
+        start = reader.initialOffset()
+        parts = reader.partitions(start, reader.latestOffset(start, None))
+    else:
+        reader = source.reader(source.schema())
+        parts = reader.partitions()
+    rows = (row for part in parts for found in reader.read(part) for row in found.to_pylist())
+    return sorted((row["topic"], row["payload"]) for row in rows)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("selection", [{"topics": SHARED}, {"topicPattern": "/*/1/*"}, {}])
+@pytest.mark.parametrize("limit", [{"topics": [SHARED]}, {"topic_prefixes": ["/freight/"]}])
+def test_a_limited_token_reads_its_topics_and_no_other(relay, limit, selection, stream):
+    partner = relay(replace(CONFIG, heads_max=1))
+    shared = store([partner], SHARED, SMALL)
+    store([partner], PRIVATE, SMALL)
+
+    options = {"relays": partner.grpc, "tokenFile": token_file(partner, **limit)}
+
+    assert read(stream=stream, **options, **selection) == sorted(shared)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("mode", ["all", "any"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_each_relay_is_read_with_its_own_token_for_what_that_allows(
+    relay, caplog, order, mode, stream
+):
+    """Either relay has a sender that the other lacks."""
+    own, partner = relay(), relay()
+    expected = store([own, partner], SHARED, SMALL) + store([own], PRIVATE, SMALL)
+    expected += store([partner], SHARED, [[], [], [5, 6]]) + store([own], SHARED, [[], [], [], [8]])
+    store([partner], PRIVATE, [[], [], [9]])
+    files = {own.grpc: token_file(own), partner.grpc: token_file(partner, topics=[SHARED])}
+    relays = ",".join([own.grpc, partner.grpc][::order])
+
+    found = read(
+        stream=stream,
+        relays=relays,
+        tokenFile=json.dumps(files),
+        topics=f"{PRIVATE},{SHARED}",
+        readMode=mode,
+    )
+
+    assert found == sorted(expected)
+    (said,) = caplog.messages
+    assert f"the token for {partner.grpc} does not allow reading the topic {PRIVATE!r}" in said
+
+
+def test_both_messages_of_a_contested_sequence_are_read_with_a_limited_token(relay):
+    partner = relay()
+    own, other = Topic(TOPIC).store(partner), Topic(PRIVATE).store(partner)
+    file = token_file(partner, topic_prefixes=["/chat/"])
+
+    found = [payload for _, payload in read(relays=partner.grpc, tokenFile=file)]
+
+    assert {own.winner.blob, own.loser.blob} <= set(found)
+    assert not any(other.text in payload for payload in found)
+
+
+def test_a_stream_waits_for_a_topic_under_its_prefix_that_the_relay_does_not_know(relay):
+    partner, topic = relay(), "/freight/1/later"
+    options = {"relays": partner.grpc, "topics": topic, "rows": "messages"}
+    file = token_file(partner, topic_prefixes=["/freight/"])
+    stream = PlannedStream(options | {"tokenFile": file, "failOnUnknown": "false"})
+
+    assert stream.run() == []
+    assert stream.position.horizon_ms
+    store([partner], topic, [[1]])  # as a client that does not name its topic
+    assert stream.run() == [(1, "r")]
+
+
+def test_the_names_of_a_limited_token_are_listed_page_by_page(relay):
+    partner, names, cursor = relay(), [], b""
+    token = partner.token("read", topics=[SHARED, TOPIC])
+    with RelaySyncClient(partner.grpc, token=token) as client:
+        for has_more in (True, False):
+            page = client.list_topics(cursor=cursor, limit=1)
+            assert page.has_more is has_more
+            names, cursor = names + [x.name for x in page.topics], page.next_cursor
+
+    assert names == [TOPIC, SHARED]
+
+
+def test_a_stored_token_has_the_budget_of_the_operator_and_a_jwt_that_of_a_user(relay, tmp_path):
+    issuer = Issuer(tmp_path)
+    meter = SharedMeter(CostConfig(stranger_us_per_s=1, stranger_burst_us=30_000))
+    partner = relay(replace(CONFIG, **issuer.settings), meter)
+    expected = store([partner], SHARED, busy_senders())
+    options = {"relays": partner.grpc, "topics": SHARED}
+
+    found = read(**options, tokenFile=token_file(partner, topics=[SHARED]))
+
+    assert (found, meter.stats().refused) == (sorted(expected), 0)
+    with pytest.raises(LuxRelayError, match=r"sync\.stranger_ms_per_s"):
+        read(**options, tokenFile=token_file(partner, issuer.token(topics=[SHARED])))
+
+
+def test_one_relay_is_reached_with_tls_and_another_without(relay, certificate):
+    secure = relay(replace(CONFIG, tls_certificate=certificate[0], tls_key=certificate[1]))
+    plain = relay()
+    expected = store([secure], SHARED, SMALL) + store([plain], SHARED, [[], [], [5]])
+    named = secure.grpc.replace("127.0.0.1", "localhost")
+    files = {named: token_file(secure), plain.grpc: token_file(plain)}
+    options = {"relays": ",".join(files), "tokenFile": json.dumps(files)}
+
+    assert read(**options, tlsCa=json.dumps({named: certificate[0]})) == sorted(expected)
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [("", "is empty"), ("two words", "more than a token"), ("wrong", "UNAUTHENTICATED")],
+)
+def test_a_bad_token_is_an_error_that_does_not_show_it(relay, tmp_path, text, says):
+    partner = relay()
+    (tmp_path / "token").write_text(text)
+
+    with pytest.raises(LuxRelayError, match=says) as raised:
+        read(relays=partner.grpc, tokenFile=str(tmp_path / "token"))
+
+    assert not text or text not in str(raised.value)
+
+
+@pytest.mark.parametrize("form", ["{token}", '{{"a:1": "{token}"}}', "{{{token}"])
+def test_a_token_in_place_of_its_file_is_not_repeated(relay, form):
+    partner = relay()
+    token = partner.token("read")
+
+    with pytest.raises(ArchiveArgumentError, match="tokenFile") as raised:
+        read(relays=partner.grpc, tokenFile=form.format(token=token))
+
+    assert token not in str(raised.value)
+
+
+def test_a_task_whose_token_does_not_allow_the_topic_fails(relay):
+    """The planner has seen the messages, so an empty read would lose them."""
+    partner = relay()
+    store([partner], SHARED, SMALL)
+    file, token = token_file(partner), partner.token("read", topics=[PRIVATE])
+    source = LuxRelaySource({"relays": partner.grpc, "topics": SHARED, "tokenFile": file})
+    reader = source.reader(source.schema())
+    parts = reader.partitions()
+    assert Path(file).read_bytes().strip() not in pickle.dumps((reader, parts))
+    Path(file).write_text(token)
+
+    with pytest.raises(LuxRelayError, match="PERMISSION_DENIED"):
+        [*reader.read(parts[0])]
