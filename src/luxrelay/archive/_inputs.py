@@ -65,6 +65,8 @@ class RelayInput:
     tls: Mapping[str, str]
     handoff: bool
     patterns: Sequence[str] = ()
+    network: str | None = None
+    """That of `ArchiveRules`."""
     _surveyor: Surveyor = field(init=False)
     _checked: SourceOptions = field(init=False)
     _recorded: tuple[Position, int] = field(init=False, default=(Position(), 0))
@@ -80,6 +82,8 @@ class RelayInput:
         chosen = {"topicPattern": json.dumps(list(self.patterns))} if self.patterns else {}
         if not chosen or self.namespaces != "all":
             chosen["namespaces"] = self.namespaces
+        if self.network:
+            chosen["boundNetwork"] = self.network
         return {
             "relays": ",".join(self.relays),
             **chosen,
@@ -118,7 +122,7 @@ class RelayInput:
             announce(self._surveyor)  # before the first read, so that nothing goes meanwhile
         position, planned_ms = _committed_position(folder.checkpoint)
         self._recorded = position if planned_ms else Position.parse(start or {}), planned_ms
-        # Only an archive that has taken orders believes the relays that a message is erased.
+        # An erased range stops no run of an archive with orders; it is a gap unless one covers it.
         options = self._options() | {"passErasures": str(bool(erasure_orders(folder))).lower()}
         return options | ({} if start is None else {"startingOffsets": json.dumps(start)})
 

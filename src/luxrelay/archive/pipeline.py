@@ -188,6 +188,7 @@ def ingest(
         tls=tls or {},
         handoff=handoff,
         patterns=[pattern] if isinstance(pattern, str) else pattern,
+        network=rules.network if rules else None,
     )
     return _once(
         session, source, out, progress, rules, derived=derived, stop=stop, statements=statements

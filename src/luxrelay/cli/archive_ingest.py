@@ -210,7 +210,7 @@ def _ingest_with(
     from luxrelay.archive.source._forgetting import missed_text  # noqa: PLC0415  as above
 
     progress, rules = ProgressDisplay(), rules_of(arguments)
-    source, statements = _input_of(arguments), statements_of(arguments)
+    source, statements = _input_of(arguments, rules.network), statements_of(arguments)
     progress.step("starting Spark")
     warned: dict[str, str] = {}
 
@@ -260,7 +260,7 @@ def _ingest_with(
     return 0
 
 
-def _input_of(arguments: argparse.Namespace) -> Input:
+def _input_of(arguments: argparse.Namespace, network: str | None = None) -> Input:
     from luxrelay.archive._inputs import RelayInput, SegmentInput  # noqa: PLC0415  with the extra only
 
     if arguments.segments is not None:
@@ -279,6 +279,7 @@ def _input_of(arguments: argparse.Namespace) -> Input:
         tls=tls_of(arguments),
         handoff=arguments.handoff,
         patterns=arguments.pattern,
+        network=network,
     )
 
 

@@ -488,7 +488,12 @@ ERASURES: Final = Table(
     (
         Column("scope", ColumnKind.STRING, "message, lane, topic or sender", required=True),
         Column("target", ColumnKind.BINARY, "its id or address", required=True),
-        Column("until_ms", ColumnKind.LONG, "latest timestamp that it covers, ms", required=True),
+        Column(
+            "until_ms",
+            ColumnKind.LONG,
+            "latest timestamp that it covers, ms; 0 for the slot of an erased content id",
+            required=True,
+        ),
     ),
     key=("scope", "target", "until_ms"),
 )

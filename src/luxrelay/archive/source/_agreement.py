@@ -12,7 +12,9 @@ one, so:
 - Whatever lies between is a hole. A stream waits for it and then owes it (`_batch_end`), and the
   archive has a gap. Neither fails the read.
 
-With a single listed relay, all that it says counts.
+With a single listed relay, all that it says counts. Relays may also carry different topics. Then a
+read still fails for what the relays of a topic have deleted, but the range stays open
+(`deleted_by_carriers`).
 *Does not know* how relays are asked (`_survey`, `_proofs`), Spark, clocks.
 *Bounds*: one pass over the heads.
 """
@@ -83,16 +85,19 @@ def believed(
             shown = {x: proof for x, proof in shown.items() if stated[x].parent_id == parent}
             last = max(proof.last for proof in shown.values())
             date_ms = max(proof.newest_ms for proof in shown.values())
+        is_dated = any(head.newest_ms for head in stated.values())
         for relay, head in stated.items():
             if relay in found and last and (relay in shown or not head.earliest_seq):
-                cut = _cut(head, shown.get(relay), last, date_ms)
+                cut = _cut(head, shown.get(relay), last, date_ms, is_dated=is_dated)
                 found[relay].append(replace(cut, parent_id=parent) if parent else cut)
     return found
 
 
-def _cut(head: PeerHead, proof: Proof | None, last: int, date_ms: int) -> PeerHead:
+def _cut(
+    head: PeerHead, proof: Proof | None, last: int, date_ms: int, *, is_dated: bool
+) -> PeerHead:
     latest_ms = min(head.latest_timestamp, date_ms)
-    if proof and proof.last >= min(head.latest_seq, last):
+    if is_dated and proof and proof.last >= min(head.latest_seq, last):
         latest_ms = proof.last_ms
     newest_ms = min(head.newest_timestamp, date_ms)
     return replace(
@@ -124,6 +129,47 @@ def gone_upto(reported: Collection[int], listed: int) -> int:
 
     """
     return min([*reported, MAX_I64]) if len(reported) >= listed else 0
+
+
+def deleted_by_carriers(
+    heads: Heads,
+    lasts: Mapping[str, int],
+    dates: Mapping[str, int],
+    forgotten_ms: Mapping[str, int],
+) -> list[Span]:
+    """Return the unread messages that are deleted, in the topics that only some relays carry.
+
+    A relay does not carry a topic if it lists none of its lanes, and would still list one that the
+    position has read. The honest relay may look like that after the loss of its store, so no offset
+    passes these messages for good.
+
+    Args:
+        heads: As all listed relays state them.
+        lasts: The last sequence that was read of each lane.
+        dates: The date of each lane.
+        forgotten_ms: The latest arrival in a lane that each relay no longer lists.
+
+    """
+    topics = {relay: {x.parent_id for x in held if head_seq(x)} for relay, held in heads.items()}
+    found = []
+    for name, stated in disputes(heads, len(heads)).items():
+        parents, others = {x.parent_id for x in stated.values()}, heads.keys() - stated.keys()
+        last, date_ms = lasts.get(name.hex(), 0), dates.get(name.hex(), MAX_I64)
+        if (
+            last
+            and others
+            and not any(
+                parents & topics[x] or forgotten_ms.get(x, 0) >= date_ms - SKEW_MS for x in others
+            )
+        ):
+            gone = gone_upto([*map(deleted_upto, stated.values())], len(stated))
+            found += [Span(name, last + 1, gone)] if gone > last else []
+    return sorted(found)
+
+
+def deleted_upto(head: PeerHead) -> int:
+    """Return up to which sequence a head says that the relay has nothing, and expects nothing."""
+    return min(head.contiguous_seq, head.earliest_seq - 1 if head.earliest_seq else MAX_I64)
 
 
 def erased_by_all(span: Span, heads: Collection[PeerHead], listed: int) -> list[Span]:

@@ -19,7 +19,7 @@ from statistics import median_low
 from typing import Any, Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._agreement import SKEW_MS, Heads, gone_upto, held_by_all
+from luxrelay.archive.source._agreement import SKEW_MS, Heads, deleted_upto, gone_upto, held_by_all
 from luxrelay.archive.source._asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source._verifier import Verifier
@@ -282,10 +282,9 @@ class _Question:
 
     def gone(self, *, answered: bool) -> int:
         """Return up to where the relay says that it has deleted what it has not served."""
-        head = self.head
         if not answered:
-            return min(head.contiguous_seq, head.earliest_seq - 1 if head.earliest_seq else MAX_I64)
-        return min(head.contiguous_seq, self.reached if self.stopped else MAX_I64)
+            return deleted_upto(self.head)
+        return min(self.head.contiguous_seq, self.reached if self.stopped else MAX_I64)
 
 
 @dataclass(slots=True)

@@ -60,6 +60,7 @@ class BatchEnd:
         newness: Mapping[str, Newness],
         *,
         retry: bool = True,
+        deleted: Sequence[Span] = (),
     ) -> Position:
         """Return the end of the batch.
 
@@ -68,6 +69,7 @@ class BatchEnd:
             target: How far the lanes are to be read in the end.
             newness: Of each namespace.
             retry: Look whether owed messages have come.
+            deleted: What the only relays that carry its topic have deleted.
 
         """
         added = {name for name in target if newness.get(name) is Newness.ADDED}
@@ -76,8 +78,12 @@ class BatchEnd:
             if name in self.survey.reach:
                 begin[name] = max(begin.get(name, 0), self._before_first(name, target[name]))
         owed, given_up = self._still_owed(start) if retry else (list(start.owed), [])
+        # The last relay has confirmed these now.
         self._refuse_loss(beside(start.unconfirmed, beside(start.unconfirmed, given_up)))
-        lasts, passed = self._advance(begin, target)
+        # With failOnDataLoss=false they become owed, so that a later strict run does not fail.
+        self._refuse_loss(deleted)
+        lasts, passed = self._advance(begin | {x.namespace.hex(): x.last for x in deleted}, target)
+        passed = joined([*passed, *deleted])
         selection = self.options.scope, self.options.pattern_texts, self.survey.reach.keys()
         end = replace(start.selecting(*selection), lasts=lasts)
         if self.options.deliver == "tasks":
@@ -101,11 +107,11 @@ class BatchEnd:
         return replace(end, owed=tuple(kept), unconfirmed=unconfirmed, lost=start.lost + lost)
 
     def _refuse_loss(self, lost: Sequence[Span]) -> None:
-        """Fail for a loss that the last relay has now confirmed, as if it had answered at once."""
-        if self.options.pass_erasures:
-            lost = beside(lost, self.survey.called_erased(lost))
+        """Fail for messages that are deleted, unless the options allow that."""
+        if lost and self.options.pass_erasures:
+            lost = beside(lost, self.survey.as_stated().called_erased(lost))
         if lost and self.options.fail_on_data_loss:
-            raise data_loss(lost, (), self.survey.names_of(lost))
+            raise data_loss(lost, (), self.survey.as_stated().names_of(lost))
 
     def _before_first(self, name: str, last: int) -> int:
         return min(self.survey.reach[name].earliest - 1, last)

@@ -34,7 +34,11 @@ class Prover:
     def proofs(
         self, heads: Mapping[str, Sequence[PeerHead]], verifier: Verifier, until_ms: int
     ) -> tuple[dict[str, dict[bytes, Proof]], Faults]:
-        """Return each relay's proofs by lane; a message dated after ``until_ms`` proves nothing."""
+        """Return each relay's proofs by lane.
+
+        Anybody can sign for a namespace that is no lane, so a message there proves nothing if it is
+        dated after ``until_ms``.
+        """
         if retry := time.monotonic() >= self._retry_at:
             self._retry_at = time.monotonic() + _RETRY_S
         new: dict[str, list[PeerHead]] = {}
@@ -66,7 +70,8 @@ def _proven(
 ) -> Iterator[tuple[_Claim, Proof | None]]:
     def valid(head: PeerHead, messages: Sequence[WireMessage]) -> list[WireMessage]:
         found = verifier.valid(client.address, head.parent_id, messages)
-        return [each for each in found if timestamp_of(each) <= until_ms]
+        is_lane = head.parent_id != head.namespace_id
+        return [each for each in found if is_lane or timestamp_of(each) <= until_ms]
 
     def ends(slots: list[tuple[PeerHead, int]], *, last: bool) -> dict[bytes, list[WireMessage]]:
         # The message at the end may have been deleted a moment ago, or erased.

@@ -112,13 +112,19 @@ def as_planned(
     The newer messages of those belong to a later batch. Raises as `view_of`.
     """
     found, survey = _renewals(options, end, survey)
-    replaced = {
-        (relay, name)
-        for name, relays in found.items()
-        for relay, x in relays.items()
-        if not x.beside_older
-    }
-    return _without_heads(survey, replaced), {bytes.fromhex(x): end.dates[x] for x in found}
+
+    def of_plan(relay: str, head: PeerHead) -> PeerHead:
+        name = head.namespace_id.hex()
+        renewal = found.get(name, {}).get(relay)
+        if renewal is None or renewal.beside_older:
+            return head
+        last = end.lasts[name]  # it has deleted all that was planned
+        return replace(head, earliest_seq=0, contiguous_seq=last, latest_seq=last)
+
+    if found:
+        heads = {x: [of_plan(x, head) for head in held] for x, held in survey.heads.items()}
+        survey = survey.with_heads(heads)
+    return survey, {bytes.fromhex(x): end.dates[x] for x in found}
 
 
 def _without_heads(survey: Survey, pairs: set[tuple[str, str]]) -> Survey:

@@ -146,8 +146,8 @@ class Surveyor:
         """The error of each relay that failed in the last survey."""
         self.verifier, self._prover = Verifier(options), Prover(options)
         self._disputed: Disputes = {}
-        self.forgotten_by_any_ms = 0
-        """The latest arrival in a lane that one relay says it has forgotten."""
+        self.horizons: dict[str, HorizonFields] = {}
+        """What each relay has reported in the last survey."""
         self._listings = {relay: Listing(relay, options) for relay in options.relays}
         self.horizon: HorizonFields | None = None
         """The horizon on which the relays that answered the last survey agree."""
@@ -225,8 +225,7 @@ class Surveyor:
             self._last = state if whole else None, survey._replace(tell_horizons=all_report)
         now_ms = agreed_now_ms(reported, len(self.options.relays), own_ms)
         self.horizon = agreed_horizon(horizons, self._disputed, now_ms)
-        unread = (x.unread_ms if self.options.handoff else x.forgotten_ms for x in reported)
-        self.forgotten_by_any_ms = max(unread, default=0)
+        self.horizons = {relay: each for relay, each in horizons.items() if each}
         return self._last[1]
 
     def _learn(self, listing: Listing) -> None:

@@ -44,6 +44,7 @@ from pyspark.sql.types import StructType
 from luxrelay._deprecated import behaves_as
 from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._agreement import deleted_by_carriers
 from luxrelay.archive.source._arrivals import ArrivalFinder, await_payloads
 from luxrelay.archive.source._batch_end import BatchEnd
 from luxrelay.archive.source._bounds import LATEST, first_offsets, last_offsets, require_known
@@ -422,7 +423,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         now_ms, horizon_ms = time.time_ns() // 1_000_000, 0 if survey.down else horizon_ms
         batch = BatchEnd(options, survey, finder, now_ms, horizon_ms, room, waiting)
         with carried():
-            end = batch.position(begin, target, self._newness(start, survey), retry=retry)
+            newness, deleted = self._newness(start, survey), self._deleted(begin, survey)
+            end = batch.position(begin, target, newness, retry=retry, deleted=deleted)
         self._copies, self._parents = finder.copies, survey.parents
         self._rest([*finder.faults, *{*survey.down} - {*listed.down}], began)
         end = dated(begin, end, survey)
@@ -435,6 +437,18 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
         return end, survey
 
+    def _deleted(self, start: Position, survey: Survey) -> list[Span]:
+        """Return the losses in topics that not every relay carries."""
+        if survey.down or survey.listed == 1 or self._first is not None:
+            return []
+        if not survey.doubted and all(len(x.said) == survey.listed for x in survey.reach.values()):
+            return []
+        forgotten = {relay: each.forgotten_ms for relay, each in self._surveyor.horizons.items()}
+        stated = current(start, survey.as_stated())
+        newness = self._newness(start, stated)
+        lasts = {x: last for x, last in start.lasts.items() if newness.get(x) is Newness.KNOWN}
+        return deleted_by_carriers(stated.heads, lasts, start.dates, forgotten)
+
     def _kept_up(self, start: Position, end: Position, survey: Survey) -> Position:
         """Return the end of a batch, updated for the lanes that the relays have forgotten."""
         options, horizon = self._options, self._surveyor.horizon
@@ -445,7 +459,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         known_ms = max(start.complete_ms, self._complete_ms)
         idle = self._idle is not None and self._idle.start is start
         now_ms = max(known_ms, horizon.now_ms if idle else complete_ms(end, survey, horizon))
-        if self._surveyor.forgotten_by_any_ms > known_ms > 0 and (
+        by_any = (forgotten_unread_ms(options, x) for x in self._surveyor.horizons.values())
+        if max(by_any, default=0) > known_ms > 0 and (
             survey.down or forgotten_unread_ms(options, horizon) <= known_ms
         ):
             self._warn_once("forgotten", _FORGOTTEN_BY_SOME)

@@ -200,7 +200,8 @@ class SourceOptions:
             if one.lower() in given and other.lower() in given:
                 raise _wrong(one, given[one.lower()], f"either {one} or {other}")
         for option in _OF_MESSAGES:
-            if given.get("rows") not in _VERIFIED and option.lower() in given:
+            of_ingest = option == "boundNetwork" and given.get("deliver") == "tasks"
+            if given.get("rows") not in _VERIFIED and option.lower() in given and not of_ingest:
                 raise _wrong(option, given[option.lower()], "it with rows=messages or rows=records")
         if given.get("rows") in _VERIFIED and given.get("deliver") == "tasks":
             raise _wrong("deliver", "tasks", "it with rows=raw")

@@ -33,7 +33,8 @@ import pyarrow.compute as pc
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.gaps import GapRow, above, hulls, settle, with_rejected
 from luxrelay.archive.rows.schema import ACCOUNT, ERASED, GAPS, MESSAGES, RETIRED, RUNS, Row
-from luxrelay.archive.source.offsets import Reach, Span, beside
+from luxrelay.archive.source._survey import Survey
+from luxrelay.archive.source.offsets import Span, beside
 from luxrelay.archive.tables.commits import Run, change_rows, read_table
 from luxrelay.archive.tables.delta import all_rows, erased, is_in, open_table, retired, rows_of
 from luxrelay.archive.tables.folder import ArchiveFolder, committed_offsets
@@ -226,18 +227,19 @@ def late_starts(folder: ArchiveFolder, names: Collection[bytes] | None = None) -
     return above(spans, retired(folder, {span.namespace for span in spans}))
 
 
-def note_late_starts(run: Run, gaps: Sequence[GapRow], reach: Mapping[str, Reach]) -> bool:
+def note_late_starts(run: Run, gaps: Sequence[GapRow], survey: Survey) -> bool:
     """Start lanes at their first message if no relay ever had a lower one; return whether any did.
 
     A key that has published elsewhere begins above 1, and sequences that never existed here must
-    not stay a gap. ``reach`` must cover all relays, to distinguish such a lane from one whose start
-    has expired.
+    not stay a gap. All relays must have answered, and if any of them says that the start has
+    expired, it stays one.
     """
+    expired = {x.namespace_id for held in survey.stated.values() for x in held if x.contiguous_seq}
     unseen = [
         gap.span._replace(last=min(gap.last, held.earliest - 1))
         for gap in gaps
-        if gap.first == 1 and (held := reach.get(gap.namespace_id.hex()))
-        if held.held and held.earliest > 1 and not held.gone
+        if gap.first == 1 and (held := survey.reach.get(gap.namespace_id.hex()))
+        if held.held and held.earliest > 1 and gap.namespace_id not in expired
     ]
     if not unseen:
         return False

@@ -315,11 +315,14 @@ def _span(gap: ArchiveGap) -> Span:
 
 
 def _surveyed(position: Position, options: SourceOptions) -> Survey:
-    """Return the relays' heads, of the patterns of the last ingest if it had any."""
+    """Return the relays' heads, of the patterns of the last ingest if it had any.
+
+    They are taken as stated: the archive is not complete while any relay says that it lacks more.
+    """
     patterns = tuple(map(TopicPattern.parse, position.patterns))
     surveyor = Surveyor(replace(options, patterns=patterns))
     surveyor.keep(position.matching(position.patterns))
-    return surveyor.survey()
+    return surveyor.survey().as_stated()
 
 
 def _since_restarts(

@@ -399,7 +399,9 @@ class _Erasure:
             {"scope": x.scope.value, "target": x.target, "until_ms": x.until_ms}
             for x in self._orders
         )
-        change_rows(run, ERASURES, known, [*known, *rows])
+        # The slot that an order names erases nothing, but explains a gap (`_ordered_gaps`).
+        named = ({"scope": x.scope.value, "target": x.slot, "until_ms": 0} for x in self._orders)
+        change_rows(run, ERASURES, known, [*known, *rows, *(x for x in named if x["target"])])
         shared = self._rows(MESSAGES).where(f"({self._messages}) AND NOT {self._inside}")
         slots = shared.select("namespace_id", "seq").toLocalIterator()
         if ranges := merged(PassedRow(bytes(name), seq, seq, now) for name, seq in slots):

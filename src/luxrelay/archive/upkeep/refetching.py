@@ -46,12 +46,13 @@ from luxrelay.archive.tables._account import (
 from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables.batches import BatchWriter
 from luxrelay.archive.tables.commits import Run, change_rows, running
-from luxrelay.archive.tables.delta import erased, erasure_orders
+from luxrelay.archive.tables.delta import erased
 from luxrelay.archive.tables.derived import refresh
 from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position
 from luxrelay.archive.tables.missing_reasons import PassedRow, rejected_spans
 from luxrelay.archive.tables.root import Root
 from luxrelay.archive.upkeep._contested import unarchived
+from luxrelay.archive.upkeep._ordered_gaps import ordered
 from luxrelay.errors import ArchiveError, LuxRelayError, SyncUnreachableError
 
 SEQUENCES_MAX: Final = 100_000
@@ -113,6 +114,7 @@ def refetch(
 
     """
     options = SourceOptions.parse({"relays": ",".join(relays)} | dict(tls or {}))
+    options = replace(options, bound_network=(rules and rules.network) or "")
     with running(session.spark, out, "refetch") as run:
         drain(run)
         recount(run)
@@ -142,9 +144,9 @@ def retry(
     try:
         with step("asking for the gaps"):
             survey = surveyor.survey()
-            if not survey.down and note_late_starts(run, gaps, survey.reach):
+            if not survey.down and note_late_starts(run, gaps, survey):
                 gaps = fillable_gaps(run.folder)
-            if erasure_orders(run.folder) and (gone := survey.erased([x.span for x in gaps])):
+            if gone := ordered(run.folder, survey.erased([x.span for x in gaps]), survey.parents):
                 change_rows(run, PASSED, (), (asdict(PassedRow(*x, run.now_ms)) for x in gone))
                 settle_account(run)
                 gaps = fillable_gaps(run.folder)

@@ -29,6 +29,7 @@ from pyspark.sql.types import LongType, StringType, StructType, TimestampType
 from luxrelay.archive.jvm_errors import recover
 from luxrelay.archive.source.data_source import LuxRelaySource, RelayStreamReader
 from luxrelay.archive.source.task_source import TASKS_DDL, read_tasks
+from luxrelay.bus import MsgHeader, NamespaceId, lane
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
 from luxrelay.sync import WireMessage
 
@@ -269,9 +270,10 @@ def test_bounds_of_filters_are_exact(taken: Filter, seqs: list[int]) -> None:
 
 def test_lanes_are_marked_with_their_parent(memory_relays: Any, forge: Forge) -> None:
     """Rows say whose lane they came from, as the relay has it (J6)."""
-    memory_relays.put("a:1", forge(NS, 1), forge(HOT, 1))
+    own = bytes(lane(NamespaceId(NS), MsgHeader.decode(forge().header).sender_pub_key))
+    memory_relays.put("a:1", forge(NS, 1), forge(own, 1))
     memory_relays.put("b:1", forge(NS, 1))
-    memory_relays.parents[HOT] = NS
+    memory_relays.parents[own] = NS
     reader: Any = _source().reader(StructType())
 
     parents = {
@@ -281,7 +283,7 @@ def test_lanes_are_marked_with_their_parent(memory_relays: Any, forge: Forge) ->
         for row in batch.to_pylist()
     }
 
-    assert parents == {NS: NS, HOT: NS}
+    assert parents == {NS: NS, own: NS}
 
 
 @pytest.mark.parametrize(

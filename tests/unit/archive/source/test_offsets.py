@@ -195,10 +195,12 @@ def test_offsets_come_back_in_order() -> None:
 
 
 def test_what_a_relay_still_expects_has_not_expired() -> None:
-    """Both relays begin at 7; one has gone past 3."""
-    reach = union_reach([[View(A, 7, 0, 9)], [View(A, 7, 3, 9)]])
+    """Both relays begin at 7; one has gone past 3, and the other past 5."""
+    reach = union_reach([[View(A, 7, 5, 9)], [View(A, 7, 3, 9)]])
 
     assert expired_spans([Span(A, 2, 9), Span(B, 1, 1)], reach) == [Span(A, 2, 3)]
+    for other in ([View(A, 7, 0, 9)], []):
+        assert expired_spans([Span(A, 2, 9)], union_reach([[View(A, 7, 3, 9)], other])) == []
 
 
 def test_filters_narrow_a_read() -> None:

@@ -1,0 +1,59 @@
+"""Which gaps the archive's own erasure orders explain.
+
+A relay's word that it has erased a range is unsigned. The range is no gap only if the archive
+holds an order that can cover it. The erased messages are not there to be looked at, so their
+neighbours in the archive stand in for their sender and their time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import Final
+
+import pyarrow.compute as pc
+
+from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, Row
+from luxrelay.archive.source.offsets import Span, joined
+from luxrelay.archive.tables.delta import erasure_orders, is_in, table_batches
+from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.bus import NamespaceId
+from luxrelay.bus._erasure import Erasures, OrderScope
+from luxrelay.bus.header import message_id
+
+_SLOTS_MAX: Final = 100_000
+"""Sequences that one run compares with the orders for single messages."""
+
+
+def ordered(folder: ArchiveFolder, spans: Sequence[Span], parents: Mapping[str, str]) -> list[Span]:
+    """Return what of some spans an order of the archive covers; ``parents`` is by lane, in hex."""
+    erasures = Erasures(erasure_orders(folder) if spans else ())
+    if not erasures.count:
+        return []
+    orders, neighbours = erasures.until_ms, _neighbours(folder, spans)
+    found, others = list[Span](), list[Span]()
+    for span in spans:
+        name = span.namespace
+        parent = bytes.fromhex(parents.get(name.hex(), name.hex()))
+        before, after = (neighbours.get((name, seq)) for seq in (span.first - 1, span.last + 1))
+        until_ms = erasures.unknown_until_ms(name, parent)
+        if parent != name and (row := before or after):
+            targets = {"lane": name, "topic": parent, "sender": row["sender_address"]}
+            until_ms = max(orders[OrderScope(x)].get(y, -1) for x, y in targets.items())
+        covered = until_ms >= (before["timestamp"] if before else 0)
+        (found if covered else others).append(span)
+    slots = ((x, seq) for x, first, last in others for seq in range(first, last + 1))
+    for name, seq in islice(slots, _SLOTS_MAX if orders[OrderScope.MESSAGE] else 0):
+        if erasures.names_slot(message_id(NamespaceId(name), seq)):
+            found.append(Span(name, seq, seq))
+    return joined(found)
+
+
+def _neighbours(folder: ArchiveFolder, spans: Sequence[Span]) -> dict[tuple[bytes, int], Row]:
+    """Return the archived messages just before and after some spans."""
+    seqs = {seq for span in spans for seq in (span.first - 1, min(span.last + 1, MAX_I64))}
+    condition = is_in(MESSAGES, "namespace_id", {span.namespace for span in spans})
+    condition &= pc.field("seq").isin(seqs)
+    columns = "namespace_id", "seq", "timestamp", "sender_address"
+    batches = table_batches(folder, MESSAGES, columns, condition)
+    return {(x["namespace_id"], x["seq"]): x for batch in batches for x in batch.to_pylist()}
