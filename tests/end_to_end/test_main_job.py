@@ -3,12 +3,14 @@
 import json
 import subprocess
 import sys
+from hashlib import md5
 
 import pytest
 from forked import run_command
 from ports import held_port
 
 from luxrelay import Publisher, Subscriber, connect
+from luxrelay.bus.constants import MAX_BLOB_BYTES
 
 TOPIC = "/chat/1/room"
 DEADLINE_S = 120
@@ -77,11 +79,15 @@ def test_a_subscriber_misses_nothing_through_an_outage_of_its_relay(new_node, tm
 
 @pytest.mark.spark
 def test_spark_archives_each_message_of_two_relays_once(new_node, tmp_path):
-    """Both copies become one row, which SQL reads back."""
+    """Both copies become one row, which SQL reads back; two lanes exceed a page each."""
     mesh, archive = Mesh(new_node, 2), tmp_path / "archive"
     texts = numbered("alice", 1, 20)
     mesh.publish(0, tmp_path / "alice.pem", texts)
     assert mesh.read(1, tmp_path / "position", 20) == texts
+    files = ["", *(letter * MAX_BLOB_BYTES for letter in "wxyz"), "end"]
+    for name in ("bob", "carol"):
+        mesh.publish(1, tmp_path / f"{name}.pem", files)
+    assert sorted(mesh.read(0, tmp_path / "other", 32)) == sorted(texts + 2 * files)
 
     def command(*words):
         done = subprocess.run(
@@ -95,7 +101,11 @@ def test_spark_archives_each_message_of_two_relays_once(new_node, tmp_path):
         return done.stdout
 
     command("ingest", *(f"--relay={each.sync}" for each in mesh.addresses))
-    sql = "SELECT seq, CAST(blob AS VARCHAR) AS text, copies FROM messages ORDER BY seq"
+    sql = "SELECT seq, md5(coalesce(CAST(blob AS VARCHAR), '')) AS text, copies FROM messages"
     rows = json.loads(command("query", "--sql", sql))
 
-    assert rows == [{"seq": seq, "text": text, "copies": 2} for seq, text in enumerate(texts, 1)]
+    assert sorted((row["seq"], row["text"], row["copies"]) for row in rows) == sorted(
+        (seq, md5(text.encode(), usedforsecurity=False).hexdigest(), 2)
+        for lane in (texts, files, files)
+        for seq, text in enumerate(lane, 1)
+    )

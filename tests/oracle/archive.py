@@ -32,6 +32,9 @@ from luxrelay.testing import breakages
 
 BEGIN_MS = 1_785_974_400_000  # 2026-08-06
 STEP_MS = 230_000  # by 1,000 messages: a million take 2.7 days
+SIZES = {31: 70_000, 34: 600_000} | dict.fromkeys(range(40, 52, 3), c.MAX_BLOB_BYTES)
+"""The large payloads, by position among 400: those of one relay exceed a page."""
+LARGE_WITHIN = 800
 UNSERVED = {Code.ZERO_NAMESPACE, Code.ZERO_SEQUENCE}
 """Such a header names nothing that could be asked for."""
 
@@ -274,6 +277,8 @@ class Corpus:
 
     def _valid(self, name: NamespaceId, seq: int, key: SigningKey) -> tuple[Row, MsgHeader]:
         blob = b"%d %b" % (self._rng.getrandbits(32), self._texts[self._made % len(self._texts)])
+        if self._made < LARGE_WITHIN:
+            blob = blob.ljust(SIZES.get(self._made % 400, 0), b".")
         stamp = BEGIN_MS + STEP_MS * self._made // 1_000
         header = key.sign_header(
             MsgHeader(

@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from mixed_traffic import busy_senders, signed
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from sink_relay import SinkRelay
 
 from luxrelay.archive import ArchiveSession
 from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.bus.policy import default_policy
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.sync import PublishItem, RelaySyncClient
@@ -59,8 +61,8 @@ NewRelay = Callable[[str], Relay]
 def said(*seqs: int, topic: str = ROOM) -> list[PublishItem]:
     """Return messages of one sender's lane."""
     parent, now_ms = topic_namespace(topic), time.time_ns() // 1_000_000
-    signed = [LaneSigner(KEY, parent, next_seq=seq).sign(b"word %d" % seq, now_ms) for seq in seqs]
-    return [PublishItem(header=each.header, blob=each.blob, parent_id=parent) for each in signed]
+    words = [LaneSigner(KEY, parent, next_seq=seq).sign(b"word %d" % seq, now_ms) for seq in seqs]
+    return [PublishItem(header=each.header, blob=each.blob, parent_id=parent) for each in words]
 
 
 @pytest.fixture
@@ -258,3 +260,44 @@ def test_rows_that_the_sink_packs_come_back_as_records(
         (ROOM, number, {"odd": str(number % 2)}) for number in range(3000)
     ]
     assert sum(row["index"] == 0 for row in found) == len(relay.payloads(ROOM)) < 3000
+
+
+def test_no_token_is_in_a_plan_a_log_a_checkpoint_or_the_archive(
+    *, spark, own, new_node, tmp_path, monkeypatch, capsys
+):
+    """A batch, a stream and `archive ingest` read packs and large payloads with a limited token."""
+    node, now_ms, parent = new_node("partner"), time.time_ns() // 1_000_000, topic_namespace(ROOM)
+    node.sections["gateway"] = {"listen": "127.0.0.1:0", "grpc_listen": "127.0.0.1:0"}
+    node.sections["sync"]["known_hosts"] = ["127.0.0.1"]
+    runtime = node.start()
+    lanes = signed(parent, busy_senders(), now_ms, default_policy(parent).policy_hash)
+    sent = [each for lane in lanes for each in lane]
+    with RelaySyncClient(runtime.sync) as relay:
+        items = (
+            PublishItem(header=x.header.encode(), blob=x.blob, parent_id=parent) for x, _ in sent
+        )
+        assert all(receipt.stored for receipt in relay.publish(items))
+    file, out = tmp_path / "token", tmp_path / "out"
+    limit = ["--scope", "read", "--read-topic-prefix", "/chat/", "--out", str(file)]
+    assert main(["node", "token", "new", "carrier", "--config", str(node.config), *limit]) == 0
+    files = json.dumps({runtime.grpc: str(file)})
+    options = {"relays": runtime.grpc, "topicPattern": "/chat/**", "tokenFile": files}
+    monkeypatch.setattr("luxrelay.cli.archive_ingest.open_session", lambda _: nullcontext(spark))
+    access = ["--relay", runtime.grpc, "--token-file", f"{runtime.grpc}={file}"]
+
+    records = own.read.format("luxrelay").options(**options, rows="records").load()
+    assert records.count() == sum(len(each.records) for each in sent)
+    assert len(streamed(own, out / "checkpoint", **options, rows="messages")) == len(sent)
+    capsys.readouterr()
+    assert main(["archive", "ingest", *access, "--out", str(out / "archive"), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["messages"] == len(sent)
+
+    records.explain(extended=True)
+    executions = own._jsparkSession.sharedState().statusStore().executionsList()
+    plans = [executions.apply(n).physicalPlanDescription() for n in range(executions.size())]
+    shown = [capsys.readouterr().out, *plans, str(own.conf.getAll)]
+    stored = [spark._work / "spark.log", *(path for path in out.rglob("*") if path.is_file())]
+    token = file.read_text().strip()
+    assert any("luxrelay" in plan for plan in plans)
+    assert not any(token in text for text in shown)
+    assert not any(token.encode() in path.read_bytes() for path in stored)

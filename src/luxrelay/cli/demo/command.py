@@ -10,7 +10,7 @@ import shutil
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import islice
 from pathlib import Path
@@ -20,10 +20,11 @@ from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_nu
 from luxrelay.cli.demo.archiving import ArchivingAct, archive, missing_extra, require_java
 from luxrelay.cli.demo.outcome import CorruptOutcome, DemoOutcome
 from luxrelay.cli.demo.plan import Plan
+from luxrelay.cli.demo.traffic import DemoMessage, generate
 from luxrelay.cli.output import ProgressDisplay, print_json, printable, table
 from luxrelay.errors import DemoError, InputError
 from luxrelay.node.config import NAMESPACES_MAX
-from luxrelay.sim import ChatMessage, generate_chat, read_chat
+from luxrelay.sim import read_chat
 
 MESSAGES: Final = 2000
 MESSAGES_MIN: Final = 3
@@ -193,10 +194,10 @@ def _ended_like_an_interrupt() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _messages(arguments: argparse.Namespace) -> list[ChatMessage]:
+def _messages(arguments: argparse.Namespace) -> Sequence[DemoMessage]:
     count = arguments.messages or MESSAGES
     if arguments.input is None:
-        return list(generate_chat(count, random.Random(arguments.seed)))  # noqa: S311  a workload
+        return generate(count, random.Random(arguments.seed))  # noqa: S311  a workload
     messages = list(islice(read_chat(arguments.input), count))
     if len(messages) < (arguments.messages or MESSAGES_MIN):
         few = len(messages) < MESSAGES_MIN

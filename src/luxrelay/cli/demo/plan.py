@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from luxrelay.sim import ChatMessage
+from luxrelay.cli.demo.traffic import DemoMessage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     """What is to be done."""
 
-    messages: Sequence[ChatMessage]
-    """The chat messages, in order."""
+    messages: Sequence[DemoMessage]
+    """The messages, in order."""
     relays: int
     """How many relays, from 2 when one is to be stopped."""
     corrupt: int

@@ -20,8 +20,8 @@ from luxrelay.bus import (
     unpack_stamp,
 )
 from luxrelay.bus.policy import default_policy
+from luxrelay.cli.demo.traffic import DemoMessage
 from luxrelay.errors import DemoError
-from luxrelay.sim import ChatMessage
 from luxrelay.sync import PublishItem, PublishReceipt, RelaySyncClient
 
 BATCH: Final = 32
@@ -56,7 +56,7 @@ class ChatSigner:
     lanes: dict[tuple[str, str], _ChatLane] = field(default_factory=dict)
     """By channel and sender."""
 
-    def sign(self, message: ChatMessage, now_ms: int) -> tuple[MsgHeader, PublishItem]:
+    def sign(self, message: DemoMessage, now_ms: int) -> tuple[MsgHeader, PublishItem]:
         """Return the next header of the sender's lane, and what a relay is handed."""
         place = self.lanes.get((message.channel, message.sender))
         if place is None:
@@ -75,7 +75,7 @@ class ChatSigner:
         )
         return header, PublishItem(header=header.encode(), blob=blob, parent_id=place.parent)
 
-    def _new_lane(self, message: ChatMessage) -> _ChatLane:
+    def _new_lane(self, message: DemoMessage) -> _ChatLane:
         name = f"luxrelay demo {self.seed} {message.sender}".encode()
         key = SigningKey.from_seed(SignatureScheme.ED25519, hashlib.sha3_256(name).digest())
         parent = topic_namespace(content_topic(message.channel))
@@ -114,7 +114,7 @@ class DemoPublisher:
         self._seconds = seconds
         self.published: list[Published] = []
 
-    def publish(self, messages: Sequence[ChatMessage], on_batch: Callable[[], None]) -> None:
+    def publish(self, messages: Sequence[DemoMessage], on_batch: Callable[[], None]) -> None:
         """Publish all; ``on_batch`` is called after each batch.
 
         Raises:
