@@ -147,3 +147,16 @@ def test_a_batch_read_waits_for_a_payload_that_is_on_its_way(relays):
     )
 
     assert rows(reader, reader.partitions()) == [(b"hello", False)]
+
+
+def test_a_payload_is_fetched_from_one_relay_and_a_rival_from_the_relay_that_has_it(relays):
+    payload = bytes(100_000)
+    for relay, rival in zip(relays, rivals(LANE, 11), strict=True):
+        for seq in range(1, 11):
+            relay.put(LANE, seq, payload)
+        relay.put(LANE, 11, rival)
+
+    found = [each for each, _ in Stream(*relays).batch()]
+
+    assert found == sorted([*[payload] * 10, b"this", b"that"])
+    assert sum(relay.server.stats().bytes_sent for relay in relays) < 11 * len(payload)

@@ -152,9 +152,10 @@ class MemoryClient:
                 yield self.get_head(namespace)
 
     def iter_lanes(
-        self, lanes: Sequence[LaneRange], *, max_bytes: int, held: bool
+        self, lanes: Sequence[LaneRange], *, max_bytes: int, held: bool, flow: object = None
     ) -> Iterator[LanePage]:
-        """Yield pages of several ranges."""
+        """Yield pages of several ranges; like an old relay, with blobs whatever the flow asks."""
+        del flow
         for lane in lanes:
             for page in self.iter_pages(
                 lane.namespace_id, lane.from_seq, lane.to_seq, max_bytes=max_bytes, held=held

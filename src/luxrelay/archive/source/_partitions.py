@@ -34,7 +34,7 @@ from luxrelay.archive.source.offsets import (
 )
 from luxrelay.archive.source.options import PARTITIONS_MAX, SourceOptions
 from luxrelay.archive.source.relays import Copies
-from luxrelay.archive.source.task_source import Planned, deliver
+from luxrelay.archive.source.task_source import Planned, deliver, read_ahead
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.sync.rpc.config import MESSAGE_BYTES_MAX
 
@@ -223,7 +223,7 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
         raw = RelayTask(task.options, replace(task.partition, spans=part)).rows()
         with carried():
-            yield from messages(task.options, raw, reread)
+            yield from messages(task.options, read_ahead(raw), reread)
 
 
 def _shaped(rows: pa.RecordBatch, columns: pa.Schema, partition: RelayPartition) -> pa.RecordBatch:

@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from itertools import compress
 from types import TracebackType
@@ -31,6 +32,7 @@ import pyarrow as pa
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._agreement import erased_by_any, gone_upto
 from luxrelay.archive.source._losses import data_loss, held_back
+from luxrelay.archive.source._other_copies import Ranges, lanes_of, list_headers
 from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._raw_rows import BATCH_BYTES, RawRows
 from luxrelay.archive.source._verifier import is_of_lane, warn_of_bad_copy
@@ -45,6 +47,7 @@ from luxrelay.archive.source.relays import (
     CHUNK_ALONE,
     CONTENTS_MAX,
     PAGE_BYTES,
+    SURVEY_THREADS,
     Copies,
     Served,
     connect,
@@ -54,14 +57,13 @@ from luxrelay.archive.source.relays import (
     timestamp_of,
 )
 from luxrelay.bus import constants as c
-from luxrelay.bus.header import NamespaceId
 from luxrelay.errors import (
     LuxRelayError,
     SyncRemoteError,
     SyncUnreachableError,
 )
 from luxrelay.sync.heads import PeerHead, SeqRange, holes_between
-from luxrelay.sync.messages import SLOT, LaneRange, SyncPage, SyncStatus, WireMessage
+from luxrelay.sync.messages import SLOT, SyncPage, SyncStatus, WireMessage
 
 CHUNK_SEQUENCES: Final = 500
 """Sequences asked of each relay in turn, so that the copies of a message stand close together."""
@@ -129,7 +131,8 @@ def read_spans(
     rows = RawRows(parents or {})
     lanes = _Lanes(parents or {}, lenient, windows or {}, topics or {}, copies or {})
     with _Readers(options, down, distrusted, lanes, exact=exact) as readers:
-        for group in _groups(spans, CHUNK_ALONE if len(options.relays) == 1 else CHUNK_SEQUENCES):
+        has_copies = len(options.relays) > 1 and options.rows == "raw"
+        for group in _groups(spans, CHUNK_SEQUENCES if has_copies else CHUNK_ALONE):
             for relay, namespace, part in readers.read(group):
                 yield from rows.add(relay, namespace, part)
         if options.fault_rows:
@@ -259,6 +262,7 @@ class _Readers:
         # The relays that are skipped now, and why; None for one that has not been asked.
         self._down: dict[str, LuxRelayError | None] = dict.fromkeys(down)
         self._recalled, self._asked_at = False, 0.0
+        self._threads = ThreadPoolExecutor(SURVEY_THREADS, "luxrelay-headers")
         self._clients = {x: connect(x, options) for x in self._trusted if x not in down}
 
     def __enter__(self) -> Self:
@@ -272,6 +276,7 @@ class _Readers:
     ) -> None:
         for client in self._clients.values():
             client.close()
+        self._threads.shutdown(cancel_futures=True)
 
     def read(self, group: Sequence[Span]) -> Iterator[tuple[str, bytes, Served]]:
         """Yield the messages of a group; after an outage, those that were not yielded before.
@@ -400,21 +405,45 @@ class _Readers:
     def _fetch(self, answers: Mapping[bytes, _ChunkResult]) -> Iterator[tuple[str, bytes, Served]]:
         """Yield what is not served yet: of every relay, or of one and others for what it lacks."""
         wanted = {namespace: answer.lacking() for namespace, answer in answers.items()}
-        relays = list(self._clients)
-        if self._options.read_mode == "any":
-            turn = next(iter(wanted))[0] % max(1, len(relays))  # spreads groups over relays
+        relays, options = list(self._clients), self._options
+        if options.read_mode == "any" or options.rows != "raw":  # spread groups over the relays
+            name, first, _ = next(iter(answers.values())).chunk
+            turn = (name[0] + first // CHUNK_ALONE) % max(1, len(relays))
             relays = relays[turn:] + relays[:turn]
+        if options.read_mode == "all" and options.rows != "raw" and len(relays) > 1:
+            yield from self._fetch_once(answers, wanted, relays)
+            return
         for relay in relays:
             for namespace, page in self._pages(relay, wanted):
                 served = answers[namespace].note(relay, page, wanted[namespace])
-                if self._options.read_mode == "any":  # the next relay may have the payloads
+                if options.read_mode == "any":  # the next relay may have the payloads
                     served = _only(served, list(map(is_whole, served[0])))
                 yield relay, namespace, served
-            if self._options.read_mode == "any":
+            if options.read_mode == "any":
                 holes = {namespace: answer.lacking() for namespace, answer in answers.items()}
                 wanted = {namespace: parts for namespace, parts in holes.items() if parts}
                 if not wanted:
                     return
+
+    def _fetch_once(
+        self, answers: Mapping[bytes, _ChunkResult], wanted: Ranges, relays: Sequence[str]
+    ) -> Iterator[tuple[str, bytes, Served]]:
+        """Yield the first relay's messages, and of the others those that have further headers."""
+        whole: set[bytes] = set()
+        listings = {
+            x: self._threads.submit(list_headers, self._clients[x], wanted) for x in relays[1:]
+        }
+        for relay in relays:
+            try:
+                listed = listings[relay].result() if relay in listings else None
+            except SyncUnreachableError as error:
+                self._lose(relay, error)
+                continue
+            for namespace, status in listed.statuses.items() if listed else ():
+                answers[namespace].note(relay, SyncPage(messages=[], status=status), ())
+            for namespace, page in self._pages(relay, listed.beside(whole) if listed else wanted):
+                whole.update([each.header for each in page.messages if is_whole(each)])
+                yield relay, namespace, answers[namespace].note(relay, page, wanted[namespace])
 
     def _pages(
         self, relay: str, wanted: Mapping[bytes, Sequence[SeqRange]]
@@ -456,15 +485,7 @@ class _Readers:
         """Yield the pages that a relay answers with; each brings a message, or is the last."""
         client = self._clients[relay]
         if len(wanted) > 1:
-            lanes = [
-                LaneRange(
-                    namespace_id=NamespaceId(namespace),
-                    from_seq=parts[0].first - 1,
-                    to_seq=parts[-1].last,
-                )
-                for namespace, parts in wanted.items()
-            ]
-            for page in client.iter_lanes(lanes, max_bytes=PAGE_BYTES, held=True):
+            for page in client.iter_lanes(lanes_of(wanted), max_bytes=PAGE_BYTES, held=True):
                 yield page.namespace_id, page
             return
         for namespace, parts in wanted.items():

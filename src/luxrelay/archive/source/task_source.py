@@ -77,18 +77,16 @@ def delivers_tasks(frame: DataFrame) -> bool:
 def read_tasks(
     batches: Iterable[pa.RecordBatch], on_plan: Callable[[Planned], object] = lambda _: None
 ) -> Iterator[pa.RecordBatch]:
-    """Run the pickled tasks and yield their rows; ``on_plan`` gets each plan. On executors.
-
-    One batch is read ahead: a relay works on the next while this process checks the last.
-    """
+    """Run the pickled tasks and yield their rows; ``on_plan`` gets each plan. On executors."""
     for batch in batches:
         for pickled in batch.column(TASK).to_pylist():
             task: ReadTask = pickle.loads(pickled)  # noqa: S301  # Spark's own, see above
             on_plan(task.planned)
-            yield from _ahead(task.rows())
+            yield from read_ahead(task.rows())
 
 
-def _ahead(rows: Generator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def read_ahead(rows: Generator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Yield batches; a relay works on the next while this process checks the last."""
     with closing(rows), ThreadPoolExecutor(1, "luxrelay-reading") as thread:
         coming = thread.submit(next, rows, None)
         while (batch := coming.result()) is not None:

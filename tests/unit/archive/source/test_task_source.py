@@ -83,7 +83,7 @@ def test_what_is_left_is_closed() -> None:
         finally:
             closed.append(True)
 
-    coming = reading._ahead(rows())
+    coming = reading.read_ahead(rows())
     assert _numbers(iter([next(coming)])) == [1]
     coming.close()  # type: ignore[attr-defined]  # it is a generator
     assert closed == [True]
