@@ -34,9 +34,9 @@ from shapes import SHAPES, measure_round
 from systems import SMALL, Call, Figure, Ours, our_servers, parse_options, timed
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "5c3ce7e3")
-LONE_CPU_MAX = 0.7
-"""The relay's CPU time for a lone publish, as a part of the release's."""
+RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "72fc6e31")
+LONE_CPU_MAX = 1.05
+"""The relay's CPU time for a lone publish, over the release's; rounds vary by about 3 %."""
 TURNS = 12
 TURN_MESSAGES = 100
 
@@ -50,10 +50,10 @@ class Compared(NamedTuple):
 
 
 COMPARED = {
-    "publish": Compared("servers_us", "µs of the relay's CPU", 0.55),
-    "publish-replicated": Compared("servers_us", "µs of all relays' CPU", 0.7),
-    "most": Compared("rate", "messages/s", 1.5),
-    "most-replicated": Compared("rate", "messages/s", 1.5),
+    "publish": Compared("servers_us", "µs of the relay's CPU", 1),
+    "publish-replicated": Compared("servers_us", "µs of all relays' CPU", 1),
+    "most": Compared("rate", "messages/s", 1),
+    "most-replicated": Compared("rate", "messages/s", 1),
 }
 
 

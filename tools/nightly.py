@@ -93,7 +93,7 @@ PARTS: dict[str, Part] = {
     ),
     "history-links-release": Part(
         "the same beside a relay of the last release",
-        "history SEEDS=1-5 'ARGS=--workloads messages,fleet --release 5c3ce7e3 "
+        "history SEEDS=1-5 'ARGS=--workloads messages,fleet --release 72fc6e31 "
         "--faults link,flap,kill,restart'",
         "SEEDS=1",
     ),
@@ -104,7 +104,7 @@ PARTS: dict[str, Part] = {
     ),
     "history-progress-release": Part(
         "the same beside a relay of the last release, with a full disk and refills",
-        "history SEEDS=1-3 'ARGS=--release 5c3ce7e3 --faults full-disk,slow-refill,wipe'",
+        "history SEEDS=1-3 'ARGS=--release 72fc6e31 --faults full-disk,slow-refill,wipe'",
         "SEEDS=1",
     ),
     "history-progress-fails": Part(
@@ -115,7 +115,7 @@ PARTS: dict[str, Part] = {
     ),
     "history-release": Part(
         "nothing is lost beside a relay of the last release",
-        "history SEEDS=1-5 'ARGS=--workloads messages --release 5c3ce7e3'",
+        "history SEEDS=1-5 'ARGS=--workloads messages --release 72fc6e31'",
         "SEEDS=1",
     ),
     "history-release-0.1": Part(

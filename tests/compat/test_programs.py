@@ -47,7 +47,8 @@ RELEASES = {
 }
 UNCHANGED = ("fleet.py", "spark_fleet.py", "spark_window_counts.py")
 SERVERS = ("backend.py", "login_chat.py", "web_chat.py")
-RUN_APART = {"file_provider.py", "publisher.py", "service.py", "worker.py", *SERVERS, *UNCHANGED}
+CLIENTS = ("publisher.py", "service.py", "ship_log.py", "worker.py")
+RUN_APART = {"file_provider.py", *CLIENTS, *SERVERS, *UNCHANGED}
 """Modules, servers and jobs, which need more than a relay."""
 EXAMPLES = {
     (name, content): release
@@ -56,6 +57,7 @@ EXAMPLES = {
     if name.endswith((".py", ".mjs", ".go", ".sh")) and Path(name).name not in RUN_APART
 }
 EXPECTED = {
+    "catch_a_liar.py": "withheld message 3",
     "chat.py": " has arrived",
     "custom_policy.py": "policy hash",
     "drive_the_router.py": "bob received a message",
@@ -208,12 +210,26 @@ def fetch(url, body=None, headers=None):
 
 
 @pytest.mark.usefixtures("_dev")
-def test_the_publisher_the_worker_and_the_service():
-    with started("5c3ce7e3", "worker.py") as worker:
+@pytest.mark.parametrize("release", ["5c3ce7e3", "72fc6e31"])
+def test_the_publisher_the_worker_and_the_service(release):
+    with started(release, "worker.py") as worker:
         assert run(sys.executable, "publisher.py", "pears") == "stored pears\n"
         assert worker.readline() == "shipping pears\n"
-    with started("5c3ce7e3", "service.py"), Client() as client:
+    with started(release, "service.py"), Client() as client:
         assert client.request("/shop/1/prices", "pears", timeout_s=60).text == "1.50"
+
+
+@pytest.mark.usefixtures("_dev")
+def test_the_log_shipper():
+    """Its second run publishes only the new line."""
+    Path("ship_log.py").write_bytes(RELEASES["72fc6e31"]["examples/ship_log.py"])
+    for text in ("one\ntwo\n", "one\ntwo\nthree\n"):
+        Path("app.log").write_text(text)
+        run(sys.executable, "ship_log.py", "app.log")
+
+    with Client() as client:
+        lines = [each.text for pack in client.history("/logs/1/app") for each in pack.records]
+    assert lines == ["one", "two", "three"]
 
 
 @pytest.mark.usefixtures("_dev")
@@ -291,7 +307,7 @@ def test_readme_of_482efbd():
 
 
 @pytest.mark.usefixtures("_dev")
-@pytest.mark.parametrize("release", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3"])
+@pytest.mark.parametrize("release", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31"])
 def test_readme_with_dev(release):
     """The program finds the relay of ``luxrelay dev``, and the sample proof still holds."""
     printed = run(sys.executable, "-c", readme_block(release, "python"))

@@ -16,7 +16,7 @@ from .container import ROOT, output_of
 from .engine import wait_for
 from .manual import GROUP, RELAYS, TOPIC, Shell, commands_under, quoted
 
-RELEASE = "5c3ce7e3"
+RELEASE = "72fc6e31"
 CERTIFICATE = "python -c \"import ssl; print(ssl.get_server_certificate(('{}', 9643)), end='')\""
 
 
@@ -29,9 +29,8 @@ class Platform:
     apply: str
     replace_volume: tuple[str, ...]
 
-    def start(self, shell: Shell, edit: str = ":") -> None:
-        init, rest = commands_under(self.heading).split("\n", 1)
-        shell.type(f"{init}\n{edit}\n{rest}")
+    def start(self, shell: Shell) -> None:
+        shell.type(commands_under(self.heading))
 
 
 COMPOSE = Platform(
@@ -77,10 +76,9 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     shell.sandbox.set_environment(
         platform.image, Path(sys.prefix), {"PYTHONPATH": f"{tmp_path}/src"}
     )
-    # The files of a cluster that the release has made lack this setting, and it would refuse it.
-    platform.start(shell, edit="sed -i '/^erase_keys = /d' relay-*/relay.toml")
+    platform.start(shell)
     before, log = shell.sandbox.call("addresses"), tmp_path / "jobs.log"
-    assert versions(shell) == {"0.3.0"}
+    assert versions(shell) == {"0.4.0"}
     log.touch()
     program = "python", "-P", str(Path(__file__).with_name("traffic.py"))
     submitter, *workers = (
@@ -109,7 +107,7 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     )
     assert [each.returncode for each in (submitter, *workers)] == [0, 0, 0]
     assert not [job for job, times in finished.items() if max(started[job]) > min(times)]
-    assert "0.3.0" not in versions(shell)
+    assert "0.4.0" not in versions(shell)
     assert set(before.values()).isdisjoint(shell.sandbox.call("addresses").values())
     for name in RELAYS if platform is KUBERNETES else ():
         assert "preStop passed" in (shell.sandbox.state / f"{name}.log").read_text()

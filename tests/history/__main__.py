@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from random import Random
 
-from tests.interop.test_old_node import source_of
+from tests.interop.test_old_node import WITHOUT_ERASURE, source_of
 
 from . import alarms, progress, workloads
 from .events import Finding
@@ -92,6 +92,7 @@ def prepare(seed: int, folder: Path, options: argparse.Namespace) -> Run:
     run.turnover = options.turnover
     if options.release:
         cluster.relays[2].source = source_of(options.release)
+    if options.release in WITHOUT_ERASURE:
         cluster.relays[2].set("node", network_id=None, erase_keys=None)
     for relay in cluster.relays:
         relay.prelude = "".join(PRELUDES.get(each, "") for each in options.without)

@@ -68,7 +68,7 @@ class LosingProxy:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3"])
+@pytest.mark.parametrize("release", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31"])
 def test_an_old_publisher_that_lost_its_answer_does_not_sign_again(tmp_path, eventually, release):
     """The cluster also has a relay of 0.3.0, which is named because it cannot confirm."""
     with closing(Cluster(tmp_path / "cluster", [TOPIC])) as cluster:
@@ -151,7 +151,7 @@ class RepeatingHandler(BaseHTTPRequestHandler):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["f31dd203", "5c3ce7e3", None])
+@pytest.mark.parametrize("release", ["f31dd203", "5c3ce7e3", "72fc6e31", None])
 def test_no_publisher_signs_again_when_a_proxy_repeats_its_request(tmp_path, eventually, release):
     """The message is erased between the two, and the second goes to the same relay or another."""
     variables = os.environ | ({"PYTHONPATH": str(source_of(release))} if release else {})

@@ -37,7 +37,10 @@ def test_keys_are_the_same(stored, cli):
 def test_a_store_is_whole_and_takes_more(stored, cli, folder):
     """After an orderly stop, and after SIGKILL."""
     assert len(stored.messages) == 14
-    assert exported(cli, folder) == stored.messages
+    held = stored.messages
+    if folder == "killed":  # before it had saved the topic's name, which is in its configuration
+        held = [{k: v for k, v in line.items() if k != "topic"} for line in held]
+    assert exported(cli, folder) == held
 
     signer = LaneSigner(read_key_file(Path("keys/ed25519.pem")), topic_namespace(TOPIC))
     signer.next_seq, now_ms = 11, time.time_ns() // 1_000_000
@@ -50,7 +53,7 @@ def test_a_store_is_whole_and_takes_more(stored, cli, folder):
     Path("new.jsonl").write_text(json.dumps(new))
     cli("store", "import", folder, "new.jsonl", "--ttl-hours", 24)
 
-    (added,) = (line for line in exported(cli, folder) if line not in stored.messages)
+    (added,) = (line for line in exported(cli, folder) if line not in held)
     assert added.items() >= new.items()
     assert len(exported(cli, folder)) == 15
 
@@ -80,7 +83,9 @@ def test_segments_are_read_beside_new_ones(stored, cli, kind):
         ] == [(each["header"], each["blob"], each["receivedAt"]) for each in stored.messages]
 
 
-@pytest.mark.parametrize("stored", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3"], indirect=True)
+@pytest.mark.parametrize(
+    "stored", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31"], indirect=True
+)
 def test_a_proof_holds(stored, cli):
     """And today's proof of the same message is the same file."""
     verified = json.loads(cli("verify", "proof.json", "--json"))

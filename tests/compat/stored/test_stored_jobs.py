@@ -7,7 +7,10 @@ import pytest
 from luxrelay.client import Client
 from luxrelay.errors import ClientRefusedError, PublishError
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("stored", ["5c3ce7e3"], indirect=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("stored", ["5c3ce7e3", "72fc6e31"], indirect=True),
+]
 JOBS, ROOM = "/jobs/1/work", "/chat/1/room"
 
 

@@ -121,7 +121,9 @@ def test_subscribe_goes_on_from_its_place(stored, relay, cli):
     assert json.loads(Path("place.json").read_text())["version"] == 1
 
 
-@pytest.mark.parametrize("stored", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3"], indirect=True)
+@pytest.mark.parametrize(
+    "stored", ["ba98f2a9", "e2253339", "f31dd203", "5c3ce7e3", "72fc6e31"], indirect=True
+)
 def test_subscriber_and_publisher_go_on(stored, relay):
     """The relay lacks the publisher's sequence 4, which must not be signed a second time."""
     connection, read = connect(relay.gateway), list(stored.expected["read"]["position.json"])

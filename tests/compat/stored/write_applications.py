@@ -34,15 +34,14 @@ with Subscriber("{JOBS}", relay=connect(sys.argv[1]), position="killed.position"
 """
 KILLED_PUBLISHER = f"""
 import os, signal, sys, time
+from base64 import b64encode
 from pathlib import Path
 from luxrelay import Publisher, connect
 with Publisher("{ROOM}", "pending.pem", relay=connect(sys.argv[1]), state="pending.json") as sender:
     sender.publish("stored")
-    time.sleep(1)
-    before = Path("pending.json").read_bytes()
-    os.kill(int(sys.argv[2]), signal.SIGKILL)
+    os.kill(int(sys.argv[2]), signal.SIGSTOP)
     sender.send("pending")
-    while Path("pending.json").read_bytes() == before:
+    while b64encode(b"pending") not in Path("pending.json").read_bytes():
         time.sleep(0.05)
     os._exit(0)
 """

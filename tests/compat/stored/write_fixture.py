@@ -29,6 +29,7 @@ from release_processes import command, relay
 from write_applications import write_applications
 from write_fleet import write_fleet
 from write_jobs import write_jobs
+from write_logs import write_logs
 
 from luxrelay import channel, client
 from luxrelay.bus import topic_namespace
@@ -251,6 +252,10 @@ def write_all():
         Path("jobs").mkdir()
         with chdir("jobs"):
             expected["jobs"] = write_jobs(CONFIG)
+    if hasattr(client, "Withheld"):  # the release that also has packs and erasure
+        Path("logs").mkdir()
+        with chdir("logs"):
+            expected["logs"] = write_logs(CONFIG)
     Path("expected.json").write_text(json.dumps(expected, indent=1))
 
 

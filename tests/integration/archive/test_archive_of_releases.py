@@ -13,7 +13,7 @@ from bare_relay import bare_relay, lane_of
 from deltalake import DeltaTable, write_deltalake
 from planned_stream import last_offset
 
-from luxrelay.archive import audit, compact, ingest
+from luxrelay.archive import audit, compact, create_views, erase, ingest
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.source._position import Position
 from luxrelay.archive.tables.root import files_below, locate, write_whole
@@ -135,6 +135,23 @@ def test_the_archive_of_a_pattern_goes_on_and_its_offset_shrinks(spark, folder):
         assert relay.store.stats().messages == 1  # the hand-off has released all that was read
         assert run(1) == {lane_of("/fleet/3/late").hex(): 1}
 
+    assert list(audit(spark, out=out).gaps) == []
+    assert derived_differences(out) == []
+
+
+@pytest.mark.parametrize("folder", ["72fc6e31"], indirect=True)
+def test_an_archive_with_packs_and_an_order_takes_the_next_order(spark, folder):
+    """What its first order has erased is no gap."""
+    out, expected = folder / "logs/archive", json.loads((folder / "expected.json").read_text())
+    signer, records = (expected["logs"][name] for name in ("signer", "records"))
+    orders = folder / "logs/data/erasures.jsonl"
+
+    done = erase(spark, out=out, orders=orders, signers=[bytes.fromhex(signer[2:])])
+
+    create_views(spark.spark, out)
+    payloads = {bytes(x) for (x,) in spark.spark.sql("SELECT payload FROM records").collect()}
+    assert payloads >= {b"before", b"after", *(b"line %d" % n for n in range(records))}
+    assert (done.messages, payloads & {b"a secret", b"of bob"}) == (1, set())
     assert list(audit(spark, out=out).gaps) == []
     assert derived_differences(out) == []
 

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from tests.interop.test_old_node import LATER_RELEASES, RELEASES, source_of
+from tests.interop.test_old_node import LATER_RELEASES, RELEASES, WITHOUT_ENVELOPES, source_of
 
 from luxrelay import Client, SigningKey
 from luxrelay._relay.access.tokens import TokenFile
@@ -81,6 +81,6 @@ def test_a_job_that_copies_payloads_works_as_with_its_own_relay(release, relay, 
 
     with Client(relay.gateway, (tmp_path / "token").read_text()) as client:
         copies = {each.text: (each.attributes, each.id) for each in client.history(COPIES)}
-    # The source of 0.3.0 knows the envelope, and removes it from the column ``payload``.
-    job = ({}, None) if release == "5c3ce7e3" else (ATTRIBUTES, "17")
+    # A source that knows the envelope removes it from the column ``payload``.
+    job = (ATTRIBUTES, "17") if release in WITHOUT_ENVELOPES else ({}, None)
     assert copies == {"plain": ({}, None), "job": job}
