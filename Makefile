@@ -34,6 +34,8 @@ CRATE_FILES := $(wildcard $(CRATE)/Cargo.* $(CRATE)/*.toml $(CRATE)/*.pyi $(CRAT
 # Not empty when there is a Rust that can build luxrelay-speedups (1.88 or later); RUST= leaves them out.
 RUST ?= $(shell cargo --version 2>/dev/null | awk -F '[ .]' '$$2 > 1 || $$3 >= 88')
 CARGO_ENV := CARGO_TARGET_DIR='$(CURDIR)/build/cargo'
+# As in packaging/node/pyproject.toml, whose upper bound uv ignores.
+IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))'
 PIP_INSTALL := sh tools/install_packages.sh $(BIN)/python $(STAMPS)/uv
 INSTALL_SPEEDUPS := $(CARGO_ENV) $(PIP_INSTALL) --force-reinstall --no-deps ./$(CRATE) && touch $(STAMPS)/speedups
 CRATE_BUILT = $(and $(RUST),$(wildcard $(STAMPS)/speedups))
@@ -79,8 +81,16 @@ lint: $(STAMPS)/packages  ## style, spelling, import layers and dependencies
 	$(if $(CRATE_BUILT),cd $(CRATE) && cargo fmt --check)
 	$(if $(CRATE_BUILT),cd $(CRATE) && $(CARGO_ENV) PYO3_PYTHON='$(abspath $(BIN))/python' cargo clippy --quiet --release --locked -- --deny warnings)
 
+.PHONY: types
+types: $(STAMPS)/packages  ## mypy, strict, on the source
+	$(BIN)/mypy
+
 .PHONY: test-all
 test-all: test test-rest  ## make test, then the slow and the integration tests
+
+.PHONY: spark
+spark: setup s3  ## the shorter tests that start Spark with Delta, archives of earlier releases included
+	$(PYTEST) -n $(JOBS) --dist worksteal tests/integration tests/chaos tests/compat -m 'spark and not long'
 
 .PHONY: js
 js: $(STAMPS)/packages npm $(STAMPS)/chromium  ## lint and test the TypeScript client, its tutorial in Chromium, and both clients against the table of lies
@@ -99,11 +109,11 @@ history: $(STAMPS)/packages  ## three relays and their clients under faults; SEE
 lies: $(STAMPS)/packages npm  ## both clients against a relay that lies, by the table in vectors/lies; ARGS=--help
 	PYTHONPATH=tests/support $(BIN)/python -m tests.lies $(ARGS)
 
-##@ Parts of the test
-.PHONY: types
-types: $(STAMPS)/packages  ## mypy, strict, on the source
-	$(BIN)/mypy
+.PHONY: clean
+clean:  ## remove what the targets above made
+	rm -rf $(VENV) $(STAMPS) $(OUT) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache spark-warehouse $(JS)/dist $(JS)/node_modules
 
+##@ Parts of the test
 .PHONY: test-rest
 test-rest: setup  ## what make test-all adds to make test
 	$(PYTEST) -n $(JOBS) --dist worksteal $(UNIT) tests/compat -m 'slow and not spark and not long'
@@ -121,10 +131,6 @@ integration: setup  ## real libp2p, RocksDB, gRPC, processes that are killed; no
 speedups: $(STAMPS)/packages $(if $(RUST),$(STAMPS)/speedups)  ## with Rust, fail unless luxrelay-speedups builds and loads; then test the verifying code without it
 	$(if $(RUST),$(BIN)/python -c 'import luxrelay_speedups',@echo "No Rust 1.88 or later: luxrelay-speedups is neither built nor tested.")
 	LUXRELAY_SPEEDUPS=0 $(PYTEST) -n $(JOBS) --dist worksteal $(SIGNATURE_TESTS) -m 'not slow and not spark'
-
-.PHONY: spark
-spark: setup s3  ## the shorter tests that start Spark with Delta, archives of earlier releases included
-	$(PYTEST) -n $(JOBS) --dist worksteal tests/integration tests/chaos tests/compat -m 'spark and not long'
 
 .PHONY: js-lint js-tests js-tutorial
 js-lint:
@@ -329,18 +335,14 @@ site: $(STAMPS)/packages  ## build/site: the documentation as HTML; a link that 
 ##@ Other
 .PHONY: help
 help:  ## show this help
-	@awk 'BEGIN {FS = ":.*## "} /^##@ / {printf "\n%s\n", substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
-
-.PHONY: clean
-clean:  ## remove what the targets above made
-	rm -rf $(VENV) $(STAMPS) $(OUT) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache spark-warehouse $(JS)/dist $(JS)/node_modules
+	@awk 'BEGIN {FS = ":.*## "} /^##@ / {printf "\n%s\n", substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # What the stamps stand for: an environment with the pinned packages, and Delta's jars inside it.
 # The first has only what the demonstration runs; the second adds the tools of development.
 $(STAMPS)/product: pyproject.toml packaging/node/pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "LuxRelay needs Python 3.11, 3.12 or 3.13; name it: make PYTHON=python3.12 ..."; exit 1; }
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	@$(BIN)/python $(IS_SUPPORTED) 2>/dev/null || $(PYTHON) $(IS_SUPPORTED) || { \
+	  echo "The relay needs Python 3.11, 3.12 or 3.13; name it: make PYTHON=python3.12 ..."; exit 1; }
+	@$(BIN)/python $(IS_SUPPORTED) 2>/dev/null || $(PYTHON) -m venv --clear $(VENV)
 	@echo "Installing the relay and Spark into $(VENV), about 1.1 GB."
 	$(PIP_INSTALL) --constraint constraints.txt --editable . --editable './packaging/node[archive]'
 	@mkdir -p $(STAMPS) && touch $@

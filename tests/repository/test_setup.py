@@ -1,0 +1,80 @@
+"""How `make` sets up the environment, and what `make help` shows first."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def program(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+    return path
+
+
+def run(*words, folder=ROOT, **variables):
+    kept = {k: v for k, v in os.environ.items() if not k.startswith(("PIP_", "UV_", "MAKE"))}
+    return subprocess.run(
+        words, cwd=folder, env=kept | variables, capture_output=True, text=True, check=False
+    )
+
+
+@pytest.mark.parametrize(
+    ("settings", "installer"),
+    [
+        ("download.no-index='1'", "uv  "),
+        ("global.index-url='file:///own'", "uv file:///own "),
+        (r"install.find-links='\n/a\n/b'", "uv  /a,/b"),
+        (":env:.no-index='1'", "pip"),
+        ("global.extra-index-url='file:///own'", "pip"),
+    ],
+)
+def test_packages_come_from_where_pip_would_take_them(tmp_path, settings, installer):
+    (tmp_path / "settings").write_text(settings + "\n")
+    python = program(tmp_path / "python", '[ "$3" = config ] && cat settings || echo pip')
+    program(tmp_path / "uv", 'echo "uv $UV_DEFAULT_INDEX $UV_FIND_LINKS"')
+    script, path = ROOT / "tools/install_packages.sh", f"{tmp_path}:{os.environ['PATH']}"
+
+    done = run("sh", script, python, "unused", "package", folder=tmp_path, PATH=path)
+
+    assert done.stdout == installer + "\n"
+
+
+def python_of(path, minor):
+    """Write a Python that claims a version; the environments that it makes have a copy of it."""
+    claim = f'"import sys; sys.version_info = 3, {minor}, 0; $2"'
+    make_venv = 'rm -rf .venv && mkdir -p .venv/bin && cp "$0" .venv/bin/python'
+    return program(path, f'[ "$1" = -c ] && exec "{sys.executable}" -c {claim}\n{make_venv}')
+
+
+@pytest.mark.parametrize(
+    ("existing", "named", "result"),
+    [(None, 14, None), (None, 10, None), (14, 12, 12), (13, 14, 13)],
+)
+def test_the_environment_has_a_python_that_the_relay_runs_on(tmp_path, existing, named, result):
+    for name in ("Makefile", "pyproject.toml", "packaging/node/pyproject.toml", "constraints.txt"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    own = tmp_path / ".venv/bin/python"
+    if existing:
+        python_of(own, existing)
+    words = f"PYTHON={python_of(tmp_path / 'named', named)}", "PIP_INSTALL=true", "RUST="
+
+    done = run("make", ".make/product", *words, folder=tmp_path)
+
+    if result:
+        assert (done.returncode, f"3, {result}, 0" in own.read_text()) == (0, True)
+    else:
+        assert ("needs Python 3.11, 3.12 or 3.13" in done.stdout, own.exists()) == (True, False)
+
+
+def test_help_begins_with_a_dozen_targets():
+    heading, *targets = run("make", "RUST=").stdout.strip().split("\n\n")[0].splitlines()
+
+    assert (heading, len(targets)) == ("Everyday", 12)
