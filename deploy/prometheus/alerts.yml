@@ -43,11 +43,15 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           action: "look at the process and its last log line; nothing that it acknowledged is lost"
       # A discovered target that vanishes, such as a deleted pod, has no series `up` that could be 0.
+      # Where one Prometheus watches several clusters, the label `cluster` tells their targets apart.
       - alert: RelayVanished
         expr: |
           absent(up{job="luxrelay"}) or (
-            count(up{job="luxrelay"}) <= max(luxrelay_peers_configured{job="luxrelay"})
-              and count(up{job="luxrelay"}) < max_over_time(count(up{job="luxrelay"})[7d:5m])
+            count by (cluster) (up{job="luxrelay"}) <= max by (cluster) (luxrelay_peers_configured{job="luxrelay"})
+              and count by (cluster) (up{job="luxrelay"}) < max_over_time(count by (cluster) (up{job="luxrelay"})[7d:5m])
+          ) or (
+            max_over_time(count by (cluster) (up{job="luxrelay", cluster!=""})[7d:5m])
+              unless count by (cluster) (up{job="luxrelay"})
           )
         for: 5m
         labels: {severity: page}

@@ -34,6 +34,20 @@ tests:
       - {eval_time: 30m, expr: 'count(ALERTS{alertname="RelayVanished"})', exp_samples: []}
       - {eval_time: 50m, expr: 'count(ALERTS{alertname="RelayVanished", alertstate="firing"})', exp_samples: [{labels: "{}", value: 1}]}
       - {eval_time: 80m, expr: 'count(ALERTS{alertname="RelayVanished", alertstate="firing"})', exp_samples: [{labels: "{}", value: 1}]}
+  - name: beside another cluster, one that loses a relay and then all is reported
+    interval: 1m
+    input_series:
+      - {series: 'up{job="luxrelay", cluster="a", instance="a1"}', values: "1x90 stale"}
+      - {series: 'luxrelay_peers_configured{job="luxrelay", cluster="a", instance="a1"}', values: "1x90 stale"}
+      - {series: 'up{job="luxrelay", cluster="a", instance="a2"}', values: "1x90 stale"}
+      - {series: 'luxrelay_peers_configured{job="luxrelay", cluster="a", instance="a2"}', values: "1x90 stale"}
+      - {series: 'up{job="luxrelay", cluster="b", instance="b1"}', values: "1x30 stale"}
+      - {series: 'luxrelay_peers_configured{job="luxrelay", cluster="b", instance="b1"}', values: "1x30 stale"}
+      - {series: 'up{job="luxrelay", cluster="b", instance="b2"}', values: "1x10 stale"}
+      - {series: 'luxrelay_peers_configured{job="luxrelay", cluster="b", instance="b2"}', values: "1x10 stale"}
+    promql_expr_test:
+      - {eval_time: 25m, expr: 'count by (cluster) (ALERTS{alertname="RelayVanished", alertstate="firing"})', exp_samples: [{labels: '{cluster="b"}', value: 1}]}
+      - {eval_time: 60m, expr: 'count by (cluster) (ALERTS{alertname="RelayVanished", alertstate="firing"})', exp_samples: [{labels: '{cluster="b"}', value: 1}]}
   - name: a healthy relay is silent
     interval: 1m
     input_series:
