@@ -38,7 +38,7 @@ def test_a_store_is_whole_and_takes_more(stored, cli, folder):
     """After an orderly stop, and after SIGKILL."""
     assert len(stored.messages) == 14
     held = stored.messages
-    if folder == "killed":  # before it had saved the topic's name, which is in its configuration
+    if (stored.release, folder) == ("72fc6e31", "killed"):  # before it had saved the topic's name
         held = [{k: v for k, v in line.items() if k != "topic"} for line in held]
     assert exported(cli, folder) == held
 
