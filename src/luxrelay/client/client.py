@@ -175,6 +175,8 @@ class AsyncClient(_OpensOnUse):
         KeyFileError: the key file cannot be used.
     """
 
+    _ends_unreferenced = True
+
     def __init__(
         self,
         relays: Relays = None,
@@ -527,6 +529,9 @@ class AsyncClient(_OpensOnUse):
                 by_receiver = task is not None and part._receiver() is task  # noqa: SLF001
                 stack.push_async_callback(part._leave, error, by_receiver=by_receiver)  # noqa: SLF001
 
+    def _in_use(self) -> bool:
+        return bool(self._parts) or self._lanes.has_queued()
+
     def _warn_of_unsent(self) -> None:
         self._lanes.warn_of_unsent()
 
@@ -535,8 +540,9 @@ class Client(BlockingForm[AsyncClient]):
     """The blocking form of `AsyncClient`, with the same arguments, methods and errors.
 
     The constructor opens it, and any number of threads may call it. `close` ends its subscriptions
-    and flushes, as does the end of the program. In a forked child it reopens on first use, with an
-    empty queue and no subscriptions; without a ``key``, the child gets a key of its own.
+    and flushes, as does the end of the program. One that is dropped closes once its queue is stored
+    and its subscriptions have ended. In a forked child it reopens on first use, with an empty queue
+    and no subscriptions; without a ``key``, the child gets a key of its own.
     """
 
     def __init__(
@@ -565,6 +571,7 @@ class Client(BlockingForm[AsyncClient]):
         self._parts: dict[BlockingForm[Any], None] = {}
         super().__init__(make(key=key, config=config, lazy=lazy))
         sender = self._running._lanes.sender  # noqa: SLF001
+        self._wait_s = sender.config.wait_s
         # Not the file: a worker may have given up the right to read it.
         self._again = partial(make, key=None if key is None else sender.key, config=sender.config)
 
@@ -614,7 +621,9 @@ class Client(BlockingForm[AsyncClient]):
             id=id,
             delay_s=delay_s,
         )
-        return self._call(call, topic, payload)
+        return self._call(
+            call, topic, payload, publish_s=optional_timeout(timeout_s) or self._wait_s
+        )
 
     def send(
         self,
@@ -635,18 +644,20 @@ class Client(BlockingForm[AsyncClient]):
         """
         inner = self._inner
         blob = inner._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)  # noqa: SLF001
-        if self._may_serve_requests(wait_s := inner._lanes.sender.config.wait_s):  # noqa: SLF001
+        if self._may_serve_requests(wait_s := self._wait_s):
             whole = packed([blob]) if isinstance(blob, tuple) else blob
-            self._call(inner._publish_blob, topic, whole, ciphertext, FORKED_SEND_S)  # noqa: SLF001
+            publish = partial(inner._publish_blob, topic, whole, ciphertext)  # noqa: SLF001
+            self._call(publish, FORKED_SEND_S, publish_s=FORKED_SEND_S)
             return
         if ciphertext or not (self._open and inner._lanes.send_here(topic, blob)):  # noqa: SLF001
             wait_s = self._wait_for_room_s(wait_s)
-            self._call(inner._send_and_open_intake, topic, blob, ciphertext, wait_s)  # noqa: SLF001
-        self._secure_queue(self.flush)
+            send = inner._send_and_open_intake  # noqa: SLF001
+            self._call(send, topic, blob, ciphertext, wait_s, publish_s=wait_s)
+        self._secure_queue(self._kept.flush)
 
     def flush(self) -> None:
         """Return once everything is stored; see `AsyncClient.flush`."""
-        self._call(self._inner.flush)
+        self._call(self._inner.flush, publish_s=self._wait_s)
 
     def history(
         self,

@@ -124,6 +124,8 @@ class AsyncPublisher(AsyncForm):
         KeyFileError: the key file cannot be used.
     """
 
+    _ends_unreferenced = True
+
     def __init__(
         self,
         topic: str,
@@ -259,6 +261,9 @@ class AsyncPublisher(AsyncForm):
     async def _close(self, error: BaseException | None) -> None:
         await close_lanes([self._lane], error)
 
+    def _in_use(self) -> bool:
+        return self._lane.has_queued()
+
     def _warn_of_unsent(self) -> None:
         self._lane.warn_of_unsent()
 
@@ -295,6 +300,7 @@ class Publisher(BlockingForm[AsyncPublisher]):
         )
         super().__init__(make(topic, key, relay=relay, state=state, config=config))
         self._has_state = state is not None
+        self._wait_s = self._inner._sender.config.wait_s  # noqa: SLF001
         self._again = partial(
             make,
             topic,
@@ -350,7 +356,7 @@ class Publisher(BlockingForm[AsyncPublisher]):
             id=id,
             delay_s=delay_s,
         )
-        return self._call(call, payload)
+        return self._call(call, payload, publish_s=optional_timeout(timeout_s) or self._wait_s)
 
     def send(
         self,
@@ -370,18 +376,19 @@ class Publisher(BlockingForm[AsyncPublisher]):
         """
         inner = self._inner
         blob = inner._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)  # noqa: SLF001
-        if self._may_serve_requests(wait_s := inner._sender.config.wait_s):  # noqa: SLF001
+        if self._may_serve_requests(wait_s := self._wait_s):
             whole = packed([blob]) if isinstance(blob, tuple) else blob
-            self._call(inner._publish_blob, whole, ciphertext, FORKED_SEND_S)  # noqa: SLF001
+            publish = partial(inner._publish_blob, whole, ciphertext)  # noqa: SLF001
+            self._call(publish, FORKED_SEND_S, publish_s=FORKED_SEND_S)
             return
         if ciphertext or not (self._open and inner._lane.send_here(blob)):  # noqa: SLF001
             wait_s = self._wait_for_room_s(wait_s)
-            self._call(inner._send_and_open_intake, blob, ciphertext, wait_s)  # noqa: SLF001
-        self._secure_queue(self.flush)
+            self._call(inner._send_and_open_intake, blob, ciphertext, wait_s, publish_s=wait_s)  # noqa: SLF001
+        self._secure_queue(self._kept.flush)
 
     def flush(self) -> None:
         """Return once everything is stored; see `AsyncPublisher.flush`."""
-        self._call(self._inner.flush)
+        self._call(self._inner.flush, publish_s=self._wait_s)
 
     def _publish_blob(self, blob: bytes) -> Receipt:
         return self._call(self._inner._publish_blob, blob)  # noqa: SLF001

@@ -57,6 +57,8 @@ class AsyncRequester(AsyncForm):
         ClientRefusedError: the relay does not carry the reply topic, or refuses the token.
     """
 
+    _ends_unreferenced = True
+
     def __init__(
         self,
         topic: str,

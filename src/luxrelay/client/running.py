@@ -35,7 +35,7 @@ from luxrelay.errors import ClientArgumentError, LuxRelayError
 Result = TypeVar("Result")
 End = TypeVar("End")
 _IN_USE_S: Final = 1.0
-"""Seconds between two checks of a reader that was dropped while its messages were in use."""
+"""Seconds between two checks of a client that was dropped while it was in use."""
 
 
 def _nobody() -> None:
@@ -78,7 +78,7 @@ class AsyncForm(ABC):
     """
 
     _ends_unreferenced: ClassVar[bool] = False
-    """It only collects for the application, so it closes once that has dropped it."""
+    """It serves only the application, so it closes once that has dropped it."""
 
     def __init__(
         self,
@@ -204,7 +204,7 @@ class AsyncForm(ABC):
         await self._until_ended()
 
     def _in_use(self) -> bool:
-        """Return whether a message that was given out can still be settled without it."""
+        """Return whether it has to outlive its references: for its queue, readers or jobs."""
         return False
 
     async def __aexit__(

@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
-from luxrelay.client._blocking.loop_thread import LoopEndedError, LoopThread
+from luxrelay.client._blocking.loop_thread import LoopBlockedError, LoopEndedError, LoopThread
 from luxrelay.client._blocking.process_exit import ExitHooks
 from luxrelay.client._core.activity import ProgramEnd, Receiving
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._io.references import alias, when_unreferenced
 from luxrelay.client.running import AsyncForm, End, Result, forked_error
-from luxrelay.errors import ClientArgumentError
+from luxrelay.errors import ClientArgumentError, PublishError
 
 Inner = TypeVar("Inner", bound=AsyncForm)
 FORKED_SEND_S: Final = 10.0
 """Long enough for a failover, and well below the 30 s after which gunicorn kills a worker."""
+_BLOCKED_MIN_S: Final = 3.0
+"""A loop that runs nothing for a shorter time may only be waiting for the processor."""
+_BLOCKED: Final = "the client's thread is blocked"
+_BLOCKED_HINT: Final = "a callback such as on_event must not wait, also for a logging handler"
 
 
 class BlockingForm(Generic[Inner]):
@@ -50,12 +56,13 @@ class BlockingForm(Generic[Inner]):
             raise
         self._running, self._thread, self._stop_thread = inner, thread, stop
         self._name = inner._name  # noqa: SLF001
-        kept = self
+        self._kept: Any = self
+        """For hooks, which must not keep it from being dropped."""
         self._unwatch: Callable[[], object] = lambda: None
         if inner._ends_unreferenced:  # noqa: SLF001
-            kept = alias(self)
+            self._kept = kept = alias(self)
             self._unwatch = when_unreferenced(self, lambda: thread.start(kept._dropped))  # noqa: SLF001
-        self._exit_hooks = ExitHooks(kept._at_exit, forked=forked)  # noqa: SLF001
+        self._exit_hooks = ExitHooks(self._kept._at_exit, forked=forked)  # noqa: SLF001
         self._pid = os.getpid()
 
     @property
@@ -92,9 +99,12 @@ class BlockingForm(Generic[Inner]):
         self._require_other_thread()
         self._exit_hooks.cancel()
         self._unwatch()
+        leave = partial(self._running._leave, error, by_receiver=by_receiver)  # noqa: SLF001
         try:
             with suppress(LoopEndedError):  # another thread has closed it meanwhile
-                self._thread.call(lambda: self._running._leave(error, by_receiver=by_receiver))  # noqa: SLF001
+                self._thread.call(leave, WAIT_S)
+        except LoopBlockedError:
+            raise ClientArgumentError(_BLOCKED, where=self._name, hint=_BLOCKED_HINT) from None
         finally:
             self._open = False
             self._stop_thread()
@@ -155,11 +165,19 @@ class BlockingForm(Generic[Inner]):
             receiving.raised = True
             raise
 
-    def _call(self, call: Callable[..., Awaitable[Result]], *values: object) -> Result:
+    def _call(
+        self, call: Callable[..., Awaitable[Result]], *values: object, publish_s: float = math.inf
+    ) -> Result:
+        """Return its result; a call that publishes gives its timeout, for a blocked loop."""
         self._require_other_thread()
-        with suppress(LoopEndedError):
+        try:
             if self._open:
-                return self._thread.call(lambda: call(*values))
+                return self._thread.call(lambda: call(*values), max(publish_s, _BLOCKED_MIN_S))
+        except LoopEndedError:
+            pass
+        except LoopBlockedError:
+            what = f"{_BLOCKED}; the message may still be stored"
+            raise PublishError(what, where=self._name, hint=_BLOCKED_HINT) from None
         raise ClientArgumentError("it is not open", where=self._name, hint="make another")
 
     def _require_other_thread(self) -> None:

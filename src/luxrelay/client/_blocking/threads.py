@@ -6,34 +6,56 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from importlib import import_module
 from typing import Any
 
 
-def _gevent() -> Any:
+def patching_gevent() -> Any:
     """Return gevent if it has patched `threading`; workers do that long after our import."""
     # Another thread may be halfway through importing it.
     is_patched = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
     return sys.modules["gevent"] if is_patched and is_patched("threading") else None
 
 
-def start_native(run: Callable[[], None], name: str) -> None:
+def start_native(run: Callable[[], None], name: str, then: Callable[[], None]) -> None:
     """Start a daemon thread of the operating system.
 
     A greenlet will not do for an event loop: asyncio has one a thread, and the application's
     greenlets would take themselves for asynchronous code.
-    """
-    if (gevent := _gevent()) is None:
-        threading.Thread(target=run, name=name, daemon=True).start()
-        return
 
-    def run_with_hub() -> None:
-        hub = gevent.get_hub()
+    Args:
+        run: Its work.
+        name: Its name.
+        then: Its last step, before which the process must not exit under gevent. An exiting
+            interpreter ends daemon threads with ``pthread_exit``, which crashes the process if the
+            thread is switching greenlets, as it does until its hub is destroyed.
+    """
+    gevent = patching_gevent()
+
+    def run_to_end() -> None:
+        hub = None
         try:
+            hub = gevent and gevent.get_hub()
             run()
         finally:
-            hub.destroy(destroy_loop=True)
+            try:
+                if hub is not None:
+                    hub.destroy(destroy_loop=True)
+            finally:
+                then()
 
-    gevent.monkey.get_original("_thread", "start_new_thread")(run_with_hub, ())
+    if gevent is None:
+        threading.Thread(target=run_to_end, name=name, daemon=True).start()
+    else:
+        gevent.monkey.get_original("_thread", "start_new_thread")(run_to_end, ())
+
+
+def start_beside(run: Callable[[], None], name: str) -> None:
+    """Start a daemon thread, or a greenlet: `threading` would wait for it, which a hub cannot."""
+    if (gevent := patching_gevent()) is None:
+        threading.Thread(target=run, name=name, daemon=True).start()
+    else:
+        gevent.spawn(run)
 
 
 class ThreadWakeup:
@@ -44,26 +66,29 @@ class ThreadWakeup:
 
     def __init__(self) -> None:
         self._hub = self._event = None
-        if (gevent := _gevent()) is None:
-            self._lock = threading.Lock()
-            self._lock.acquire()
-        else:
-            from gevent.event import Event  # noqa: PLC0415  only where the application has it
-
-            self._hub, self._event = gevent.get_hub(), Event()
+        allocate = threading.Lock
+        if (gevent := patching_gevent()) is not None:
+            self._hub, self._event = gevent.get_hub(), import_module("gevent.event").Event()
+            allocate = gevent.monkey.get_original("_thread", "allocate_lock")
+        self._unset = allocate()
+        self._unset.acquire()
 
     def set(self) -> None:
         """End the wait that is under way, or the next one."""
-        if self._hub is None or self._event is None:
-            with suppress(RuntimeError):  # it is set already
-                self._lock.release()
-        elif (loop := self._hub.loop) is not None:
+        with suppress(RuntimeError):  # it is set already
+            self._unset.release()
+        if self._hub is not None and self._event is not None and (loop := self._hub.loop):
             loop.run_callback_threadsafe(self._event.set)
 
-    def wait(self, timeout_s: float) -> bool:
-        """Return whether it was set in time, and clear it."""
-        if self._event is None:
-            return self._lock.acquire(timeout=timeout_s)
-        was_set: bool = self._event.wait(timeout_s)
+    def wait(self, timeout_s: float, *, switch: bool = True) -> bool:
+        """Return whether it was set in time, and clear it.
+
+        Other greenlets run meanwhile if ``switch``, unless the caller is gevent's hub, as a signal
+        handler may be.
+        """
+        if self._event is None or not switch or sys.modules["gevent"].getcurrent() is self._hub:
+            return self._unset.acquire(timeout=timeout_s)
+        # Its result says nothing: a busy hub may run the timeout first, although the event is set.
+        self._event.wait(timeout_s)
         self._event.clear()
-        return was_set
+        return self._unset.acquire(blocking=False)

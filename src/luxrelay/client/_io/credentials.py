@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -146,7 +147,8 @@ class RenewedToken:
 
     def __init__(self, callback: TokenCallback) -> None:
         self._callback = callback
-        self._lock = threading.Lock()
+        self._locks: dict[int, threading.Lock] = {}
+        """By process: a fork may copy a lock that is held, and gevent patches workers after it."""
         self.current = ""
         """Empty until the callback has returned one, and after it has returned None."""
 
@@ -203,7 +205,8 @@ class RenewedToken:
 
     def _ask(self, stale: str, timeout_s: float) -> Awaitable[str | None] | None:
         """Take the token of a plain callback; return what an asynchronous one has returned."""
-        if not self._lock.acquire(timeout=timeout_s):
+        lock = self._locks.setdefault(os.getpid(), threading.Lock())
+        if not lock.acquire(timeout=timeout_s):
             raise _failed(f"no token within {timeout_s:g} s")
         try:
             if self.current != stale:
@@ -217,7 +220,7 @@ class RenewedToken:
             self.current = _checked(found)
             return None
         finally:
-            self._lock.release()
+            lock.release()
 
 
 def _checked(token: object) -> str:

@@ -13,6 +13,7 @@ import ssl
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -440,7 +441,8 @@ async def in_background(call: Callable[..., Result], *values: Any) -> Result:
             from_thread.run_sync(ended.set, token=token)
 
     try:
-        threading.Thread(target=work, name="luxrelay-call", daemon=True).start()
+        run = partial(copy_context().run, work)
+        threading.Thread(target=run, name="luxrelay-call", daemon=True).start()
     except RuntimeError:  # the interpreter is ending and starts no thread
         return call(*values)
     await ended.wait()

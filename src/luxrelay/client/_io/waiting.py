@@ -17,10 +17,12 @@ Source: architecture, rule 4.
 from __future__ import annotations
 
 import math
+import os
 import socket
 import threading
 import time
 from collections.abc import Callable
+from functools import cache
 from ipaddress import ip_address
 from typing import Any, Final
 
@@ -43,7 +45,12 @@ _HINT: Final = (
     "wait longer, raise the client's timeout_s or a command's --timeout-s"
 )
 
-_lookups = threading.BoundedSemaphore(LOOKUPS_MAX)
+
+@cache
+def _lookups(pid: int) -> threading.BoundedSemaphore:
+    """Return the slots of a process; a forked child has none of the threads that hold them."""
+    del pid
+    return threading.BoundedSemaphore(LOOKUPS_MAX)
 
 
 class LateError(ClientUnreachableError):
@@ -224,7 +231,7 @@ def addresses_of(
     host: str,
     port: int,
     timeout_s: float,
-    look_up: Callable[..., list[Any]] = socket.getaddrinfo,
+    look_up: Callable[..., list[Any]] | None = None,
 ) -> list[tuple[Any, ...]]:
     """Return what a name stands for, as `socket.getaddrinfo` does, in time.
 
@@ -234,16 +241,18 @@ def addresses_of(
         host: The name, or an address.
         port: Its port.
         timeout_s: Seconds that the lookup of a name has.
-        look_up: The resolver.
+        look_up: The resolver; by default the system's.
 
     Raises:
         TimeoutError: there is no answer in time.
         OSError: there is no such name, or too many lookups hang.
 
     """
+    # Not as a default: gevent may patch it after our import, and the original would stop the loop.
+    look_up, slots = look_up or socket.getaddrinfo, _lookups(os.getpid())
     if is_ip_address(host):
         return look_up(host, port, type=socket.SOCK_STREAM)
-    if not _lookups.acquire(blocking=False):
+    if not slots.acquire(blocking=False):
         raise OSError(f"{LOOKUPS_MAX} host name lookups are still pending")
     found: list[Any] = []
     ended = threading.Event()
@@ -254,7 +263,7 @@ def addresses_of(
         except (OSError, UnicodeError) as error:
             found.append(error)
         finally:
-            _lookups.release()
+            slots.release()
             ended.set()
 
     threading.Thread(target=resolve, name="luxrelay-lookup", daemon=True).start()

@@ -8,6 +8,7 @@ no task, timer or descriptor. While any lane is busy, application threads queue 
 from __future__ import annotations
 
 import math
+import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -104,7 +105,8 @@ class PublishLane(Activity):
         """Left in the queue by calls of `publish` with ``wanted``."""
         self._denial: LuxRelayError | None = None
         """Why the last messages were given up together."""
-        self.last_error: PublishError | None = None
+        self.last_error: Callable[[], PublishError | None] = lambda: None
+        """A weak reference: the error's traceback would keep a client that the caller dropped."""
         self._numbered = 0
         self._closing = self._warned_of_clock = False
         self.gave_up = False
@@ -126,6 +128,11 @@ class PublishLane(Activity):
             retries=courier.retries,
             last_seq=courier.end.last_seq,
         )
+
+    @property
+    def trouble(self) -> str:
+        """Why the last attempt stored nothing, if it has ended."""
+        return self._courier.trouble
 
     @property
     def is_idle(self) -> bool:
@@ -322,6 +329,10 @@ class PublishLane(Activity):
             words = "the publisher of %s is closing without a flush: %s"
             LOG.warning(words, self.topic, self.stats)
 
+    def has_queued(self) -> bool:
+        """Return whether it has messages that it is still trying to store."""
+        return self.failure is None and not self._is_empty()
+
     def _is_empty(self) -> bool:
         if self._sender.intake is not None:
             self.collect(seal=False)
@@ -438,8 +449,9 @@ class PublishLane(Activity):
     # Errors.
 
     def _error(self, what: str, hint: str | None = None) -> PublishError:
-        self.last_error = PublishError(what, where=f"{self.topic}: {self.stats}", hint=hint)
-        return self.last_error
+        error = PublishError(what, where=f"{self.topic}: {self.stats}", hint=hint)
+        self.last_error = weakref.ref(error)
+        return error
 
     def _too_few_copies(
         self, shortfall: ReplicationError, hint: str, span: str
@@ -448,7 +460,7 @@ class PublishLane(Activity):
         if shortfall.where:
             what += f" ({shortfall.where})"
         error = ReplicationError(what, where=f"{self.topic}: {self.stats}", hint=hint)
-        error.copies, self.last_error = shortfall.copies, error
+        error.copies, self.last_error = shortfall.copies, weakref.ref(error)
         return error
 
     async def _refusal(self, message: QueuedMessage, due: float = math.inf) -> PublishError:
@@ -623,7 +635,7 @@ async def close_lanes(lanes: Sequence[PublishLane], error: BaseException | None)
     """
     for lane in lanes:
         lane.seal()
-    ours = next((each.last_error for each in lanes if error is each.last_error), None)
+    ours = next((last for each in lanes if (last := each.last_error()) is error), None)
     is_reported, wait, first = isinstance(error, PublishError), not interrupted(error), None
     try:
         for lane in lanes:

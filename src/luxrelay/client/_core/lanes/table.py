@@ -70,6 +70,10 @@ class PublishLaneTable:
             counts.update(asdict(lane.stats))
         return PublisherStats(**{**counts, "last_seq": 0})
 
+    def has_queued(self) -> bool:
+        """Return whether any lane has messages to send."""
+        return any(lane.has_queued() for lane in self._lanes.values())
+
     async def flush(self) -> None:
         """Wait for all lanes; raise for the first that has failed messages."""
         self._collect()
