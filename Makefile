@@ -46,6 +46,7 @@ PYTEST := $(BIN)/pytest -p no:randomly
 UNIT := tests/unit tests/property tests/repository
 LONG := $(PYTEST) -o faulthandler_timeout=0 -m 'long and spark'
 INTEGRATION := tests/history tests/integration tests/chaos
+SERVER_TESTS := tests/integration/client/test_web_servers.py
 VERSION_TESTS := tests/integration/archive/test_spark_versions.py
 CLUSTER_TESTS := tests/integration/archive/test_archive_cluster.py tests/integration/archive/test_sink_cluster.py tests/integration/manual/test_docs_commands.py
 UPKEEP_TESTS := $(addprefix tests/integration/archive/test_archive_,upkeep.py finality.py team.py two_committers.py)
@@ -162,7 +163,11 @@ first-hour: $(STAMPS)/packages  ## from installed wheels: a user's first hour on
 ##@ Longer runs
 .PHONY: integration-long
 integration-long: setup  ## the tests marked long that need no Spark
-	$(PYTEST) -n $(WAITING_JOBS) --dist worksteal $(INTEGRATION) $(UNIT) tests/compat -m 'long and not spark'
+	$(PYTEST) -n $(WAITING_JOBS) --dist worksteal $(INTEGRATION) $(UNIT) tests/compat -m 'long and not spark' --ignore=$(SERVER_TESTS)
+
+.PHONY: web-servers
+web-servers: setup $(STAMPS)/uwsgi  ## Django and Flask log through the handler under gunicorn and uWSGI; needs a C compiler
+	LUXRELAY_UWSGI=$(CURDIR)/$(STAMPS)/uwsgi/bin/uwsgi $(PYTEST) -n $(JOBS) $(SERVER_TESTS)
 
 .PHONY: mutants
 mutants: setup s3 npm  ## remove each defence; the test named for it must fail; SHARD=1/4 or SAMPLE=40 for some
@@ -366,6 +371,12 @@ $(STAMPS)/speedups-tried: $(CRATE_FILES) $(STAMPS)/packages
 $(STAMPS)/audit/bin/pip-audit:
 	$(PYTHON) -m venv $(STAMPS)/audit
 	$(STAMPS)/audit/bin/python -m pip install --quiet --disable-pip-version-check pip-audit==2.10.1
+
+# Not in the dev extra: it is compiled, which takes a minute.
+$(STAMPS)/uwsgi: | $(STAMPS)/packages
+	rm -rf $@.new
+	$(PIP_INSTALL) --no-deps --target $@.new 'uwsgi==2.0.31'
+	mv $@.new $@
 
 # The newest patch release of an older PySpark, for `make spark-versions`; about 500 MB each.
 $(STAMPS)/pyspark-%:

@@ -235,6 +235,10 @@ PARTS: dict[str, Part] = {
         "SEEDS=1",
     ),
     "integration-long": Part("the tests marked long that need no Spark pass", "integration-long"),
+    "web-servers": Part(
+        "no log record is lost uncounted under gunicorn and uWSGI; builds uWSGI, needs a compiler",
+        "web-servers",
+    ),
     "properties": Part(
         "the unit and property tests pass in random order with new examples",
         "properties",

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from luxrelay.client.client import AsyncClient, Client
     from luxrelay.client.connection import Connection, connect
     from luxrelay.client.group import Group
+    from luxrelay.client.log_handler import LogHandler
     from luxrelay.client.publisher import AsyncPublisher, Publisher, PublisherConfig, PublisherStats
     from luxrelay.client.requester import AsyncRequester, Requester, request, request_async
     from luxrelay.client.responder import AsyncResponder, Responder
@@ -83,6 +84,7 @@ __all__ = [
     "LaneSigner",
     "Last",
     "Live",
+    "LogHandler",
     "Message",
     "Missed",
     "Outgoing",
@@ -139,6 +141,7 @@ _HOMES = {
     "Connection": "connection",
     "connect": "connection",
     "Group": "group",
+    "LogHandler": "log_handler",
     "AsyncPublisher": "publisher",
     "Publisher": "publisher",
     "PublisherConfig": "publisher",

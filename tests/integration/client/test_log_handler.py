@@ -1,0 +1,277 @@
+"""`LogHandler`: what it stores, what it counts, and how the programs that use it end."""
+
+import gc
+import logging
+import math
+import os
+import re
+import signal
+import subprocess
+import sys
+import textwrap
+import threading
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from luxrelay import Client, LogHandler
+from luxrelay.errors import ClientArgumentError
+
+from .conftest import PATIENCE_S, started
+from .test_host_programs import run
+
+__all__ = ["run"]
+pytestmark = pytest.mark.slow
+PAGE = Path(__file__).resolve().parents[3] / "docs/how-to/audit-log.md"
+TOPIC = "/audit/1/web"
+GEVENT = "from gevent import monkey; monkey.patch_all()\n"
+CONFIGURED = """
+import logging, logging.config, signal
+def configure(**more):
+    bus = {"class": "luxrelay.LogHandler", "topic": topic, "relays": relay, "wait_s": 120, **more}
+    root = {"handlers": ["bus"], "level": "DEBUG"}
+    logging.config.dictConfig({"version": 1, "handlers": {"bus": bus}, "root": root})
+"""
+
+
+def page_blocks(language):
+    return re.findall(rf"```{language}\n(.*?)```", PAGE.read_text(), re.DOTALL)
+
+
+def context_of(relay, folder):
+    """Return an environment whose current context is the relay."""
+    own = {"XDG_CONFIG_HOME": str(folder / "config")}
+    (token := folder / "token").touch(0o600)
+    token.write_text(relay.token)
+    add = [sys.executable, "-m", "luxrelay", "context", "add", "here", relay.url]
+    subprocess.run(
+        [*add, "--token-file", token], env=os.environ | own, check=True, capture_output=True
+    )
+    return os.environ | own
+
+
+def records_in(relay, topic):
+    with Client(relay) as client:
+        page = client.history(topic, limit=10_000)
+    in_order = sorted(page.messages, key=lambda each: each.header.seq)
+    return [record for message in in_order for record in message.records]
+
+
+def texts_in(relay, topic):
+    return [each.text for each in records_in(relay, topic)]
+
+
+def counted(errors):
+    """Return how many records standard error calls dropped, and how many of them doubtful."""
+    found = re.findall(r"(\d+) log records for \S+ were dropped(?:, of which (\d+))?", errors)
+    return sum(int(count) for count, _ in found), sum(int(x or 0) for _, x in found)
+
+
+def numbers(count):
+    return [str(number) for number in range(count)]
+
+
+@pytest.fixture
+def audit():
+    """Return a logger with a new handler, which is closed with the test."""
+    logger = logging.Logger("shop.audit")  # noqa: LOG001  outside the tree, so it has no other
+
+    def with_handler(*arguments, **options):
+        logger.addHandler(handler := LogHandler(*arguments, **{"wait_s": PATIENCE_S, **options}))
+        return logger, handler
+
+    yield with_handler
+    for each in logger.handlers:
+        each.close()
+
+
+@pytest.fixture
+def pausable(node):
+    yield started(node, gossip={"carry": "open"})
+    node.process.send_signal(signal.SIGCONT)
+
+
+def test_the_pages_program_loses_nothing_to_sigterm(relay, tmp_path):
+    settings, reader, at_sigterm = page_blocks("python")
+    program = """
+        import logging.config, os, time
+        logging.config.dictConfig(LOGGING)
+        for number in range(5000):
+            logging.getLogger("audit").info("user %d logged in", number)
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(600)
+    """
+    options = {"env": context_of(relay, tmp_path), "cwd": tmp_path, "capture_output": True}
+    patient = 'LOGGING["handlers"]["bus"]["wait_s"] = 120\n'
+    code = settings + patient + at_sigterm + textwrap.dedent(program)
+    done = subprocess.run([sys.executable, "-c", code], check=False, **options)
+    assert (done.returncode, done.stderr) == (143, b"")
+    assert texts_in(relay, TOPIC) == [f"user {number} logged in" for number in range(5000)]
+    read = subprocess.run([sys.executable, "-c", reader], check=True, **options).stdout
+    assert read.endswith(b"+00:00 INFO audit user 4999 logged in\n")
+
+
+def test_a_record_keeps_its_level_logger_and_time(audit, relay, topic):
+    logger, handler = audit(topic, relay, level="WARNING")
+    handler.setFormatter(logging.Formatter("<%(message)s>"))
+    record = logger.makeRecord("shöp", logging.ERROR, "", 0, "user %s", ("\udc80",), None)
+    record.created = datetime(2026, 5, 4, 3, 2, 1, 250_000, UTC).timestamp()
+    logger.handle(record)
+    logger.info("below its level")
+    logger.warning("é" * 2**20)
+    handler.flush()
+    first, huge = records_in(relay, topic)
+    time = "2026-05-04T03:02:01.250000+00:00"
+    assert first.text == "<user \\udc80>"
+    assert first.attributes == {"level": "ERROR", "logger": "shöp", "time": time}
+    assert (huge.text, huge.attributes["truncated"]) == ("<" + "é" * (2**19 - 1), str(2**21 + 2))
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"block_s": -1}, {"block_s": True}, {"wait_s": math.nan}, {"queue_bytes_max": "1"}]
+)
+def test_a_wrong_limit_is_refused_at_once(relay, topic, wrong):
+    with pytest.raises(ClientArgumentError, match=next(iter(wrong))):
+        LogHandler(topic, relay, **wrong)
+
+
+@pytest.mark.parametrize("block_s", [0, 0.2])
+def test_a_full_queue_drops_and_publishes_how_many(audit, node, pausable, topic, block_s):
+    logger, handler = audit(topic, pausable, queue_bytes_max=5000, block_s=block_s)
+    node.process.send_signal(signal.SIGSTOP)
+    for text in numbers(3000):  # ten minutes, if each call waited for itself
+        logger.info(text)
+    node.process.send_signal(signal.SIGCONT)
+    handler.flush()
+    found = records_in(pausable, topic)
+    kept = [each.text for each in found if "dropped" not in each.attributes]
+    assert kept == numbers(len(kept))
+    assert 10 < len(kept) < 50
+    assert sum(int(each.attributes.get("dropped", 0)) for each in found) == 3000 - len(kept)
+
+
+def test_a_full_queue_blocks_if_asked_to(audit, node, pausable, topic):
+    logger, handler = audit(topic, pausable, queue_bytes_max=5000, block_s=math.inf)
+    node.process.send_signal(signal.SIGSTOP)
+    writer = threading.Thread(target=lambda: list(map(logger.info, numbers(300))))
+    writer.start()
+    writer.join(1)
+    assert writer.is_alive()
+    node.process.send_signal(signal.SIGCONT)
+    writer.join(PATIENCE_S)
+    handler.flush()
+    assert texts_in(pausable, topic) == numbers(300)
+
+
+def test_closing_counts_what_a_paused_relay_has_not_taken(audit, node, pausable, topic, capfd):
+    logger, handler = audit(topic, pausable, queue_bytes_max=5000, wait_s=0.2)
+    node.process.send_signal(signal.SIGSTOP)
+    for text in numbers(100):
+        logger.info(text)
+    handler.flush()
+    assert "are still queued" in capfd.readouterr().err
+    handler.close()
+    assert counted(capfd.readouterr().err) == (100, 0)
+
+
+def test_refused_records_are_counted_in_the_topic_if_possible(audit, node, topic, capfd):
+    relay = started(node, gossip={"carry": "open"}, store={"blob_bytes_max": 4096})
+    logger, handler = audit(topic, relay)
+    for text in ("before", "x" * 5000, "after"):
+        logger.info(text)
+    logger.info("%d", "no number")
+    handler.close()
+    found = records_in(relay, topic)
+    assert [x.text for x in found if "dropped" not in x.attributes] == ["before", "after"]
+    assert sum(int(each.attributes.get("dropped", 0)) for each in found) == 2
+    assert counted(capfd.readouterr().err) == (0, 0)
+
+
+def test_a_wrong_token_is_reported_without_a_flood(audit, relay, topic, capfd):
+    logger, handler = audit(topic, relay.url, "wrong")
+    for text in numbers(20):
+        logger.info(text)
+        handler.flush()
+    handler.close()
+    errors = capfd.readouterr().err
+    assert (counted(errors), errors.count("\n"), errors.count("token") > 1) == ((20, 0), 2, True)
+
+
+def test_a_dropped_handler_stores_its_queue_and_ends_its_threads(relay, topic, eventually):
+    before = set(threading.enumerate())
+    LogHandler(topic, relay).handle(logging.makeLogRecord({"msg": "last"}))
+    gc.collect()
+    eventually(lambda: set(threading.enumerate()) <= before)
+    assert texts_in(relay, topic) == ["last"]
+
+
+@pytest.mark.parametrize("first", ["", GEVENT], ids=["threads", "gevent"])
+def test_it_does_not_publish_what_its_own_threads_log(run, relay, topic, first):
+    program = """
+        def token():
+            logging.getLogger("issuer").info("asked for a token")
+            return relay.token
+        configure(relays=relay.url.replace("127.0.0.1", "localhost"), token=token)
+        logging.getLogger("asyncio").disabled = False
+        logging.info("only this")
+    """
+    assert run(CONFIGURED + textwrap.dedent(program), first) == ""
+    assert texts_in(relay, topic) == ["only this"]
+
+
+@pytest.mark.parametrize("first", ["", GEVENT], ids=["threads", "gevent"])
+def test_it_outlasts_a_new_configuration_and_the_exit_hooks(run, relay, topic, first):
+    late = "import atexit, logging; atexit.register(lambda: logging.info('4'))\n"
+    program = """
+        configure()
+        atexit.register(logging.info, "3")
+        logging.info("0")
+        configure()
+        logging.info("1")
+        logging.config.dictConfig({"version": 1})  # closes the handler, and leaves it in use
+        logging.info("2")
+    """
+    assert run(CONFIGURED + textwrap.dedent(program), first + late) == ""
+    assert sorted(texts_in(relay, topic)) == numbers(5)
+
+
+@pytest.mark.parametrize("first", ["", GEVENT], ids=["threads", "gevent"])
+@pytest.mark.parametrize("busy", ["logging.info('more')", "time.sleep(1)"])
+def test_a_signal_handler_may_log_and_flush(run, relay, topic, first, busy):
+    """It interrupts a log call, or under gevent runs in the hub, which cannot wait as others do."""
+    program = f"""
+        import time
+        def leave(*_):
+            logging.info("last")
+            logging.shutdown()
+            os._exit(0)
+        configure()
+        logging.info("first")
+        signal.signal(signal.SIGALRM, leave)
+        signal.setitimer(signal.ITIMER_REAL, 0.05)
+        while True:
+            {busy}
+    """
+    assert run(CONFIGURED + textwrap.dedent(program), first) == ""
+    assert [each for each in texts_in(relay, topic) if each != "more"] == ["first", "last"]
+
+
+def test_children_store_their_own_records_however_they_end(run, relay, topic):
+    program = """
+        configure(key="key.pem")
+        def work(name):
+            for number in range(20):
+                logging.info("%s%02d", name, number)
+        work("a")  # some are still queued at the forks
+        in_child(lambda: work("b"))
+        in_child(lambda: work("c"), sys.exit)
+        context = multiprocessing.get_context("fork")
+        (worker := context.Process(target=work, args="d")).start()
+        worker.join()
+        with context.Pool(1) as pool:  # its end terminates the worker
+            pool.map(work, "e")
+    """
+    assert run(CONFIGURED + textwrap.dedent(program)) == ""
+    expected = [f"{name}{number:02}" for name in "abcde" for number in range(20)]
+    assert sorted(texts_in(relay, topic)) == expected
