@@ -278,8 +278,9 @@ def test_no_token_is_in_a_plan_a_log_a_checkpoint_or_the_archive(
         )
         assert all(receipt.stored for receipt in relay.publish(items))
     file, out = tmp_path / "token", tmp_path / "out"
-    limit = ["--scope", "read", "--read-topic-prefix", "/chat/", "--out", str(file)]
-    assert main(["node", "token", "new", "carrier", "--config", str(node.config), *limit]) == 0
+    (typed,) = re.findall(r"^    luxrelay (node token new .*)", PAGE, re.MULTILINE)
+    own_words = {"/freight/": "/chat/", "relay.toml": str(node.config), "carrier.token": str(file)}
+    assert main([own_words.get(word, word) for word in typed.split()]) == 0
     files = json.dumps({runtime.grpc: str(file)})
     options = {"relays": runtime.grpc, "topicPattern": "/chat/**", "tokenFile": files}
     monkeypatch.setattr("luxrelay.cli.archive_ingest.open_session", lambda _: nullcontext(spark))
