@@ -1,16 +1,22 @@
 """Address book of peers to dial: addresses, sources, time of the next attempt. Pure.
 
+*Remembered peers* are those that this relay has had as peers. They are retried for `FORGET_S`, and
+are saved over a restart, so that the network outlives its bootstrap relay. Identities cost nothing,
+so the set must not be easy to take over: it is small, one network has few places in it, peers that
+only connected to us have half of it, and a newcomer replaces only a peer that has long been absent.
+
 Source: LP-6420 §1.2; requirements 20-02, 20-03, 20-05; decisions G21, G22.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from luxrelay.gossip import PeerId
+from luxrelay.gossip import PeerId, locate
 from luxrelay.net.config import NetConfig
 from luxrelay.pause import doubled, jittered
 
@@ -20,6 +26,17 @@ if TYPE_CHECKING:
 
 KEPT_MAX: Final = 6
 """The most addresses kept for one peer: those of its newest record, then earlier ones."""
+REMEMBERED_MAX: Final = 64
+"""Remembered peers, or half of a smaller book."""
+GROUP_MAX: Final = 4
+"""Remembered peers of one public IPv4 /16 or IPv6 /32."""
+REPLACE_S: Final = 3600.0
+"""Absence after which a remembered peer gives its place to a new one."""
+FORGET_S: Final = 14 * 86_400.0
+"""Absence, in running time, after which a remembered peer is forgotten."""
+_ABSENCE_PER_PAUSE: Final = 10
+"""The pause between dials of a remembered peer is at most a tenth of its absence, so that a cut is
+not prolonged much by the backoff."""
 
 
 class Source(IntEnum):
@@ -31,6 +48,28 @@ class Source(IntEnum):
     """The peer itself, while it was connected."""
     BOOTSTRAP = 3
     """The operator."""
+
+
+class SavedPeer(NamedTuple):
+    """What is kept of a remembered peer over a restart."""
+
+    addresses: tuple[str, ...]
+    host: str
+    """The IP address at which it was last connected."""
+    dialled: bool
+    """Whether this relay has ever dialled it."""
+    absent_s: float = 0.0
+
+
+@dataclass(slots=True)
+class _Remembered:
+    host: str
+    dialled: bool
+    absent_since: float | None
+    """None while it is connected."""
+
+    def absent_s(self, now: float) -> float:
+        return 0.0 if self.absent_since is None else now - self.absent_since
 
 
 @dataclass(slots=True)
@@ -58,10 +97,10 @@ class AddressBook:
 
     Above the limit, the entry of the least trusted source is evicted, and among those the one with
     most failures. A peer is forgotten after ``dial_failures_max`` failures, unless the operator
-    named it.
+    named it or it is remembered.
 
     Args:
-        config: `book_max`, `redial_min_s`, `redial_max_s`, `dial_failures_max`.
+        config: `book_max`, the ``redial_…`` fields, `dial_failures_max`.
         rng: Order of candidates and jitter of re-dials.
 
     """
@@ -70,6 +109,7 @@ class AddressBook:
         self._config = config
         self._rng = rng
         self._entries: dict[PeerId, BookEntry] = {}
+        self._remembered: dict[PeerId, _Remembered] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -116,25 +156,78 @@ class AddressBook:
 
     def _keep_bound(self, new: PeerId) -> None:
         if len(self._entries) > self._config.book_max:
-            others = (peer for peer in self._entries if peer != new)
+            others = (
+                peer for peer in self._entries if peer != new and peer not in self._remembered
+            )
             del self._entries[max(others, key=lambda peer: _worthless(self._entries[peer]))]
+
+    def met(self, peer: PeerId, host: str, now: float, *, dialled: bool) -> None:
+        """Remember a peer of the book that is connected from ``host``, if there is room for it."""
+        if peer not in self._entries:
+            return
+        self.reached(peer)
+        known = self._remembered.pop(peer, None)
+        self._remember(peer, _Remembered(host, dialled or bool(known and known.dialled), None), now)
+
+    def _remember(self, peer: PeerId, new: _Remembered, now: float) -> None:
+        held, most = self._remembered, min(REMEMBERED_MAX, self._config.book_max // 2)
+        group = _public_group(new.host)
+        limits: tuple[tuple[Callable[[_Remembered], bool], int], ...] = (
+            (lambda each: bool(group) and _public_group(each.host) == group, GROUP_MAX),
+            (lambda each: not (new.dialled or each.dialled), max(1, most // 2)),
+            (lambda _: True, most),
+        )
+        for competes, limit in limits:
+            rivals = [name for name, each in held.items() if competes(each)]
+            if len(rivals) >= limit:
+                longest = max(rivals, key=lambda name: held[name].absent_s(now))
+                if held[longest].absent_s(now) < REPLACE_S:
+                    return
+                del held[longest]
+        held[peer] = new
+
+    def left(self, peer: PeerId, now: float) -> None:
+        """Record that a peer is no longer connected."""
+        if (known := self._remembered.get(peer)) and known.absent_since is None:
+            known.absent_since = now
+
+    def was_dialled(self, peer: PeerId) -> bool:
+        """Return whether a peer is remembered as one that this relay has dialled."""
+        return peer in self._remembered and self._remembered[peer].dialled
+
+    def saved(self, now: float) -> dict[PeerId, SavedPeer]:
+        """Return the remembered peers, for `restore` after a restart."""
+        return {
+            peer: SavedPeer(self._entries[peer].addresses, x.host, x.dialled, x.absent_s(now))
+            for peer, x in self._remembered.items()
+        }
+
+    def restore(self, saved: Mapping[PeerId, SavedPeer], now: float) -> None:
+        """Remember the peers of an earlier run, within the same limits."""
+        for peer, each in saved.items():
+            self.learn(peer, each.addresses[:KEPT_MAX], Source.HELLO, seq=1)
+            if peer in self._entries:
+                self._remember(peer, _Remembered(each.host, each.dialled, now - each.absent_s), now)
 
     def candidates(self, count: int, without: Collection[PeerId], now: float) -> list[PeerId]:
         """Return up to ``count`` peers to dial now: the operator's first, the rest at random.
 
-        Peers that were once connected alternate with those that were only named, so an attacker
-        that fills the book with invented peers gets at most every other dial.
+        Remembered peers, others that were once connected and those that were only named take turns.
+        So an attacker that fills the book with invented peers gets at most every other dial, and so
+        do remembered peers that are gone.
         """
-        ready: dict[Source, list[PeerId]] = {source: [] for source in Source}
+        ready: dict[Source | None, list[PeerId]] = {kind: [] for kind in (*Source, None)}
         for peer, entry in self._entries.items():
             if max(entry.retry_at, entry.away_until) <= now and peer not in without:
-                ready[entry.source].append(peer)
+                remembered = peer in self._remembered and entry.source is not Source.BOOTSTRAP
+                ready[None if remembered else entry.source].append(peer)
         for peers in ready.values():
             self._rng.shuffle(peers)
-        met, named = ready[Source.HELLO], ready[Source.EXCHANGE]
-        turns = [peer for pair in zip(met, named, strict=False) for peer in pair]
-        shared = min(len(met), len(named))
-        chosen = [*ready[Source.BOOTSTRAP], *turns, *met[shared:], *named[shared:]]
+        # A dial of a peer that is gone may take the whole timeout, so the likeliest come first.
+        ready[None].sort(key=lambda peer: self._remembered[peer].absent_s(now) // REPLACE_S)
+        chosen, kinds = ready.pop(Source.BOOTSTRAP), list(ready.values())
+        self._rng.shuffle(kinds)  # often only one dial is wanted
+        chosen += [peer for turn in zip_longest(*kinds) for peer in turn if peer is not None]
         return chosen[: max(0, count)]
 
     def addresses(self, peer: PeerId) -> tuple[str, ...]:
@@ -162,20 +255,29 @@ class AddressBook:
         if entry is None:
             return 0
         entry.failures += 1
-        if entry.source is not Source.BOOTSTRAP and (
-            entry.failures >= self._config.dial_failures_max
-        ):
-            del self._entries[peer]
-            return entry.failures
-        delay = doubled(self._config.redial_min_s, entry.failures, self._config.redial_max_s)
+        config, known = self._config, self._remembered.get(peer)
+        longest_s = config.redial_max_s
+        if known is not None and known.absent_s(now) < FORGET_S:
+            brief_s = max(config.redial_down_s, known.absent_s(now) / _ABSENCE_PER_PAUSE)
+            longest_s = min(longest_s, max(brief_s, config.redial_min_s))
+        elif entry.failures >= config.dial_failures_max:
+            self.forget(peer)
+        delay = doubled(config.redial_min_s, entry.failures, longest_s)
         entry.retry_at = now + jittered(delay, self._rng)
         return entry.failures
 
     def forget(self, peer: PeerId) -> None:
         """Remove a peer until it is named again, unless the operator named it."""
+        self._remembered.pop(peer, None)
         entry = self._entries.get(peer)
         if entry is not None and entry.source is not Source.BOOTSTRAP:
             del self._entries[peer]
+
+
+def _public_group(host: str) -> str:
+    """Return the network of a public address; a private one is usually a single operator's."""
+    location = locate(host)
+    return "" if location is None or location.private else location.group
 
 
 def _worthless(entry: BookEntry) -> tuple[int, int]:

@@ -219,8 +219,8 @@ class NetConfig:
     redial_down_s: float = setting(
         5.0, key="gossip.redial_down_ms", unit="milliseconds", low=10, high=DAY_MS, scale=SECONDS
     )
-    """Longest delay between dials of an unreachable configured peer. Keep it below that peer's
-    sync.start_wait_ms."""
+    """Longest delay between dials of an unreachable configured peer, or of an earlier peer soon
+    after its loss. Keep it below that peer's sync.start_wait_ms."""
 
     # Connections of one peer.
     peer_connections_max: int = setting(
@@ -412,7 +412,7 @@ class NetConfig:
     dial_failures_max: int = setting(
         4, key="gossip.dial_failures_max", unit="dials", low=1, high=1_000
     )
-    """Failed dials after which a discovered peer is forgotten."""
+    """Failed dials after which a discovered peer is forgotten, unless it has been a peer."""
     exchange_interval_s: float = setting(
         10.0,
         key="gossip.exchange_interval_ms",

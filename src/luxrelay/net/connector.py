@@ -132,6 +132,13 @@ class Connector:
             self._asked_for_more.set()
         return moved
 
+    def met(self, peer: PeerId) -> None:
+        """Remember a connected peer of our network whose address is known to be right."""
+        # A configured peer that the operator takes out of the list must not be dialled any more.
+        if peer not in self._kept and peer not in self._host.temporary:
+            host, dialled = self._host.remote_host(peer), self._host.dialled(peer)
+            self.book.met(peer, host, trio.current_time(), dialled=dialled)
+
     def let_go(self, peer: PeerId) -> None:
         """Delay redialling a peer that we disconnected on purpose."""
         self.book.postpone(peer, trio.current_time())
@@ -188,7 +195,8 @@ class Connector:
         self._counters.dials_failed += 1
         failures = self.book.failed(peer, trio.current_time())
         fields = {"peer": peer_text(peer), "failures": failures, "reason": reason}
-        _LOGGER.info("dial failed", extra={"fields": fields})
+        level = logging.INFO if failures <= self._config.dial_failures_max else logging.DEBUG
+        _LOGGER.log(level, "dial failed", extra={"fields": fields})
 
     async def _ask_somebody(self) -> None:
         peers = self._greeted()

@@ -196,6 +196,8 @@ class GossipDriver:
             greeted=self._greeted,
             spared=self._spared,
         )
+        self.book = self._connector.book
+        """The peers that may be dialled; only on the loop."""
         self._news = AddressUpdates(
             host,
             config,
@@ -222,7 +224,7 @@ class GossipDriver:
         self._nursery: trio.Nursery | None = None
         self._effects = self._table(echoed)
         self._served = self._handlers()
-        self._watch = IdentityWatch(host, config, self._greeter, self._connector.book, self._hellos)
+        self._watch = IdentityWatch(host, config, self._greeter, self.book, self._hellos)
         self.clashes = self._watch.clashes
         """Clashes of identities and addresses that were seen lately."""
 
@@ -395,7 +397,7 @@ class GossipDriver:
             exchange=self._exchange.counters,
             news=self._news.counters,
             finder=self._finder.counters,
-            known_peers=len(self._connector.book),
+            known_peers=len(self.book),
             clock=self.clocks.view(self._host.wall_ms(), self._host.steady_ms()),
             clock_offsets=self.clocks.offsets(self._host.wall_ms(), self._host.steady_ms()),
             quiet_s=self.quiet_s(),
@@ -707,6 +709,7 @@ class GossipDriver:
             self.clocks.gone(link.peer)
             self._log.lost(link, self._host.lost_why(link.peer))
             self._exchange.gone(link.peer)
+            self.book.left(link.peer, trio.current_time())
             self._router.peer_disconnected(link.peer, self._clock())
             self._act()
 
@@ -757,6 +760,8 @@ class GossipDriver:
         peer, now = link.peer, self._clock()
         self._greet(peer, protocol)
         self._log.met(link)
+        if self._host.dialled(peer):  # any other peer once its address has answered
+            self._connector.met(peer)
         self._router.peer_is_direct(peer, now, direct=peer in self._state.direct)
         if self.unmetered(peer):
             self._router.peer_is_unmetered(peer)
@@ -788,6 +793,7 @@ class GossipDriver:
         checked = await self._exchange.vouch(link.peer, record)
         if checked is not None and not link.closed:
             self._news.take(checked, record, Source.HELLO, by=link.peer)
+            self._connector.met(link.peer)
             self._finder.know(link.peer, record)
             self._router.peer_record(link.peer, record)
 

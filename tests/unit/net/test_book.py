@@ -7,7 +7,15 @@ import random
 import pytest
 
 from luxrelay.gossip import PeerId
-from luxrelay.net.book import KEPT_MAX, AddressBook, Source
+from luxrelay.net.book import (
+    FORGET_S,
+    GROUP_MAX,
+    KEPT_MAX,
+    REMEMBERED_MAX,
+    REPLACE_S,
+    AddressBook,
+    Source,
+)
 from luxrelay.net.config import NetConfig
 
 CONFIG = NetConfig(book_max=4, redial_min_s=1.0, redial_max_s=8.0, dial_failures_max=3)
@@ -169,3 +177,78 @@ def test_a_peer_that_moved_is_tried_at_once() -> None:
     assert ours.learn(peer(1), ["new"], Source.EXCHANGE, seq=2)
 
     assert ours.candidates(1, (), 100.0) == [peer(1)]
+
+
+def meet(ours, number, now=0.0, *, host="10.0.0.1", dialled=True):
+    """Have a peer connect with a valid address."""
+    ours.learn(peer(number), [f"at-{number}"], Source.HELLO, seq=5)
+    ours.met(peer(number), host, now, dialled=dialled)
+
+
+def large_book():
+    return AddressBook(NetConfig(), random.Random(1))
+
+
+def test_an_earlier_peer_is_retried_for_weeks_and_ever_less_often():
+    """A cut is prolonged by 5 s or a tenth of its length, and by a minute at most."""
+    ours, now = large_book(), 0.0
+    meet(ours, 1)
+    ours.left(peer(1), now)
+    while now < FORGET_S:
+        ours.failed(peer(1), now)
+        pause_s = min(60, max(5, now / 10))
+        assert ours.candidates(1, (), now + pause_s) == [peer(1)]
+        assert now < 1_000 or not ours.candidates(1, (), now + 29)
+        now += max(pause_s, now / 4)
+    ours.failed(peer(1), now)
+    assert peer(1) not in ours
+    assert not ours.saved(now)
+
+
+def test_remembered_peers_outlive_a_restart_with_their_absence():
+    before, after = large_book(), large_book()
+    meet(before, 1)
+    meet(before, 2, dialled=False)
+    before.learn(peer(3), ["only named"], Source.EXCHANGE)
+    before.left(peer(1), 0.0)
+
+    after.restore(before.saved(3 * REPLACE_S), 7.0)
+
+    assert after.candidates(9, (), 7.0) == [peer(2), peer(1)]
+    assert after.addresses(peer(1)) == ("at-1",)
+    assert [after.was_dialled(peer(n)) for n in (1, 2)] == [True, False]
+    assert after.saved(7.0) == before.saved(3 * REPLACE_S)
+
+
+def test_a_flood_of_identities_displaces_no_remembered_peer():
+    """Neither from the remembered ones nor from the book, and places stay for those we dial."""
+    ours = large_book()
+    meet(ours, 0, host="8.8.8.8")
+    ours.left(peer(0), 0.0)
+    for number in range(1, 2_000):
+        meet(ours, number, 60.0, host=f"{11 + number % 80}.{number // 80}.0.1", dialled=False)
+    meet(ours, 5_000, 60.0, host="9.9.9.9")
+
+    assert {peer(0), peer(5_000)} <= set(ours.saved(60.0))
+    assert len(ours.saved(60.0)) == 2 + REMEMBERED_MAX // 2
+
+
+def test_one_network_has_few_places_and_a_long_absence_frees_one():
+    ours = large_book()
+    for number in range(20):
+        meet(ours, number, host=f"8.8.{number}.1")
+    assert list(ours.saved(0.0)) == [peer(number) for number in range(GROUP_MAX)]
+
+    ours.left(peer(2), 0.0)
+    meet(ours, 30, REPLACE_S - 1, host="8.8.30.1")
+    meet(ours, 31, REPLACE_S, host="8.8.31.1")
+    assert set(ours.saved(REPLACE_S)) == {peer(0), peer(1), peer(3), peer(31)}
+
+
+def test_remembered_peers_that_are_gone_leave_dials_to_new_ones():
+    ours = large_book()
+    for number in range(REMEMBERED_MAX):
+        meet(ours, number)
+    ours.learn(peer(99), ["new"], Source.EXCHANGE)
+
+    assert 30 < sum(ours.candidates(1, (), 0.0) == [peer(99)] for _ in range(100)) < 70

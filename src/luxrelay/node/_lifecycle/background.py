@@ -104,7 +104,8 @@ class Background:
                 ):
                     nursery.start_soon(keep, kind, work)
                 nursery.start_soon(keep, "blame", parts.blame.keep)
-                nursery.start_soon(keep, "known peers", parts.first.remember)
+                remember = partial(parts.first.remember, parts.driver.book)
+                nursery.start_soon(keep, "known peers", remember)
                 learn = partial(
                     parts.first.learn_heads,
                     parts.peer_heads,

@@ -28,6 +28,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.errors import LuxRelayError
 from luxrelay.net import RelayHost
 from luxrelay.net.addresses import peer_text
+from luxrelay.net.book import AddressBook
 from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._lifecycle.known_peers import KnownPeers
 from luxrelay.node.config import NodeConfig
@@ -156,17 +157,23 @@ class FirstCatchUp:
         new = not (self._known.earlier or self._known.unknown or self._served)
         return new and self._trusted <= self._asked
 
-    async def remember(self) -> None:
+    async def remember(self, book: AddressBook) -> None:
         """Keep the file of peers up to date."""
+        saved: object = None
         while True:
+            for peer in (banned := self._host.banned()):
+                book.forget(peer)
             caught_up = self._caught_up or self._barrier.passed
             peers, uptime_s = self._connected(), self._clock() - self._began
-            banned = {peer_text(peer) for peer in self._host.banned()}
-            await abandoned_on_cancel(
-                partial(self._known.update, peers, banned, uptime_s, caught_up=caught_up)
-            )
+            addresses = book.saved(trio.current_time())
+            # An address is learnt a moment after its connection, so look often and write seldom.
+            state = peers, set(addresses), caught_up, uptime_s // _SAVE_S
+            if state != saved:
+                saved, names = state, set(map(peer_text, banned))
+                update = partial(self._known.update, peers, names, addresses, uptime_s)
+                await abandoned_on_cancel(partial(update, caught_up=caught_up))
             if peers == self._connected():
-                await self._change(_SAVE_S)
+                await self._change(_LOOK_S)
 
     async def learn_heads(
         self,

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from luxrelay._os.files import read_bounded, write_whole
 from luxrelay._parsing.text import parse_json
 from luxrelay._relay.log import field_log
+from luxrelay.errors import AddressError
+from luxrelay.gossip import PeerId
+from luxrelay.net.addresses import parse_peer_address, peer_id_from_text, peer_text
+from luxrelay.net.book import REMEMBERED_MAX, SavedPeer
+from luxrelay.net.records import HOSTS_MAX
 from luxrelay.node.folder import PEERS_FILE
 
 log = field_log(logging.getLogger("luxrelay.node._known_peers"))
@@ -19,6 +24,8 @@ PEERS_MAX: Final = 64
 FORGET_S: Final = 3600.0
 """Running time after which an absent peer is no longer waited for at a start."""
 _FILE_BYTES_MAX: Final = 64 * 1024
+_HOUR_S: Final = 3600
+"""An absence is saved in whole hours, so that the file is seldom written."""
 
 
 class KnownPeers:
@@ -38,11 +45,14 @@ class KnownPeers:
         """Peer ids, base58."""
         self.unknown = False
         """The relay may have had peers whose ids are lost."""
+        self.addresses: Mapping[PeerId, SavedPeer] = {}
+        """The peers to dial again."""
         self._saved_store = store_id
         try:
             saved = parse_json(read_bounded(self._path, _FILE_BYTES_MAX))
             self.earlier = frozenset(map(str, saved["peers"]))
             self._saved_store = str(saved.get("store", store_id))
+            self.addresses = _addresses_in(saved.get("addresses"))
         except FileNotFoundError:
             # A relay writes the file along with its identity. Without file and store, the identity
             # was put here by hand, as after the loss of a disk.
@@ -56,7 +66,13 @@ class KnownPeers:
         self._written: bytes | None = None
 
     def update(
-        self, connected: Iterable[str], banned: Container[str], uptime_s: float, *, caught_up: bool
+        self,
+        connected: Iterable[str],
+        banned: Container[str],
+        addresses: Mapping[PeerId, SavedPeer],
+        uptime_s: float,
+        *,
+        caught_up: bool,
     ) -> None:
         """Save the peers when they have changed; may wait for the disk."""
         seen = {peer: at for peer, at in self._seen_at.items() if uptime_s - at < FORGET_S}
@@ -68,7 +84,13 @@ class KnownPeers:
         self._seen_at = seen = {peer: at for peer, at in seen.items() if peer not in banned}
         if caught_up or not seen:  # otherwise a second restart would hide the loss
             self._saved_store = self._store_id
-        saved = {"version": 1, "store": self._saved_store, "peers": sorted(seen)}
+        rows = sorted((peer_text(peer), _row(each)) for peer, each in addresses.items())
+        saved = {
+            "version": 1,
+            "store": self._saved_store,
+            "peers": sorted(seen),
+            "addresses": dict(rows),
+        }
         data = json.dumps(saved).encode()
         if data != self._written:
             self._written = data
@@ -76,3 +98,26 @@ class KnownPeers:
                 write_whole(self._path, data)
             except OSError as error:
                 log(logging.WARNING, "the file of peers cannot be written", error=str(error))
+
+
+def _row(peer: SavedPeer) -> dict[str, object]:
+    return {
+        "at": [each.partition("/p2p/")[0] for each in peer.addresses[:HOSTS_MAX]],
+        "host": peer.host,
+        "dialled": peer.dialled,
+        "absent_h": int(peer.absent_s // _HOUR_S),
+    }
+
+
+def _addresses_in(rows: Any) -> dict[PeerId, SavedPeer]:
+    """Return the usable rows; a damaged one costs only that peer. Before 0.5.0 there are none."""
+    found = {}
+    for name, row in list(rows.items())[:REMEMBERED_MAX] if isinstance(rows, dict) else ():
+        try:
+            at = tuple(parse_peer_address(f"{x}/p2p/{name}")[0].text for x in row["at"][:HOSTS_MAX])
+            absent_s = float(max(0, int(row["absent_h"])) * _HOUR_S)
+            peer = SavedPeer(at, str(row["host"]), row["dialled"] is True, absent_s)
+            found[peer_id_from_text(name)] = peer
+        except (AddressError, ValueError, KeyError, TypeError, OverflowError) as error:
+            log(logging.WARNING, "a row of the file of peers is ignored", error=str(error))
+    return found

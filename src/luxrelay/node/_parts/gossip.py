@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
+import trio
+
+from luxrelay._mesh.catch_up.listed_peers import listed_peers
 from luxrelay._mesh.catch_up.state import CatchUpState
 from luxrelay._mesh.gossip.envelopes import GossipIngest
 from luxrelay._mesh.gossip.global_topics import GlobalTopics
@@ -41,7 +44,7 @@ def driver_of(
     config, is_named = base.config, base.meters.peers.is_named
     # Configured peers are exempt from the default byte budget; one that the file sets is for all.
     budget_set = any(each.startswith("topic_bytes_per_s=") for each in config.peering.tuning.mesh)
-    return GossipDriver(
+    driver = GossipDriver(
         base.router,
         base.host,
         validate=lambda items: in_thread(partial(ingest.read, items)),
@@ -54,3 +57,8 @@ def driver_of(
         on_pull=catch_up_due.tell,
         unmetered=lambda peer: not budget_set and is_named(peer),
     )
+    # Configured peers have their own addresses, and a copied data folder may name this relay.
+    skipped = {*listed_peers(config), base.host.peer_id}
+    saved = {peer: each for peer, each in base.known.addresses.items() if peer not in skipped}
+    driver.book.restore(saved, trio.current_time())
+    return driver
