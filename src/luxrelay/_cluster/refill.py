@@ -13,6 +13,7 @@ together do not wait for each other.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -66,15 +67,23 @@ class StartupRefill:
         patience_s: Time without progress after which a step is given up.
         ttl_s: Time after which a warning ends, because what was missing has expired.
         unheard: Returns whether the relay must go on waiting: for its first peer, or for a link.
+        longest_s: Time after which the pass ends in spite of progress.
 
     """
 
     def __init__(
-        self, *, needed: bool, patience_s: float, ttl_s: float, unheard: Callable[[], bool]
+        self,
+        *,
+        needed: bool,
+        patience_s: float,
+        ttl_s: float,
+        unheard: Callable[[], bool],
+        longest_s: float = math.inf,
     ) -> None:
         self.done = not needed
         self._patience_s = patience_s
         self._ttl_s = ttl_s
+        self._longest_s = longest_s
         self._unheard = unheard
         self._steps: dict[str, Step] = {}
         self._missing: dict[str, str] = {}
@@ -106,7 +115,9 @@ class StartupRefill:
         if not self.done:
             began = self._progressed_at = trio.current_time()
             for name in [each for each in self._steps if each not in self._missing]:
-                self._missing[name] = await self._finish(name)
+                with trio.move_on_at(began + self._longest_s):
+                    self._missing[name] = await self._finish(name)
+                self._missing.setdefault(name, f"it was still fetching {name}")
             self.done = True
             log(logging.INFO, "refilled", seconds=round(trio.current_time() - began, 1))
         with trio.move_on_after(self._ttl_s):

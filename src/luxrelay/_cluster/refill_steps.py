@@ -17,6 +17,7 @@ import trio
 
 from luxrelay._cluster.refill import Attempt
 from luxrelay._mesh.catch_up.side import CatchUpSide
+from luxrelay._mesh.repair.driver import Repairer
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.rounds import abandoned_on_cancel
 from luxrelay._relay.wakeup import LoopWakeup
@@ -35,6 +36,7 @@ _ROWS_READ: Final = 4_096
 _PAYLOADS_AT_ONCE: Final = 256
 """Well below one sender's share of the list of wanted blobs."""
 _LOOK_S: Final = 0.05
+_REPAIR_S: Final = 2.0
 _ROUND_S: Final = 3_600.0
 """A catch-up has its own supervision; this only bounds the wait for its end."""
 
@@ -180,6 +182,32 @@ class ContentsStep:
                 self._progressed.add(peer)
         self._compared.add(peer)
         self._catch_up.reconciler.compared(peer, True)
+
+
+class FirstRepair:
+    """Follows the repairs of a relay that lists no peer, until it is level with those it dials.
+
+    Args:
+        repairer: The relay's.
+        is_starting: Returns whether the pass is under way. Afterwards repairs report themselves.
+
+    """
+
+    def __init__(self, repairer: Repairer, is_starting: Callable[[], bool]) -> None:
+        self._repairer = repairer
+        self._is_starting = is_starting
+
+    async def attempt(self) -> Attempt:
+        """Wait a moment for the repairs, and say what is left."""
+        repairer, pages = self._repairer, self._repairer.pages
+        if repairer.served_by_any and not self._is_starting():
+            return Attempt()
+        with trio.move_on_after(_REPAIR_S):
+            while not repairer.is_level():  # noqa: ASYNC110  a mark also ends with time
+                await trio.sleep(_LOOK_S)
+            return Attempt()
+        missing = "no peer that it has dialled has sent all its messages"
+        return Attempt(missing, repairer.pages > pages, unserved=not repairer.served_by_any)
 
 
 class Payloads:

@@ -262,7 +262,7 @@ class Queries:
         """
         authorize(self._caller, Scope.READ, topics=[topic])
         await self.require_history()
-        config, fitness = self._parts.config, self._parts.fitness.current
+        config, fitness = self._parts.config, self._parts.fitness.of_topic(topic)
         query = TopicQuery(
             topic=topic,
             before=before,

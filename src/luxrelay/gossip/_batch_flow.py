@@ -188,8 +188,10 @@ class BatchFlow(Flow):
                 self._stats.contended += 1
             elif throttled:
                 self._stats.throttled += 1
+                state.throttled = True
             elif len(admitted) >= room:
                 self._stats.busy += 1
+                state.throttled = True
             else:
                 admitted.append(message)
                 continue

@@ -290,8 +290,10 @@ class Flow:
             self._stats.contended += 1
         elif not state.unmetered and self.quota.exceeded(slot[0], now):
             self._stats.throttled += 1
+            state.throttled = True
         elif not self._memory.pending.room(state.peer, size):
             self._stats.busy += 1
+            state.throttled = True
         else:
             return True
         state.stats.ignored += 1

@@ -281,6 +281,7 @@ class PeerState:
         "suspect",
         "takes_batches",
         "takes_lazy_push",
+        "throttled",
         "took_at",
         "took_s",
         "topics",
@@ -306,6 +307,8 @@ class PeerState:
         """The score at the last heartbeat or offence; higher is better."""
         self.suspect = False
         """It has committed an offence since its score was last computed."""
+        self.throttled = False
+        """A limit has dropped messages of it, and the driver has yet to learn of that."""
         self.protected = False
         """Chosen by the operator: not subject to rotation and diversity."""
         self.unmetered = False

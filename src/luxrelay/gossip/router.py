@@ -526,6 +526,14 @@ class GossipRouter:
         """Return whether a connected peer follows a topic; any thread may call it."""
         return bool(self._peers.subscribers(topic))
 
+    def _take_throttled(self, peer: PeerId) -> bool:
+        """Return whether a limit has dropped messages of a peer since the last call."""
+        state = self._peers.get(peer)
+        if state is None or not state.throttled:
+            return False
+        state.throttled = False
+        return True
+
     def validated(self, token: int, kind: VerdictKind, now: float) -> None:
         """Apply the verdict on a `Validate`; an unknown token is only counted."""
         self._start(now)

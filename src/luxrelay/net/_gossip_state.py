@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from luxrelay._observers import Observers
 from luxrelay.gossip import PeerId
 from luxrelay.net.config import NetConfig
 from luxrelay.net.hello import Hello
@@ -26,6 +27,13 @@ class GossipState:
         """IP addresses of the peers whose own links are slow (G41)."""
         self.direct: frozenset[PeerId] = frozenset()
         """The peers that get messages by a link instead."""
+        self.met: Observers[PeerId, bool] = Observers()
+        """Notified when gossip with a peer begins, and of whether we have ever dialled it."""
+        self.left: Observers[PeerId] = Observers()
+        self.throttled: Observers[PeerId] = Observers()
+        """Notified of a peer whose messages were dropped unread, for a quota or a full queue."""
+        self.peer_missed: Observers[PeerId] = Observers()
+        """Notified of a peer that can take messages again, after some of ours were left out."""
 
     def all_are_direct(self) -> bool:
         """Return whether there are peers, and none of them needs messages by gossip."""

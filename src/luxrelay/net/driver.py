@@ -485,6 +485,7 @@ class GossipDriver:
     def _do_validate(self, action: Validate) -> None:
         if not self._inbox.put(action):
             self._busy_tokens.append(action.token)
+            self._state.throttled.notify(action.peer)
             return
         link = self._links.get(action.peer)
         if link is not None:
@@ -542,6 +543,8 @@ class GossipDriver:
         sampled_at = trio.current_time()
         self._update_own_link(sampled_at, now)
         for link in self._links.values():
+            if self._router._take_throttled(link.peer):  # noqa: SLF001
+                self._state.throttled.notify(link.peer)
             if link.writer is None:
                 continue
             if self._router.peer_pulls(link.peer) != link.pulls:
@@ -554,6 +557,8 @@ class GossipDriver:
             if was_slow != link.writer.slow:
                 self._log.slow(link, slow=link.writer.slow)
                 self._host.narrow(link.peer, slow=link.writer.slow)
+                if was_slow:
+                    self._state.peer_missed.notify(link.peer)
         pulling = (link.peer for link in self._links.values() if link.pulls)
         self._state.pulling_hosts = frozenset(map(self._host.remote_host, pulling))
 
@@ -710,6 +715,7 @@ class GossipDriver:
             self._log.lost(link, self._host.lost_why(link.peer))
             self._exchange.gone(link.peer)
             self.book.left(link.peer, trio.current_time())
+            self._state.left.notify(link.peer)
             self._router.peer_disconnected(link.peer, self._clock())
             self._act()
 
@@ -759,9 +765,12 @@ class GossipDriver:
         """Register the peer with the router, with the capabilities from its hello."""
         peer, now = link.peer, self._clock()
         self._greet(peer, protocol)
+        if link.met_at is not None:  # what was queued on its last stream is lost
+            self._state.peer_missed.notify(peer)
         self._log.met(link)
-        if self._host.dialled(peer):  # any other peer once its address has answered
+        if dialled := self._host.dialled(peer):  # any other peer once its address has answered
             self._connector.met(peer)
+        self._state.met.notify(peer, dialled or self.book.was_dialled(peer))
         self._router.peer_is_direct(peer, now, direct=peer in self._state.direct)
         if self.unmetered(peer):
             self._router.peer_is_unmetered(peer)

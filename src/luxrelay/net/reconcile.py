@@ -35,7 +35,7 @@ from luxrelay.gossip import PeerId
 from luxrelay.net.addresses import peer_text
 from luxrelay.net.config import COALESCED_BYTES
 from luxrelay.net.connections import ConnectionLimits
-from luxrelay.net.host import RelayHost
+from luxrelay.net.host import RelayHost, declined
 from luxrelay.net.streams import FrameCutError, FrameDecoder, RelayStream, encode_frame
 from luxrelay.sync.rpc.config import FRAME_BYTES_MAX, SyncClientConfig
 from luxrelay.sync.rpc.reading import SyncServicer
@@ -270,6 +270,14 @@ class ReconcileStreams:
         token = trio.lowlevel.current_trio_token()
         carrier = _Carrier(self._host, peer, config, token)
         return StreamClient(PREFIX + peer_text(peer), carrier, deadlines)
+
+    async def is_declined_by(self, peer: PeerId) -> bool:
+        """Return whether a peer does not serve the protocol, so that asking again is pointless."""
+        try:
+            await _reset(await self._host.open_stream(peer, RECONCILE))
+        except NetError as error:
+            return declined(error)
+        return False
 
     @asynccontextmanager
     async def clients(

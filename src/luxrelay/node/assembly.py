@@ -34,6 +34,7 @@ from luxrelay._mesh.catch_up.side import CatchUpSide
 from luxrelay._mesh.catch_up.state import CatchUpState
 from luxrelay._mesh.gossip.announce import LoopSpread, Spread
 from luxrelay._mesh.gossip.envelopes import GossipIngest
+from luxrelay._mesh.repair.driver import Repairer
 from luxrelay._relay.access.revocations import Revocations
 from luxrelay._relay.clock import RelayClock, wall_ms
 from luxrelay._relay.commit.clients import ClientIngest
@@ -84,6 +85,7 @@ from luxrelay.node._parts.ingest import (
 from luxrelay.node._parts.link import links_of
 from luxrelay.node._parts.message_limits import MessageLimits, make_guards
 from luxrelay.node._parts.refill import refill_of
+from luxrelay.node._parts.repair import repair_notices_of, repairer_of
 from luxrelay.node._parts.replicas import replicas_of
 from luxrelay.node._parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
 from luxrelay.node.config import NodeConfig
@@ -111,6 +113,7 @@ class Parts:
     streams: ReconcileStreams
     catch_up: CatchUpSide
     catch_up_due: LoopWakeup
+    repairer: Repairer
     blame: GossipBlame
     blobs: BlobSide
     feed: CommitFeed
@@ -180,6 +183,7 @@ def assemble(
     driver = driver_of(base, gossip_ingest, receipts, progress, catch_up_due)
     spread, blame = LoopSpread(driver), GossipBlame(driver.app_score, steady_ms)
     replicas, policy_streams = replicas_of(base, ingest), policy_streams_of(base)
+    notices = repair_notices_of(base, ingest)
     announcer = announcer_of(base, spread, blobs.topics)
     onward = OnwardGossip(announcer, base.hosted, driver.publish)
     feed = _feed(base, progress)
@@ -221,6 +225,15 @@ def assemble(
     server = sync_server_of(base, client_ingest, subscriptions, replicas, blobs.uplink)
     streams = reconcile_streams_of(base, server)
 
+    repairer = repairer_of(
+        base,
+        catch_up,
+        catch_up_due,
+        notices,
+        streams=streams,
+        policies=policy_streams,
+        gossip_ingest=gossip_ingest,
+    )
     refill = refill_of(
         base,
         first,
@@ -231,6 +244,7 @@ def assemble(
         links=links,
         wanted=blobs.wanted,
         rounds=rounds,
+        repairer=repairer,
     )
     eraser, erasure_streams = erasure_of(base, feed, refill)
 
@@ -263,6 +277,7 @@ def assemble(
         first=first,
         catch_up=catch_up,
         catch_up_due=catch_up_due,
+        repairer=repairer,
         displaced_sync=displaced_sync,
         onward=onward,
         client_ingest=client_ingest,
@@ -287,7 +302,9 @@ def _feed(base: BaseParts, catch_up: CatchUpState) -> CommitFeed:
     return CommitFeed(
         trio.lowlevel.current_trio_token().run_sync_soon,
         expects=lambda topic: (
-            catch_up.expects(topic) or base.links.expects(base.hosted.by_pattern(topic))
+            catch_up.expects(topic)
+            or base.repair.expects(topic)
+            or base.links.expects(base.hosted.by_pattern(topic))
         ),
         credit=base.meters.stored,
     )
@@ -299,6 +316,7 @@ def _subscribe(parts: Parts) -> None:
     parts.ingest.commits.subscribe(parts.replicas.committed)
     parts.replicas.commits.subscribe(parts.links.server.committed)
     parts.ingest.commits.subscribe(parts.replicas.signer.committed)
+    parts.ingest.commits.subscribe(parts.gossip_ingest.committed)
     parts.store.reopened.subscribe(parts.feed.store_reopened)
     parts.links.compared.subscribe(parts.displaced_sync.start_over)
     parts.links.changed.subscribe(parts.catch_up_due.tell)
@@ -323,5 +341,6 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         partial(policy_problems, parts.policies.store, base.config),
         parts.refill.pending,
         parts.refill.warnings,
+        base.repair.problems,
         partial(start_problems, parts.barrier, parts.refill),
     )

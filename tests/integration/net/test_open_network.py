@@ -1,11 +1,14 @@
 """Relays that know one bootstrap address and list nobody."""
 
+import signal
 import time
 
 import pytest
 from relay_pages import get
 
+from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.sync import PublishItem, RelaySyncClient
 
@@ -25,10 +28,17 @@ def relay(new_node, name, bootstrap=None):
     return node
 
 
-def publish(at, count, signer=None):
-    signer = signer or LaneSigner(SigningKey.generate(), PARENT)
+def spoke(new_node, name, hub):
+    """Return a relay that is connected to the hub alone, as one behind a NAT."""
+    node = relay(new_node, name, hub)
+    node.sections["gossip"] |= {"exchange": False, "silence_max_ms": 0}
+    return node
+
+
+def publish(at, count, parent=PARENT):
+    signer = LaneSigner(SigningKey.generate(), parent)
     made = [signer.sign(b"%d" % n, time.time_ns() // 1_000_000) for n in range(count)]
-    items = [PublishItem(header=x.header, blob=x.blob, parent_id=PARENT) for x in made]
+    items = [PublishItem(header=x.header, blob=x.blob, parent_id=parent) for x in made]
     with RelaySyncClient(at.sync) as client:
         for first in range(0, count, 200):
             assert all(each.stored for each in client.publish(items[first : first + 200]))
@@ -56,3 +66,87 @@ def test_a_killed_relay_finds_its_peers_without_the_bootstrap_relay(new_node, ev
     at = node.start()  # at another port, so it is the one that must dial
 
     eventually(lambda: stored(at) == 3)
+
+
+def health(at):
+    code, page = get(at.http, "/healthz")
+    return code, [each["check"] for each in page["problems"]]
+
+
+def trouble_of_history(at, topic=TOPIC):
+    code, page = get(at.gateway, f"/v1/history?topic={topic}")
+    assert code == 200, page
+    return page.get("impaired", {}).get("history", {}).get("trouble")
+
+
+def test_a_newcomer_is_ready_once_it_has_the_past(new_node, eventually):
+    """There is more than one comparison fetches."""
+    hub = relay(new_node, "hub").start()
+    publish(hub, 10_500)
+
+    at = spoke(new_node, "new", hub).start()
+
+    eventually(lambda: health(at)[0] == 200)
+    assert stored(at) == 10_500
+
+
+def test_a_newcomer_that_nobody_serves_is_ready_in_time_and_says_so(new_node, eventually):
+    gone = relay(new_node, "gone")
+    node = spoke(new_node, "new", gone.start())
+    gone.kill()
+    node.sections["sync"]["refill_wait_ms"] = 1
+
+    at = node.start()
+
+    eventually(lambda: health(at) == (200, ["unfilled", "refill"]))
+    assert trouble_of_history(at) == "unfilled"
+
+
+def test_what_a_returning_relay_brings_reaches_those_it_is_not_connected_to(new_node, eventually):
+    hub = relay(new_node, "hub").start()
+    far, node = spoke(new_node, "far", hub).start(), relay(new_node, "returning")
+    eventually(lambda: health(far) == (200, []))
+    publish(node.start(), 5)
+    node.kill()
+    node.sections["gossip"] |= {"bootstrap": [hub.gossip[0]], "exchange": False}
+
+    node.start()
+
+    eventually(lambda: stored(far) == 5)
+
+
+def test_what_a_relay_has_throttled_is_fetched(new_node, eventually):
+    hub = relay(new_node, "hub").start()
+    node = spoke(new_node, "strict", hub)
+    node.sections["limits"]["namespace_messages_per_s"] = 2
+    at = node.start()
+    eventually(lambda: health(at) == (200, []))
+
+    publish(hub, 300)
+
+    eventually(lambda: stored(at) == 300)
+    eventually(lambda: trouble_of_history(at) is None)
+
+
+def test_following_fetches_a_topics_past_and_marks_it_meanwhile(new_node, eventually, monkeypatch):
+    other, hub_node = "/chat/1/other", relay(new_node, "hub")
+    hub_node.topics.append(other)
+    publish(hub := hub_node.start(), 7, topic_namespace(other))
+    node = spoke(new_node, "spoke", hub)
+    node.sections["gateway"]["admin_listen"] = "127.0.0.1:0"
+    at = node.start()
+    token, _ = TokenFile(node.folder / "data", 10).new("op", ["admin"], time.time_ns() // 10**6)
+    monkeypatch.setenv("LUXRELAY_TOKEN", token)
+    follow = ["namespace", "follow", "--topic", other, "--admin", at.admin]
+    eventually(lambda: health(at) == (200, []) and trouble_of_history(at) is None)
+
+    hub_node.process.send_signal(signal.SIGSTOP)
+    try:
+        eventually(lambda: main(follow) == 0)  # the relay reads new tokens once a second
+        assert (trouble_of_history(at, other), trouble_of_history(at)) == ("repair", None)
+        eventually(lambda: health(at) == (200, ["repair"]))
+    finally:
+        hub_node.process.send_signal(signal.SIGCONT)
+
+    eventually(lambda: trouble_of_history(at, other) is None)
+    assert stored(at) == 7

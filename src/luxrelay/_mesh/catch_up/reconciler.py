@@ -8,8 +8,9 @@ from __future__ import annotations
 import logging
 import random
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from luxrelay._mesh.catch_up.context import CatchUpContext, log_name
@@ -26,6 +27,7 @@ from luxrelay.sync.rpc.reconcile_driver import (
     ContentTurns,
     ReconcilePlan,
     ReconcileReport,
+    fetch_missing,
     reconcile_with,
 )
 from luxrelay.sync.transfer import LinkWindow
@@ -43,6 +45,8 @@ RECONCILE_RESTS: Final = 4
 LINKED_SETTLE_MS: Final = LATE_MS + 5_000
 """Younger messages are left to a peer's link, or they would cross a slow one twice. While the link
 brings older ones, nothing is compared."""
+_ALONE_MS: Final = 5_000
+"""A repair waits this long for a round that would bring the same messages."""
 
 
 class Reconciler:
@@ -75,6 +79,7 @@ class Reconciler:
         self._rng = random.Random()  # noqa: S311 - which peer is compared with is no secret
         self._windows: OrderedDict[str, LinkWindow] = OrderedDict()
         self._sooner, self._compared_ms = 1, 0
+        self._began_ms: int | None = None
 
     def reconcile(self, others: Sequence[RelaySyncClient] = ()) -> None:
         """Compare the window with a random peer, and fetch what its heads would not have revealed.
@@ -91,12 +96,21 @@ class Reconciler:
         candidates = [*self._peers.clients(), *others]
         self._rng.shuffle(candidates)
         began_ms, stored = self._steady_ms(), self._stored()
-        for client in candidates[:RECONCILE_TRIES]:
-            if self._stopping.is_set() or self._reconciled_with(client):
-                break
+        self._began_ms = began_ms
+        try:
+            for client in candidates[:RECONCILE_TRIES]:
+                if self._stopping.is_set() or self._reconciled_with(client):
+                    break
+        finally:
+            self._began_ms = None
         brought = self._stored() > stored and not self._peers.addresses
         self._sooner = RECONCILE_SOONER if brought else max(1, self._sooner // 2)
         self._compared_ms = self._steady_ms() - began_ms
+
+    def has_just_begun(self) -> bool:
+        """Return whether `reconcile` is running, and not for so long that a peer may stall it."""
+        began_ms = self._began_ms
+        return began_ms is not None and self._steady_ms() - began_ms < _ALONE_MS
 
     def _stored(self) -> int:
         with self._state.counting() as totals:
@@ -137,19 +151,49 @@ class Reconciler:
         self, client: RelaySyncClient, parent: NamespaceId | None, part: ContentPart
     ) -> ReconcileReport | None:
         linked = self._linked.has_compared(client.address)
+        return self._run(
+            client,
+            parent,
+            partial(
+                reconcile_with,
+                now_ms=self._clock_ms(),
+                plan=replace(self._plan, settle_ms=LINKED_SETTLE_MS) if linked else self._plan,
+                losers=self._sink.losers,
+                part=part,
+                settled_only=linked,
+            ),
+        )
+
+    def fetch_missing(
+        self,
+        client: RelaySyncClient,
+        parent: NamespaceId | None,
+        *,
+        among: Container[NamespaceId | None] | None = None,
+        contents_from_ms: int | None = None,
+    ) -> ReconcileReport | None:
+        """Fetch the sequences that a peer has and gossip does not bring; None if that fails."""
+        contents = None
+        if contents_from_ms is not None:
+            part = ContentPart(contents_from_ms, self._turns.ids_max)
+            contents = self._clock_ms(), self._sink.losers, part
+        fetch = partial(fetch_missing, among=among, plan=self._plan, contents=contents)
+        return self._run(client, parent, partial(fetch, sleep=self._stopping.wait))
+
+    def _run(
+        self,
+        client: RelaySyncClient,
+        parent: NamespaceId | None,
+        compare: Callable[..., ReconcileReport],
+    ) -> ReconcileReport | None:
         try:
-            report = reconcile_with(
+            report = compare(
                 client,
                 self._store,
                 self._sink,
                 parent=parent,
-                now_ms=self._clock_ms(),
-                plan=replace(self._plan, settle_ms=LINKED_SETTLE_MS) if linked else self._plan,
                 window=self._window_of(client.address),
                 postponed=self._sink.postponed(self._clock_ms()).get(client.address),
-                losers=self._sink.losers,
-                part=part,
-                settled_only=linked,
             )
         except LuxRelayError as error:
             with self._state.counting() as totals:

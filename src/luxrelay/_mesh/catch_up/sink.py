@@ -8,8 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from luxrelay._observers import Observers
 from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay.bus import ACCEPTED, Code, MsgHeader, NamespaceId, Verdict, VerdictKind
+from luxrelay.bus._validity import CLOSED, NOT_IN_FORCE
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.store import RelayStore
 from luxrelay.sync import PeerHead, WireMessage
@@ -39,6 +41,9 @@ _DECLINED: Final = frozenset(
     }
 )
 """Verdicts that would be the same on a second fetch, so the message is not requested again."""
+_NOT_WANTED: Final = frozenset({Code.STORE_FULL, Code.EXPIRED, Code.ERASED, Code.INVALID_NAMESPACE})
+_INVALID: Final = (CLOSED, NOT_IN_FORCE)
+"""After any other of those verdicts, the relay lacks a message that may be valid."""
 
 
 class _Losers:
@@ -99,6 +104,11 @@ class StoreSink:
         self._counts = counts or SinkCounts()
         self.losers = _Losers(store, postponed.entries_max)
         self.gaps = store.expected
+        self.policy_terms = ingest.policy_terms
+        self.stored: Observers[str, NamespaceId] = Observers()
+        """Notified of the peer and the parent of each page with new messages."""
+        self.declined: Observers[str, NamespaceId, WireMessage, Verdict] = Observers()
+        """Notified of a page's last message of each lane that may be valid and was not admitted."""
 
     def heads(self, parent: NamespaceId | None) -> Iterator[PeerHead]:
         """Yield our heads of a parent and its lanes."""
@@ -153,10 +163,13 @@ class StoreSink:
         """Validate and store one page; return what became of each message."""
         hashes = self._ingest.policy_terms(parent)
         verdicts = self._ingest.history(parent, messages, peer)
+        lacking: dict[NamespaceId, tuple[WireMessage, Verdict]] = {}
         for message, verdict in zip(messages, verdicts, strict=True):
             if verdict is ACCEPTED:
                 continue
             if verdict.kind is VerdictKind.IGNORE and verdict.code in _DECLINED:
+                if verdict.code not in _NOT_WANTED and verdict not in _INVALID:
+                    lacking[message.namespace_id] = message, verdict
                 with self._noting:
                     self._counts.declined += 1
                     # A version that arrived meanwhile may admit it.
@@ -175,6 +188,10 @@ class StoreSink:
         namespaces = dict.fromkeys(message.namespace_id for message in messages)
         reached = {each: self._store.head(each).contiguous_seq for each in namespaces}
         self._counts.pages += 1
+        if ACCEPTED in verdicts:
+            self.stored.notify(peer, parent)
+        for message, verdict in lacking.values():
+            self.declined.notify(peer, parent, message, verdict)
         return AcceptResult(
             outcomes=tuple(map(_outcome, verdicts)),
             contiguous_seq=next(iter(reached.values()), 0),

@@ -5,6 +5,9 @@ The second copy has the same bytes as a header that was stored moments ago, so o
 checked: the announcement, unless it is the one already verified, and the blob. A copy that brings
 the blob which the first one lacked is ingested, but no rate or fee is charged again.
 
+The same goes for a header that a repair has stored just before gossip brings it. As a duplicate it
+would not be forwarded, and would count against the peer that sent it.
+
 Source: LP-6420 §2.2, §4.3; decisions G2, G20; 20-23.
 """
 
@@ -75,6 +78,21 @@ class SecondCopies:
                 left = self._round(batch, left, topics, verdicts)
         return [verdicts[row] for row in range(len(batch))]
 
+    def expect(self, stored: Batch, since_ms: int) -> None:
+        """Remember the headers, dated since a time, that were accepted apart from gossip."""
+        rows = [row for row, header in enumerate(stored.headers) if header.timestamp >= since_ms]
+        with self._lock:
+            for row in rows:
+                whole = stored.blobs[row] is not None or not stored.headers[row].blob_len
+                self._remember(_key(stored, row), None).blob |= whole
+
+    def _remember(self, key: bytes, announced: _Announced) -> _Accepted:
+        if (known := self._headers.get(key)) is None:
+            known = self._headers[key] = _Accepted(announced, blob=False)
+            if len(self._headers) > self._max:
+                self._headers.popitem(last=False)
+        return known
+
     def _round(
         self, batch: Batch, rows: Sequence[int], topics: Sequence[str], verdicts: dict[int, Verdict]
     ) -> list[int]:
@@ -113,10 +131,7 @@ class SecondCopies:
         header, key = batch.headers[row], _key(batch, row)
         known = self._headers.get(key)
         if verdict.accepted:
-            if known is None:
-                known = self._headers[key] = _Accepted(_announced(batch, row), blob=False)
-                if len(self._headers) > self._max:
-                    self._headers.popitem(last=False)
+            known = self._remember(key, _announced(batch, row))
             known.topics.add(topic)
             known.blob |= batch.blobs[row] is not None or not header.blob_len
         elif known is not None and verdict.code is Code.DUPLICATE:  # its blob came another way

@@ -15,17 +15,20 @@ from typing import Final
 from luxrelay._mesh.gossip.copies import SecondCopies
 from luxrelay._mesh.gossip.global_topics import CLAIMS, OTHER_TOPIC, GlobalTopics, keys_of
 from luxrelay._mesh.gossip.held import HeldGossip
-from luxrelay._relay.commit.batch import Batch, Origin
+from luxrelay._observers import Observers
+from luxrelay._relay.commit.batch import Batch, Commit, Origin
 from luxrelay._relay.commit.pipeline import Ingest
 from luxrelay._relay.commit.verdict_counts import PeerVerdicts
 from luxrelay._relay.latency import LatencyHistogram
 from luxrelay._relay.provider.checks import AwaitingProvider
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SigningKey, Verdict, VerdictKind
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.verdict import ignore, reject
 from luxrelay.errors import EnvelopeError, HeaderError, TopicError
 from luxrelay.gossip import (
     HeaderAnnouncement,
     MessageType,
+    PeerId,
     Validate,
     decode_header_with_blob,
     parse_topic,
@@ -36,6 +39,8 @@ from luxrelay.gossip.announcements import parent_named
 _HEADER_TYPES: Final = frozenset({MessageType.HEADER, MessageType.HEADER_WITH_BLOB})
 _FORGED_BATCH: Final = reject(Code.SOURCE_SIGNATURE, "the signature of the batch does not verify")
 _BLOB_TOO_LONG: Final = reject(Code.MALFORMED_PAYLOAD, "a blob in a batch is above inline_blob_max")
+_TAKEN_AS_HISTORY: Final = frozenset({Code.RATE_LIMITED, Code.SEQUENCE_GAP, Code.TIMESTAMP_INVALID})
+"""Refusals by the rules that only live messages have."""
 
 
 class GossipIngest:
@@ -77,6 +82,13 @@ class GossipIngest:
         """Refused envelopes by peer and code."""
         self.latency = LatencyHistogram()
         """Milliseconds from a header's timestamp to its commit here."""
+        self.dropped: Observers[PeerId, NamespaceId | None] = Observers()
+        """Notified of a peer whose messages came too fast or too late, and of their topic."""
+
+    def committed(self, commit: Commit) -> None:
+        """Let gossip still forward the live messages that a repair has brought before it."""
+        if commit.batch.unlisted:
+            self._copies.expect(commit.stored, commit.at_ms - LIVE_TOLERANCE_MS)
 
     def read(self, items: Sequence[Validate]) -> list[VerdictKind]:
         """Return the kind of verdict on each message, in order; accepted ones are durable."""
@@ -227,6 +239,7 @@ class GossipIngest:
     def _count(self, items: Sequence[Validate], verdicts: Sequence[Verdict]) -> None:
         claims: list[Verdict] = []
         messages: list[Verdict] = []
+        dropped: set[tuple[PeerId, str]] = set()
         carriers = (item for item in items for _ in range(item.count))
         for item, verdict in zip(carriers, verdicts, strict=True):
             if isinstance(verdict, AwaitingProvider):
@@ -234,5 +247,9 @@ class GossipIngest:
             (claims if item.message.type in CLAIMS else messages).append(verdict)
             if not verdict.accepted:
                 self.refused.add(item.peer, verdict)
+                if verdict.code in _TAKEN_AS_HISTORY and item.message.type not in CLAIMS:
+                    dropped.add((item.peer, item.topic))
+        for peer, topic in dropped:
+            self.dropped.notify(peer, parse_topic(topic).namespace_id)
         self._counts.add_all("claims", claims)
         self._counts.add_all(Origin.GOSSIP.value, messages)

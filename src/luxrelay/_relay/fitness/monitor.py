@@ -7,14 +7,16 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import Final
 
 import trio
 
 from luxrelay._model.fitness import Service
-from luxrelay._relay.fitness.assessment import Assessor, Fitness, Offers, Problem
+from luxrelay._relay.fitness.assessment import Assessor, Fitness, Impairment, Offers, Problem
 from luxrelay._relay.fitness.rules import REFILL, rule_of
 from luxrelay._relay.log import field_log
+from luxrelay.bus import NamespaceId
 
 log = field_log(logging.getLogger("luxrelay.node._health"))
 
@@ -32,6 +34,7 @@ class FitnessMonitor:
         observe: Returns what the checks see now. It must not block, or touch the disk.
         offered: Returns what the configured peers can do.
         has_peers: Whether other relays take messages too.
+        incomplete: Returns why the history of one topic lacks messages, if it does.
         clock: Monotonic seconds.
 
     """
@@ -42,9 +45,11 @@ class FitnessMonitor:
         offered: Callable[[], Offers] = Offers,
         *,
         has_peers: bool = False,
+        incomplete: Callable[[NamespaceId], Impairment | None] = lambda _: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._observe, self._offered, self._clock = observe, offered, clock
+        self._incomplete = incomplete
         self._assessor = Assessor(has_peers=has_peers)
         self._lock = threading.Lock()
         self._token: trio.lowlevel.TrioToken | None = None
@@ -66,6 +71,13 @@ class FitnessMonitor:
             with suppress(trio.RunFinishedError):
                 self._token.run_sync_soon(self._enforce)
         return found
+
+    def of_topic(self, topic: NamespaceId) -> Fitness:
+        """Return `current` as it holds for the history of one topic."""
+        found, why = self.current, self._incomplete(topic)
+        if why is None:
+            return found
+        return replace(found, impaired={Service.HISTORY: why, **found.impaired})
 
     async def keep(self) -> None:
         """Assess the relay periodically, until cancelled."""

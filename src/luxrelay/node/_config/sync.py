@@ -31,7 +31,7 @@ class SyncLimits:
         MINUTE_MS, key="sync.reconcile_interval_ms", unit="milliseconds", high=DAY_MS
     )
     """Approximate interval between reconciliations with one sync or gossip peer, which find forked
-    slots and differences that heads do not show; 0 disables them."""
+    slots and differences that heads do not show; 0 disables them, and repair from gossip peers."""
     start_wait_ms: int = setting(10_000, key="sync.start_wait_ms", unit="milliseconds", high=DAY_MS)
     """Longest time after startup that publishing, and requests for heads to sign on, wait for the
     first catch-up. With 0, a sender may reuse sequence numbers that peers already have."""

@@ -54,7 +54,9 @@ def health_parts_of(base: BaseParts) -> HealthParts:
         names={x.namespace_id.hex(): x.content_topic for x in config.namespaces},
     )
     health.add(peers.problems)
-    fitness = FitnessMonitor(health.problems, peers.offered, has_peers=has_peers)
+    fitness = FitnessMonitor(
+        health.problems, peers.offered, has_peers=has_peers, incomplete=base.repair.impairment
+    )
     return HealthParts(health, disk, peers, fitness)
 
 

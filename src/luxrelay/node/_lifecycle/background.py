@@ -89,6 +89,7 @@ class Background:
             async with trio.open_nursery() as nursery:
                 for kind, work in (
                     ("reconcile loop", self._keep_reconciled),
+                    ("repair loop", parts.repairer.keep),
                     ("blobs loop", self._keep_fetching_blobs),
                     ("providers loop", self._keep_dialling_providers),
                     ("hints loop", self._keep_hinting),
@@ -261,6 +262,8 @@ class Background:
             pause = self._rounds.pause_s("reconcile", wanted_s, 10 * pause_s)
             # Not all nodes at once: half the time, and up to as much again.
             among = await self._parts.first.next_comparison(pause * (0.5 + self._rng.random()))
+            if among is None and self._parts.repairer.is_fetching():
+                continue
             await self._parts.links.first_comparisons()  # or their messages would come twice
             async with self._parts.streams.clients(self._rng, among) as others:
                 await self._parts.policy_streams.before_comparison(others)

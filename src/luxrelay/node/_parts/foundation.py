@@ -11,6 +11,7 @@ from typing import Final
 from luxrelay._cluster.link.table import LinkTable
 from luxrelay._limits.metering import SharedMeter
 from luxrelay._mesh.catch_up.listed_peers import listed_peers
+from luxrelay._mesh.repair.state import RepairState
 from luxrelay._relay.clock import RelayClock
 from luxrelay._relay.groups.reading import store_id
 from luxrelay._relay.limits.meters import Meters
@@ -70,6 +71,7 @@ class BaseParts:
     names: TopicDirectory
     known: KnownPeers
     links: LinkTable
+    repair: RepairState
 
     @property
     def expects_peers(self) -> bool:
@@ -118,6 +120,7 @@ def base_of(
         names=TopicDirectory(store, hosted.topics, names),
         known=KnownPeers(config.data_dir, store_id(store), store_is_new=store_is_new),
         links=LinkTable(listed_peers(config), host.peer_id),
+        repair=RepairState(rng, config.sync_limits.declined_ms / 1000),
     )
 
 

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from typing import Final
 
 import trio
 
 from luxrelay._cluster.link.links import PeerLinks
 from luxrelay._cluster.policies import PolicyStreams
 from luxrelay._cluster.refill import StartupRefill
-from luxrelay._cluster.refill_steps import ContentsStep, Payloads, Sequences, newest_timestamp
+from luxrelay._cluster.refill_steps import (
+    ContentsStep,
+    FirstRepair,
+    Payloads,
+    Sequences,
+    newest_timestamp,
+)
 from luxrelay._mesh.catch_up.side import CatchUpSide
 from luxrelay._mesh.catch_up.state import PAUSE_MIN_S
+from luxrelay._mesh.repair.driver import Repairer
 from luxrelay._relay.blobs.missing import WantedBlobs
 from luxrelay._relay.rounds import Rounds
 from luxrelay._relay.wakeup import LoopWakeup
@@ -22,6 +31,9 @@ from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp, configured_pee
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc.stream_kinds import PREFIX
+
+UNLISTED_REFILL_S: Final = 60.0
+"""The longest pass of a relay that lists no peer: any peer could feed it messages for ever."""
 
 
 def refill_of(
@@ -35,6 +47,7 @@ def refill_of(
     links: PeerLinks,
     wanted: WantedBlobs,
     rounds: Rounds,
+    repairer: Repairer,
 ) -> StartupRefill:
     """Return the pass of this start; call it before the store takes a message."""
     config, store, known, host = base.config, base.store, base.known, base.host
@@ -43,8 +56,13 @@ def refill_of(
     named = configured_peers(config) - {host.peer_text}
     # Any host can have been a peer, so those count only for a relay that has lost its store.
     gossip_peers = named | (known.earlier if known.store_replaced else frozenset())
+    has_peers = bool(config.sync_peers or (compares and gossip_peers) or links.awaited)
+    # All relays may be given the same address, also the one that has it.
+    bootstraps = any(not each.endswith(host.peer_text) for each in config.peering.bootstrap)
+    joins = compares and bootstraps and not has_peers
     refill = StartupRefill(
-        needed=bool(config.sync_peers or (compares and gossip_peers) or links.awaited),
+        needed=has_peers or joins,
+        longest_s=UNLISTED_REFILL_S if joins else math.inf,
         patience_s=config.sync_limits.refill_wait_ms / 1000,
         ttl_s=config.longest_ttl_ms / 1000,
         unheard=lambda: first.unheard() or base.links.is_bringing(),
@@ -69,7 +87,9 @@ def refill_of(
         refill.add("messages", lambda: sequences.attempt(hurried=not refill.done))
     if links.awaited:
         refill.add("the topics of patterns", links.attempt)
-    if compares and not refill.done:
+    if joins:
+        refill.add("messages", FirstRepair(repairer, lambda: not refill.done).attempt)
+    elif compares and has_peers:
         lost_some = known.store_replaced or store.loss is not None
         contents = ContentsStep(
             catch_up,

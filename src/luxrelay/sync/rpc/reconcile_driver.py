@@ -48,6 +48,10 @@ _HEADS_READ: Final = 1_000
 _PAGE_MESSAGES: Final = 1_000
 _UNWANTED_GAPS: Final = 8
 """Gaps of a lane that are left out one by one; the others as one, with what lies between."""
+_TRANSIT_S: Final = 0.2
+_TRANSIT_LOOKS: Final = 5
+_Wanted = dict[NamespaceId, tuple[NamespaceId, list[SeqRange]]]
+"""The parent and the missing sequences of each namespace."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -225,8 +229,37 @@ def reconcile_with(
     run = _ReconcileRun(client, store, sink, parent=parent, plan=plan, scope=scope)
     run.measure(window or LinkWindow(), clock)
     run.postponed = postponed or {}
-    run.by_intervals(fetch=not settled_only)
+    wanted = run.by_intervals()
+    if not settled_only:
+        run.fetch(wanted)
     run.by_contents(now_ms, losers, part or ContentPart(0, plan.ranges.set_max))
+    return run.report
+
+
+def fetch_missing(
+    client: RelaySyncClient,
+    store: ComparedStore,
+    sink: ReconcileSink,
+    *,
+    parent: NamespaceId | None,
+    among: Container[NamespaceId | None] | None,
+    plan: ReconcilePlan,
+    window: LinkWindow,
+    postponed: Spans | None,
+    contents: tuple[int, Container[bytes], ContentPart] | None,
+    sleep: Callable[[float], object],
+) -> ReconcileReport:
+    """Do as `reconcile_with` does, but leave to gossip what it is about to bring.
+
+    Only the parents ``among`` are fetched, if that is given. Contents are compared only if
+    ``contents`` gives the time, the losers and the part.
+    """
+    run = _ReconcileRun(client, store, sink, parent=parent, plan=plan, scope=None)
+    run.measure(window, time.monotonic)
+    run.postponed = postponed or {}
+    run.fetch(run.after_transit(run.by_intervals(among), sleep))
+    if contents is not None:
+        run.by_contents(*contents)
     return run.report
 
 
@@ -264,15 +297,17 @@ class _ReconcileRun:
         """Ask for as much as the link carries, by what is known of it."""
         self._window, self._clock = window, clock
 
-    def by_intervals(self, *, fetch: bool) -> None:
-        """Find the sequences that the relay holds and we lack."""
+    def by_intervals(self, among: Container[NamespaceId | None] | None = None) -> _Wanted:
+        """Return the sequences that the relay holds and we lack."""
         report = self.report
         report.methods.append("intervals")
         report.rounds += 1
-        wanted: dict[NamespaceId, tuple[NamespaceId, list[SeqRange]]] = {}
+        wanted: _Wanted = {}
         noted = 0
         for lane in self._client.list_held(self._parent, scope=self._scope):
             report.bytes_received += lane.wire_bytes
+            if among is not None and lane.parent_id not in among:
+                continue
             self._listed |= bool(lane.spans)
             name, ours = lane.namespace_id, self._ours(lane.namespace_id)
             spans = named(minus(minus(lane.spans, ours), self.postponed.get(name, ())))
@@ -284,8 +319,28 @@ class _ReconcileRun:
                 noted += len(spans)
             if lane.spans and (ours or name in wanted or name in self.postponed):
                 self._theirs[name] = lane.parent_id, lane.spans[0].first
-        if not fetch:
-            return
+        return wanted
+
+    def after_transit(self, wanted: _Wanted, sleep: Callable[[float], object]) -> _Wanted:
+        """Wait briefly while missing sequences arrive by themselves; return the others.
+
+        Intervals have no times, so under load every listing shows messages that are in transit.
+        """
+        for _ in range(_TRANSIT_LOOKS if self.report.lacking < self._plan.fetch_max else 0):
+            if not wanted:
+                break
+            sleep(_TRANSIT_S)
+            before, wanted = wanted, {}
+            for name, (parent, spans) in before.items():
+                if left := named(minus(spans, self._ours(name))):
+                    wanted[name] = parent, left
+            if wanted == before:
+                break
+        return wanted
+
+    def fetch(self, wanted: _Wanted) -> None:
+        """Fetch sequences, as far as the plan allows."""
+        report = self.report
         numbered = [
             (number, parent, LaneRange(namespace_id=name, from_seq=s.first - 1, to_seq=s.last))
             for name, (parent, spans) in wanted.items()
