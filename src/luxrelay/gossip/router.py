@@ -526,6 +526,10 @@ class GossipRouter:
         """Return whether a connected peer follows a topic; any thread may call it."""
         return bool(self._peers.subscribers(topic))
 
+    def _subscribers(self, topic: str) -> list[PeerId]:
+        """Return the connected peers that follow a topic; any thread may call it."""
+        return list(self._peers.subscribers(topic))
+
     def _take_throttled(self, peer: PeerId) -> bool:
         """Return whether a limit has dropped messages of a peer since the last call."""
         state = self._peers.get(peer)

@@ -44,6 +44,11 @@ class GossipState:
         link = self.links.get(peer)
         return None if link is None else link.hello
 
+    def limits_us(self, peer: PeerId) -> bool:
+        """Return whether a peer gets messages by gossip, and applies a stranger's rates to ours."""
+        hello = self.hello_of(peer)
+        return peer not in self.direct and (hello is None or not hello.names_you)
+
     def takes_kzg(self, peer: PeerId) -> bool:
         """Return whether a peer says that it verifies KZG commitments."""
         return (hello := self.hello_of(peer)) is not None and hello.kzg

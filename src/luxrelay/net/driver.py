@@ -26,7 +26,7 @@ Source: decisions G39, G41; 20-58.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -331,11 +331,14 @@ class GossipDriver:
         self._router.unsubscribe(topic, self._clock())
         self._act()
 
-    async def publish(self, items: Sequence[tuple[str, bytes]]) -> list[int]:
+    async def publish(
+        self, items: Sequence[tuple[str, bytes]], *, waits_for: Container[bytes] | None = None
+    ) -> list[int]:
         """Publish messages; return for each the number of peers that it is sent to.
 
-        Waits while queues are more than half full, but no longer than `patience_s` for any peer.
-        Cancelling leaves the first messages published and the others not.
+        Waits while queues are more than half full, but no longer than `patience_s` for any peer,
+        and only for those in ``waits_for`` if that is given. Cancelling leaves the first messages
+        published and the others not.
 
         Raises:
             TopicError: A topic is invalid (LP-6420 §2); the messages before it are published.
@@ -343,16 +346,18 @@ class GossipDriver:
 
         """
         sent: list[int] = []
-        if self._pressed():  # `publish_now` has not waited
-            await self._wait_for_queues()
+        if self._pressed(waits_for):  # `publish_now` has not waited
+            await self._wait_for_queues(waits_for)
         for batch in self._batches(items):
             sent += self._publish(batch)
-            await self._wait_for_queues()
+            await self._wait_for_queues(waits_for)
         return sent
 
-    def publish_now(self, items: Sequence[tuple[str, bytes]]) -> list[int] | None:
+    def publish_now(
+        self, items: Sequence[tuple[str, bytes]], *, waits_for: Container[bytes] | None = None
+    ) -> list[int] | None:
         """Like `publish`, but write at once; if that would wait, do nothing and return None."""
-        if self._pressed() or len(list(self._batches(items))) > 1:
+        if self._pressed(waits_for) or len(list(self._batches(items))) > 1:
             return None
         return self._publish(items, last=True)
 
@@ -597,18 +602,19 @@ class GossipDriver:
                 if link is not None:
                     link.judged(len(kinds), kinds.count(VerdictKind.ACCEPT))
 
-    async def _wait_for_queues(self) -> None:
+    async def _wait_for_queues(self, among: Container[bytes] | None = None) -> None:
         while True:
             await trio.lowlevel.checkpoint()
-            if not self._pressed():
+            if not self._pressed(among):
                 return
             with trio.move_on_after(_QUEUE_POLL_S):
                 await self._progress.wait()
 
-    def _pressed(self) -> bool:
+    def _pressed(self, among: Container[bytes] | None = None) -> bool:
         """Whether a peer's queue is so full that producers should wait."""
         now, links = trio.current_time(), self._links.values()
-        return any(link.writer is not None and link.writer.pressed(now) for link in links)
+        pressed = (x.peer for x in links if x.writer is not None and x.writer.pressed(now))
+        return any(among is None or peer in among for peer in pressed)
 
     def _note_progress(self) -> None:
         self._progress.set()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -79,6 +79,7 @@ from luxrelay.node._parts.gossip import driver_of, gossip_ingest_of
 from luxrelay.node._parts.ingest import (
     admission_rules_of,
     announcer_of,
+    backlog_of,
     client_ingest_of,
     ingest_of,
 )
@@ -109,6 +110,7 @@ class Parts:
     host: RelayHost
     driver: GossipDriver
     spread: Spread
+    announce_backlog: Callable[[], Awaitable[None]]
     server: RelaySyncServer
     streams: ReconcileStreams
     catch_up: CatchUpSide
@@ -181,11 +183,15 @@ def assemble(
     # Gossip, and the streams to peers.
     gossip_ingest = gossip_ingest_of(base, ingest, blobs.topics)
     driver = driver_of(base, gossip_ingest, receipts, progress, catch_up_due)
-    spread, blame = LoopSpread(driver), GossipBlame(driver.app_score, steady_ms)
+    spread, blame = (
+        LoopSpread(driver, listed_peers(config)),
+        GossipBlame(driver.app_score, steady_ms),
+    )
     replicas, policy_streams = replicas_of(base, ingest), policy_streams_of(base)
     notices = repair_notices_of(base, ingest)
-    announcer = announcer_of(base, spread, blobs.topics)
-    onward = OnwardGossip(announcer, base.hosted, driver.publish)
+    backlog = backlog_of(base, guards.rates, ingest.validator, notices)
+    announcer = announcer_of(base, spread, blobs.topics, backlog)
+    onward = OnwardGossip(announcer, base.hosted, driver.publish, notices.tell_all)
     feed = _feed(base, progress)
     displaced_sync = displaced_sync_of(base, ingest)
     links = links_of(
@@ -266,6 +272,7 @@ def assemble(
         gossip_ingest=gossip_ingest,
         driver=driver,
         spread=spread,
+        announce_backlog=partial(backlog.keep, announcer.sign_delayed, driver.publish),
         blame=blame,
         replicas=replicas,
         policy_streams=policy_streams,

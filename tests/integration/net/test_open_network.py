@@ -9,13 +9,17 @@ from relay_pages import get
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
-from luxrelay.client import LaneSigner
+from luxrelay.client import Client, LaneSigner
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 pytestmark = pytest.mark.slow
 TOPIC = "/chat/1/room"
 PARENT = topic_namespace(TOPIC)
 DAY_MS = 86_400_000
+
+
+def now_ms():
+    return time.time_ns() // 1_000_000
 
 
 def relay(new_node, name, bootstrap=None):
@@ -37,7 +41,7 @@ def spoke(new_node, name, hub):
 
 def publish(at, count, parent=PARENT):
     signer = LaneSigner(SigningKey.generate(), parent)
-    made = [signer.sign(b"%d" % n, time.time_ns() // 1_000_000) for n in range(count)]
+    made = [signer.sign(b"%d" % n, now_ms()) for n in range(count)]
     items = [PublishItem(header=x.header, blob=x.blob, parent_id=parent) for x in made]
     with RelaySyncClient(at.sync) as client:
         for first in range(0, count, 200):
@@ -135,9 +139,9 @@ def test_following_fetches_a_topics_past_and_marks_it_meanwhile(new_node, eventu
     node = spoke(new_node, "spoke", hub)
     node.sections["gateway"]["admin_listen"] = "127.0.0.1:0"
     at = node.start()
-    token, _ = TokenFile(node.folder / "data", 10).new("op", ["admin"], time.time_ns() // 10**6)
+    token, _ = TokenFile(node.folder / "data", 10).new("op", ["admin"], now_ms())
     monkeypatch.setenv("LUXRELAY_TOKEN", token)
-    follow = ["namespace", "follow", "--topic", other, "--admin", at.admin]
+    follow = ["namespace", "follow", "--topic", other, "--gateway", at.admin]
     eventually(lambda: health(at) == (200, []) and trouble_of_history(at) is None)
 
     hub_node.process.send_signal(signal.SIGSTOP)
@@ -150,3 +154,24 @@ def test_following_fetches_a_topics_past_and_marks_it_meanwhile(new_node, eventu
 
     eventually(lambda: trouble_of_history(at, other) is None)
     assert stored(at) == 7
+
+
+def test_a_burst_of_the_operators_client_is_not_throttled_by_a_peer(new_node, eventually):
+    """The peer fetches nothing, so all of it comes by gossip."""
+    hub_node = relay(new_node, "hub")
+    hub_node.sections["limits"] = {"burst_s": 1}
+    hub = hub_node.start()
+    token, _ = TokenFile(hub_node.folder / "data", 10).new("app", ["publish", "read"], now_ms())
+    node = spoke(new_node, "peer", hub)
+    node.sections["sync"]["reconcile_interval_ms"] = 0
+    node.sections["limits"] = {"burst_s": 4}  # a loaded machine delivers in bunches
+    at = node.start()
+    eventually(
+        lambda: any(n for x, n in get(hub.http, "/status")[1]["mesh"].items() if "/namespace/" in x)
+    )
+
+    with Client(hub.gateway, token) as client:
+        for number in range(4_000):
+            client.send(TOPIC, f"{number}")
+
+    eventually(lambda: stored(at) == 4_000)

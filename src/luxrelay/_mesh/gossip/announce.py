@@ -2,7 +2,8 @@
 
 A worker thread signs for a whole commit, and the loop sends it in one call. Small messages of one
 namespace share an envelope and its signature; the router signs single envelopes for peers that take
-no batches. Any other message gets LP-6420's envelope here.
+no batches. Any other message gets LP-6420's envelope here. What would exceed the peers' rates is
+left to the backlog (`pacing.py`).
 
 Source: LP-6420 §3.1, §4.2; G8, G34, G43, J7.
 """
@@ -10,7 +11,7 @@ Source: LP-6420 §3.1, §4.2; G8, G34, G43, J7.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING
@@ -34,7 +35,10 @@ Spread = Callable[[Sequence[_Item]], list[int]]
 
 
 class MeshAnnouncer:
-    """Signs stored messages as their source and sends them to gossip."""
+    """Signs stored messages as their source and sends them to gossip.
+
+    ``passes`` says whether some rows of one namespace go now; it keeps those that do not.
+    """
 
     def __init__(
         self,
@@ -45,7 +49,9 @@ class MeshAnnouncer:
         *,
         network: str,
         inline_blob_max: int,
+        passes: Callable[[Batch, Sequence[int]], bool] = lambda _batch, _rows: True,
     ) -> None:
+        self._passes = passes
         self._identity = identity
         self._spread = spread
         self.audience = audience
@@ -54,8 +60,16 @@ class MeshAnnouncer:
         self._inline_blob_max = inline_blob_max
 
     def sign(self, batch: Batch, now_ms: int) -> Envelopes:
-        """Return the announcements of stored messages."""
-        runs = list(self._runs(batch))
+        """Return the announcements of those stored messages that may be sent now."""
+        topics = [rows for rows in self._by_topic(batch) if self._passes(batch, rows)]
+        return self._envelopes(batch, topics, now_ms)
+
+    def sign_delayed(self, batch: Batch, now_ms: int) -> list[_Item]:
+        """Return the announcements of messages whose wait is over."""
+        return self._envelopes(batch, self._by_topic(batch), now_ms).items
+
+    def _envelopes(self, batch: Batch, topics: Sequence[list[int]], now_ms: int) -> Envelopes:
+        runs = list(self._runs(batch, topics))
         signed = [self._signed(batch, rows, now_ms) for rows in runs]
         # Namespaces first: a peer that has got a header there is spared its global copy.
         items = [own for own, _ in signed] + [item for _, others in signed for item in others]
@@ -66,12 +80,15 @@ class MeshAnnouncer:
         sent = zip(envelopes.rows, self._spread(envelopes.items), strict=False)
         return {row: peers for rows, peers in sent if peers for row in rows}
 
-    def _runs(self, batch: Batch) -> Iterator[list[int]]:
-        """Yield the rows that share an envelope; within a namespace they keep their order."""
+    def _by_topic(self, batch: Batch) -> list[list[int]]:
         by_parent: dict[NamespaceId, list[int]] = {}
         for row, parent in enumerate(batch.parents):
             by_parent.setdefault(parent, []).append(row)
-        for rows in (by_parent[each] for each in filter(self.audience.is_gossiped, by_parent)):
+        return [by_parent[each] for each in filter(self.audience.is_gossiped, by_parent)]
+
+    def _runs(self, batch: Batch, topics: Sequence[list[int]]) -> Iterator[list[int]]:
+        """Yield the rows that share an envelope; within a namespace they keep their order."""
+        for rows in topics:
             for shares, run in groupby(rows, partial(self._shares, batch)):
                 if shares:
                     yield from split(run, partial(_entry, batch))
@@ -110,10 +127,14 @@ def _entry(batch: Batch, row: int) -> Entry:
 
 
 class LoopSpread:
-    """A `Spread` to the gossip driver, from a worker thread or the loop; create it on that loop."""
+    """A `Spread` to the gossip driver, from a worker thread or the loop; create it on that loop.
 
-    def __init__(self, driver: GossipDriver) -> None:
-        self._driver = driver
+    Only the full queue of a ``listed`` peer makes it wait: any other peer could slow every client.
+    """
+
+    def __init__(self, driver: GossipDriver, listed: Container[bytes]) -> None:
+        self._publish = partial(driver.publish, waits_for=listed)
+        self._publish_now = partial(driver.publish_now, waits_for=listed)
         self._token = trio.lowlevel.current_trio_token()
         self._loop_thread = threading.get_ident()
 
@@ -127,15 +148,13 @@ class LoopSpread:
         if not items:
             return []
         if threading.get_ident() == self._loop_thread:
-            if (sent := self._driver.publish_now(items)) is None:
+            if (sent := self._publish_now(items)) is None:
                 raise trio.WouldBlock
             return sent
         try:
             # With a token the call runs outside the request's task, and survives its cancellation.
-            sent = trio.from_thread.run_sync(
-                self._driver.publish_now, items, trio_token=self._token
-            )
-            return sent or trio.from_thread.run(self._driver.publish, items, trio_token=self._token)
+            sent = trio.from_thread.run_sync(self._publish_now, items, trio_token=self._token)
+            return sent or trio.from_thread.run(self._publish, items, trio_token=self._token)
         except (trio.RunFinishedError, trio.Cancelled):
             # The node is stopping: the messages are stored, and peers will ask for them.
             return [0] * len(items)

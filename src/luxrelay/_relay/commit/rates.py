@@ -62,7 +62,7 @@ class NodeRates:
     ) -> None:
         """Start with full buckets; ``clock`` gives monotonic seconds."""
         self.limiter = RateLimiter(config)
-        self._config = config
+        self.config = config
         self._clock = clock
         self._lock = threading.Lock()
         self._refused: Counter[str] = Counter({layer.value: 0 for layer in Layer})
@@ -71,7 +71,7 @@ class NodeRates:
         """Whether a gossip peer is trusted."""
 
     def _is_unlimited(self, peer: bytes) -> bool:
-        return Layer.PEER in self._config.trusted_skip and self.trusts(peer)
+        return Layer.PEER in self.config.trusted_skip and self.trusts(peer)
 
     def admit(self, peer: bytes, size: int) -> bool:
         """Take one message of ``size`` bytes from a peer's bucket, or say that it is empty."""
@@ -147,11 +147,11 @@ class NodeRates:
             reputation = self.limiter.reputation
             self.limiter = RateLimiter(config)
             self.limiter.reputation = reputation
-            self._config = config
+            self.config = config
 
     def public(self) -> dict[str, int]:
         """Return the rates in force by their public names; see `message_rates`."""
-        return message_rates(self._config)
+        return message_rates(self.config)
 
     def refused(self) -> dict[str, int]:
         """Return how many messages each layer refused."""

@@ -99,6 +99,7 @@ class Background:
                     ("policies loop", parts.policy_streams.keep),
                     ("links", parts.links.keep),
                     ("onward gossip", parts.onward.keep),
+                    ("announcements", parts.announce_backlog),
                     ("finality loop", self._keep_finality),
                     ("provider loop", self._keep_releasing),
                     ("followed loop", self._keep_saving_followed),

@@ -9,7 +9,9 @@ from luxrelay._cluster.link.links import PeerLinks
 from luxrelay._mesh.catch_up.listed_peers import is_unlisted, listed_peers
 from luxrelay._mesh.catch_up.state import CatchUpState
 from luxrelay._mesh.gossip.announce import MeshAnnouncer, Spread
+from luxrelay._mesh.gossip.backlog import AnnouncementBacklog
 from luxrelay._mesh.gossip.global_topics import GlobalTopics
+from luxrelay._mesh.repair.notices import RepairNotices
 from luxrelay._relay.access.budgets import UserBudgets
 from luxrelay._relay.access.lane_file import LANES_FILE, UserLaneFile
 from luxrelay._relay.blobs.missing import WantedBlobs
@@ -20,6 +22,7 @@ from luxrelay._relay.commit.delay_limit import within_half_the_ttl
 from luxrelay._relay.commit.lane_reserve import within_reserve
 from luxrelay._relay.commit.payload_limit import PayloadLimit
 from luxrelay._relay.commit.pipeline import Ingest
+from luxrelay._relay.commit.rates import NodeRates
 from luxrelay._relay.commit.receipts import ReceiptIssuer
 from luxrelay._relay.commit.startup import POLICIES_UNKNOWN, StartupBarrier
 from luxrelay._relay.commit.tracing import Traces
@@ -28,12 +31,11 @@ from luxrelay._relay.fitness.monitor import FitnessMonitor
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.kzg import load_kzg_setup
+from luxrelay.gossip import topic_for_namespace
 from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node._parts.message_limits import MessageLimits
-from luxrelay.node._parts.peering import (
-    verifies_kzg,
-)
+from luxrelay.node._parts.peering import gossip_params_of, verifies_kzg
 from luxrelay.node.config import NodeConfig
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.store import RelayStore
@@ -97,7 +99,30 @@ def ingest_of(
     )
 
 
-def announcer_of(base: BaseParts, spread: Spread, globals_: GlobalTopics) -> MeshAnnouncer:
+def backlog_of(
+    base: BaseParts, rates: NodeRates, validator: Validator, notices: RepairNotices
+) -> AnnouncementBacklog:
+    """Return what delays the announcements that unlisted peers would drop."""
+    config = base.config
+
+    def is_limited(topic: NamespaceId) -> bool:
+        peers = base.router._subscribers(topic_for_namespace(config.network, topic))  # noqa: SLF001
+        return any(map(base.gossip.limits_us, peers))
+
+    return AnnouncementBacklog(
+        rates,
+        topic_bytes_per_s=gossip_params_of(config).topic_bytes_per_s,
+        inline_blob_max=config.inline_blob_max,
+        is_limited=is_limited,
+        policies=validator.history,
+        behind=notices.tell_all,
+        clock_ms=base.clock.now_ms,
+    )
+
+
+def announcer_of(
+    base: BaseParts, spread: Spread, globals_: GlobalTopics, backlog: AnnouncementBacklog
+) -> MeshAnnouncer:
     """Return what passes stored messages on to gossip."""
     alone, gossip = not base.expects_peers, base.gossip
 
@@ -122,6 +147,7 @@ def announcer_of(base: BaseParts, spread: Spread, globals_: GlobalTopics) -> Mes
         globals_,
         network=base.config.network,
         inline_blob_max=base.config.inline_blob_max,
+        passes=backlog.passes,
     )
 
 
