@@ -150,8 +150,14 @@ def _validity(header: MsgHeader, context: ValidationContext) -> Verdict:
 
 
 def admitting_policy(header: MsgHeader, context: ValidationContext) -> NamespacePolicy | None:
-    """Return today's policy for a header: the one that it names if that is still in force."""
-    current = context.current
+    """Return today's policy for a header: the one that it names if that is still in force.
+
+    None for a message that a closure lists: the owner's signature proves that it was published
+    under an earlier version, which its timestamp cannot.
+    """
+    current, closures = context.current, context.history.closures if context.history else ()
+    if closures and any(header.content_id in each.listed for each in closures):
+        return None
     if not current:
         return _policy(header, context)
     if header.policy_hash in current:

@@ -11,7 +11,7 @@ import pytest
 from archives import archive_of
 from forked import run_command
 
-from luxrelay import Group, Subscriber, connect
+from luxrelay import Client, Group, Subscriber, connect
 from luxrelay._relay.access.tokens import TokenFile
 from luxrelay.archive._policies import current_rules
 from luxrelay.archive.query.reader import ArchiveReader
@@ -83,6 +83,7 @@ def test_a_removed_writer_is_kept_out_and_its_history_is_kept(new_node, eventual
     eventually(lambda: home.status()["catch_up"]["declined"])
     assert backdated[0].content_id not in contents(home)
     assert not home.status()["catch_up"]["penalties"]
+    assert '"declined"' not in home.page("healthz"), "a peer that was not dialled marks nothing"
 
     create_key_file(key := tmp_path / "owner.pem", signing_key())
     token = {"LUXRELAY_TOKEN": home.token}
@@ -111,6 +112,42 @@ def test_a_removed_writer_is_kept_out_and_its_history_is_kept(new_node, eventual
             code = rules.judge(made.encode(), *fields, made.policy_hash).outcome.code
             assert bool(code) is (name == "backdated")
     assert verify(ArchiveReader(path), rng=Random(1), rules=given).wrong, "by its saved closure"
+
+
+def test_a_closure_lets_a_newcomer_fetch_the_past_from_an_unlisted_peer(
+    new_node, eventually, tmp_path
+):
+    """Until then the newcomer says that it lacks something; a date alone admits nothing."""
+    start_ms = now_ms() - 600_000
+    one = listing(1, STAYS, LEAVES, start_ms=start_ms)
+    past = [
+        (header(OUTSIDER, None, start_ms - 1), b"hello"),
+        (header(LEAVES, one, start_ms), b"hello"),
+    ]
+    stays, backdated = header(STAYS, one, start_ms), header(LEAVES, one, start_ms, 2)
+    node, rogue_node = new_node("home"), new_node("rogue")
+    assert imported(node, *past, (stays, b"hello")).returncode == 0
+    assert imported(rogue_node, (backdated, b"hello")).returncode == 0
+    home = Relay(node, first=one)
+    home.publish(listing(2, STAYS, start_ms=start_ms + 120_000), backdate=True)
+    peers = [home.at.gossip[0], Relay(rogue_node, first=one).at.gossip[0]]
+    rarely = {"reconcile_interval_ms": 86_400_000}
+    new = Relay(new_node("new"), first=one, gossip={"bootstrap": peers}, sync=rarely)
+
+    def mark(relay):
+        with Client(relay.at.gateway, relay.token) as client:
+            return client.history(TOPIC).incomplete
+
+    eventually(lambda: "does not admit" in mark(new))
+    assert contents(new) == {stays.content_id}
+    assert '"declined"' in new.page("healthz")
+
+    create_key_file(key := tmp_path / "owner.pem", signing_key())
+    words = "policy", "close", "--topic", TOPIC, "--key", key, "--gateway", home.at.gateway
+    assert run_command(*words, variables={"LUXRELAY_TOKEN": home.token}).returncode == 0
+
+    eventually(lambda: len(contents(new)) == 3 and not mark(new))
+    assert contents(new) == contents(home)
 
 
 def test_both_administrators_see_a_conflict(new_node, eventually):
