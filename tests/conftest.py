@@ -120,6 +120,7 @@ class NodeProcess:
             "limits": dict(UNLIMITED),
         }
         self.topics = ["/chat/1/room"]
+        self.patterns: list[str] = []
         self.policy = ""
         """What `policy sign` printed; the topics have it when it is not empty."""
         self.policies: dict[str, str] = {}
@@ -151,6 +152,8 @@ class NodeProcess:
         for section, values in sections.items():
             lines.append(f"[{section}]")
             lines += [f"{name} = {json.dumps(value)}" for name, value in values.items()]
+        for pattern in self.patterns:
+            lines += ["[[namespace]]", f"pattern = {json.dumps(pattern)}"]
         for topic in self.topics:
             lines += ["[[namespace]]", f"content_topic = {json.dumps(topic)}"]
             if topic in self.policies:

@@ -55,7 +55,12 @@ from luxrelay.net import GossipDriver, RelayHost
 from luxrelay.net.bans import steady_ms
 from luxrelay.net.reconcile import ReconcileStreams
 from luxrelay.node._certificates.in_use import Certificates
-from luxrelay.node._health.assembly import health_parts_of, network_health_of, start_problems
+from luxrelay.node._health.assembly import (
+    health_parts_of,
+    network_health_of,
+    pattern_problems,
+    start_problems,
+)
 from luxrelay.node._health.disk import DiskWatch
 from luxrelay.node._health.displacements import Displacements
 from luxrelay.node._health.evictions import Evictions
@@ -344,6 +349,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         Evictions(parts.store, parts.hosted).problems,
         partial(lane_problems, parts.store),
         partial(parts.links.problems, parts.load.is_high),
+        partial(pattern_problems, base),
         parts.certificates.problems,
         partial(policy_problems, parts.policies.store, base.config),
         parts.refill.pending,

@@ -175,3 +175,17 @@ def test_a_burst_of_the_operators_client_is_not_throttled_by_a_peer(new_node, ev
             client.send(TOPIC, f"{number}")
 
     eventually(lambda: stored(at) == 4_000)
+
+
+def test_both_ends_warn_of_a_pattern_that_reaches_no_peer(new_node, eventually, capsys):
+    def started(node):
+        node.patterns = ["/fleet/**"]
+        return node.start()
+
+    hub = started(relay(new_node, "hub"))
+    eventually(lambda: health(hub) == (200, []))
+    at = started(node := spoke(new_node, "spoke", hub))
+
+    eventually(lambda: health(hub) == health(at) == (200, ["patterns"]))
+    assert main(["node", "check", "--config", str(node.config)]) == 0
+    assert "does not bring the topics of patterns" in "".join(capsys.readouterr())

@@ -136,6 +136,8 @@ def _contradicted(config: NodeConfig, values: Mapping[str, Any]) -> Iterator[tup
         yield "gossip.follow_demands_per_minute", 'has no effect without gossip.carry = "open"'
     if config.patterns and not config.gossip_peers:
         yield "sync.peers", "does not bring the topics of patterns; list them in gossip.peers too"
+        reason = "does not bring the topics of patterns; name each shared topic in a [[namespace]]"
+        yield "gossip.bootstrap", f"{reason}, or list your own relays in gossip.peers"
     if config.ttl_ms >= ARCHIVE_WAIT_MS:
         reason = "keeps nothing beyond store.ttl_ms: messages wait for an archive until 30 days old"
         yield "sync.allow_handoff", reason

@@ -80,6 +80,16 @@ def network_health_of(
     )
 
 
+def pattern_problems(base: BaseParts) -> Iterator[Problem]:
+    """Warn a relay that has peers, but none to which the topics of its patterns could travel."""
+    patterns = base.config.patterns
+    if patterns and not base.links.inbound and base.gossip.links:
+        more = f" and {len(patterns) - 1:,} more" if len(patterns) > 1 else ""
+        text = f"the topics of the pattern {patterns[0]}{more} stay at this relay"
+        remedy = "name each shared topic in a [[namespace]], or list your relays in gossip.peers"
+        yield Problem("patterns", text, remedy, failing=False)
+
+
 def start_problems(barrier: StartupBarrier, refill: StartupRefill) -> Iterator[Problem]:
     """Report that publishers are held, unless the refill says so already."""
     if refill.done and barrier.left_ms():
