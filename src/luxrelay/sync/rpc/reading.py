@@ -43,6 +43,8 @@ BLOB_PART_BYTES: Final = 32 * 1024
 """Bytes of a blob in one frame of GetBlobParts: two seconds of 128 kbit/s."""
 RECENT_MESSAGES: Final = 1_000
 """A reader this close to a head that is itself recent asks for recent messages (P32)."""
+_SPECIFIED_FIELDS: Final = 5
+"""The fields of LP-6421's SyncRequest."""
 
 
 class SyncServicer(RelaySyncServicer):
@@ -94,10 +96,12 @@ class SyncServicer(RelaySyncServicer):
             "SyncNamespace", context, stream=True, weigh=partial(self._weigh, request)
         ) as call:
             store, margin_s = self._open_store(call), self._config.deadline_margin_s
+            page = ServedPageRequest.check(request, self._config, store.cursor_key)
+            _refuse_unseen_lanes(request, store, call)
             reader: PageReader = PageReader(
                 store,
                 self._config,
-                ServedPageRequest.check(request, self._config, store.cursor_key),
+                page,
                 turns=lambda: call.page_turn(begun=reader.messages > 0),
                 beyond=self._beyond,
                 delay=call.take_delay,
@@ -451,3 +455,20 @@ def _part_of(blob: bytes, request: pb.GetBlobPartsRequest) -> memoryview:
         )
     end = request.offset + request.count if request.count else len(blob)
     return memoryview(blob)[request.offset : end]
+
+
+def _refuse_unseen_lanes(request: pb.SyncRequest, store: SyncStore, call: ServedCall) -> None:
+    """Refuse a topic that has only lanes to a caller that knows none, and would take it for empty.
+
+    Every release of our client sets ``max_frame_messages``, which LP-6421 does not have.
+    """
+    if any(field.number > _SPECIFIED_FIELDS for field, _ in request.ListFields()):
+        return
+    topic = NamespaceId(request.namespace_id)
+    heads = () if store.head(topic).latest_seq else store.heads(topic, b"", 2)[0]
+    if lane := next((each.namespace_id for each in heads if each.namespace_id != topic), None):
+        call.refuse(
+            grpc.StatusCode.FAILED_PRECONDITION,
+            "the messages of this namespace are in lanes, one for each sender, such as "
+            f"{lane.hex()}; list them with ListHeads, and ask for each by its own id",
+        )
