@@ -229,6 +229,11 @@ PARTS: dict[str, Part] = {
         "history SEEDS=1-4 'ARGS=--workloads erasure'",
         "SEEDS=1",
     ),
+    "history-mesh": Part(
+        "five relays that list nobody deliver everything within 15 s of reconnecting",
+        "history SEEDS=1-5 'ARGS=--workloads mesh'",
+        "SEEDS=1",
+    ),
     "history-archive": Part(
         "the archive has every acknowledged message once after faults and kills; needs Java",
         "setup history SEEDS=1-4 'ARGS=--workloads messages,archive --seconds 120'",

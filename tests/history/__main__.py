@@ -24,7 +24,7 @@ from tests.interop.test_old_node import WITHOUT_ERASURE, source_of
 from . import alarms, progress, workloads
 from .events import Finding
 from .faults import FAULTS, repair_if_damaged
-from .relays import Cluster, StuckError
+from .relays import StuckError
 from .workload import Run
 
 PRELUDES = {}
@@ -87,7 +87,8 @@ def prepare(seed: int, folder: Path, options: argparse.Namespace) -> Run:
     topics = [topic for module in modules.values() for topic in module.WORKLOAD.topics]
     patterns = [each for module in modules.values() for each in module.WORKLOAD.patterns]
     tls = any(module.WORKLOAD.tls for module in modules.values())
-    cluster = Cluster(folder / "cluster", topics, patterns, tls=tls)
+    (network,) = {module.WORKLOAD.network for module in modules.values()}
+    cluster = network(folder / "cluster", topics, patterns, tls=tls)
     run = Run(seed, folder, cluster, Random(seed), options.without, echo=options.verbose)
     run.turnover = options.turnover
     if options.release:

@@ -75,13 +75,17 @@ class Relay:
         before, heading, rest = text.partition(f"\n[{section}]\n")
         body, bracket, after = rest.partition("\n[")
         for key, value in values.items():
-            body = re.sub(rf"(?m)^{key} = .*\n", "", body)
+            body = re.sub(rf"(?m)^{key} = (\[\n[^\]]*\]|.*)\n", "", body)
             body = body if value is None else f"{key} = {json.dumps(value)}\n{body}"
         self.config.write_text(before + heading + body + bracket + after)
 
     @property
     def runs(self) -> bool:
         return self._process is not None and self._process.poll() is None
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
 
     def launch(self) -> None:
         words = ["node", "run", "--config", str(self.config)]

@@ -49,10 +49,10 @@ class Run:
             print(step.line(self.began), flush=True)
 
     @contextmanager
-    def outage(self, clients: Iterable[Client]) -> Iterator[None]:
+    def outage(self, clients: Iterable[Client]) -> Iterator[Outage]:
         """Expect no progress of these clients meanwhile; their waits count from the end."""
         self._outages.append(outage := Outage({each.name for each in clients}, time.monotonic()))
-        yield
+        yield outage
         outage.ended = time.monotonic()
 
     def wait_for_progress(self) -> None:
@@ -85,6 +85,8 @@ class Workload:
     topics: ClassVar[Sequence[str]] = ()
     patterns: ClassVar[Sequence[str]] = ()
     """What the relays carry for it."""
+    network: ClassVar[type] = Cluster
+    """Makes its relays; a workload with another runs alone."""
     common_faults: ClassVar[bool] = True
     """False if its promises are made for its own faults only."""
     bound_s: ClassVar[float] = 30
