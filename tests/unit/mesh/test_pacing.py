@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from luxrelay._mesh.gossip import pacing
-from luxrelay._mesh.gossip.pacing import AGE_MAX_MS, BURST_BYTES, AnnouncementPacer, Outgoing
+from luxrelay._mesh.gossip.pacing import AGE_MAX_MS, BURST_BYTES, AnnouncementPacer, PacedMessage
 from luxrelay.bus.limits import LimitConfig, Rate, RateLimiter
 
 LIMITS = LimitConfig(namespace=Rate(500), sender=Rate(500))
@@ -17,7 +17,7 @@ def burst(count, sender=b"a", topic=b"room", *, first=1, size=300, **fields):
     """Return a lane's next messages, dated 0."""
     lane = {"namespace_id": topic + sender, "sender_pub_key": sender, "timestamp": 0}
     headers = (SimpleNamespace(seq=first + n, encode=bytes, **lane) for n in range(count))
-    return [Outgoing(x, topic, bytes(size), size, False)._replace(**fields) for x in headers]
+    return [PacedMessage(x, topic, bytes(size), size, False)._replace(**fields) for x in headers]
 
 
 def drained(pacer):

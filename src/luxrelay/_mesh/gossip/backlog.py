@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from luxrelay._mesh.gossip.pacing import AnnouncementPacer, Outgoing
+from luxrelay._mesh.gossip.pacing import AnnouncementPacer, PacedMessage
 from luxrelay._relay.commit.batch import Batch
 from luxrelay._relay.commit.rates import NodeRates
 from luxrelay._relay.wakeup import LoopWakeup
@@ -66,7 +66,7 @@ class AnnouncementBacklog:
             header, blob = batch.headers[row], batch.blobs[row]
             inline = header.blob_len if header.blob_len <= self._inline_blob_max else 0
             size = len(header.encode()) + inline
-            messages.append(Outgoing(header, topic, blob, size, header.policy_hash in signed))
+            messages.append(PacedMessage(header, topic, blob, size, header.policy_hash in signed))
         with self._lock:
             if self._pacer.limits is not self._rates.config:
                 self._pacer.reconfigure(self._rates.config)

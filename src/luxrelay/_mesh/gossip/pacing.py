@@ -34,7 +34,7 @@ AGE_MAX_MS: Final = LIVE_TOLERANCE_MS - 10_000
 BEHIND_S: Final = 1.0
 
 
-class Outgoing(NamedTuple):
+class PacedMessage(NamedTuple):
     """A stored message that is to be announced."""
 
     header: MsgHeader
@@ -58,7 +58,7 @@ class AnnouncementPacer:
         self._bytes = Rate(UNLIMITED)
         if topic_bytes_per_s:
             self._bytes = Rate(UNLIMITED, topic_bytes_per_s, burst_bytes=BURST_BYTES)
-        self._lanes: OrderedDict[NamespaceId, deque[tuple[Outgoing, float]]] = OrderedDict()
+        self._lanes: OrderedDict[NamespaceId, deque[tuple[PacedMessage, float]]] = OrderedDict()
         """In the order of their turns, with the time at which each message was queued."""
         self._count = self._size = 0
         self._dropped: set[NamespaceId] = set()
@@ -86,7 +86,7 @@ class AnnouncementPacer:
         """Whether `take` has anything to do."""
         return bool(self._lanes or self._dropped)
 
-    def passes(self, messages: Sequence[Outgoing], now: float, *, paced: bool) -> bool:
+    def passes(self, messages: Sequence[PacedMessage], now: float, *, paced: bool) -> bool:
         """Return True if a commit's messages of one topic may be sent now; otherwise queue them.
 
         They stay together, or the queued part could overtake the part that is still being signed.
@@ -105,7 +105,7 @@ class AnnouncementPacer:
                 self._dropped.add(each.topic)
         return False
 
-    def take(self, now: float, now_ms: int) -> list[Outgoing]:
+    def take(self, now: float, now_ms: int) -> list[PacedMessage]:
         """Return the messages that fit now; call it again only when those have been sent."""
         # An emptied lane has stayed until now, so that no new message could overtake its last.
         self._lanes = OrderedDict((name, lane) for name, lane in self._lanes.items() if lane)
@@ -135,14 +135,14 @@ class AnnouncementPacer:
         topics, self._dropped = self._dropped, set()
         return topics | {each.topic for each, since in oldest if now - since >= BEHIND_S}
 
-    def _rate(self, message: Outgoing) -> Rate | None:
+    def _rate(self, message: PacedMessage) -> Rate | None:
         return self._bytes if message.has_policy_rate else None
 
-    def _pop(self, lane: deque[tuple[Outgoing, float]]) -> Outgoing:
+    def _pop(self, lane: deque[tuple[PacedMessage, float]]) -> PacedMessage:
         message = lane.popleft()[0]
         self._count, self._size = self._count - 1, self._size - _held_bytes(message)
         return message
 
 
-def _held_bytes(message: Outgoing) -> int:
+def _held_bytes(message: PacedMessage) -> int:
     return len(message.header.encode()) + len(message.blob or b"")

@@ -17,7 +17,7 @@ from typing import Final
 import trio
 
 from luxrelay._mesh.catch_up.side import CatchUpSide
-from luxrelay._mesh.repair.needs import Comparison, Topic
+from luxrelay._mesh.repair.needs import DueComparison, Topic
 from luxrelay._mesh.repair.notices import RepairNotices
 from luxrelay._mesh.repair.state import RepairState
 from luxrelay._relay.rounds import abandoned_on_cancel
@@ -174,7 +174,7 @@ class Repairer:
                 else:
                     self._host.faults.start(nursery, "repair", self._run, comparison)
 
-    async def _run(self, comparison: Comparison) -> None:
+    async def _run(self, comparison: DueComparison) -> None:
         peer, left, cpu_s = comparison.peer, list(comparison.topics), 0.0
         scope = self._running[peer] = trio.CancelScope()
         try:
@@ -196,7 +196,7 @@ class Repairer:
             self._due.tell()
 
     def _compare(
-        self, client: RelaySyncClient, comparison: Comparison, left_ms: int | None
+        self, client: RelaySyncClient, comparison: DueComparison, left_ms: int | None
     ) -> tuple[list[Topic], float]:
         """Return the topics that are not finished, and the CPU time; blocks."""
         began_s, fetch = time.thread_time(), partial(self._reconciler.fetch_missing, client)

@@ -51,7 +51,7 @@ TOPICS_MAX: Final = 2_048
 NETWORKS_MAX: Final = 1_024
 
 
-class Comparison(NamedTuple):
+class DueComparison(NamedTuple):
     """What to compare with a peer now."""
 
     peer: PeerId
@@ -127,7 +127,7 @@ class RepairNeeds:
         peers = self._peers.values()
         return any(x.chosen and x.running and now - x.stored_at < STALL_S for x in peers)
 
-    def begin(self, now: float) -> Comparison | None:
+    def begin(self, now: float) -> DueComparison | None:
         """Return the comparison to start now, if any; `ended` must follow."""
         due = [
             (not state.chosen, state.due_at, peer)
@@ -138,7 +138,7 @@ class RepairNeeds:
             return None
         state = self._peers[peer := min(due)[2]]
         state.running, state.waiting, state.began_at = state.waiting, {}, now
-        return Comparison(peer, frozenset(state.running), bool(state.failures))
+        return DueComparison(peer, frozenset(state.running), bool(state.failures))
 
     def _may_begin(self, state: _Peer, now: float) -> bool:
         if now < state.due_at or (not state.chosen and now < self._strangers_at):
