@@ -309,3 +309,19 @@ test("the calls have the names of Python's: subscribe with a group, work and ser
   assert.equal(replies.map(({ text }) => text).join(), "both,both");
   await assert.rejects(client.subscribe({ pattern: "/test/**" }, { group: "g" }), /not a pattern/);
 });
+
+test("a worker that closes without its relay waits one timeout for an acknowledgement", async (t) => {
+  t.mock.method(console, "warn", () => {});
+  const network = new Network();
+  const client = new Client(network.connect([a], { timeoutMs: 3000 }));
+  t.after(() => client.close({ flush: false }));
+  await client.publish(topicOf(t), "job");
+  let finish;
+  const worker = await client.work(topicOf(t), () => new Promise((resolve) => (finish = resolve)), { group: "g" });
+  await eventually(() => finish);
+
+  network.stop(a);
+  finish();
+  const patience = sleep(45_000, "it still waits", { signal: t.signal }).catch(() => undefined);
+  assert.equal(await Promise.race([worker.close(), patience]), undefined);
+});

@@ -10,19 +10,28 @@ import signal
 import subprocess
 import sys
 from contextlib import closing, suppress
+from typing import Final
 
 from luxrelay._model.groups import WAIT_MS_MAX, WINDOW_MAX
 from luxrelay._model.record import Record
 from luxrelay._parsing.wire import to_hex
+from luxrelay.cli._watchdog import Watchdog
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_first_contact, add_gateway
 from luxrelay.cli.pubsub import add_group_settings, chosen_group, relay_with_warnings
 from luxrelay.client._core.activity import LOG
-from luxrelay.client._workers import RETRY_DELAYS_S, JobRules
+from luxrelay.client._workers import RETRY_DELAYS_S, JobRules, MayBeStopError
 from luxrelay.client.client import Client
 from luxrelay.client.connection import CONNECT_S
 from luxrelay.client.subscriber import TopicMessage
 from luxrelay.errors import UsageError
+
+_STOPPED: Final = {code for each in (signal.SIGTERM, signal.SIGINT) for code in (-each, 128 + each)}
+"""How a signal to stop ends a program, or the shell that runs it."""
+_SIGNAL_APART_S: Final = 2.0
+"""How much later than such a program the worker may get its signal."""
+_EXIT_APART_S: Final = 0.2
+"""The same for any other exit code, which a program's own handler of the signal may give."""
 
 
 def register(actions: SubParsers) -> None:
@@ -70,6 +79,7 @@ class _Program:
         self._words, self._timeout_s, self._umask = words, timeout_s, umask
         self._rules = JobRules.checked(RETRY_DELAYS_S, timeout_s)
         self._running: set[subprocess.Popen[bytes]] = set()
+        self._watchdog = Watchdog(timeout_s)
 
     def __call__(self, job: TopicMessage) -> None:
         for record in job.records:
@@ -87,39 +97,44 @@ class _Program:
             "JOB_ATTRIBUTES": json.dumps(record.attributes),
         }
         # In a session of its own its children can be killed with it, and Ctrl-C lets it finish.
-        with subprocess.Popen(  # noqa: S603  the user's own program
+        process = subprocess.Popen(  # noqa: S603  the user's own program
             self._words,
             stdin=subprocess.PIPE,
             env=os.environ | known,
             start_new_session=True,
             umask=-1 if sys.platform == "win32" else self._umask,
-        ) as process:
+        )
+        with process, self._watchdog.watching(process.pid):
             self._running.add(process)
             try:
                 process.communicate(record.payload, self._timeout_s)
             except subprocess.TimeoutExpired:
                 _kill(process)
-                self._fail(job, record, f"the handler ran longer than {self._timeout_s} s")
+                late = f"the handler ran longer than {self._timeout_s} s"
+                self._rules.fail_and_log(job, _of_record(job, record, late))
                 return False
             finally:
                 self._running.discard(process)
         if code := process.returncode:
             how = f"exit code {code}" if code > 0 else f"signal {-code}"
-            self._fail(job, record, f"the program ended with {how}")
-        return not code
-
-    def _fail(self, job: TopicMessage, record: Record, error: str) -> None:
-        if job.packed:
-            following, last = record.index + 1, len(job.records) - 1
-            rest = f"record {last}" if following == last else f"records {following} to {last}"
-            unrun = f", and {rest} did not run" if following <= last else ""
-            error = f"record {record.index} failed{unrun}: {error}"
-        self._rules.fail_and_log(job, error)
+            wait_s = _SIGNAL_APART_S if code in _STOPPED else _EXIT_APART_S
+            raise MayBeStopError(_of_record(job, record, f"the program ended with {how}"), wait_s)
+        return True
 
     def close(self) -> None:
         """Kill what still runs after a second Ctrl-C; its jobs go to other workers."""
         for process in list(self._running):
             _kill(process)
+        self._watchdog.close()
+
+
+def _of_record(job: TopicMessage, record: Record, error: str) -> str:
+    if not job.packed:
+        return error
+    following, last = record.index + 1, len(job.records) - 1
+    rest = f"record {last}" if following == last else f"records {following} to {last}"
+    unrun = f", and {rest} did not run" if following <= last else ""
+    return f"record {record.index} failed{unrun}: {error}"
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

@@ -25,7 +25,7 @@ import anyio.lowlevel
 from luxrelay._foreign import describe_at
 from luxrelay._model.groups import WINDOW_MAX
 from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.groups.job import DONE
+from luxrelay.client._core.groups.job import DONE, Job
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.requests.envelopes import Request
 from luxrelay.client.group import Group, milliseconds
@@ -206,6 +206,8 @@ class _Running:
             yield
         except _NotRunError:
             raise
+        except MayBeStopError as doubt:
+            self._fail_unless_stopped(job, *doubt.args)
         except Exception as raised:  # noqa: BLE001 - the application's, and only this job's
             error = _original(raised)
             LOG.error(_FAILED, job.attempt, job.header.seq, job.topic, exc_info=error)
@@ -218,6 +220,17 @@ class _Running:
         finally:
             with self._ending:
                 self._attempts.pop(id(job), None)
+
+    def _fail_unless_stopped(self, job: TopicMessage, error: str, wait_s: float) -> None:
+        until = time.monotonic() + wait_s
+        while self._run.goes_on and time.monotonic() < until:
+            time.sleep(_LOOK_S / 4)
+        if self._run.goes_on or not isinstance(job, Job):
+            self._rules.fail_and_log(job, error)
+        else:
+            words = "message %d of %s goes back to its group, because the worker is stopping: %s"
+            LOG.warning(words, job.header.seq, job.topic, error)
+            job._release()  # noqa: SLF001
 
     def supervise(self) -> float:
         """Fail jobs at their time limit, keep the others; return the seconds to the next call."""
@@ -248,6 +261,13 @@ class _Running:
                 "a second SIGTERM or Ctrl-C does not wait for it",
                 job.header.seq, job.topic, now - began,
             )  # fmt: skip
+
+
+class MayBeStopError(Exception):
+    """A blocking handler's failure that costs no attempt if the worker is stopping.
+
+    Its arguments are the cause, and the seconds for which the worker's own signal is waited for.
+    """
 
 
 class _NotRunError(ClientArgumentError):

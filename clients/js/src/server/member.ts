@@ -25,7 +25,7 @@ import { array, hex, integer, type JsonObject, object, string } from "../json.js
 import { openStream } from "../relay-socket.js";
 import { warnOfWildcards } from "../patterns.js";
 import { type MessageRecord, verifiedRecords } from "../records.js";
-import { after, Condition, opening, within } from "../wait.js";
+import { after, Condition, opening } from "../wait.js";
 import { Witnesses } from "../witnesses.js";
 import { type Failure, type Holder, Job } from "./job.js";
 import { Placement } from "./placement.js";
@@ -127,6 +127,10 @@ export class Member implements AsyncIterable<Job> {
   #reports = 0;
   #failure: { error: unknown } | undefined;
   #closed = false;
+  /** When `hurry` was called. */
+  #hurriedAt = Infinity;
+  /** Whether a report has been unsaved for too long since then. */
+  #gaveUp = false;
 
   static async join(relay: Connection, topic: string, group: string, options: MemberOptions): Promise<Member> {
     // Ignoring it would run the jobs of every key.
@@ -203,9 +207,15 @@ export class Member implements AsyncIterable<Job> {
     this.#pause();
     this.#release([...this.#held.values()], 0);
     // Its answer follows all deliveries that are under way, which `#deliver` gives back.
-    const last = this.#stream ? this.#report({}) : 0;
+    const last = this.#stream && !this.#gaveUp ? this.#report({}) : 0;
     await this.#saved(last, this.#relays.failoverMs).catch(() => undefined);
     this.#stop.abort();
+  }
+
+  /** From now on an acknowledgement waits one timeout at most, because the process is about to end. */
+  static hurry(member: Member): void {
+    member.#hurriedAt = Math.min(member.#hurriedAt, performance.now());
+    member.#changed.notify();
   }
 
   async #run(witnesses: Witnesses): Promise<never> {
@@ -447,12 +457,15 @@ export class Member implements AsyncIterable<Job> {
   }
 
   async #saved(id: number, timeoutMs: number): Promise<void> {
-    const late = (): Error => new UnreachableError(`no relay has saved the acknowledgement; the job may come again`);
-    const done = (): boolean => !this.#unsaved.has(id) || !!this.#failure;
-    await within(timeoutMs, this.#stop.signal, late, (signal) => this.#changed.until(done, signal)).catch(
-      () => undefined,
-    );
-    if (this.#unsaved.has(id)) throw late();
+    const [began, { signal }] = [performance.now(), this.#stop];
+    const leftMs = (): number =>
+      Math.min(began + timeoutMs, Math.max(began, this.#hurriedAt) + this.#relays.failoverMs) - performance.now();
+    while (this.#unsaved.has(id) && !this.#failure && !signal.aborted && leftMs() > 0) {
+      await this.#changed.wait(leftMs(), signal);
+    }
+    if (!this.#unsaved.has(id)) return;
+    this.#gaveUp ||= this.#hurriedAt < Infinity;
+    throw new UnreachableError("no relay has saved the acknowledgement; the job may come again");
   }
 }
 

@@ -25,7 +25,7 @@ export interface WorkOptions extends MemberOptions {
 export interface Worker {
   /** Resolves after `close`, and rejects if no relay will serve it any more. */
   readonly ended: Promise<void>;
-  /** Takes no more jobs, and waits for the handlers that run, up to their time limit. */
+  /** Takes no more jobs, and waits for the handlers that run, up to their time limit. Each acknowledgement has one timeout. */
   close(): Promise<void>;
 }
 
@@ -65,6 +65,7 @@ export function handleAll<Item>(
   const reported = ended.catch(warn);
   const close = (): Promise<void> => {
     stop.abort();
+    if (source instanceof Member) Member.hurry(source);
     return reported;
   };
   return { ended, close };

@@ -51,6 +51,8 @@ class _Settler(Protocol):
 
     def fail(self, held: Held, delay_ms: int | None, error: str = "") -> None: ...
 
+    def release(self, held: Held) -> None: ...
+
     def progress(self, held: Held) -> None: ...
 
     async def ack(self) -> None: ...
@@ -98,6 +100,9 @@ class Job(TopicMessage):
         """See `TopicMessage.reject`."""
         self._member.fail(self._held, None, _short(error))
         return DONE
+
+    def _release(self) -> None:
+        self._member.release(self._held)
 
 
 def _short(error: object) -> str:

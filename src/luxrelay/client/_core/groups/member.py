@@ -247,6 +247,12 @@ class GroupMember(Activity):
             self._reports.failures.append(FailedJob(held.content_id, delay_ms, error))
             self._wake_from_thread()
 
+    def release(self, held: Held) -> None:
+        """Give a message back without an attempt."""
+        if not held.settled and self._settle(held):
+            self._reports.returned.append(held.content_id)
+            self._wake_from_thread()
+
     def progress(self, held: Held) -> None:
         """Have the timeout of a delivery started again."""
         if self._held.get(held.content_id) is held:

@@ -40,6 +40,8 @@ class Reports:
         self.progress: dict[ContentId, None] = {}
         self.releases: dict[ContentId, int] = {}
         """Messages that are given back without an attempt, and after how many milliseconds."""
+        self.returned: deque[ContentId] = deque()
+        """The same from the application's threads."""
         self.window = 0
         """The window that was last reported to the relay."""
         self._sent_acks: deque[tuple[int, ContentId]] = deque(maxlen=REPORTED_MAX)
@@ -57,7 +59,7 @@ class Reports:
     @property
     def is_urgent(self) -> bool:
         """Whether there is something to report that does not wait for more, as acks do."""
-        return bool(self._sync or self.failures or self.releases or self.progress)
+        return bool(self._sync or self.failures or self.releases or self.returned or self.progress)
 
     def request_sync(self) -> int:
         """Ask the relay to save the next report at once; return that report's id."""
@@ -77,6 +79,7 @@ class Reports:
 
     def stream_began(self) -> None:
         """Prepare the first report of a stream."""
+        self.returned.clear()
         self.releases.clear()  # the relay itself releases what the join has not named
         self.acks.extendleft(reversed([content_id for _, content_id in drain(self._sent_acks)]))
         self._sync = True
@@ -95,6 +98,7 @@ class Reports:
             self._sent_acks.extend((self._last_id, each) for each in acks)
             self._sent_rejections.extend((self._last_id, each) for each in rejections)
         progress = [self.progress.popitem()[0] for _ in range(len(self.progress))]
+        self.releases |= dict.fromkeys(drain(self.returned), 0)
         report = MemberReport(ack=acks, release=self.releases, window=window)
         if knows_jobs:
             report = replace(
