@@ -121,12 +121,15 @@ class RoundRobin(Link):
 
     def __init__(self, targets: Sequence[int]) -> None:
         self._targets, self._count = cycle(targets), len(targets)
+        self.avoided: set[int] = set()
+        """Ports that get no new connection."""
         super().__init__(targets[0])
 
     def _connect(self) -> socket.socket:
         for target in islice(self._targets, self._count):
             with suppress(OSError):
-                return socket.create_connection(("127.0.0.1", target), 10)
+                if target not in self.avoided:
+                    return socket.create_connection(("127.0.0.1", target), 10)
         raise ConnectionRefusedError
 
 

@@ -104,3 +104,19 @@ export function requirePositive(values: Record<string, number>): void {
     if (typeof value !== "number" || !(value > 0)) throw new ArgumentError(`${name} must be above zero`);
   }
 }
+
+export type RelayError = UnreachableError | RefusedError | RemoteError;
+
+export function isRelayError(error: unknown): error is RelayError {
+  return error instanceof UnreachableError || error instanceof RefusedError || error instanceof RemoteError;
+}
+
+/** Resolves to undefined if the relay fails. */
+export async function orNothing<T>(call: Promise<T>): Promise<T | undefined> {
+  try {
+    return await call;
+  } catch (error) {
+    if (isRelayError(error)) return undefined;
+    throw error;
+  }
+}

@@ -1,7 +1,16 @@
 /** Which relay a client uses, and how long it pauses after a failure. */
 
 import type { Connection } from "./connection.js";
-import { ArgumentError, logWarning, RefusedError, RemoteError, UnreachableError } from "./errors.js";
+import {
+  ArgumentError,
+  isRelayError,
+  logWarning,
+  orNothing,
+  RefusedError,
+  type RelayError,
+  RemoteError,
+  UnreachableError,
+} from "./errors.js";
 import { Gateway, type Limits } from "./gateway.js";
 import { Http } from "./http.js";
 import { topicNamespace } from "./namespace.js";
@@ -18,7 +27,7 @@ const PAUSE_MS_MAX = 2000;
 /** The longest pause that a relay can ask for, and how long opening waits for a busy one. */
 const BUSY_MS_MAX = 60_000;
 /** The share of the timeout for which opening waits for relays that it can do without. */
-const OTHERS_SHARE = 0.4;
+export const OTHERS_SHARE = 0.4;
 /** The longest time between two moves to one relay that reports no impairment, and then fails. */
 const HOLD_MS_MAX = 300_000;
 /** How long a revoked user's fresh tokens are tried: `iat` has whole seconds, so the first may count as revoked. */
@@ -27,11 +36,7 @@ const REVOKED_MS = 2000;
 /** The pauses before the next relay and after all have failed. Users of a `connect` share them, and so one probe. */
 const pauses = new WeakMap<Connection, Record<"next" | "backoff", SharedPause>>();
 
-export type RelayError = UnreachableError | RefusedError | RemoteError;
-
-export function isRelayError(error: unknown): error is RelayError {
-  return error instanceof UnreachableError || error instanceof RefusedError || error instanceof RemoteError;
-}
+export { isRelayError, orNothing, type RelayError };
 
 /** Whether this is a page, and its browser believes that it has a network; undefined elsewhere. */
 export function browserIsOnline(): boolean | undefined {
@@ -41,16 +46,6 @@ export function browserIsOnline(): boolean | undefined {
 /** Returns the warning about a move. */
 export function whyLeft({ from, to, reason }: Move): Error {
   return new UnreachableError(`${from.http.url}: ${reason}; continuing at ${to.http.url}`);
-}
-
-/** Resolves to undefined if the relay fails. */
-export async function orNothing<T>(call: Promise<T>): Promise<T | undefined> {
-  try {
-    return await call;
-  } catch (error) {
-    if (isRelayError(error)) return undefined;
-    throw error;
-  }
 }
 
 /** The services of a relay, each of which may be impaired by itself. */

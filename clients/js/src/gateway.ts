@@ -12,7 +12,8 @@ import type { Range } from "./ranges.js";
 import { checkPayload, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
 import { sharedSocket } from "./relay-socket.js";
 import { replicaQuery, type ReplicaRequest, replicaRequest, type Replication, signersOf } from "./replicas.js";
-import { impairmentOf, olderRelay, parsing, refusal } from "./responses.js";
+import { type HttpAnswer, impairmentOf, olderRelay, parsing, refusal } from "./responses.js";
+import { peerIdOf } from "./shared-address.js";
 import { boundNetworkOf } from "./signing.js";
 
 /** How long a relay waits for its peers before it answers with the copies that it has. */
@@ -58,6 +59,8 @@ export interface Head extends LaneEnd {
   readonly windowStartMs: number;
   /** False while the relay may still be refilling its store. */
   readonly ready: boolean;
+  /** Of the relay that has it; empty in a list, and before 0.5.0. */
+  readonly peerId: string;
 }
 
 /** A relay's answer to one published message. */
@@ -106,6 +109,7 @@ function headOf(value: JsonObject): Head {
     messages: integer(value["messages"] ?? 0),
     windowStartMs: integer(value["windowStartMs"] ?? 0),
     ready: value["ready"] !== false,
+    peerId: peerIdOf(value),
   };
 }
 
@@ -239,7 +243,10 @@ export class Gateway {
   async history(limit: number, before: string | undefined, boundNetwork: string): Promise<Page> {
     try {
       const query = `namespace=${this.namespace}&limit=${limit}${before ? `&before=${before}` : ""}`;
-      return await this.#page(`/v1/history?${query}`, boundNetwork);
+      const read = (): Promise<Page> => this.#page(`/v1/history?${query}`, boundNetwork);
+      const page = await read();
+      if (!page.impaired) return page;
+      return (await this.http.state.address.elsewhere(read, ({ impaired }) => impaired)) ?? page;
     } catch (error) {
       const older = error instanceof RefusedError && error.status === 404 && error.problem["where"] === "/v1/history";
       throw older ? olderRelay(this.http.url, error, "pages of history") : error;
@@ -270,7 +277,13 @@ export class Gateway {
   }
 
   async payload(header: Header): Promise<Uint8Array> {
-    const { body } = await this.http.get(`/v1/blobs/${header.blobCommitment}`);
+    const get = (): Promise<HttpAnswer> => this.http.get(`/v1/blobs/${header.blobCommitment}`);
+    const { body } = await get().catch(async (error: unknown) => {
+      const lacks = error instanceof RefusedError && error.status === 404;
+      const found = lacks && (await this.http.state.address.elsewhere(get, () => false));
+      if (!found) throw error;
+      return found;
+    });
     checkPayload(header, body);
     return body;
   }
@@ -281,9 +294,11 @@ export class Gateway {
     const nonce = crypto.getRandomValues(new Uint8Array(16));
     const { timeoutMs, publishMs, connection } = this.http;
     const congestion = Congestion.of(connection);
-    const waitMs = congestion.hasSigns
-      ? Math.min(LONG_REPLICAS_MS_MAX, 1.5 * connection.timeoutMs, publishMs / 2)
-      : Math.min(REPLICAS_MS_MAX, timeoutMs / 2);
+    // Where some requests go to a relay that is cut off, that is the cause, and a long wait would be in vain.
+    const waitMs =
+      congestion.hasSigns && !this.http.state.address.hasImpairedRelay
+        ? Math.min(LONG_REPLICAS_MS_MAX, 1.5 * connection.timeoutMs, publishMs / 2)
+        : Math.min(REPLICAS_MS_MAX, timeoutMs / 2);
     const wanted = replication && replicaRequest(replication, nonce, waitMs);
     const { uplink } = this.http.state;
     const [sentAt, togetherBytes] = [performance.now(), Math.max(body.length, uplink.takenBytes)];
@@ -328,9 +343,19 @@ export class Gateway {
     const headers: Record<string, string> = { "Content-Type": MESSAGES_TYPE };
     if (this.#takesNames) headers["Luxrelay-Publisher"] = this.#publisher;
     const call = { headers, body, isWorking: () => this.#takesMessages() };
-    const answer = await this.http.send(`/v1/messages${wanted ? replicaQuery(wanted) : ""}`, call);
-    const value = jsonOf(answer);
-    if (!value["receipts"]) throw this.http.refusal(answer);
+    const post = async (): Promise<JsonObject> => {
+      const answer = await this.http.send(`/v1/messages${wanted ? replicaQuery(wanted) : ""}`, call);
+      const value = jsonOf(answer);
+      if (!value["receipts"]) throw this.http.refusal(answer);
+      return value;
+    };
+    const isImpaired = (value: JsonObject): unknown => value["code"] ?? impairmentOf(value, "publish");
+    const value = await post();
+    if (!impairmentOf(value, "publish")) return value;
+    const { address } = this.http.state;
+    address.noteImpaired();
+    // A relay that is cut off passes nothing on. The first receipts count, since the copy may be a duplicate.
+    if (!wanted && !value["code"]) await address.elsewhere(post, isImpaired);
     return value;
   }
 

@@ -95,6 +95,7 @@ export class Http {
     if (answer.status === 401 && this.tokenSource.discard(token)) {
       answer = await this.#fetch(path, call, await this.token());
     }
+    if (answer.status === 503) this.state.address.reconnect();
     // While another relay serves, no error reaches the application.
     if (answer.status === 401 && !this.state.warnedOfToken && hasAnswered(this.connection, this.state)) {
       this.state.warnedOfToken = true;
@@ -138,6 +139,8 @@ export class Http {
     const headers = { ...call.headers };
     if (token) headers["Authorization"] = `Bearer ${token}`;
     if (this.namesTopic) headers["Luxrelay-Topic"] = encodeURIComponent(this.topic);
+    // A browser ignores this header.
+    if (this.state.address.takeReconnect()) headers["Connection"] = "close";
     const body = (call.body ?? null) as Uint8Array<ArrayBuffer> | null;
 
     const { timeoutMs = this.timeoutMs } = call;

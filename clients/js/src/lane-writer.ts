@@ -14,7 +14,7 @@ import { concat } from "./bytes.js";
 import { agreedOffsetMs, clocksAgree } from "./clock.js";
 import { Congestion, WINDOW_MIN } from "./congestion.js";
 import { NoTokenError, RefusedError, StoreError, UnreachableError } from "./errors.js";
-import { type Failover, isRelayError, type Move, orNothing } from "./failover.js";
+import { type Failover, isRelayError, type Move, orNothing, OTHERS_SHARE } from "./failover.js";
 import type { Gateway, Head, Limits, Verdict } from "./gateway.js";
 import { HeadClaims } from "./head-claims.js";
 import { signHeader } from "./header.js";
@@ -177,7 +177,9 @@ export class LaneWriter {
     const replicas = replication?.replicas ?? 1;
     const needed = Math.max(1, relays.all.length - replicas + 1);
     const lacking = (): boolean => listening && ready.size < needed;
-    if (replicas > 1 && keyIsShared && lacking() && !saved) {
+    const mustHear = replicas > 1 && keyIsShared && !saved;
+    if (keyIsShared) await this.#askBehindAddress(mustHear ? replicas : Infinity);
+    if (mustHear && lacking() && !relays.current.http.state.address.isShared) {
       const poll = async (gateway: Gateway): Promise<void> => {
         while (lacking()) {
           if (!ready.has(gateway)) await orNothing(ask(gateway));
@@ -185,12 +187,29 @@ export class LaneWriter {
         }
       };
       await waitUpTo(relays.failoverMs, Promise.race(relays.all.map(poll)));
-      const heard = `${ready.size} of the ${needed} ready relays that are needed have said where the lane ends`;
-      if (lacking()) warn(new UnreachableError(`only ${heard}; a sequence may be signed twice`));
+      if (lacking()) warn(unknownEnd(ready.size, needed));
     }
     listening = false;
     this.outbox.follow(this.#believed({ ...head, latestSeq: this.outbox.usedSeq, latestTimestamp: 0 }));
     relays.opened = true;
+  }
+
+  /** Follows the highest head of the relays that share the only address; all but `replicas - 1` must be ready. */
+  async #askBehindAddress(replicas: number): Promise<void> {
+    const { current, failoverMs, signal } = this.#relays;
+    const { address } = current.http.state;
+    const call = (): Promise<Head> => current.head(this.lane);
+    const heads = await address.askAll(call, OTHERS_SHARE * failoverMs);
+    if (!address.isShared) return;
+    const needed = replicas < Infinity ? Math.max(1, address.relays - replicas + 1) : 0;
+    const ready = (): number => [...heads.values()].filter((each) => each.ready).length;
+    for (const until = performance.now() + failoverMs; ready() < needed && performance.now() < until;) {
+      await sleep(HEAD_PAUSE_MS, signal);
+      await address.ask(call, heads, () => ready() >= needed, until - performance.now());
+    }
+    if (ready() < needed) this.#options.warn(unknownEnd(ready(), needed));
+    // Without proof: a read may reach another relay, and one address is trusted as one relay is.
+    for (const head of [...heads.values()].sort((x, y) => x.latestSeq - y.latestSeq)) this.outbox.follow(head);
   }
 
   /** Settles what a dead publisher has left, and then a batch from the front of the first queue. */
@@ -586,4 +605,9 @@ export class LaneWriter {
   #forgetTaken(): Entry[] {
     return this.#spools.flatMap((spool) => spool.removeUpTo(this.outbox.taken.get(spool.id) ?? 0));
   }
+}
+
+function unknownEnd(ready: number, needed: number): Error {
+  const heard = `${ready} of the ${needed} ready relays that are needed have said where the lane ends`;
+  return new UnreachableError(`only ${heard}; a sequence may be signed twice`);
 }

@@ -39,6 +39,7 @@ async function request(http: Http): Promise<Probed> {
   // A captive portal answers anything with status 200; like a proxy's error, that may pass.
   const limits = jsonOf(answer);
   if (!("bodyBytesMax" in limits)) throw http.refusal(answer);
+  if (connection.urls.length === 1) state.address.note(limits);
   const tookMs = performance.now() - askedAt;
   state.uplink.measured(0, tookMs);
   if (failedBefore && tookMs < connection.timeoutMs) state.recovered();

@@ -2,6 +2,9 @@
  * One WebSocket to a relay. With `luxrelay.v2` it carries all streams of a `connect`, and its
  * small publishes while it has a stream. A relay of an earlier release selects `luxrelay.v1`, and
  * then each stream has a socket of its own. A witness's socket carries only streams of heads.
+ *
+ * A client's only address may be a load balancer's. So while its relay is impaired, further sockets look for another.
+ * The old one is kept meanwhile: the last relay of a cluster calls itself cut off too, and is all that is left.
  */
 
 import { concat, utf8, viewOf } from "./bytes.js";
@@ -11,8 +14,9 @@ import { array, integer, type JsonObject, object } from "./json.js";
 import type { RelayState } from "./relay-state.js";
 import { renewBefore } from "./renewal.js";
 import { impairmentOf, parsing, refusal } from "./responses.js";
+import { clusterSize, peerIdOf } from "./shared-address.js";
 import { type Carrier, type Frame, SocketStream } from "./socket-stream.js";
-import { abortable, after, afterTimeout, sleep } from "./wait.js";
+import { abortable, after, afterTimeout, Condition, sleep } from "./wait.js";
 
 const TOKEN_EXPIRED = 4401;
 /** A larger publish would hold up the pings and credit behind it. */
@@ -24,6 +28,12 @@ const MESSAGE_BYTES_MAX = 8 * 1024 * 1024;
 const UNANSWERED_MAX = 32;
 /** The id of a `refresh` that a stream needs; other requests count from 1. */
 const REFRESH = 0;
+/** So many further sockets follow each other at once; then the pause doubles. */
+const FURTHER_AT_ONCE = 3;
+const FURTHER_PAUSE_MS_MIN = 250;
+const FURTHER_PAUSE_MS_MAX = 8000;
+/** How long the socket of another relay waits for the streams of the old one. */
+const HANDOVER_MS = 3000;
 /** One failed upgrade may be a relay that stopped just after its answer; so many point to a proxy. */
 const FAILED_UPGRADES_TO_WARN = 3;
 const NO_UPGRADE =
@@ -65,6 +75,10 @@ export async function openStream(
   return carrier.add(http, token, kind, request, rest);
 }
 
+function anyImpairment(fitness: JsonObject): string {
+  return ["publish", "subscribe", "groups"].map((service) => impairmentOf(fitness, service)).find(Boolean) ?? "";
+}
+
 export class RelaySocket implements Carrier {
   /** Whether the relay has shown that it is of a release that does not push heads. */
   lacksHeads = false;
@@ -86,6 +100,12 @@ export class RelaySocket implements Carrier {
   #paced = false;
   /** Whether the relay lets the requests of a commit share the signatures of their storage receipts. */
   #proves = false;
+  #peerId = "";
+  /** Why the relay has last called a service of this socket impaired. */
+  #impairment = "";
+  #isRelocating = false;
+  /** Notified at the greeting and at the end. */
+  readonly #changed = new Condition();
   #heardAt = performance.now();
   #answerIsDue = false;
   #closed = false;
@@ -244,14 +264,50 @@ export class RelaySocket implements Carrier {
     if (!offered) this.#close(new UnreachableError(`${this.http.url} does not push heads`));
   }
 
-  #greeted(features: readonly unknown[]): void {
+  #greeted(hello: JsonObject): void {
     const { state, connection } = this.http;
+    const [features, limits] = [array(hello["features"] ?? []), object(hello["limits"] ?? {})];
+    [this.#peerId, this.#impairment] = [peerIdOf(limits), anyImpairment(hello)];
+    this.#changed.notify();
     this.#paced = features.includes("pacing");
     this.#proves = features.includes("proof");
     if (this.isWitness) this.#expectHeads(features.includes("heads"));
-    else if (features.includes("fitness") && connection.urls.length > 1 && shared.get(state) === this) {
-      this.#send({ type: "watch", id: (this.#watchId = ++this.#lastId) });
+    else if (features.includes("fitness") && shared.get(state) === this) {
+      if (connection.urls.length > 1 || clusterSize(limits) > 1) this.#watchFitness();
     }
+  }
+
+  #watchFitness(): void {
+    this.#send({ type: "watch", id: (this.#watchId = ++this.#lastId) });
+  }
+
+  #noteFitness(fitness: JsonObject): void {
+    this.http.state.probe.push(fitness);
+    this.#impairment = anyImpairment(fitness);
+    if (this.#isRelocating || this.http.connection.urls.length > 1) return;
+    this.#relocate().catch(logWarning);
+  }
+
+  async #relocate(): Promise<void> {
+    const { state, timeoutMs } = this.http;
+    const isDue = (): boolean => !!this.#impairment && shared.get(state) === this;
+    this.#isRelocating = true;
+    for (let pauses = 1 - FURTHER_AT_ONCE; isDue(); pauses++) {
+      const other = new RelaySocket(this.http.openSocket(this.token), this.http, this.token);
+      await Promise.race([other.#changed.wait(timeoutMs / 2), this.#changed.wait(timeoutMs)]);
+      if (isDue() && other.isOpen && other.#peerId && other.#peerId !== this.#peerId && !other.#impairment) {
+        logWarning(new UnreachableError(`relay ${this.#peerId}: ${this.#impairment}; continuing at ${other.#peerId}`));
+        shared.set(state, other);
+        other.#watchFitness();
+        this.#close();
+        await other.#changed.wait(HANDOVER_MS);
+      }
+      other.#closeIfUnused();
+      this.#changed.notify(); // stops the timer
+      const pauseMs = Math.min(FURTHER_PAUSE_MS_MIN * 2 ** pauses, FURTHER_PAUSE_MS_MAX) * (1 + Math.random() / 2);
+      if (pauses >= 0 && isDue()) await this.#changed.wait(pauseMs);
+    }
+    this.#isRelocating = false;
   }
 
   /** Returns whether this was the shared socket. */
@@ -313,10 +369,10 @@ export class RelaySocket implements Carrier {
       const { type, id, cost, problem } = value;
       const stream = this.#streams.get(value["stream"] as number);
       const refused = (): Error => refusal(url, integer(object(problem)["status"]), object(problem));
-      if (type === "hello") this.#greeted(array(value["features"] ?? []));
+      if (type === "hello") this.#greeted(value);
       if (this.#closed) return;
       if (this.#watchId && (type === "fitness" || (type === "result" && id === this.#watchId))) {
-        this.http.state.probe.push(value);
+        this.#noteFitness(value);
         return;
       }
       if (type === "pong") this.#pongs.get(id as number)?.(value);
@@ -362,6 +418,7 @@ export class RelaySocket implements Carrier {
     this.#stopWatching();
     this.#stopRenewing?.();
     this.socket.close();
+    this.#changed.notify();
     for (const stream of [...this.#streams.values()]) stream.close(error);
     // Never a refusal, because the relay may have stored the messages.
     const lost = `${this.http.url}: the socket closed before its answer`;

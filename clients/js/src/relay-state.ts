@@ -3,6 +3,7 @@
 import type { Connection } from "./connection.js";
 import type { JsonObject } from "./json.js";
 import { type HttpAnswer, impairmentOf } from "./responses.js";
+import { SharedAddress } from "./shared-address.js";
 import { Uplink } from "./uplink.js";
 
 const SLOWDOWN_MAX = 16;
@@ -66,6 +67,7 @@ export class ProbeState {
 export class RelayState {
   readonly probe = new ProbeState();
   readonly uplink = new Uplink();
+  readonly address = new SharedAddress();
   /** Whether the application has been warned that its clock differs from this relay's. */
   warnedOfClock = false;
   /** Likewise, that the relay ignores ids and delays. */

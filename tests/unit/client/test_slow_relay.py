@@ -79,7 +79,8 @@ def outcome(*, turn_s=0, **relay):
         patience = Patience(30, "relay", trio.current_time, stall=stall)
         upgraded = Upgraded(AsyncLine(SlowRelay(**relay), "relay", patience), b"", "", "")
         socket, answered = MultiplexedSocket(upgraded, client, runtime, Uplink(runtime)), False
-        await socket.start()
+        await socket.greet()
+        socket.start()
         runtime.spawn(hog)
         with suppress(ClientUnreachableError):
             answered = (await socket.request({"type": "lanes"})).status == 200

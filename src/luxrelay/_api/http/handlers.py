@@ -91,6 +91,7 @@ class Handlers:
                 answer = await self._relay.publish_replicated(caller, decode, size_bytes, wanted)
                 members = answer_json(answer, corrected(answer.receipts))
                 error = _refusal(answer.receipts, fitness) or shortfall_error(answer, wanted)
+        members |= fitness.impaired_json()
         return as_json(members) if error is None else failure(error, **members)
 
     async def receipt(self, request: HttpRequest) -> Response:
@@ -229,7 +230,8 @@ class Handlers:
         """Return the head of a namespace."""
         fitness = self._relay.parts.fitness.current  # first, or it could vouch for an older head
         head = await self._queries(request).head(request.values["namespace"])
-        return as_json({**head.to_json(), **fitness.to_json()})
+        own = {"peerId": self._relay.parts.info.get("peerId", "")}  # for clients of a balancer
+        return as_json({**head.to_json(), **fitness.to_json(), **own})
 
     async def gaps(self, request: HttpRequest) -> Response:
         """Return what is missing below the latest sequence."""

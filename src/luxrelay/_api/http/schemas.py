@@ -172,7 +172,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "erased": {"type": "array", "items": {"type": "array", "items": _U64}},
             "ready": _FLAG,
             "impaired": ref("Impaired"),
+            "peerId": _TEXT,
         },
+        "peerId",
         "erased",
         "impaired",
         "newestTimestamp",
@@ -260,7 +262,11 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     "StorageReceipt": _object(
         {"relay": _TEXT, "messages": list_of(_COUNT), "signature": bytes_in_hex(64)}
     ),
-    "Receipts": _object({"receipts": list_of(ref("Receipt")), **_REPLICATED}, *_REPLICATED),
+    "Receipts": _object(
+        {"receipts": list_of(ref("Receipt")), "impaired": ref("Impaired"), **_REPLICATED},
+        "impaired",
+        *_REPLICATED,
+    ),
     "Problem": {
         "type": "object",
         "properties": {
@@ -274,6 +280,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "exceeded": _TEXT,
             "retryAfterMs": _COUNT,
             "receipts": list_of(ref("Receipt")),
+            "impaired": ref("Impaired"),
             **_REPLICATED,
         },
         "required": ["type", "title", "status", "detail", "code", "where", "hint"],

@@ -23,6 +23,7 @@ from luxrelay.client._core.backoff import RETRY, WAIT_S
 from luxrelay.client._core.clock import RelayClocks
 from luxrelay.client._core.lanes.congestion import Congestion
 from luxrelay.client._core.lanes.outage import OutagePauses
+from luxrelay.client._core.lanes.shared_address import SharedAddress
 from luxrelay.client._core.lanes.uplink import Uplink
 from luxrelay.client._core.moving import BackgroundCheck, leave_if_impaired
 from luxrelay.client._core.network import (
@@ -103,6 +104,8 @@ class ClientCore(Generic[Port]):
         """A lane takes one before it signs."""
         self.outage = OutagePauses(runtime)
         self.congestion = Congestion(runtime)
+        self.address = SharedAddress(runtime)
+        """It stays empty if several relays are listed."""
         self.senders_check = BackgroundCheck(runtime)
         self.witnesses = Witnesses(runtime, relays)
         self.uplinks: list[Uplink] = [
@@ -182,6 +185,8 @@ class ClientCore(Generic[Port]):
             known.limits, known.answered_at = limits, self.runtime.now()
             self.clocks.heard(relays.index(relay), limits.time_ms, asked_at)
             relays.note(relay, limits.impaired)
+            if not relays.several:
+                self.address.note(limits)
         finally:
             known.asking = False
             known.answered.notify()

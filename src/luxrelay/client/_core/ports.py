@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self, TypeVar, runtime_checkable
 
 from luxrelay._model.topics import ChangedLanes
 from luxrelay.bus import NamespaceId
@@ -121,6 +121,32 @@ class Limits:
         value = self.document.get(name)
         return value if isinstance(value, int) and value > 0 else otherwise
 
+    @property
+    def peer_id(self) -> str:
+        """The relay's id; empty if it does not say."""
+        return peer_id_of(self.document)
+
+    @property
+    def cluster_size(self) -> int:
+        """The relay and the peers that it lists; 0 if it does not say."""
+        named = self.document.get("replicaRelays")
+        return len(named) if isinstance(named, list) else 0
+
+
+def peer_id_of(answer: Mapping[str, Any]) -> str:
+    """Return the id of the relay that has given an answer, fit for a log; or empty."""
+    value = answer.get("peerId")
+    return value if isinstance(value, str) and value.isalnum() else ""
+
+
+class RelayHead(NamedTuple):
+    """A lane's head at one relay."""
+
+    head: Head
+    ready: bool
+    peer_id: str
+    """Empty from a relay before 0.5.0."""
+
 
 @dataclass(frozen=True, slots=True)
 class LaneStatus:
@@ -201,6 +227,14 @@ class ConditionalRelay(Protocol):
         self, messages: Sequence[Outgoing], lane: NamespaceId
     ) -> list[Receipt] | None:
         """Do as `LaneRelay.submit` does; None, with nothing stored, unless the lane is empty."""
+
+
+@runtime_checkable
+class BalancedRelay(Protocol):
+    """An address at which each connection may reach another relay."""
+
+    async def any_head(self, lane: NamespaceId, *, reconnect: bool) -> RelayHead:
+        """Return the head of whichever relay answers, with ``reconnect`` on a new connection."""
 
 
 class Stream(Protocol):

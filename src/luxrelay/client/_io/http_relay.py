@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import copy
+import math
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Self
+from typing import Any, Final, Self
 
 import anyio
 
@@ -21,11 +24,13 @@ from luxrelay.client._core.ports import (
     Job,
     LaneStatus,
     Limits,
+    RelayHead,
     ReplicaRequirement,
     Result,
     Runtime,
     Stream,
 )
+from luxrelay.client._core.relay_choice import FAULTS
 from luxrelay.client._io.probe import HttpProbe
 from luxrelay.client._io.waiting import LateError
 from luxrelay.client._io.websocket import SocketStream, upgrade
@@ -37,7 +42,23 @@ from luxrelay.client.calls import Call, Query
 from luxrelay.client.http import LINES_MAX, AsyncRelayClient
 from luxrelay.client.session import StreamSession
 from luxrelay.client.values import Checks, CountedQuota, Outgoing, Page
-from luxrelay.errors import ClientRefusedError, ClientUnreachableError
+from luxrelay.errors import ClientRefusedError, ClientUnreachableError, ReplicationError
+
+_FURTHER_CALLS: Final = 4
+_FURTHER_PAUSE_S: Final = 5.0
+
+
+@dataclass(slots=True)
+class _FurtherCalls:
+    """After they were in vain they pause, or the last relay of a cluster would get them all."""
+
+    is_possible: bool = False
+    """This is the client's only address, and leads to a cluster."""
+    due_at: float = -math.inf
+
+
+def _is_impaired(error: ClientRefusedError | ReplicationError) -> bool:
+    return isinstance(error, ReplicationError) or error.problem.get("code") == "gateway.impaired"
 
 
 class HttpRelay(HttpProbe):
@@ -48,6 +69,7 @@ class HttpRelay(HttpProbe):
         self._credentials = client._credentials  # noqa: SLF001
         self._patiently = partial(patiently, runtime)
         self._runtime, self.uplink = runtime, Uplink(runtime)
+        self._further = _FurtherCalls()
         self._posts: dict[object, int] = {}
         """The sizes of those that are under way."""
         self._slots = FairSemaphore(runtime, LINES_MAX)
@@ -93,13 +115,24 @@ class HttpRelay(HttpProbe):
                 )
                 error.unsent = True
                 raise error
-            return await request()
+            try:
+                return await request()
+            except (ClientRefusedError, ReplicationError) as error:
+                if self._further.is_possible and _is_impaired(error):
+                    await self._shared.aclose()  # a balancer may give the next one to another relay
+                raise
 
     async def _call(self, call: Call[Result]) -> Result:
         return await self._in_turn(partial(self._client.call, call))
 
     async def limits(self) -> Limits:
-        """Get ``/v1/limits``."""
+        """Return what the relay says of itself."""
+        limits = await self._limits()
+        if self._shared._stall is None and limits.cluster_size > 1:  # noqa: SLF001
+            self._further.is_possible = True
+        return limits
+
+    async def _limits(self) -> Limits:
         began = self._runtime.now()
         limits = await self._call(lanes.limits())
         self.uplink.window.measured(0, (now := self._runtime.now()) - began, now)
@@ -115,7 +148,13 @@ class HttpRelay(HttpProbe):
 
     async def head_and_readiness(self, lane: NamespaceId) -> tuple[Head, bool]:
         """Get a head."""
-        return await self._call(lanes.head_and_readiness(lane))
+        return (await self._call(lanes.relay_head(lane)))[:2]
+
+    async def any_head(self, lane: NamespaceId, *, reconnect: bool) -> RelayHead:
+        """Implement `ports.BalancedRelay`."""
+        if reconnect:
+            await self._shared.aclose()
+        return await self._call(lanes.relay_head(lane))
 
     async def topic_name(self, topic: NamespaceId) -> str:
         """Get a name from the directory."""
@@ -131,11 +170,32 @@ class HttpRelay(HttpProbe):
 
     async def history(self, topic: NamespaceId, limit: int, before: str) -> Page:
         """Get ``/v1/history``."""
-        return await self._call(calls.history(topic, limit, before, self.checks))
+        ask = partial(self._call, calls.history(topic, limit, before, self.checks))
+        if not (page := await ask()).impaired:
+            return page
+        return await self._elsewhere(ask, lambda other: not other.impaired) or page
 
     async def blob(self, commitment: bytes) -> bytes:
         """Get a blob."""
-        return await self._in_turn(partial(self._client.blob, commitment))
+        ask = partial(self._in_turn, partial(self._client.blob, commitment))
+        try:
+            return await ask()
+        except ClientRefusedError as error:
+            if error.status != 404 or (blob := await self._elsewhere(ask, bool)) is None:
+                raise
+        return blob
+
+    async def _elsewhere(self, ask: Job[Result], suits: Callable[[Result], bool]) -> Result | None:
+        """Repeat a call on new connections, which a balancer may give to other relays."""
+        further = self._further
+        if further.is_possible and self._runtime.now() >= further.due_at:
+            for _ in range(_FURTHER_CALLS):
+                await self._shared.aclose()
+                with suppress(*FAULTS):
+                    if suits(answer := await ask()):
+                        return answer
+            further.due_at = self._runtime.now() + _FURTHER_PAUSE_S
+        return None
 
     async def quota(self, account: bytes) -> CountedQuota:
         """Get the use of a quota."""

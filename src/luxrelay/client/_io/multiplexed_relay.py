@@ -23,6 +23,7 @@ from luxrelay.client._core.relay_choice import is_busy
 from luxrelay.client._io.http_relay import HttpRelay
 from luxrelay.client._io.multiplexed_socket import MultiplexedSocket
 from luxrelay.client._io.publish_frames import LaneBatch, PublishFrames
+from luxrelay.client._io.relocation import Relocation
 from luxrelay.client._io.socket_token import SocketToken
 from luxrelay.client._io.waiting import LateError
 from luxrelay.client._io.websocket import upgrade
@@ -49,6 +50,8 @@ _REFUSED_S: Final = 5.0
 _GAPS_LISTED: Final = 100
 """Most gaps in an answer to ``lanes``."""
 _REDIAL_S: Final = 15.0
+_FURTHER_DIAL_S: Final = 5.0
+"""For a connection beside one that works; a frozen relay must not hold up the next for long."""
 _IDLE_S: Final = 30.0
 _SOCKETS_MIN: Final = 256
 """A relay that takes fewer WebSockets needs them for its subscribers."""
@@ -83,6 +86,7 @@ class _Dialler:
         self._socket: MultiplexedSocket | None = None
         self._frames: PublishFrames | None = None
         self._token: SocketToken | None = None
+        self._relocation: Relocation | None = None
         anonymous = not client._credentials.has_token  # noqa: SLF001
         self._by_http_until = math.inf if self._optional and anonymous else -math.inf
         self._dialling, self._dialled = False, Signal(runtime)
@@ -150,23 +154,15 @@ class _Dialler:
         timeout_s = min(timeout_s, max(timeout_s / 2, _REDIAL_S)) if self._has_worked else timeout_s
         self.refusal = None
         try:
-            upgraded = await upgrade(
-                self._client, {"Sec-WebSocket-Protocol": self._offered}, timeout_s
-            )
-            if upgraded.subprotocol != SUBPROTOCOL:
-                await upgraded.line.aclose()
+            if (socket := await self._greeted(timeout_s)) is None:
                 self._by_http_until = self._runtime.now() + _OLDER_RELAY_S
                 return
-            socket = MultiplexedSocket(
-                upgraded, self._client, self._runtime, self.uplink, self._idle_s
-            )
-            await socket.start()
-            self._socket, self._dropped, self._has_worked = socket, 0, True
-            self._token = SocketToken(socket, self._client._credentials, self._runtime)  # noqa: SLF001
-            self._frames = PublishFrames(socket, self._runtime, self._client.endpoint.place)
+            self._use(socket)
             if self._optional and _sockets_are_scarce(socket.limits or {}):
                 self._by_http_until = math.inf
                 await self.aclose()
+            elif self._relocation is not None:
+                await self._relocation.first_attempts()
         except ClientUnreachableError as error:
             if error.unsent or not self._optional:
                 raise
@@ -183,6 +179,39 @@ class _Dialler:
             self.refusal = error
             self._by_http_until = self._runtime.now() + _REFUSED_S  # a call says what is wrong
 
+    async def _greeted(self, timeout_s: float) -> MultiplexedSocket | None:
+        upgraded = await upgrade(self._client, {"Sec-WebSocket-Protocol": self._offered}, timeout_s)
+        if upgraded.subprotocol != SUBPROTOCOL:
+            await upgraded.line.aclose()
+            return None
+        socket = MultiplexedSocket(upgraded, self._client, self._runtime, self.uplink, self._idle_s)
+        await socket.greet()
+        return socket
+
+    def _use(self, socket: MultiplexedSocket) -> None:
+        socket.start()
+        self._socket, self._dropped, self._has_worked = socket, 0, True
+        self._token = SocketToken(socket, self._client._credentials, self._runtime)  # noqa: SLF001
+        self._frames = PublishFrames(socket, self._runtime, self._client.endpoint.place)
+        self._relocation = None
+        is_only = self._client._stall is None and self._offered == OFFERED  # noqa: SLF001
+        if is_only and Limits(socket.limits or {}).cluster_size > 1:
+            further = partial(self._greeted, _FURTHER_DIAL_S)
+            self._relocation = Relocation(socket, self._runtime, further, self._replace)
+
+    async def _replace(self, socket: MultiplexedSocket) -> bool:
+        """Change to another relay's socket; users of the old one come again, as after a loss."""
+        old, token = self._socket, self._token
+        if old is None or old.ended or token is None:
+            return False
+        old.end("the client has left an impaired relay")
+        self._use(socket)
+        with self._runtime.timeout(_REFUSED_S, shield=True):
+            await token.aclose()
+            await old.aclose()
+            await self._client.aclose()
+        return True
+
     async def _require_relay(self) -> None:
         """Raise if a proxy passes on no call either; a POST would leave its messages in doubt."""
         try:
@@ -195,6 +224,9 @@ class _Dialler:
     async def aclose(self) -> None:
         socket, self._socket, self._frames = self._socket, None, None
         token, self._token = self._token, None
+        relocation, self._relocation = self._relocation, None
+        if relocation is not None:
+            await relocation.aclose()
         if token is not None:
             await token.aclose()
         if socket is not None:
@@ -232,11 +264,11 @@ class MultiplexedRelay(HttpRelay):
         """Close the socket."""
         await self._dialler.aclose()
 
-    async def limits(self) -> Limits:
+    async def _limits(self) -> Limits:
         """Return those of the greeting, with its time if it is new, else with a pong's."""
         before, socket = self._dialler.current, await self._dialler.socket()
         if socket is None or socket.limits is None:
-            return await super().limits()
+            return await super()._limits()
         if socket is not before and socket.greeted_ms is not None:
             return Limits(
                 socket.limits, socket.greeted_ms, conditional=True, impaired=socket.impaired

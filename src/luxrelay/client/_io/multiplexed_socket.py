@@ -48,7 +48,7 @@ _LIVE_FACTOR: Final = 4
 
 
 class MultiplexedSocket:
-    """Call `start` first. Unused for ``idle_s`` seconds, it ends with the next ping."""
+    """Call `greet` and `start` first. Unused for ``idle_s`` seconds, it ends with the next ping."""
 
     def __init__(
         self,
@@ -59,7 +59,6 @@ class MultiplexedSocket:
         idle_s: float = math.inf,
     ) -> None:
         self._uplink, self._window = uplink, uplink.window
-        self._window.restart()
         self._heard_at, self._heard_bytes = runtime.now(), 0
         self._marked_at = -math.inf
         self._ponged = Signal(runtime)
@@ -81,6 +80,7 @@ class MultiplexedSocket:
         self._to_write, self._freed = Signal(runtime), Signal(runtime)
         self._is_watched = False
         """The relay reports when it becomes impaired."""
+        self._on_impaired: Callable[[], None] | None = None
         self._reader: Task | None = None
         self._writer: Task | None = None
 
@@ -106,7 +106,7 @@ class MultiplexedSocket:
             return timeout_s
         return min(timeout_s, stall.seconds() * (_LIVE_FACTOR if self._is_watched else 1))
 
-    async def start(self) -> None:
+    async def greet(self) -> None:
         """Wait for the relay's ``hello``; errors are those of a call."""
         try:
             self._line.patience.begin("the relay's greeting")
@@ -123,11 +123,21 @@ class MultiplexedSocket:
         self._slots = FairSemaphore(self._runtime, int(requests_max))
         self._bytes_max = Limits(self.limits or {}).number("bodyBytesMax", _BODY_BYTES_MAX)
         self._free_bytes = self._bytes_max
+
+    def start(self) -> None:
+        """Begin to read, and to measure the link; an earlier socket of it must have ended."""
+        self._window.restart()
         if self._client._stall is not None:  # noqa: SLF001  it is one of several relays
             self._is_watched = self._mux.watch()
             self._flush()
         self._reader = self._runtime.spawn(self._run)
         self._mark()  # measures the round trip while nothing is ahead
+        self._flush()
+
+    def watch(self, on_impaired: Callable[[], None]) -> None:
+        """Have a function called, again and again, while the relay reports an impairment."""
+        self._on_impaired = on_impaired
+        self._mux.watch()
         self._flush()
 
     async def _run(self) -> None:
@@ -158,6 +168,8 @@ class MultiplexedSocket:
                 self.end("the connection was idle")  # at once, so that nobody chooses it any more
                 return
             any_came = self._mux.receive()
+            if self._mux.impaired and self._on_impaired is not None:
+                self._on_impaired()
             if pong := self._mux.frames.pong:
                 self._mux.frames.pong = b""
                 self._window.answered(int.from_bytes(pong), self._heard_at)

@@ -13,7 +13,7 @@ from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.client import calls
-from luxrelay.client._core.ports import LaneStatus, Limits
+from luxrelay.client._core.ports import LaneStatus, Limits, RelayHead, peer_id_of
 from luxrelay.client._wire.fitness import impairments_of
 from luxrelay.client.calls import Call, GatewayResponse
 
@@ -34,12 +34,13 @@ def limits() -> Call[Limits]:
     return Call(target=document.target, read=read)
 
 
-def head_and_readiness(lane: NamespaceId) -> Call[tuple[Head, bool]]:
-    """Return the call for a head, and whether the relay is ready."""
+def relay_head(lane: NamespaceId) -> Call[RelayHead]:
+    """Return the call for a head, whether the relay is ready, and which it is."""
 
-    def read(answer: GatewayResponse) -> tuple[Head, bool]:
+    def read(answer: GatewayResponse) -> RelayHead:
         parsed = json.loads(answer.body)
-        return Head.of(parsed), bool(parsed.get("ready", True))  # earlier releases do not say
+        ready = bool(parsed.get("ready", True))  # earlier releases do not say
+        return RelayHead(Head.of(parsed), ready, peer_id_of(parsed))
 
     return Call(target=calls.head(lane).target, read=read)
 

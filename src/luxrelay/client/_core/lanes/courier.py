@@ -171,7 +171,7 @@ class Courier:
             # The condition speaks for one relay; another may have what this one lacks.
             if not limits.conditional or self.relays.several or sender.wants_receipts:
                 return False
-            if self.end.first_mark:
+            if self.end.first_mark or self._core.address.expected > 1:
                 return False
         self._follow_limits(limits, None)
         self.state.assume(self._relay, conditional=not sender.key_is_new)

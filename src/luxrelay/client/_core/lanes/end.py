@@ -21,10 +21,10 @@ from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes import sender as senders
 from luxrelay.client._core.lanes.backlog import PublishBacklog
-from luxrelay.client._core.lanes.head_poll import HeadPoll, heads_needed
+from luxrelay.client._core.lanes.head_poll import PAUSE_S, HeadPoll, heads_needed
 from luxrelay.client._core.lanes.proof import believed_end, has_deleted
 from luxrelay.client._core.lanes.sender import SenderContext
-from luxrelay.client._core.ports import LaneRelay
+from luxrelay.client._core.ports import BalancedRelay, LaneRelay
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice, may_retry
 from luxrelay.client.calls import Query
 from luxrelay.errors import ClientRefusedError
@@ -143,7 +143,10 @@ class LaneEnd:
             sender.slow_until |= {relays.index(each): began + _SLOW_S for each in poll.unanswered}
         if sender.config.remember:
             await self._recorder.remember(self._core.network, record=guarded)
-        if guarded and not sender.key_is_new and not self._recorder.knows_last_run():
+        must_hear = guarded and not sender.key_is_new and not self._recorder.knows_last_run()
+        if not sender.key_is_new and isinstance(own, BalancedRelay):
+            await self._ask_behind_address(own, must_hear=must_hear)
+        if must_hear and not self._core.address.is_shared:
             needed = heads_needed(len(relays.clients), sender.replicas)
             with runtime.timeout(began + self._core.failover_s - runtime.now()):
                 await poll.until_ready([own, *relays.others(own)], needed)
@@ -159,6 +162,31 @@ class LaneEnd:
         if self.first_mark > self.last_seq:
             await self._reconcile_mark(own, clock_offset_ms)
         self.last_seq = max(self.last_seq, self._recorder.remembered())
+
+    async def _ask_behind_address(self, own: BalancedRelay, *, must_hear: bool) -> None:
+        """Follow the highest head of the relays that share the client's only address."""
+        address, runtime = self._core.address, self._core.runtime
+        lane, needed = self._backlog.signer.namespace_id, 0
+        heads = await address.ask_all(own, lane, _OTHER_HEADS_S)
+        if not address.is_shared:
+            return
+
+        def ready() -> int:
+            return sum(each.ready for each in heads.values())
+
+        if must_hear:
+            needed = heads_needed(address.relays, self._sender.replicas)
+        with runtime.timeout(self._core.failover_s):
+            while ready() < needed:
+                await runtime.sleep(PAUSE_S)
+                await address.ask(own, lane, heads, lambda: ready() >= needed)
+        if ready() < needed:
+            self._warn_of_unknown_end(ready(), needed)
+        # Without proof: a read may reach another relay, and one address is trusted as one relay is.
+        if head := max((x.head for x in heads.values()), key=lambda x: x.latest_seq, default=None):
+            self.last_seq = max(self.last_seq, head.latest_seq)
+            self._newest_ms = max(self._newest_ms, head.latest_timestamp)
+            self._backlog.follow(head)
 
     async def _follow(self, relay: LaneRelay, head: Head, ready: bool) -> None:
         self._backlog.follow(await self.proven(relay, head, ready=ready))

@@ -18,7 +18,7 @@ from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.ports import LaneRelay
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
 
-_PAUSE_S: Final = 0.25
+PAUSE_S: Final = 0.25
 """Between two questions to a relay that is away or not ready."""
 
 
@@ -54,7 +54,7 @@ class HeadPoll:
 
         async def poll(relay: LaneRelay) -> None:
             while len(self.ready) < needed:
-                await self._core.runtime.sleep(_PAUSE_S)
+                await self._core.runtime.sleep(PAUSE_S)
                 if relay not in self.ready:
                     await self._ask(relay)
 
