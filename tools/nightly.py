@@ -209,6 +209,21 @@ PARTS: dict[str, Part] = {
         "history SEEDS=1-4 'ARGS=--workloads scaling --seconds 200'",
         "SEEDS=1 'ARGS=--workloads scaling --faults zero-short,restart --seconds 40'",
     ),
+    "history-scaling-ordered": Part(
+        "an ordered group keeps its order on relays that keep jobs for different times",
+        "history SEEDS=1-4 'ARGS=--workloads scaling_ordered --seconds 200'",
+        "SEEDS=1 'ARGS=--workloads scaling_ordered --faults zero-short --seconds 40'",
+    ),
+    "history-balanced": Part(
+        "clients with one address lose nothing and get on, behind a balancer of connections",
+        "history SEEDS=1 'ARGS=--workloads balanced'",
+        "SEEDS=1 'ARGS=--workloads balanced --faults cut-off'",
+    ),
+    "history-balanced-nginx": Part(
+        "the same behind nginx, with clients in Node as well; needs nginx and Node",
+        "npm history SEEDS=2 'ARGS=--workloads balanced_nginx'",
+        "SEEDS=2 'ARGS=--workloads balanced_nginx --faults cut-off'",
+    ),
     "history-ids": Part(
         "a job with an id runs once, and a delayed job does not run early",
         "history SEEDS=1-6 'ARGS=--workloads ids'",

@@ -45,6 +45,11 @@ from luxrelay._relay.groups.losses import GroupLosses
 assert GroupLosses.kept
 GroupLosses.kept = lambda self, name, ranges: None
 """
+PRELUDES["hold"] = """
+from luxrelay._relay.groups.lane import GroupLaneState
+assert GroupLaneState.awaited
+GroupLaneState.awaited = lambda self, seq: ()
+"""
 PRELUDES["fitness"] = """
 from luxrelay._relay.fitness.rules import RULES
 assert RULES
@@ -73,7 +78,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=names,
         default=[],
         help="defences to take out: record, displaced, fitness, id, delay, count, witness, proof, "
-        "attempts, handover",
+        "attempts, handover, hold",
     )
     add("--must-break", type=names, help="a word of each promise that a seed must break to pass")
     add("--turnover", type=int, default=100, help="times lanes_max that pass through `life`")

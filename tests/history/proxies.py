@@ -34,6 +34,13 @@ def documented(language: str, changes: dict[str, object]) -> str:
     return text
 
 
+def installed(program: str) -> str:
+    """Return the path of a program that has the name of its Debian package."""
+    if not (path := shutil.which(program) or shutil.which(program, path="/usr/sbin")):
+        raise SystemExit(f"this needs {program} (Debian: apt-get install {program})")
+    return path
+
+
 class BehindProxy(Applications):
     """The proxy terminates TLS. A reload is no outage: no job repeats, and no request fails."""
 
@@ -42,9 +49,7 @@ class BehindProxy(Applications):
 
     def __init__(self, run: Run) -> None:
         super().__init__(run)
-        self.path = shutil.which(self.program) or shutil.which(self.program, path="/usr/sbin")
-        if not self.path:
-            raise SystemExit(f"this needs {self.program} (Debian: apt-get install {self.program})")
+        self.path = installed(self.program)
         self.folder, self.port = run.folder / self.program, held_port()
         self.relay = run.cluster.relays[0]
         self.process: subprocess.Popen | None = None

@@ -195,6 +195,8 @@ class Cluster:
         """With which a client trusts the relays."""
         self._ports: dict[int, int] = defaultdict(held_port)
         self._links: dict[tuple[int, int, int], Link] = {}
+        self.balancers: list[int] = []
+        """For each site, the one port that its clients use; empty if they list the relays."""
         self._fronts: dict[tuple[int, int], int] = {}
         self.relays = [self._relay(folder / f"relay-{site + 1}", site) for site in range(3)]
 
@@ -222,8 +224,12 @@ class Cluster:
 
     def gateways(self, site: int) -> list[str]:
         """Return the relays as a client at a site lists them, its own first."""
-        ports = (self._port(site, (site + n) % 3, _GATEWAY) for n in range(3))
+        ports = self.balancers[site : site + 1] or self.gateway_ports(site)
         return [f"{'https://' * bool(self.tls)}127.0.0.1:{port}" for port in ports]
+
+    def gateway_ports(self, site: int) -> list[int]:
+        """Return the ports at which a site reaches the gateways, its own first."""
+        return [self._port(site, (site + n) % 3, _GATEWAY) for n in range(3)]
 
     def put_in_front(self, site: int, port: int) -> None:
         """Before the start, give clients another port in place of the gateway of a site."""

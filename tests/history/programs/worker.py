@@ -33,8 +33,9 @@ def handle(job):
 
 
 def on_event(event):
-    if isinstance(event, Gap) and event.expired:
-        tell("lost", lane=event.namespace_id.hex(), first=event.first, last=event.last)
+    if isinstance(event, Gap):
+        kind = "lost" if event.expired else "skipped"
+        tell(kind, lane=event.namespace_id.hex(), first=event.first, last=event.last)
 
 
 def main():

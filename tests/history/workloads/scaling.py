@@ -40,12 +40,15 @@ class Scaling(Workers):
             relay.config.write_text(text.replace(line, f"{line}ttl_ms = {1000 * ttl_s}\n"))
             relay.set("store", expire_interval_ms=500)
 
+    def rules(self) -> dict[str, object]:
+        """Return the settings of the workers."""
+        rules = {"max_attempts": MAX_ATTEMPTS, "retry_s": RETRY_S, "failing_percent": 20}
+        return rules | {"topic": TOPIC, "group": "scaled", "ordered": False, "ack_wait_s": 30}
+
     def start(self) -> None:
         add = self.run.add_client
         self.reader = add("recorder", program("subscriber"), 1, topic=TOPIC)
-        rules = {"max_attempts": MAX_ATTEMPTS, "retry_s": RETRY_S, "failing_percent": 20}
-        rules |= {"topic": TOPIC, "group": "scaled", "ordered": False, "ack_wait_s": 30}
-        self.workers = [add(f"scaled-{n}", program("worker"), 0, **rules) for n in (1, 2)]
+        self.workers = [add(f"scaled-{n}", program("worker"), 0, **self.rules()) for n in (1, 2)]
         relay = self.run.cluster.relays[0]
         wait_for(lambda: relay.get("/v1/groups")["groups"], "the creation of the group")
         more = {"without": self.run.without, "state": False, "largest": 20, "pause_s": 0.25}
