@@ -52,7 +52,7 @@ AFTERWARDS = {
     "store repair": "data --out repaired",
     "sim list": "",
 }
-_DATA_KEY = re.compile(r"[0-9a-f]{16,}|\d+|.*\W.*")
+_DATA_KEY = re.compile(r"[0-9a-f]{16,}|12D3Koo\w+|\d+|.*\W.*")
 
 
 def describe() -> Surface:
