@@ -1,13 +1,16 @@
 """The archive and the Spark source obey the relays' erasure orders."""
 
 from random import Random
+from unittest.mock import Mock
 
+import pyarrow.parquet as pq
 import pytest
 from bare_relay import KEY, SIGNED_MS, bare_relay, header_of, lane_of
 from planned_stream import PlannedStream
 
 from luxrelay import DeadLetter
 from luxrelay.archive import ArchiveReader, audit, erase, ingest
+from luxrelay.archive.upkeep import maintenance
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus._erasure import Order, OrderScope
@@ -90,3 +93,80 @@ def test_orders_erase_messages_and_dead_letters_and_nothing_is_missed_or_fetched
         rows = ArchiveReader(out).rows(["seq", "blob"]).to_pylist()
         assert sorted((x["seq"], x["blob"]) for x in rows) == [(n, b"hello") for n in (1, 3, 4)]
         assert audit(spark, **options).gaps == ()
+
+
+class Ordered:
+    """An archive with `SECRET` in one topic, and a file of orders that grows."""
+
+    def __init__(self, spark, folder):
+        self.spark, self.out, self.file = spark, folder / "archive", folder / "erasures.jsonl"
+        with bare_relay(folder / "relay") as relay:
+            relay.publish([ROOM], 1)
+            relay.publish([PURGED], 1, payload=SECRET)
+            ingest(spark, relays=[relay.address], out=self.out)
+
+    def erase(self, topic):
+        """Add an order for a topic; return the messages and the files that were deleted."""
+        order = Order(OrderScope.TOPIC, topic_namespace(topic), SIGNED_MS).signed(OPERATOR)
+        with self.file.open("ab") as file:
+            file.write(order.encode() + b"\n")
+        before = {x for x in self.out.rglob("*.parquet") if x.parent.name != "_delta_log"}
+        done = erase(self.spark, out=self.out, orders=self.file, signers=[OPERATOR.public_field])
+        return done.messages, [each for each in before if not each.exists()]
+
+    def has_secret(self):
+        files = (x for x in self.out.rglob("messages/**/*.parquet") if "_delta_log" not in x.parts)
+        return any(SECRET in pq.ParquetFile(x).read(["blob"])[0].to_pylist() for x in files)
+
+    def changes(self):
+        feed = self.spark.spark.read.options(readChangeFeed="true", startingVersion=0)
+        return feed.format("delta").load(str(self.out / "messages")).count()
+
+
+@pytest.fixture
+def ordered(spark, tmp_path):
+    return Ordered(spark, tmp_path)
+
+
+@pytest.mark.spark
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("vectors", [False, True], ids=["rewritten", "marked"])
+def test_old_files_go_only_if_one_has_a_message_of_the_order(ordered, vectors):
+    """The message was deleted earlier. A team's files in the table's folder stay in any case."""
+    sql, table = ordered.spark.spark.sql, f"delta.`{ordered.out}/messages`"
+    if vectors:
+        sql(f"ALTER TABLE {table} SET TBLPROPERTIES (delta.enableDeletionVectors = true)")
+    sql(f"DELETE FROM {table} WHERE blob = X'{SECRET.hex()}'")  # noqa: S608
+    names = "_checkpoints/job/0", "_checkpoints/job/.0.crc", "_SUCCESS", "date=2020-01-01/.own/a"
+    theirs = [ordered.out / "messages" / name for name in names]
+    for file in theirs:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+
+    assert ordered.erase("/chat/1/elsewhere") == (0, [])
+    assert (ordered.changes(), ordered.has_secret()) == (3, True)
+    assert ArchiveReader(ordered.out).sql("SELECT * FROM erasures").num_rows == 1
+
+    assert ordered.erase(PURGED)[0] == 0
+    assert not ordered.has_secret()
+    assert all(each.exists() for each in theirs)
+
+
+@pytest.mark.spark
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_next_erasure_removes_the_files_of_one_that_was_cut_off(ordered, monkeypatch):
+    """And the one after it removes none."""
+    with monkeypatch.context() as patch:
+        patch.setattr(maintenance, "purge", Mock(side_effect=ArchiveError("cut off")))
+        with pytest.raises(ArchiveError, match="cut off"):
+            ordered.erase(PURGED)
+    ordered.file.unlink()
+    assert ordered.has_secret()
+
+    ordered.erase("/chat/1/elsewhere")
+    assert not ordered.has_secret()
+
+    ordered.spark.spark.sql(f"UPDATE delta.`{ordered.out}/messages` SET copies = 2")  # noqa: S608
+    assert ordered.erase(PURGED) == (0, [])

@@ -27,7 +27,7 @@ from luxrelay.archive.tables.commits import change_rows
 from luxrelay.archive.tables.delta import all_rows, open_table, prepare_tables
 from luxrelay.archive.tables.folder import LOCK, MARKER, ArchiveFolder, writing
 from luxrelay.archive.tables.root import locate, s3a_settings, write_whole
-from luxrelay.archive.upkeep import maintenance
+from luxrelay.archive.upkeep import _old_files
 from luxrelay.errors import ArchiveError
 
 pytestmark = [pytest.mark.spark, pytest.mark.long]
@@ -270,10 +270,11 @@ def test_folder_markers_are_no_files_of_a_table(
     s3: ObjectStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This server lists none, so they are added to its listing."""
-    listed: Callable[[Any], Iterator[str]] = maintenance.files_below
-    more = ["_delta_log", "_change_data/date=2024-01-01", "date=2024-01-01", "date=2024-01-01/old"]
-    monkeypatch.setattr(maintenance, "files_below", lambda place: [*listed(place), *more])
+    listed: Callable[[Any], Iterator[str]] = _old_files.files_below
+    more = ["_delta_log", "_change_data", "_change_data/date=2024-01-01", "date=2024-01-01"]
+    more.append("date=2024-01-01/old")
+    monkeypatch.setattr(_old_files, "files_below", lambda place: [*listed(place), *more])
     with writing(s3.root()) as folder:
         prepare_tables(folder)
         run: Any = SimpleNamespace(folder=folder)
-        assert maintenance._unnamed(run, MINUTES) == ["date=2024-01-01/old"]
+        assert _old_files.old_files(run, MINUTES) == ["date=2024-01-01/old"]

@@ -6,7 +6,6 @@ table's log, and the other steps are differences of sets. The staged files go wh
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING
@@ -30,7 +29,7 @@ from luxrelay.archive.tables.commits import (
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import reaching
 from luxrelay.archive.tables.missing_reasons import PassedRow, passed_spans
-from luxrelay.archive.tables.root import names_in, remove_folder, spark_path
+from luxrelay.archive.tables.root import names_in, remove_folder, spark_pattern
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -74,8 +73,7 @@ def _files(
     """Return the staged files of a table as Spark names them, for batches that have any."""
     files = {
         txn: [
-            # Spark takes a path for a pattern.
-            re.sub(r"([*?{}\[\]])", r"\\\1", spark_path(stage_of(run.folder, txn) / name))
+            spark_pattern(stage_of(run.folder, txn) / name)
             for note in some
             if note.merged == merged
             for name in note.files.get(table.name, ())

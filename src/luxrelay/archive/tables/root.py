@@ -208,6 +208,11 @@ def spark_path(place: Location) -> str:
     return str(place.resolve()) if isinstance(place, Path) else "s3a" + str(place)[2:]
 
 
+def spark_pattern(file: Location) -> str:
+    """Return the pattern that matches only this file; Spark's readers take a path for a pattern."""
+    return re.sub(r"([*?{}\[\]])", r"\\\1", spark_path(file))
+
+
 def delta_options(place: Location) -> dict[str, str] | None:
     """Return the storage options of delta-rs for a location."""
     if isinstance(place, Path):

@@ -6,7 +6,7 @@ rejected row has no columns, so the beginnings of those come to the driver.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 from luxrelay._parsing.textfile import read_text
 from luxrelay.archive.rows.decode import is_erased
-from luxrelay.archive.rows.schema import MESSAGES, REJECTS, SERVED
-from luxrelay.archive.tables.commits import Run, read_table
-from luxrelay.archive.tables.delta import among, file_counts
+from luxrelay.archive.rows.schema import MESSAGES, REJECTS, SERVED, Table
+from luxrelay.archive.tables.delta import among
 from luxrelay.bus import NamespaceId, lane
 from luxrelay.bus import constants as c
 from luxrelay.bus._erasure import LETTER_BYTES_READ, LETTER_MARK, Erasures, Order, OrderScope
@@ -69,14 +68,19 @@ class ErasedRows:
     """Looks for the rows when it is made.
 
     Args:
-        run: Has the archive.
+        rows_of: Returns the rows of a table, or None if it has none.
         orders: Their messages and dead letters are found.
         others: Only their dead letters are found.
 
     """
 
-    def __init__(self, run: Run, orders: Sequence[Order], others: Sequence[Order]) -> None:
-        self._run, self._all = run, Erasures([*orders, *others])
+    def __init__(
+        self,
+        rows_of: Callable[[Table], DataFrame | None],
+        orders: Sequence[Order],
+        others: Sequence[Order],
+    ) -> None:
+        self._rows_of, self._all = rows_of, Erasures([*orders, *others])
         parts = [*_conditions(Erasures(orders)), among("content_id", self._letters())]
         self.messages = " OR ".join(x for x in parts if x != _NOTHING) or _NOTHING
         """The condition on ``messages``."""
@@ -85,22 +89,24 @@ class ErasedRows:
 
     def served(self) -> DataFrame | None:
         """Return the rows of ``raw`` that belong to the messages, while these exist."""
-        spark, folder = self._run.spark, self._run.folder
-        if self.messages == _NOTHING or not file_counts(folder, SERVED):
+        if self.messages == _NOTHING:
             return None
-        signed = read_table(spark, folder, MESSAGES).where(self.messages).selectExpr(_SIGNED)
-        rows = read_table(spark, folder, SERVED).selectExpr("*", _SIGNED)
-        return rows.join(signed, "signed", "left_semi")
+        messages, served = self._rows_of(MESSAGES), self._rows_of(SERVED)
+        if messages is None or served is None:
+            return None
+        signed = messages.where(self.messages).selectExpr(_SIGNED)
+        return served.selectExpr("*", _SIGNED).join(signed, "signed", "left_semi")
 
     def _letters(self) -> set[bytes]:
-        if not file_counts(self._run.folder, MESSAGES):
+        if (messages := self._rows_of(MESSAGES)) is None:
             return set()
-        letters = read_table(self._run.spark, self._run.folder, MESSAGES).where(_IS_LETTER)
-        rows = letters.selectExpr("content_id", "header", _LETTER).toLocalIterator()
+        rows = (
+            messages.where(_IS_LETTER).selectExpr("content_id", "header", _LETTER).toLocalIterator()
+        )
         return {bytes(x[0]) for x in rows if is_erased(self._all, x[1], None, bytes(x[2]))}
 
     def _rejects(self) -> set[bytes]:
-        if not file_counts(self._run.folder, REJECTS):
+        if (table := self._rows_of(REJECTS)) is None:
             return set()
         topics = self._all.until_ms[OrderScope.TOPIC]
 
@@ -108,7 +114,7 @@ class ErasedRows:
         def topic_of(name: bytes, key: bytes) -> bytes:
             return next((x for x in topics if lane(NamespaceId(x), key) == name), name)
 
-        found, table = set(), read_table(self._run.spark, self._run.folder, REJECTS)
+        found = set()
         for digest, row, blob in table.selectExpr("digest", "header", _LETTER).toLocalIterator():
             header, start = bytes(row), c.OFFSET_KEY_LEN + 2
             key = header[start : start + int.from_bytes(header[c.OFFSET_KEY_LEN : start])]

@@ -12,7 +12,8 @@ from luxrelay.archive.rows.schema import TABLES
 from luxrelay.archive.tables._finality import reconcile_states
 from luxrelay.archive.tables.commits import Run, configured, execute, on_days, table_name
 from luxrelay.archive.tables.delta import file_counts
-from luxrelay.archive.upkeep.maintenance import FILE_BYTES, VACUUM_HOURS, _vacuum
+from luxrelay.archive.upkeep._old_files import vacuum
+from luxrelay.archive.upkeep.maintenance import FILE_BYTES, VACUUM_HOURS
 
 SMALL_BYTES: Final = 8 * 1024 * 1024
 """A file of this size is left alone."""
@@ -39,4 +40,4 @@ def merge_small_files(run: Run) -> None:
 def remove_old_files(run: Run) -> None:
     """Remove the files that no version of the last week needs."""
     for table in TABLES:
-        _vacuum(run, table, VACUUM_HOURS)
+        vacuum(run, table, VACUUM_HOURS)

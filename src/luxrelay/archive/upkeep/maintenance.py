@@ -21,15 +21,15 @@ Source: LP-6400 retention classes; decisions J1, J2, P42.
 
 from __future__ import annotations
 
-import re
+import json
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
-from urllib.parse import unquote
 
-import pyarrow as pa
+import pyarrow.compute as pc
 
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.decode import KEY_BYTES_MAX, key_address
@@ -49,6 +49,7 @@ from luxrelay.archive.rows.schema import (
     PEOPLE,
     REJECTS,
     RETIRED,
+    RUNS,
     SERVED,
     TABLES,
     TOPICS,
@@ -69,6 +70,7 @@ from luxrelay.archive.tables.commits import (
     on_days,
     read_table,
     running,
+    spark_errors,
     table_name,
 )
 from luxrelay.archive.tables.delta import (
@@ -78,13 +80,13 @@ from luxrelay.archive.tables.delta import (
     erased_senders,
     file_counts,
     is_append_only,
-    open_table,
+    rows_of,
 )
 from luxrelay.archive.tables.derived import refresh
-from luxrelay.archive.tables.folder import reaching
 from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
-from luxrelay.archive.tables.root import Root, files_below
+from luxrelay.archive.tables.root import Root
 from luxrelay.archive.upkeep._erased_rows import ErasedRows, signed_orders
+from luxrelay.archive.upkeep._old_files import drop_marked, old_rows, purge, vacuum
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.policy import RetentionClass
@@ -113,6 +115,7 @@ _KEY_IN_HEADER: Final = (
     "substring(header, 109, CAST(conv(hex(substring(header, 107, 2)), 16, 10) AS INT))"
 )
 """senderPubKey, behind its length; SQL counts bytes from 1 (LP-6411 §1.2)."""
+_Rows = Callable[[Run, Table], "DataFrame | None"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -211,7 +214,7 @@ def compact(
                     execute(
                         run.spark, folder, f"OPTIMIZE {table_name(folder, table)}{where}{order}"
                     )
-            _vacuum(run, table, vacuum_hours)  # a merge leaves files behind, and never a crowd
+            vacuum(run, table, vacuum_hours)  # a merge leaves files behind, and never a crowd
             compacted += len(crowded)
         reconcile_states(
             run
@@ -256,7 +259,7 @@ def _retain(run: Run, given: RetentionConfig, vacuum_hours: int) -> RetainReport
     began = time.monotonic()
     drain(run)
     past = past_condition(given, run.now_ms) or "false"
-    namespaces, messages = _count(run, MESSAGES, past)
+    namespaces, messages = _count(_current_rows(run, MESSAGES), past)
     if messages:
         _require_deletable(run)
         _retire(run, past)
@@ -269,8 +272,8 @@ def _retain(run: Run, given: RetentionConfig, vacuum_hours: int) -> RetainReport
     refresh(run)
     run.details |= {"messages": messages, "others": others, "keep_days": dict(given.keep_days)}
     for table in (*WRITTEN, FINALITY, CONTENTION):
-        _drop_marked(run, table)
-        _vacuum(run, table, vacuum_hours)
+        drop_marked(run, table)
+        vacuum(run, table, vacuum_hours)
     return RetainReport(
         messages=messages,
         others=others,
@@ -292,8 +295,9 @@ def erase(
 ) -> RetainReport:
     """Delete messages from every table and from the disk, and never archive them again.
 
-    The dead letters that hold copies of them go too. Older versions of the tables cannot be read
-    afterwards. May run again after a crash. The table ``runs`` gets a receipt.
+    The dead letters that hold copies of them go too. Older versions of the tables and their change
+    feeds cannot be read afterwards, unless no file had such a message and no earlier erasure was
+    cut off. May run again after a crash. The table ``runs`` gets a receipt.
 
     Args:
         session: A running Spark.
@@ -320,7 +324,8 @@ def erase(
     began = time.monotonic()
     with running(session.spark, out, "erase", now_ms=now_ms) as run:
         drain(run)  # staged files are in no table, and have headers and rejected payloads
-        erasure = _Erasure(run, named, frozenset(senders), given)
+        among_rows = partial(_Erasure, run, named, frozenset(senders), given)
+        erasure = among_rows(_current_rows)
         found = erasure.count()
         if not dry_run:
             _require_deletable(run)
@@ -329,20 +334,47 @@ def erase(
                 "senders": sorted(each.hex() for each in senders),
                 "orders": len(given),
             }
+            # Old files serve running queries and followers, and most orders concern other archives.
+            unfinished = _unfinished_erasures(run)
+            on_disk = any(found.values()) or erasure.has_names() or _in_old_files(among_rows)
+            run.details |= {"after_unfinished": unfinished} if unfinished else {}
             run.announce()  # first: after a crash the rows are not to be counted
             erasure.bar()
-            erasure.delete()
+            erasure.delete(purging=on_disk or bool(unfinished))
     run_id = "" if dry_run else run.folder.run_id
     return RetainReport(**found, run_id=run_id, seconds=time.monotonic() - began)
+
+
+def _unfinished_erasures(run: Run) -> list[str]:
+    """Return the ids of the erasures that were cut off, unless a later one has purged since."""
+    receipts = all_rows(run.folder, RUNS, pc.field("kind") == "erase")
+    ended = (json.loads(x["details"]) for x in receipts if x["ended_at"] is not None)
+    purged = {each for details in ended for each in details.get("after_unfinished", ())}
+    return sorted({x["run_id"] for x in receipts if x["ended_at"] is None} - purged)
+
+
+def _in_old_files(among_rows: Callable[[_Rows], _Erasure]) -> bool:
+    """Return whether rows to erase were deleted earlier, as by `retain`, and are still on disk."""
+    try:
+        with spark_errors("old files"):
+            return any(among_rows(old_rows).count().values())
+    except ArchiveError:  # a file that a killed writer has left unreadable may have them
+        return True
 
 
 class _Erasure:
     """The rows of some namespaces, senders and orders, in all tables."""
 
     def __init__(
-        self, run: Run, namespaces: list[bytes], senders: frozenset[bytes], orders: list[Order]
+        self,
+        run: Run,
+        namespaces: list[bytes],
+        senders: frozenset[bytes],
+        orders: list[Order],
+        rows: _Rows,
     ) -> None:
         self._run, self._senders, self._orders = run, senders, orders
+        self._rows = partial(rows, run)
         self._theirs = among("sender_address", senders)
         self._whole = [*namespaces, *(self._lanes() if senders else ())]
         self._inside = among("namespace_id", self._whole)
@@ -355,33 +387,37 @@ class _Erasure:
         )
         lasting = [Order(OrderScope.SENDER, each, MAX_U64) for each in senders]
         lasting += [Order(OrderScope.LANE, each, MAX_U64) for each in self._gone]
-        self._single = ErasedRows(run, orders, lasting)
+        self._single = ErasedRows(self._rows, orders, lasting)
         self._served = " OR ".join([*served, self._single.rejected])
         self._messages = f"{self._inside} OR {self._theirs} OR {self._single.messages}"
 
-    def _rows(self, table: Table) -> DataFrame:
-        return read_table(self._run.spark, self._run.folder, table)
-
     def _lanes(self) -> list[bytes]:
         """Return the lanes of the senders, without those that hold a message of anybody else."""
-        rows = self._rows(MESSAGES)
+        if (rows := self._rows(MESSAGES)) is None:
+            return []
         own = rows.where(f"{self._theirs} AND parent_id != namespace_id").select("namespace_id")
         shared = rows.where(f"({self._theirs}) IS NOT TRUE").select("namespace_id")
         return [bytes(name) for (name,) in own.subtract(shared).collect()]
 
     def _keys(self) -> list[bytes]:
         """Return the senders' keys as rows of relays name them; a key may have rejects only."""
-        headers = self._rows(SERVED).select("header").union(self._rows(REJECTS).select("header"))
-        keys = headers.selectExpr(f"{_KEY_IN_HEADER} AS key").where(
-            f"length(key) <= {KEY_BYTES_MAX}"
+        tables = (rows for rows in map(self._rows, (SERVED, REJECTS)) if rows is not None)
+        keys = (x.selectExpr(f"{_KEY_IN_HEADER} AS key") for x in tables)
+        valid = (x.where(f"length(key) <= {KEY_BYTES_MAX}").distinct() for x in keys)
+        found = (bytes(key) for each in valid for (key,) in each.toLocalIterator())
+        return list({key for key in found if key_address(key) in self._senders})
+
+    def has_names(self) -> bool:
+        """Return whether one of the namespaces or senders has a name."""
+        people = (row["sender_address"] for row in all_rows(self._run.folder, PEOPLE))
+        return not self._senders.isdisjoint(people) or bool(
+            rows_of(self._run.folder, TOPICS, self._whole)
         )
-        found = (bytes(key) for (key,) in keys.distinct().toLocalIterator())
-        return [key for key in found if key_address(key) in self._senders]
 
     def count(self) -> dict[str, int]:
         """Return how much there is, by the names of `RetainReport`."""
-        namespaces, messages = _count(self._run, MESSAGES, self._messages)
-        others = sum(_count(self._run, each, self._served)[1] for each in (SERVED, REJECTS))
+        namespaces, messages = _count(self._rows(MESSAGES), self._messages)
+        others = sum(_count(self._rows(each), self._served)[1] for each in (SERVED, REJECTS))
         if (served := self._single.served()) is not None:
             others += served.where(f"({self._served}) IS NOT TRUE").count()
         return {"messages": messages, "others": others, "namespaces": namespaces}
@@ -402,14 +438,15 @@ class _Erasure:
         # The slot that an order names erases nothing, but explains a gap (`_ordered_gaps`).
         named = ({"scope": x.scope.value, "target": x.slot, "until_ms": 0} for x in self._orders)
         change_rows(run, ERASURES, known, [*known, *rows, *(x for x in named if x["target"])])
-        shared = self._rows(MESSAGES).where(f"({self._messages}) AND NOT {self._inside}")
+        messages = read_table(run.spark, run.folder, MESSAGES)
+        shared = messages.where(f"({self._messages}) AND NOT {self._inside}")
         slots = shared.select("namespace_id", "seq").toLocalIterator()
         if ranges := merged(PassedRow(bytes(name), seq, seq, now) for name, seq in slots):
             known = all_rows(run.folder, PASSED)
             change_rows(run, PASSED, known, [*map(asdict, ranges), *known])
 
-    def delete(self) -> None:
-        """Delete the rows, and every file that held them."""
+    def delete(self, *, purging: bool) -> None:
+        """Delete the rows, and with ``purging`` the old files of every table."""
         run = self._run
         if (served := self._single.served()) is not None:
             keys = served.select(*SERVED.key).distinct()
@@ -422,12 +459,14 @@ class _Erasure:
             change_rows(run, table, (row for row in rows if row["namespace_id"] in self._gone), ())
         settle_account(run)
         refresh(run)
+        if not purging:
+            return
         for table in TABLES:
-            _purge(run, table)
+            purge(run, table)
         # Last, so that a command that was cut off can be given again by the same name.
         people = all_rows(run.folder, PEOPLE)
         change_rows(run, PEOPLE, (x for x in people if x["sender_address"] in self._senders), ())
-        _purge(run, PEOPLE)
+        purge(run, PEOPLE)
 
 
 def past_condition(config: RetentionConfig, now_ms: int) -> str:
@@ -459,19 +498,24 @@ def _retire(run: Run, past: str) -> None:
     merge(rows, run.folder, RETIRED, (), clauses)
 
 
-def _count(run: Run, table: Table, condition: str) -> tuple[int, int]:
+def _current_rows(run: Run, table: Table) -> DataFrame | None:
+    """Return the newest version of a table; None for an empty one, which saves Spark's jobs."""
+    return read_table(run.spark, run.folder, table) if file_counts(run.folder, table) else None
+
+
+def _count(rows: DataFrame | None, condition: str) -> tuple[int, int]:
     """Return how many namespaces and rows fit."""
-    if not file_counts(run.folder, table):
+    if rows is None:
         return 0, 0
-    name = "namespace" if "namespace" in table.names else "namespace_id"
-    rows = read_table(run.spark, run.folder, table).where(condition)
-    namespaces, count = rows.selectExpr(f"count(DISTINCT {name})", "count(*)").collect()[0]
+    name = "namespace_id" if "namespace_id" in rows.columns else "namespace"
+    counts = rows.where(condition).selectExpr(f"count(DISTINCT {name})", "count(*)")
+    namespaces, count = counts.collect()[0]
     return namespaces, count
 
 
 def _delete(run: Run, table: Table, condition: str) -> int:
     """Delete rows; return how many they were."""
-    count = _count(run, table, condition)[1]
+    count = _count(_current_rows(run, table), condition)[1]
     if count:
         statement = f"DELETE FROM {table_name(run.folder, table)} WHERE {condition}"  # noqa: S608
         with step(f"deleting from {table.name}"):
@@ -498,47 +542,3 @@ def _delete_messages(run: Run, condition: str | None) -> None:
         states, messages = (read_table(run.spark, run.folder, x) for x in (FINALITY, MESSAGES))
         alone = states.select("content_id").join(messages, "content_id", "left_anti")
         merge(alone, run.folder, FINALITY, (), "WHEN MATCHED THEN DELETE")
-
-
-def _drop_marked(run: Run, table: Table) -> None:
-    """Rewrite the files in which deletion vectors only mark deleted rows."""
-    if "deletionVectors" in (open_table(run.folder, table).protocol().reader_features or ()):
-        execute(run.spark, run.folder, f"REORG TABLE {table_name(run.folder, table)} APPLY (PURGE)")
-
-
-def _unnamed(run: Run, table: Table) -> list[str]:
-    """Return the files of a table, beside its log, that its newest version does not name."""
-    actions = pa.table(open_table(run.folder, table).get_add_actions(flatten=True))
-    named = {unquote(path) for path in actions.column("path").to_pylist()}
-    with reaching(run.folder.table(table)):
-        found = [x for x in files_below(run.folder.table(table)) if not x.startswith("_delta_log/")]
-    # An object store lists the marker of a folder like a file.
-    found = [x for x in found if not re.fullmatch(r"_delta_log|_change_data|(.*/)?date=[^/]*", x)]
-    # Hadoop keeps the checksum of a local file in a hidden one beside it.
-    return [x for x in found if re.sub(r"(^|/)\.([^/]+)\.crc$", r"\1\2", x) not in named]
-
-
-def _vacuum(run: Run, table: Table, hours: int) -> None:
-    """Remove the files that no version of the last hours needs."""
-    if _unnamed(run, table):
-        tasks = run.spark.conf.get("spark.sql.shuffle.partitions") or "2"
-        settings = {
-            "spark.databricks.delta.retentionDurationCheck.enabled": "false",  # ours is a day
-            "spark.sql.sources.parallelPartitionDiscovery.parallelism": tasks,  # else 10,000
-        }
-        with step(f"removing old files of {table.name}"), configured(run.spark, settings):
-            statement = f"VACUUM {table_name(run.folder, table)} RETAIN {hours} HOURS"
-            execute(run.spark, run.folder, statement)
-
-
-def _purge(run: Run, table: Table) -> None:
-    """Leave the files of the newest version alone: no older ones, none of the change feed.
-
-    Not by VACUUM, which goes by the times of files: the clock of an object store may be ahead.
-    """
-    _drop_marked(run, table)
-    paths = _unnamed(run, table)
-    run.folder.require_lease()  # after the listing: a later writer's files are not among them
-    with reaching(run.folder.table(table), "written to"):
-        for path in paths:
-            (run.folder.table(table) / path).unlink()
