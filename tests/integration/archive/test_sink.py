@@ -156,6 +156,17 @@ def test_a_task_that_spark_gave_up_but_still_runs_loses_nothing(relay, topic):
     assert relay.payloads(topic) == sorted(flat(*parts))
 
 
+def test_the_packs_of_a_retried_stage_keep_their_order_in_a_shared_lane(relay, topic):
+    parts = rows(b"old", 30_000), rows(b"new", 30_000)
+    writer = stream(relay, topic=topic, pack="true")
+
+    side_by_side(*((Task(0, 0, QUERY), writer, part) for part in parts))
+
+    (blobs,) = relay.lanes(topic).values()
+    stored = [payload for blob in blobs for payload, _ in rows_of(blob)]
+    assert sorted(stored, key=lambda each: each.startswith(b"new")) == flat(*parts)
+
+
 def test_a_failed_task_is_repeated_whole_and_leaves_no_thread(relay, topic, monkeypatch):
     monkeypatch.setattr(publishing, "CHUNK_ROWS", 10)
     part, before = rows(b"row", 30), set(threading.enumerate())

@@ -82,6 +82,8 @@ class _Writer:
             _require_alone(task)
             return key
         if writer_id:
+            # A retried stage repeats these numbers, and Python is not told the stage's attempt. Two
+            # such tasks share a lane, and each signs again when it finds a sequence taken.
             return task_key(key, writer_id, task.partitionId(), task.attemptNumber())
         # This write cannot be distinguished from a concurrent one, so it uses new lanes.
         return task_key(key, self._write_id, task.partitionId(), task.taskAttemptId())
