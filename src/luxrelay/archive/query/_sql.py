@@ -6,12 +6,12 @@ Source: LP-6440.
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from typing import Final
 
 import pyarrow as pa
 
 from luxrelay.archive._secrets import without_secrets
+from luxrelay.archive.query._batch_size import BatchSize
 from luxrelay.archive.query._envelope_sql import TOO_FEW_STEPS
 from luxrelay.archive.query.names import _VIEWS_IN_DELTA_RS
 from luxrelay.archive.rows.schema import (
@@ -34,7 +34,7 @@ SELECT m.* REPLACE (coalesce(f.finality, m.finality) AS finality)
 FROM _messages m LEFT JOIN finality f ON f.content_id = m.content_id
 """
 """Stands in for the table while its column is out of date; a reader changes nothing."""
-_FEWER_STEPS: Final = (0, 8)
+_STEPS: Final = (0, 8, ATTRIBUTES_MAX)
 """A view for `ATTRIBUTES_MAX` takes most of a second to plan, so smaller ones are tried first."""
 
 
@@ -48,30 +48,38 @@ def answer(folder: ArchiveFolder, statement: str) -> pa.Table:
     """
     if not _SELECT.match(statement):
         raise _wrong("only SELECT is answered")  # COPY would write files
-    for steps in _FEWER_STEPS:
-        with suppress(_TooFewStepsError):
-            return _run(folder, statement, steps)
-    return _run(folder, statement, ATTRIBUTES_MAX)
+    steps, size = [*_STEPS], BatchSize()
+    while True:
+        try:
+            return _run(folder, statement, steps[0], size)
+        except _EngineError as error:
+            text = str(error)
+        if TOO_FEW_STEPS in text and len(steps) > 1:
+            del steps[0]
+        elif measured := size.after(text, folder):
+            size = measured
+        else:
+            raise _wrong(without_secrets(text)[:400])
 
 
-class _TooFewStepsError(Exception):
-    """A message has more attributes than this form of the view reads."""
+class _EngineError(Exception):
+    """The statement is wrong, or a message needs another form of the views."""
 
 
-def _run(folder: ArchiveFolder, statement: str, steps: int) -> pa.Table:
+def _run(folder: ArchiveFolder, statement: str, steps: int, size: BatchSize) -> pa.Table:
     opened = {table.name: open_table(folder, table) for table in TABLES if folder.has_table(table)}
     if behind := column_is_behind(folder):
         opened["_messages"] = opened.pop("messages")
     from deltalake import QueryBuilder  # noqa: PLC0415  # with the extra only, as was seen above
 
-    builder = QueryBuilder()
+    builder = QueryBuilder({"datafusion.execution.batch_size": str(size.rows)})
     for name, table in opened.items():
         builder = builder.register(name, table)
     batches, rows = [], 0
     try:
         if behind:
             builder.execute(_WITH_STATES)
-        for view in _views(folder, statement, steps):
+        for view in _views(folder, statement, steps, size):
             builder.execute(view)
         for batch in builder.execute(statement):
             batches.append(pa.record_batch(batch))
@@ -79,27 +87,28 @@ def _run(folder: ArchiveFolder, statement: str, steps: int) -> pa.Table:
             if rows > SQL_ROWS_MAX:
                 break
     except Exception as error:  # noqa: BLE001  # delta-rs raises bare Exception for SQL
-        if steps < ATTRIBUTES_MAX and TOO_FEW_STEPS in str(error):
-            raise _TooFewStepsError from None
-        raise _wrong(without_secrets(str(error))[:400]) from None
+        raise _EngineError(str(error)) from None
     if rows > SQL_ROWS_MAX:
         raise _wrong(f"more than {SQL_ROWS_MAX:,} rows; add a LIMIT")
     return pa.Table.from_batches(batches) if batches else pa.table({})
 
 
-def _views(folder: ArchiveFolder, statement: str, steps: int) -> list[str]:
+def _views(folder: ArchiveFolder, statement: str, steps: int, size: BatchSize) -> list[str]:
     """Return what creates the views that a statement may name."""
     views = {
         name: view(steps)
         for name, view in _VIEWS_IN_DELTA_RS.items()
         if re.search(rf"\b{name}\b", statement, re.IGNORECASE)
     }
+    if not views:
+        return []
     empty = {  # of an older archive, and a reader changes nothing
         table.name: f"SELECT X'' AS {table.names[0]}, '' AS {table.names[1]} LIMIT 0"
         for table in (TOPICS, PEOPLE)
-        if views and not folder.has_table(table)
+        if not folder.has_table(table)
     }
-    return [f"CREATE VIEW {name} AS {query}" for name, query in (empty | views).items()]
+    views = empty | {"_guarded": size.guarded_messages()} | views
+    return [f"CREATE VIEW {name} AS {query}" for name, query in views.items()]
 
 
 def _wrong(reason: str) -> ArchiveError:

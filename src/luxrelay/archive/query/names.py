@@ -103,11 +103,11 @@ _COLUMNS: Final = "timestamp, parent_id, namespace_id, sender_address, date, seq
 
 def _chat_in_delta_rs(steps: int) -> str:
     columns = f"{_COLUMNS}, flags, blob, blob_len"
-    return f"WITH {_envelope_sql.in_delta_rs('messages', columns, '_opened', steps)} {_OVER_OPENED}"
+    return f"WITH {_envelope_sql.in_delta_rs('_guarded', columns, '_opened', steps)} {_OVER_OPENED}"
 
 
 def _records_in_delta_rs(steps: int) -> str:
-    opened = _envelope_sql.records_in_delta_rs("messages", _COLUMNS, "_opened", steps)
+    opened = _envelope_sql.records_in_delta_rs("_guarded", _COLUMNS, "_opened", steps)
     return f"WITH {opened} {_RECORDS.format(**_IN_DELTA_RS, payload='m.payload', index='m.index')}"
 
 

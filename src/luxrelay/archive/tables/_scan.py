@@ -2,12 +2,13 @@
 
 Those threads release what they have read after a scan has returned. If that takes the interpreter's
 lock while Python exits, the process aborts. So Arrow's scanner reads local files only, through its
-own file system, and all else is read by threads of Python.
+own file system, and all else is read by threads of Python. So are payloads: the scanner decodes a
+row group whole, and one of well-compressed logs may have a gigabyte.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import chain, islice
@@ -25,6 +26,10 @@ from luxrelay.archive.tables.root import Location
 if TYPE_CHECKING:
     from deltalake import DeltaTable
 
+BATCH_BYTES: Final = 16 * 1024 * 1024
+"""Payload bytes that are decoded at a time."""
+ENGINE_ROWS: Final = 256
+"""Rows of a batch in delta-rs's engine: `BATCH_BYTES` of full packs."""
 _BATCH_ROWS: Final = 4_096
 _FILES_AT_ONCE: Final = 8
 """Files of an object store that `TableScan.rows` reads side by side."""
@@ -59,7 +64,7 @@ class TableScan:
         """Return some columns of the rows that fit."""
         if self._dataset is None:
             batches = list(self.batches(columns, condition))
-        elif self._native:
+        elif self._native and "blob" not in columns:
             return self._dataset.to_table(columns=list(columns), filter=condition)
         else:
             batches, files = [], self._dataset.get_fragments(filter=condition)
@@ -75,9 +80,9 @@ class TableScan:
         """Yield what `rows` returns, a few thousand rows at a time."""
         if self._dataset is None:
             needed = self._needed(columns, condition)
-            for batch in self._table.scan(needed.names):
+            for batch in self._by_engine(needed.names):
                 yield from _fitting(pa.record_batch(batch).cast(needed), columns, condition)
-        elif self._native:
+        elif self._native and "blob" not in columns:
             few = {"batch_size": _BATCH_ROWS, "batch_readahead": 2, "fragment_readahead": 1}
             yield from self._dataset.to_batches(columns=list(columns), filter=condition, **few)
         else:
@@ -94,6 +99,15 @@ class TableScan:
         named = str(condition)
         return pa.schema(x for x in self.schema if x.name in columns or x.name in named)
 
+    def _by_engine(self, names: list[str]) -> Iterable[object]:
+        from deltalake import QueryBuilder  # noqa: PLC0415  # with the extra only
+
+        if "blob" not in names:
+            return self._table.scan(names)
+        few = {"datafusion.execution.batch_size": str(ENGINE_ROWS)}
+        listed = ", ".join('"{}"'.format(name.replace('"', '""')) for name in names)
+        return QueryBuilder(few).register("t", self._table).execute(f"SELECT {listed} FROM t")  # noqa: S608
+
     def _of_file(
         self, columns: Sequence[str], condition: pc.Expression | None, file: ds.ParquetFileFragment
     ) -> Iterator[pa.RecordBatch]:
@@ -105,7 +119,8 @@ class TableScan:
         with file.open() as source:
             parquet = pq.ParquetFile(source, pre_buffer=False)
             stored = [name for name in needed.names if name in parquet.schema_arrow.names]
-            for batch in parquet.iter_batches(_BATCH_ROWS, groups, stored, use_threads=False):
+            rows = _rows_with_payloads(parquet) if "blob" in stored else _BATCH_ROWS
+            for batch in parquet.iter_batches(rows, groups, stored, use_threads=False):
                 arrays = [
                     batch.column(x.name).cast(x.type)
                     if x.name in stored
@@ -114,6 +129,24 @@ class TableScan:
                     for x in needed
                 ]
                 yield from _fitting(pa.record_batch(arrays, schema=needed), columns, condition)
+
+
+def rows_that_fit(sizes: pa.Array, rows: int) -> int:
+    """Return ``rows``, halved until so many consecutive sizes never exceed `BATCH_BYTES`."""
+    ends = pc.cumulative_sum(pa.concat_arrays([pa.array([0], sizes.type), sizes]))
+    while rows > 1 and pc.max(pc.pairwise_diff(ends, min(rows, len(sizes)))).as_py() > BATCH_BYTES:
+        rows //= 2
+    return rows
+
+
+def _rows_with_payloads(parquet: pq.ParquetFile) -> int:
+    """Return the rows of a batch; only a file that exceeds one as a whole is asked for sizes."""
+    groups = map(parquet.metadata.row_group, range(parquet.num_row_groups))
+    large = sum(each.total_byte_size for each in groups) > BATCH_BYTES
+    if not large or "blob_len" not in parquet.schema_arrow.names:
+        return _BATCH_ROWS
+    sizes = parquet.read(["blob_len"], use_threads=False).column(0)
+    return rows_that_fit(sizes.combine_chunks(), _BATCH_ROWS)
 
 
 def _fitting(

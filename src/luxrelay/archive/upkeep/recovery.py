@@ -23,6 +23,7 @@ from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.tables._account import restarts_of
+from luxrelay.archive.tables._scan import BATCH_BYTES
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.store.merkle import MerkleTree
 from luxrelay.store.messages import IncomingMessage, PutOutcome
@@ -149,7 +150,7 @@ def _lasting(
 def _pages(reader: ArchiveReader, namespace: bytes) -> Iterator[Sequence[ArchivedMessage]]:
     cursor = b""
     while True:
-        page = reader.by_namespace(namespace, limit=PAGE, cursor=cursor)
+        page = reader.by_namespace(namespace, limit=PAGE, cursor=cursor, max_bytes=BATCH_BYTES)
         if page.messages:
             yield page.messages
         cursor = page.next_cursor
