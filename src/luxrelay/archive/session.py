@@ -384,6 +384,8 @@ def session_settings(config: SessionConfig) -> list[tuple[str, str]]:
         # What Python is handed at once is bounded by rows and by bytes: payloads reach 2 MiB.
         ("spark.sql.execution.arrow.maxRecordsPerBatch", "8192"),
         ("spark.sql.execution.arrow.maxBytesPerBatch", str(ARROW_BYTES_MAX)),
+        # Parquet's reader counts only rows, and its 4,096 large payloads overflow the heap.
+        ("spark.sql.parquet.columnarReaderBatchSize", "128"),
     ]
 
 

@@ -35,6 +35,8 @@ def test_settings_keep_spark_at_home(tmp_path: Path) -> None:
     assert settings["spark.ui.enabled"] == "false"
     assert settings["spark.sql.session.timeZone"] == "UTC"
     assert settings["spark.sql.execution.arrow.maxBytesPerBatch"] == str(module.ARROW_BYTES_MAX)
+    payloads_mb = 2 * int(settings["spark.sql.parquet.columnarReaderBatchSize"])
+    assert payloads_mb <= SessionConfig().driver_memory_mb / 4
     assert settings["spark.sql.shuffle.partitions"] == "3"
     assert settings["spark.local.dir"].startswith(str(tmp_path))
     assert "log4j2.properties" in settings["spark.driver.extraJavaOptions"]
