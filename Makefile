@@ -214,6 +214,10 @@ soak: setup  ## memory over 1,000,000 messages and 10,000 connects, in the route
 model: $(STAMPS)/packages  ## 500 histories of 100 steps on real nodes, each answer compared with a model, about an hour; HISTORIES=50 for fewer, ARGS="--seed 7" for those from seed 7 on
 	PYTHONPATH=tests/support $(BIN)/python tests/model/model_histories.py --jobs $(JOBS) --histories $(HISTORIES) $(ARGS)
 
+.PHONY: model-reader
+model-reader: $(STAMPS)/packages  ## 10,000 histories of a subscriber beside a liar, in virtual time; ARGS=--help
+	$(BIN)/python -m tests.unit.client.reader.histories --jobs $(JOBS) $(ARGS)
+
 .PHONY: soak-whole
 soak-whole: setup  ## two hours of three relays, an archive and 20 clients with churn, kills and expiry: nothing grows, nothing is lost; ARGS="--minutes 20 --rate 300"
 	$(BIN)/python bench/soak_whole.py $(ARGS)

@@ -81,6 +81,9 @@ PARTS: dict[str, Part] = {
     "model": Part(
         "relays do not differ from the model", "model-short model HISTORIES=150", "HISTORIES=4"
     ),
+    "model-reader": Part(
+        "one honest relay is enough in every history", "model-reader", "'ARGS=--count 200'"
+    ),
     "history": Part(
         "nothing acknowledged is lost under faults",
         "history SEEDS=1-15 'ARGS=--workloads messages'",

@@ -35,7 +35,7 @@ from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import NAMED_MAX, ToldGaps
-from luxrelay.client._core.subscriptions.sweeps import Sweeps
+from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._wire.events import Began, EventDecoder, StreamEvent
 from luxrelay.client._wire.websocket import WebSocketFrames
 from luxrelay.client.values import Checks, Event, Message, Outgoing
@@ -51,8 +51,6 @@ class Jump(NamedTuple):
     """Sequences that a relay would pass over without declaring a gap."""
 
     gap: Gap
-    cause: Message | Gap | None
-    """What follows them; None for a relay's positions."""
     afresh: bool
     """The lane has no position, and may have been dropped after they were read."""
 
@@ -106,16 +104,6 @@ class Place:
         lanes = sorted(self.positions, key=self._kept.__contains__)
         return {each: self.positions[each] for each in lanes[-most:]}
 
-    def _named_timestamps(self) -> Mapping[NamespaceId, int]:
-        return self.timestamps
-
-    def _note_topic(self, name: str) -> None:
-        """Take the name of the topic whose messages follow, in a subscription by pattern."""
-
-    def _named_handled(self) -> Sequence[bytes] | None:
-        """Return the ``handled`` of a subscription; None if repeats are not dropped by id."""
-        return None
-
     def take(self, event: Event | Began | Progress) -> bool:
         """Advance past an event; False if the subscriber need not see it."""
         if isinstance(event, Began):
@@ -134,10 +122,6 @@ class Place:
         elif isinstance(event, Message) and not event.completes:
             return self._message(event)
         return True
-
-    def _jump(self, jump: Jump) -> bool:
-        """Advance past a jump; False if the subscriber need not see its gap."""
-        return not jump.afresh and self._gap(jump.gap)
 
     def _begin(self, began: Began) -> None:
         self._ttl_ms = began.now_ms - began.expired_ms if began.expired_ms else 0

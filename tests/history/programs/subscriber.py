@@ -6,8 +6,8 @@ import anyio
 
 from luxrelay import Client, Last, Subscriber
 from luxrelay.client import Beyond, Dropped, Gap, Withheld
-from luxrelay.client._core.subscriptions.holes import HoleFinder
-from luxrelay.client._core.witnesses.lag_check import LagCheck
+from luxrelay.client._core.reader.machine import Reader, _Found
+from luxrelay.client._core.witnesses.watch import StreamWatch
 from luxrelay.client._state import position_log
 
 from .common import SETTINGS, described, relays, tell
@@ -25,13 +25,20 @@ def on_event(event):
             tell("withheld", relay=relay, witness=witness, lane=lane.hex(), first=first, last=last)
 
 
+def jump(reader, name, last, parent):
+    lane = reader.table.get(name, parent)
+    lane.seq = max(lane.seq, last)
+    yield from ()
+    return _Found()
+
+
 def take_out(defences):
     if "count" in defences:
-        assert HoleFinder.split
-        HoleFinder.split = lambda _self, event: (event,)
+        assert Reader._skipped
+        Reader._skipped = jump
     if "witness" in defences:
-        assert LagCheck.run
-        LagCheck.run = lambda _self: anyio.sleep_forever()
+        assert StreamWatch.run
+        StreamWatch.run = lambda *_: anyio.sleep_forever()
 
 
 def main():

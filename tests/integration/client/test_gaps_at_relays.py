@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import pytest
@@ -10,7 +9,6 @@ import pytest
 from luxrelay import Subscriber
 from luxrelay.bus import NamespaceId
 from luxrelay.client import Gap, Head, SubscriberConfig
-from luxrelay.client._core.subscriptions.gap_expiry import GapExpiry
 from luxrelay.client._core.subscriptions.relay_heads import confirmed_head
 
 from .conftest import PATIENCE_S, numbered
@@ -68,9 +66,7 @@ def test_the_start_of_a_lane_is_not_given_up_while_a_relay_is_away(expiring: Pai
 @slow
 def test_a_relay_that_is_gone_does_not_hold_a_gap(pair: Pair, monkeypatch: Any, eventually: Any):
     """It is closed on the word of the relay that answers."""
-    monkeypatch.setattr(
-        "luxrelay.client._core.subscriptions.gap_expiry.WAIT_FAILOVERS", 0.2 / PATIENCE_S
-    )
+    monkeypatch.setattr("luxrelay.client._core.reader.machine.WAIT_PERIODS", 0.2 / PATIENCE_S)
     pair.a.put(pair.signed(5)[3:])
     pair.a.forges = (b'"floorSeq":0', b'"floorSeq":3')
     pair.b.cut()
@@ -127,17 +123,3 @@ def test_which_head_needs_no_proof(own: int, others: list[int], confirmed: int) 
     ours, *theirs = (Head(namespace_id=LANE, parent_id=LANE, latest_seq=n) for n in (own, *others))
     head = confirmed_head(ours if own else None, theirs)
     assert (head.latest_seq if head else 0) == confirmed
-
-
-def test_only_a_silent_relay_is_given_up_and_for_each_gap_after_a_minute() -> None:
-    """What expires later, or in a later gap, is not given up with the first."""
-    expiry = GapExpiry(5)
-    silent = partial(expiry.expired_to, LANE, all_answered=False)
-    assert [expiry.expired_to(LANE, 5, [10, 4], x, all_answered=True) for x in (0, 99)] == [4, 4]
-    assert [silent(5, [floor], now) for floor, now in ((10, 100), (20, 159), (20, 160))] == [
-        0,
-        0,
-        10,
-    ]
-    assert silent(11, [20], 161) == silent(30, [40], 300) == 0
-    assert expiry.expired_to(LANE, 30, [40, 40], 301, all_answered=True) == 40

@@ -148,7 +148,7 @@ def test_a_gap_that_has_expired_is_told_and_forgotten(
     told: list[Event] = []
     with Subscriber(ROOM, relay=relay, position=file, on_event=told.append) as subscriber:
         eventually(
-            lambda: not subscriber.receive(0) and Gap(publisher.lane, 1, 1, "expired") in told
+            lambda: not subscriber.receive(0) and Gap(publisher.lane, 1, 1, "evicted") in told
         )
     assert json.loads(file.read_text())["gaps"] == []
 

@@ -227,8 +227,8 @@ async def test_a_busy_relay_is_named_only_by_its_own_words(says):
         b.log += Sender().signs()
         got = await reader.gets(12)
         a.script += [Progress(true_ms(), 0)] * (says == "all was sent")
-        assert got + await reader.gets(10) == [1] * (says != "nothing")
-        assert await reader.gets(TURN_S) == [1] * (says == "nothing")
+        assert got + await reader.gets(10) == [1]
+        assert await reader.gets(TURN_S) == []
     assert len(reader.of(Withheld)) == (says != "nothing")
 
 

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 from typing import Final
@@ -19,16 +18,15 @@ from luxrelay._model.fitness import Service
 from luxrelay._model.history import CURSOR_BYTES, cursor_of
 from luxrelay._model.requests import LAST_MAX
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus.answers import Gap
-from luxrelay.client._core.backoff import patiently
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.moving import leave_if_impaired
 from luxrelay.client._core.page_holes import PageHoles
 from luxrelay.client._core.ports import ReadRelay
-from luxrelay.client._core.relay_choice import FAULTS, NotCarriedError, OlderRelayError, RelayChoice
+from luxrelay.client._core.relay_choice import NotCarriedError, OlderRelayError, RelayChoice
 from luxrelay.client._core.senders import KnownSenders
+from luxrelay.client._core.subscriptions.fetcher import with_payload
 from luxrelay.client._core.topics import Topics, checked_topic
 from luxrelay.client.values import Message, Page
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
@@ -55,7 +53,7 @@ class HistoryPage:
     relay is impaired and no other could do better. Ask again later. Empty otherwise."""
     gaps: list[Gap] = field(default_factory=list)
     """The sequences between two messages of a sender that no relay has given. The reason is
-    ``missing`` unless all that answered have deleted them."""
+    ``missing`` unless the relays agree that they are deleted."""
 
     def __iter__(self) -> Iterator[TopicMessage]:
         return iter(self.messages)
@@ -94,7 +92,7 @@ async def read_history(
         lane = gap.namespace_id.hex()[:12]
         incomplete = f"no relay gives {gap.first} to {gap.last} of lane {lane}"
         core.report_incomplete(incomplete)
-    whole = [await _with_payload(core, relays, each) for each in found]
+    whole = [await with_payload(core.runtime, relays, each) for each in found]
     return HistoryPage(
         [
             TopicMessage._of(x.payload, x.header, topic, core.bound_network)  # noqa: SLF001
@@ -171,20 +169,3 @@ async def _page(
     if not in_order or (page.has_more and not leads_back):
         raise ClientRemoteError("the relay sent a page that is out of order", where=place)
     return page
-
-
-async def _with_payload(
-    core: ClientCore[ReadRelay], relays: RelayChoice[ReadRelay], message: Message
-) -> Message:
-    """Return a message with its payload, if any relay has it: a large one follows its header."""
-    header = message.header
-    if message.blob is not None or unverifiable(header):
-        return message
-    if not header.blob_len:
-        return replace(message, blob=b"")
-    for relay in (relays.current, *relays.responsive_others(relays.current)):
-        with suppress(*FAULTS):
-            blob = await patiently(core.runtime, partial(relay.blob, header.blob_commitment))
-            relay.checks.check(header, blob)
-            return replace(message, blob=blob)
-    return message

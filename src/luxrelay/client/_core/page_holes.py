@@ -9,19 +9,20 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
-from functools import partial
 from itertools import pairwise
 
 from luxrelay._model.history import cursor_of
 from luxrelay.bus import NamespaceId, lane
-from luxrelay.bus.answers import Gap, Head
-from luxrelay.bus.seq_ranges import inside, minus, union
-from luxrelay.client._core.backoff import patiently
+from luxrelay.bus.answers import Gap
+from luxrelay.bus.seq_ranges import SeqRanges, inside, union, within
 from luxrelay.client._core.ports import ReadRelay, Runtime
+from luxrelay.client._core.reader.actions import FetchRanges
+from luxrelay.client._core.reader.verdicts import RangeAnswer, judge
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
+from luxrelay.client._core.subscriptions.fetcher import RangeFetcher
+from luxrelay.client._core.subscriptions.relay_heads import RelayHeads
 from luxrelay.client._core.topics import Topics
-from luxrelay.client.calls import Query
+from luxrelay.client.session import LANES_MAX
 from luxrelay.client.values import Message
 
 _Holes = dict[NamespaceId, list[tuple[int, int]]]
@@ -46,23 +47,6 @@ def _holes(messages: Iterable[Message], known: dict[NamespaceId, set[int]]) -> _
     return found
 
 
-def _judged(gap: Gap, heads: Sequence[Head]) -> Gap:
-    """Return a gap with the reason on which all relays agree."""
-    if not heads:
-        return gap
-    if not any(minus([(gap.first, gap.last)], head.erased) for head in heads):
-        return replace(gap, reason="evicted", erased=True)
-    if all(gap.last <= head.floor_seq for head in heads):
-        return replace(gap, reason="expired")
-    return replace(gap, reason="evicted") if gap.last <= min(map(_deleted_to, heads)) else gap
-
-
-def _deleted_to(head: Head) -> int:
-    # A queue deletes above its floor, and what it has deleted counts as contiguous.
-    has_holes = head.messages <= head.latest_seq - head.earliest_seq
-    return max(head.floor_seq, head.contiguous_seq * has_holes)
-
-
 class PageHoles:
     """Of some verified messages of one topic, the oldest first."""
 
@@ -73,14 +57,16 @@ class PageHoles:
         topics: Topics,
         messages: Sequence[Message],
     ) -> None:
-        self._runtime, self._relays, self._topics = runtime, relays, topics
+        self._relays, self._topics = relays, topics
+        heads = RelayHeads(runtime, relays, topics, lambda: LANES_MAX, LANES_MAX)
+        self._fetcher = RangeFetcher(runtime, topics, heads)
         self._messages = list(messages)
         self._oldest, self._newest = (
             cursor_of(messages[n].header) if messages else "" for n in (0, -1)
         )
         self._known: defaultdict[NamespaceId, set[int]] = defaultdict(set)
         """The sequences that were found; the timestamps of some put them on another page."""
-        self._heads: defaultdict[NamespaceId, list[Head]] = defaultdict(list)
+        self._answers: defaultdict[NamespaceId, list[RangeAnswer]] = defaultdict(list)
         """Those of the relays that have answered for a lane's holes."""
 
     async def filled(self, limit: int) -> list[Message]:
@@ -97,29 +83,28 @@ class PageHoles:
 
     def gaps(self, messages: Sequence[Message]) -> list[Gap]:
         """Return what some of the messages still lack between them."""
-        ((topic, name),) = self._topics.names.items()
-        return [
-            _judged(Gap(each, a, b, "missing", name, topic), self._heads[each])
-            for each, ranges in _holes(messages, self._known).items()
-            for a, b in ranges
-        ]
+        ((topic, topic_name),) = self._topics.names.items()
+        found = []
+        for name, ranges in _holes(messages, self._known).items():
+            answers = self._answers[name]
+            silent = [None] * (len(self._relays.clients) - len(answers))
+            for first, last in ranges:
+                hole = Gap(name, first, last, "missing", topic_name, topic)
+                found += [each.gap for each in judge(hole, [*answers, *silent])]
+        return found
 
     async def _ask(
-        self, relay: ReadRelay, name: NamespaceId, ranges: Sequence[tuple[int, int]], limit: int
+        self, relay: ReadRelay, name: NamespaceId, ranges: SeqRanges, limit: int
     ) -> None:
-        head = await patiently(self._runtime, partial(relay.head, name))
-        first, last, read = ranges[0][0], ranges[-1][1], 0
         # The newest first, since no more than ``limit`` of them can stay on the page.
-        while first <= last and read < limit:
-            query = Query(namespace_id=name, after_seq=first - 1, to_seq=last, descending=True)
-            page = await patiently(self._runtime, partial(relay.page, query))
-            own = (x for x in page.messages if x.header.namespace_id == name)
-            usable = {x.header.seq: x for x in own if first <= x.header.seq <= last}
-            for seq, message in usable.items():
-                if inside(ranges, seq) and self._topics.find(message):
-                    self._add(message)
-            read, last = read + len(usable), min(usable, default=0) - 1 if page.has_more else 0
-        self._heads[name].append(head)
+        answer, read = RangeAnswer(has_more=True), 0
+        while ranges and answer.has_more and read < limit:
+            answer = await self._fetcher.fetch(relay, FetchRanges(0, name, ranges), descending=True)
+            for message in {each.header.seq: each for each in answer.messages}.values():
+                self._add(message)
+            read += len(answer.messages)
+            ranges = within(ranges, 1, answer.messages[-1].header.seq - 1 if answer.messages else 0)
+        self._answers[name].append(answer)
 
     def _add(self, message: Message) -> None:
         header = message.header

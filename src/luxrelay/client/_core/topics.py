@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from itertools import chain
 from typing import Final
@@ -67,6 +68,9 @@ class Topics:
     async def look_up(self, relay: ReadRelay, topic: NamespaceId) -> None:
         """Let `includes` and `find` know whether a topic is one of them; here they always do."""
 
+    def follow(self, name: str) -> None:
+        """Take the name of the topic whose messages a stream sends next; here all are known."""
+
     def includes(self, topic: NamespaceId) -> bool:
         """Return whether a topic is one of them."""
         return topic in self.names
@@ -111,6 +115,18 @@ class Topics:
             ):
                 return self.names[parent]
         return None
+
+    def is_parent(self, message: Message) -> bool:
+        """Return whether a message is of one of the topics, and names that one as its parent."""
+        header, parent = message.header, message.parent
+        name = header.namespace_id
+        return self.includes(parent) and name in (parent, _lane(parent, header.sender_pub_key))
+
+    def checked(self, message: Message) -> Message:
+        """Return a message with the parent that its lane proves; raises as `of` does."""
+        if self.is_parent(message):
+            return message
+        return replace(message, parent=topic_namespace(self.of(message)))
 
     def of(self, message: Message) -> str:
         """Return the topic of a message that a relay has sent for these topics.

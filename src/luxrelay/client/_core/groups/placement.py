@@ -25,10 +25,9 @@ from luxrelay.client._core.moving import impairment
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
 from luxrelay.client._core.topics import Topics
-from luxrelay.client._core.witnesses.claims import HeadClaim, HeadClaims
+from luxrelay.client._core.witnesses.claims import TURN_PERIODS, HeadClaim, HeadClaims
 from luxrelay.client._core.witnesses.lag_check import proof_of
 from luxrelay.client._core.witnesses.polling import WitnessPoll
-from luxrelay.client._core.witnesses.turns import TURN_PERIODS
 
 _RECENT_PERIODS: Final = 12
 """For so many ``failover_s`` a relay is behind for lack of a job; after that the job is taken to be

@@ -5,8 +5,8 @@ came into a reported gap meanwhile is read from the relay's pages and delivered 
 is valid at every relay, so it continues at the next when one fails, falls behind or is
 impaired. Sequences that a relay skips in silence are yielded as a gap.
 
-Every subscription runs this one loop: a `Client`'s, `subscribe_async`, and `subscribe`, whose
-relays block instead of suspending (`client/_io/no_loop.py`).
+Plain streams run this loop: replies, `subscribe_async`, and `subscribe`, whose relays block instead
+of suspending (`client/_io/no_loop.py`). A subscriber's `StreamFeed` shares only `Reconnection`.
 
 Source: docs/reference/http.md.
 """
@@ -72,32 +72,16 @@ def _apply(event: StreamEvent | Jump, place: Place, wanted: Subscribe) -> Event 
         unwanted = wanted._lacks_prefix(event)  # noqa: SLF001
         return event if place.take(event) and not unwanted else None
     if isinstance(event, Jump):
-        return event.gap if place._jump(event) else None  # noqa: SLF001
+        return event.gap if not event.afresh and place.take(event.gap) else None
     if isinstance(event, Live) and not wanted._filters:  # noqa: SLF001  it moves no position then
         return event
-    if isinstance(event, TopicNamed):
-        place._note_topic(event.name)  # noqa: SLF001
-    elif isinstance(event, Began):
+    if isinstance(event, Began):
         since_ms = place.complete_ms
         place.take(event)
         return Missed(since_ms) if 0 < since_ms < event.forgotten_ms else None
-    elif not isinstance(event, Receipts | GroupEvent | HeadsReported) and place.take(event):
-        return event
-    return None
-
-
-def _needs_limits(place: Place) -> bool:
-    """Return whether to ask a relay how many positions it takes, before subscribing there.
-
-    An older one would close the socket while they are being sent, and its reason could be lost.
-    """
-    return len(place.positions) > NAMED_MAX
-
-
-def _services_of_start(wanted: Subscribe, place: Place) -> list[Service]:
-    """Return what a stream needs beside subscriptions: a start is found in the relay's history."""
-    starts = (wanted.last or wanted.since_ms) and not place.positions
-    return [Service.HISTORY] if starts else []
+    if isinstance(event, Receipts | GroupEvent | HeadsReported | TopicNamed):
+        return None
+    return event if place.take(event) else None
 
 
 def _gap_queries(place: Place, event: Event | Progress, *, had_gaps: bool) -> list[RangePages]:
@@ -158,9 +142,30 @@ class Reconnection(Generic[Client]):
         """Return the relay for the next connection."""
         return self._round.next_relay()
 
-    def request(self, wanted: Subscribe, place: Place, limits: Limits | None) -> dict[str, Any]:
-        """Return the frame that subscribes behind a place; see `_needs_limits`."""
-        most = (limits or Limits()).number("positionsMax", wanted._named_max)  # noqa: SLF001
+    async def best_relay(self, wanted: Subscribe, place: Place) -> Client:
+        """Return the relay for the next subscription, after leaving an impaired one."""
+        # A start is found in the relay's history.
+        starts = (wanted.last or wanted.since_ms) and not place.positions
+        await leave_if_impaired(self.relays, self.next_relay(), [Service.HISTORY] if starts else [])
+        return self.next_relay()
+
+    async def subscribe(
+        self, relay: ReadRelay, wanted: Subscribe, place: Place, handled: Sequence[bytes] | None
+    ) -> tuple[Stream, dict[str, Any]]:
+        """Open a stream behind a place; return it with its request."""
+        if len(place.positions) <= NAMED_MAX:
+            request = self._request(wanted, place, Limits(), handled)
+            return await relay.open_stream(request), request
+        # An older relay would close the socket while it is sent more positions than it takes.
+        # Reading so many lanes may have put the caller over its budget, which is no outage.
+        limits = await patiently(self._runtime, relay.limits)
+        request = self._request(wanted, place, limits, handled)
+        return await patiently(self._runtime, partial(relay.open_stream, request)), request
+
+    def _request(
+        self, wanted: Subscribe, place: Place, limits: Limits, handled: Sequence[bytes] | None
+    ) -> dict[str, Any]:
+        most = limits.number("positionsMax", wanted._named_max)  # noqa: SLF001
         positions = place.named(wanted.namespaces, int(most))
         if place.since_ms:  # the positions stand for the start, so an older relay can go on too
             wanted = replace(wanted, after=0, last=0, since_ms=place.since_ms)
@@ -168,7 +173,7 @@ class Reconnection(Generic[Client]):
         elif place.complete_ms and all(each in positions for each in wanted.namespaces):
             after = 0 if wanted.after == LATEST else wanted.after
             wanted = replace(wanted, after=after, last=0, since_ms=0)
-        frame = wanted._frame(positions, place._named_timestamps(), place._named_handled())  # noqa: SLF001
+        frame = wanted._frame(positions, place.timestamps, handled)  # noqa: SLF001
         frame["progress"] = True
         return {name: value for name, value in frame.items() if name not in self._refused}
 
@@ -221,25 +226,22 @@ async def follow(  # noqa: C901  a generator for each stream would cost every me
     retry: Retry,
     lost: Lost | None,
     check: LagCheck | None = None,
-    fetches_blobs: bool = False,
 ) -> AsyncGenerator[Event | Progress, None]:
     """Yield events until closed; arguments and errors are those of `luxrelay.client.subscribe`.
 
-    Without a ``check``, the other relays are polled for this subscription alone. A caller that
-    ``fetches_blobs`` can do without late ones, which the first release does not deliver.
+    Without a ``check``, the other relays are polled for this subscription alone.
     """
     again: Reconnection[ReadRelay] = Reconnection(relays, retry, lost, runtime)
-    again.optional |= {"blobs"} if fetches_blobs else set()
     check = check or LagCheck(runtime, relays, Witnesses(runtime, relays), wanted, place)
 
     with check.running():
         while True:
-            await leave_if_impaired(relays, again.next_relay(), _services_of_start(wanted, place))
-            relay = again.next_relay()
+            relay = await again.best_relay(wanted, place)
             try:
-                stream, holes = await _open(runtime, relay, again, wanted, place)
+                stream, request = await again.subscribe(relay, wanted, place, None)
+                holes = HoleFinder(wanted, place, request)
                 async with aclosing(stream):
-                    check.opened(relay, stream)
+                    check.watch.opened(relay, stream)
                     if again.is_reconnecting:
                         yield Reconnected(again.attempts)
                     had_gaps = bool(place.gaps.ranges)
@@ -258,21 +260,5 @@ async def follow(  # noqa: C901  a generator for each stream would cost every me
             except FAULTS as fault:
                 pause_s = again.failed(relay, fault)
             finally:
-                check.closed()
+                check.watch.closed()
             await runtime.sleep(pause_s)
-
-
-async def _open(
-    runtime: BasicRuntime,
-    relay: ReadRelay,
-    again: Reconnection[ReadRelay],
-    wanted: Subscribe,
-    place: Place,
-) -> tuple[Stream, HoleFinder]:
-    if not _needs_limits(place):
-        stream = await relay.open_stream(request := again.request(wanted, place, None))
-    else:
-        # Reading so many lanes may have put the caller over its budget, which is no outage.
-        request = again.request(wanted, place, await patiently(runtime, relay.limits))
-        stream = await patiently(runtime, partial(relay.open_stream, request))
-    return stream, HoleFinder(wanted, place, request)

@@ -1,4 +1,4 @@
-"""`HoleFinder`: counts the sequences of a stream, so that a relay cannot skip one in silence.
+"""`HoleFinder`: counts the sequences of a plain stream, so that a relay skips none in silence.
 
 After its start a reader lets only a verified message or a declared gap move a lane, and only to
 the next sequence. Whatever else would move it further is preceded by a `Jump`, which the reader
@@ -41,32 +41,27 @@ class HoleFinder:
             if below <= self._positions.get(lane, 0):
                 return (event,)
             if not (event.late or event.completes):
-                return *self._jumps({lane: below}, event), event
+                return *self._jumps({lane: below}, event.parent), event
             # It moves no position, but proves that the sequences below it exist.
-            return *self._jumps({lane: below} if lane in self._positions else {}, event), event
+            return *self._jumps(
+                {lane: below} if lane in self._positions else {}, event.parent
+            ), event
         if isinstance(event, Gap) and event.reason != "displaced":
-            return *self._jumps({event.namespace_id: event.first - 1}, event), event
+            return *self._jumps({event.namespace_id: event.first - 1}, event.parent_id), event
         if isinstance(event, Live):
             return *self._live(event.positions), event
         if isinstance(event, Began):
             return self._began(event)
         return (event,)
 
-    def _jumps(self, ends: Mapping[NamespaceId, int], cause: Message | Gap | None) -> list[Jump]:
+    def _jumps(self, ends: Mapping[NamespaceId, int], parent: NamespaceId | None) -> list[Jump]:
         found = []
-        parent = (
-            cause.parent
-            if isinstance(cause, Message)
-            else None
-            if cause is None
-            else cause.parent_id
-        )
         for lane, last in ends.items():
             reached = self._positions.get(lane, self._first)
             if reached is not None and last > reached:
                 gap = Gap(lane, reached + 1, last, "missing", None, parent)
                 afresh = not self._positions.get(lane) and self._place._has_dropped  # noqa: SLF001
-                found.append(Jump(gap, cause, afresh))
+                found.append(Jump(gap, afresh))
         return found
 
     def _live(self, ends: Mapping[NamespaceId, int]) -> list[Jump]:

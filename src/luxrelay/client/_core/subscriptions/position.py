@@ -4,14 +4,16 @@ It is saved as a snapshot followed by records, both JSON:
 
 - ``[lane, sequence, timestamp, id]``: a message that came in order was handled. Applying it twice,
   or after later ones, changes nothing. Version 2 has no id.
-- ``[lane, sequence, checkpoint, gaps]``: the whole state of one lane, after any other change. A
-  late message adds its id and timestamp.
+- ``[lane, sequence, checkpoint, gaps]``: the whole state of one lane, after any other change. The
+  checkpoint is a sequence and a timestamp, followed by the origin and the quiet gaps. A late
+  message adds its id and timestamp.
 - ``[id]``: a content of a contested slot was handled.
 - ``[zeros, null, [complete, horizon, topic…], []]``: the topics were read up to a `Progress`.
   Release 0.2.0 takes it for the checkpoint of a lane without a position, and drops it.
 
-A lane goes when the horizon of its topic has passed its newest message and it has no open gap. That
-needs no record: a lane that a later run finds again is dropped again. There is no I/O here.
+It decides nothing: it applies the items of a `LaneTable` as the application handles them.
+A lane is retired when the horizon of its topic has passed its newest message and it has no open
+gap. That needs no record: a lane that a later run finds again is retired again. There is no I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from __future__ import annotations
 import json
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass
 from itertools import islice
 from typing import Any, Final
 
@@ -27,11 +29,11 @@ from luxrelay._model.events import Progress
 from luxrelay._model.requests import HANDLED_BYTES
 from luxrelay._parsing.wire import from_hex
 from luxrelay.bus import MsgHeader, NamespaceId
-from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import NAMESPACE_BYTES
-from luxrelay.bus.seq_ranges import ToldGaps, inside
-from luxrelay.client._core.subscriptions.handled import HandledMessages, short_id
-from luxrelay.client._core.subscriptions.resume import Checkpoints, raise_checkpoint, record
+from luxrelay.bus.seq_ranges import SeqRanges, ToldGaps, minus, within
+from luxrelay.client._core.reader.actions import LaneSnapshot
+from luxrelay.client._core.reader.handled import HandledMessages, short_id
+from luxrelay.client._core.reader.retired import RetiredEnd, RetiredLanes
 from luxrelay.client.session import advance
 from luxrelay.client.values import Message
 
@@ -47,6 +49,10 @@ def message_record(header: MsgHeader) -> bytes:
 
 def _lane(digits: str) -> NamespaceId:
     return NamespaceId(from_hex(digits, NAMESPACE_BYTES))
+
+
+def _ranges(value: Any) -> SeqRanges:
+    return [(int(first), int(last)) for first, last in value]
 
 
 @dataclass(slots=True)
@@ -67,87 +73,72 @@ class SubscriberPosition:
     def __init__(self, topics: Collection[NamespaceId] = ()) -> None:
         self.sequences: dict[NamespaceId, int] = OrderedDict()
         """Up to here all is handled or a gap; the lane that moved last is last."""
-        self.checkpoints: Checkpoints = {}
+        self.checkpoints: dict[NamespaceId, tuple[int, int]] = {}
+        """`Lane.dated_seq` and `Lane.newest_ms`."""
         self.gaps = ToldGaps()
-        self.ids = HandledMessages()
+        self.quiet: dict[NamespaceId, SeqRanges] = {}
+        self.ids, self.retired = HandledMessages(), RetiredLanes()
         self.origins: dict[NamespaceId, tuple[int, int]] = {}
         """The sequences that the start has passed over, each with the time of that.
 
-        A lane of which no timestamp is known gets one here too, by which it can be dropped.
+        A lane of which no timestamp is known gets a time here, by which it is retired.
         """
         self.since_ms: dict[NamespaceId, int] = {}
         """`Place.since_ms` of the topics that began with their last messages or at a time."""
+        self.start_ms: dict[NamespaceId, int] = {}
+        """`TopicStart.start_ms` of the topics that did not begin at the earliest message."""
         self.progress: dict[NamespaceId, TopicProgress] = {}
         self.topics = topics
         """The topics or patterns that it has positions of, also from earlier runs."""
         self.parents: dict[NamespaceId, NamespaceId] = {}
         """The topic of each lane as far as it is known, if there are several `topics`."""
 
-    def is_new(self, message: Message) -> bool:
-        """Return False for a message that was handled before, or that precedes the start."""
-        header = message.header
-        if header in self.ids:
-            return False
-        if self.is_missing(header) or not (message.contested or message.completes):
-            return True
-        return not self._precedes_start(header) if message.contested else self.lacks(header)
+    def of(self, lane: NamespaceId) -> LaneSnapshot:
+        """Return the position of a lane."""
+        gaps = [*self.gaps.ranges.get(lane, ())]
+        quiet = minus(gaps, minus(gaps, self.quiet.get(lane, ())))
+        dated, origin = self.checkpoints.get(lane, (0, 0)), self.origins.get(lane, (0, 0))
+        seq = self.sequences.get(lane, 0)
+        return LaneSnapshot(lane, self.parents.get(lane), seq, *dated, origin, gaps, quiet)
 
-    def is_missing(self, header: MsgHeader) -> bool:
-        """Return whether a message's sequence is in an open gap."""
-        return inside(self.gaps.ranges.get(header.namespace_id, ()), header.seq)
-
-    def lacks(self, header: MsgHeader) -> bool:
-        """Return whether it is certain that a message after the start was never handled."""
-        remembered = header.timestamp > self.ids.forgotten_ms
-        return remembered and header not in self.ids and not self._precedes_start(header)
-
-    def _precedes_start(self, header: MsgHeader) -> bool:
-        seq, time_ms = self.origins.get(header.namespace_id, (0, 0))
-        return header.seq <= seq and header.timestamp <= time_ms
+    def set(self, position: LaneSnapshot) -> None:
+        """Replace the position of a lane."""
+        lane = position.name
+        advance(self.sequences, lane, position.seq)
+        self.sequences[lane] = position.seq  # it may have been set back
+        self.note_parent(lane, position.parent)
+        for table in (self.checkpoints, self.origins, self.gaps.ranges, self.quiet):
+            table.pop(lane, None)
+        if position.newest_ms:
+            self.checkpoints[lane] = position.dated_seq, position.newest_ms
+        if any(position.origin):
+            self.origins[lane] = position.origin
+        for first, last in position.gaps:
+            self.gaps.tell(lane, first, last)
+        if position.quiet:
+            self.quiet[lane] = position.quiet
 
     def handled(self, message: Message) -> list[bytes]:
         """Move past a message, or take it out of its gap; return the records of that."""
         header, name = message.header, short_id(message.header)
         if message.contested:  # the slot's other content may still be owed
             return [b'["%b"]' % name.hex().encode()] * self.ids.add_contested(name)
-        if record(self.checkpoints, message):
-            self.set_back(header.namespace_id, header.seq)
-        self.note_parent(header.namespace_id, message.parent)
-        self.gaps.fill(header.namespace_id, header.seq)
+        lane = header.namespace_id
+        self.note_parent(lane, message.parent)
+        self._pass(lane, header.seq, header.timestamp)
         self.ids.add(name, header.timestamp)
-        if message.late or message.completes:
-            return [self.lane_record(header.namespace_id, name.hex(), header.timestamp)]
-        advance(self.sequences, header.namespace_id, header.seq)
-        return []
+        return [self.lane_record(lane, name.hex(), header.timestamp)] if message.late else []
+
+    def _pass(self, lane: NamespaceId, seq: int, time_ms: int) -> None:
+        known, known_ms = self.checkpoints.get(lane, (0, 0))
+        self.checkpoints[lane] = max(known, seq), max(known_ms, time_ms)
+        self.gaps.fill(lane, seq)
+        advance(self.sequences, lane, seq)
 
     def note_parent(self, lane: NamespaceId, parent: NamespaceId | None) -> None:
         """Remember a lane's topic, whose horizon may differ from that of the others."""
         if len(self.topics) > 1 and parent is not None and parent in self.topics:
             self.parents[lane] = parent
-
-    def pass_gap(self, gap: Gap) -> list[Gap]:
-        """Move past a gap; return the parts of it whose messages have not come meanwhile."""
-        lane, first, last = gap.namespace_id, gap.first, gap.last
-        position, gaps = self.sequences.get(lane, 0), self.gaps.ranges.get(lane, [])
-        parts = [(max(a, first), min(b, last)) for a, b in (*gaps, (position + 1, last))]
-        if gap.final:
-            self.gaps.close(lane, first, last)
-        elif last > position:
-            self.gaps.tell(lane, *parts[-1])
-        advance(self.sequences, lane, last)
-        if gap.final and gap.newest_ms and last > position:
-            raise_checkpoint(self.checkpoints, lane, last, gap.newest_ms, in_order=False)
-        self.note_parent(lane, gap.parent_id)
-        return [replace(gap, first=a, last=b) for a, b in parts if a <= b]
-
-    def set_back(self, lane: NamespaceId, seq: int) -> None:
-        """Forget what lies above a sequence, because it was signed again."""
-        self.sequences[lane] = seq
-        if (checkpoint := self.checkpoints.pop(lane, None)) and seq:
-            self.checkpoints[lane] = seq, checkpoint[1]
-        for first, last in self.gaps.ranges.pop(lane, ()):
-            if first <= seq:
-                self.gaps.tell(lane, first, min(last, seq))
 
     def advance_to(self, progress: Progress, topics: Collection[NamespaceId]) -> bytes:
         """Note that all before a notice was handled; return the record of that."""
@@ -160,17 +151,13 @@ class SubscriberPosition:
         state = [progress.complete_ms, progress.horizon_ms, *(each.hex() for each in topics)]
         return json.dumps([_PROGRESS, None, state, []], separators=(",", ":")).encode()
 
-    def newest_ms(self, lane: NamespaceId) -> int:
-        """Return the time by which a lane is dropped; 0 if it has none yet."""
-        return (self.checkpoints.get(lane) or self.origins.get(lane) or (0, 0))[1]
-
     def horizon_ms(self, topics: Iterable[NamespaceId]) -> int:
         """Return the lowest horizon of some topics."""
         known = (self.progress.get(each) for each in topics)
         return min((each.horizon_ms if each else 0 for each in known), default=0)
 
     def prune(self, lanes_max: int, unknown: Iterable[NamespaceId]) -> None:
-        """Drop the lanes that the horizon has passed, then those that moved longest ago.
+        """Retire the lanes that the horizon has passed, then drop those that moved longest ago.
 
         Args:
             lanes_max: How many may stay.
@@ -179,30 +166,36 @@ class SubscriberPosition:
         topics, lowest_ms = self.topics, self.horizon_ms(unknown)
         self.progress = {x: each for x, each in self.progress.items() if x in topics}
         self.since_ms = {x: each for x, each in self.since_ms.items() if x in topics}
+        self.start_ms = {x: each for x, each in self.start_ms.items() if x in topics}
         horizons = {each: self.horizon_ms([each]) for each in topics}
         now_ms = max((x.complete_ms for x in self.progress.values() if x.horizon_ms), default=0)
         for lane, seq in list(self.sequences.items()):
             if lane in topics:
                 continue
-            parent, newest_ms = self.parents.get(lane), self.newest_ms(lane)
+            parent, origin = self.parents.get(lane), self.origins.get(lane, (0, 0))
+            newest_ms = self.checkpoints.get(lane, origin)[1]
             horizon_ms = lowest_ms if parent is None else horizons.get(parent)
             if horizon_ms is None or not seq:  # its topic has left the file, or it says nothing
                 del self.sequences[lane]
+                self.retired.discard(lane)
             elif not newest_ms:
-                if now_ms:
-                    self.origins[lane] = seq, now_ms
+                if now_ms and not self.of(lane).quiet:
+                    self.origins[lane] = 0, now_ms
             elif newest_ms <= horizon_ms and lane not in self.gaps.ranges:
                 del self.sequences[lane]
-        quiet = (each for each in self.sequences if each not in topics)
-        for lane in list(islice(quiet, max(0, len(self.sequences) - lanes_max))):
+                self.retired.add(lane, RetiredEnd(seq, newest_ms, origin[0]))
+        idle = (each for each in self.sequences if each not in topics)
+        for lane in list(islice(idle, max(0, len(self.sequences) - lanes_max))):
             del self.sequences[lane]  # its gaps are reported again when it is read again
-        for table in (self.checkpoints, self.origins, self.parents, self.gaps.ranges):
+            self.retired.discard(lane)
+        for table in (self.checkpoints, self.origins, self.parents, self.gaps.ranges, self.quiet):
             for lane in table.keys() - self.sequences.keys():
                 del table[lane]
 
     def lane_record(self, lane: NamespaceId, *late: str | int) -> bytes:
         """Return the record of a lane's whole state."""
-        state = self.sequences.get(lane), self.checkpoints.get(lane), self.gaps.ranges.get(lane, ())
+        x = self.of(lane)
+        state = x.seq, [x.dated_seq, x.newest_ms, x.origin, x.quiet], x.gaps
         return json.dumps([lane.hex(), *state, *late], separators=(",", ":")).encode()
 
     def snapshot(self) -> dict[str, Any]:
@@ -216,7 +209,10 @@ class SubscriberPosition:
             "gaps": [[lane.hex(), first, last] for lane, first, last in self.gaps.spans()],
             "origins": {lane.hex(): each for lane, each in self.origins.items()},
             "since": {topic.hex(): time_ms for topic, time_ms in self.since_ms.items()},
+            "starts": {topic.hex(): time_ms for topic, time_ms in self.start_ms.items()},
+            "quiet": {lane.hex(): each for lane, each in self.quiet.items()},
             "handled": self.ids.snapshot(),
+            "retired": self.retired.snapshot(),
             "progress": {topic.hex(): astuple(each) for topic, each in self.progress.items()},
             "lanes": lanes,
         }
@@ -232,6 +228,8 @@ class SubscriberPosition:
         for lane, (seq, time_ms) in snapshot.get("origins", {}).items():
             self.origins[_lane(lane)] = int(seq), int(time_ms)
         self.since_ms = {_lane(topic): int(ms) for topic, ms in snapshot.get("since", {}).items()}
+        self.start_ms = {_lane(topic): int(ms) for topic, ms in snapshot.get("starts", {}).items()}
+        self.quiet = {_lane(x): _ranges(each) for x, each in snapshot.get("quiet", {}).items()}
         for topic, times in snapshot.get("progress", {}).items():
             self.progress[_lane(topic)] = TopicProgress(*map(int, times))
         for topic, lanes in snapshot.get("lanes", {}).items():
@@ -240,6 +238,9 @@ class SubscriberPosition:
             self.ids.restore(snapshot["handled"])
         for each in records:
             self._restore_record(each)
+        # Earlier releases have forgotten every lane at the horizon.
+        horizon_ms = max((each.horizon_ms for each in self.progress.values()), default=0)
+        self.retired.restore(snapshot.get("retired", [horizon_ms, ""]))
         if "handled" not in snapshot:  # earlier versions have no ids
             self.ids.forgotten_ms = max((ms for _, ms in self.checkpoints.values()), default=0)
 
@@ -261,20 +262,16 @@ class SubscriberPosition:
                 self._restore_lane(_lane(value[0]), *value[1:])
 
     def _restore_message(self, lane: NamespaceId, seq: int, time_ms: int) -> None:
-        if raise_checkpoint(self.checkpoints, lane, seq, time_ms, in_order=True):
-            self.set_back(lane, seq)
-        self.gaps.fill(lane, seq)
-        advance(self.sequences, lane, seq)
+        known, known_ms = self.checkpoints.get(lane, (0, 0))
+        if seq < known and time_ms > known_ms:  # earlier releases have no record of a new beginning
+            old = self.of(lane)
+            self.set(old._replace(seq=seq, dated_seq=seq, gaps=within(old.gaps, 1, seq)))
+        self._pass(lane, seq, time_ms)
 
-    def _restore_lane(
-        self, lane: NamespaceId, seq: int | None, checkpoint: Any, gaps: list[list[int]]
-    ) -> None:
-        if seq is not None:
-            advance(self.sequences, lane, seq)
-            self.sequences[lane] = seq  # it may have been set back
-        self.checkpoints.pop(lane, None)
-        if checkpoint is not None:
-            self.checkpoints[lane] = int(checkpoint[0]), int(checkpoint[1])
-        self.gaps.ranges.pop(lane, None)
-        for first, last in gaps:
-            self.gaps.tell(lane, first, last)
+    def _restore_lane(self, lane: NamespaceId, seq: int | None, checkpoint: Any, gaps: Any) -> None:
+        old = self.of(lane)
+        dated_seq, newest_ms, *more = checkpoint or (0, 0)
+        (origin_seq, origin_ms), quiet = more or (old.origin, ())
+        seq, dated = old.seq if seq is None else int(seq), (int(dated_seq), int(newest_ms))
+        origin = int(origin_seq), int(origin_ms)
+        self.set(LaneSnapshot(lane, old.parent, seq, *dated, origin, _ranges(gaps), _ranges(quiet)))

@@ -100,21 +100,18 @@ class RelayHeads:
             period.until = self._runtime.now() + self._relays.failover_s
         return period.listed.get(lane) or Head(namespace_id=lane, parent_id=lane)
 
-    async def may_serve(
-        self, relay: ReadRelay, head: Head, first: int, last: int, *, stored_only: bool = False
-    ) -> bool:
-        """Return whether a relay with this head, or its archive, may have any of a range."""
-        if head.earliest_seq and head.earliest_seq <= last and first <= head.latest_seq:
-            return True
-        if stored_only:
-            return False
+    async def has_archive(self, relay: ReadRelay) -> bool:
+        """Return whether a relay may serve messages that it no longer stores."""
         if relay not in self._archives:
             limits = await patiently(self._runtime, relay.limits)
             self._archives[relay] = limits.document.get("archive") != ""
         return self._archives[relay]
 
-    async def latest(self, parents: Sequence[NamespaceId | str], own: Heads) -> Heads:
-        """Return the current relay's heads, raised where another has a later header."""
+    async def latest(self, parents: Sequence[NamespaceId | str], own: Heads, now_ms: int) -> Heads:
+        """Return the current relay's heads, raised where another has a later header.
+
+        A date in the future would hide what is published until then, so it needs a proof too.
+        """
         listings: dict[ReadRelay, Heads] = {}
 
         async def ask(relay: ReadRelay) -> None:
@@ -123,12 +120,17 @@ class RelayHeads:
 
         others = self._relays.responsive_others(self._relays.current)
         await self._runtime.together([partial(ask, each) for each in others])
-        found = dict(own)
-        for lane in {lane for heads in listings.values() for lane in heads}:
+        found: Heads = {}
+        for lane in {lane: None for heads in (own, *listings.values()) for lane in heads}:
             claims = [heads[lane] for heads in listings.values() if lane in heads]
             if head := confirmed_head(own.get(lane), claims):
-                found[lane] = head
-        for relay, heads in listings.items():
+                equal = (
+                    x for x in (own.get(lane), *claims) if x and x.latest_seq == head.latest_seq
+                )
+                dates = sorted(each.newest_ms for each in equal)
+                date_ms = max([min(dates[-1], now_ms), *dates[:-1]])
+                found[lane] = replace(head, latest_timestamp=date_ms, newest_timestamp=0)
+        for relay, heads in (*listings.items(), (self._relays.current, own)):
             with suppress(*FAULTS):
                 await self._raise_by_proof(relay, heads, found)
         return found
@@ -136,13 +138,14 @@ class RelayHeads:
     async def _raise_by_proof(self, relay: ReadRelay, claims: Heads, found: Heads) -> None:
         unproven = 0
         for lane, claim in claims.items():
-            seq = claim.latest_seq
-            if not claim.messages or seq <= (found[lane].latest_seq if lane in found else 0):
+            seq, known = claim.latest_seq, found.get(lane, Head(namespace_id=lane, parent_id=lane))
+            is_later = (seq, claim.latest_timestamp) > (known.latest_seq, known.latest_timestamp)
+            if not (claim.messages and is_later):
                 continue
             await self._look_up(relay, claim)
             query = Query(namespace_id=lane, after_seq=seq - 1, to_seq=seq, limit=1)
             page = await patiently(self._runtime, partial(relay.page, query))
-            headers = [each.header for each in page.messages if self._topics.find(each)]
+            headers = [each.header for each in page.messages if self._topics.is_parent(each)]
             if headers and (headers[0].namespace_id, headers[0].seq) == (lane, seq):
                 found[lane] = replace(
                     claim, latest_timestamp=headers[0].timestamp, newest_timestamp=0

@@ -2,22 +2,14 @@
 
 Theory of operation
 -------------------
-Each `StreamFeed` reads a stream into one queue. What is *saved* follows the application and not
-those
-tasks: a message counts as handled when the next one is asked for, at `ack`, or when its receiver
-leaves the block without an error. Its record is then appended to the `PositionLog`, so a killed
-process loses nothing and repeats its last message. The blocking form takes most messages from a
-`ThreadHandover`, in the caller's thread.
-*Gaps* are saved with the positions. A stream fills only those that it has reported, so a second
-task asks for all of them now and then, until they are filled or have expired. A header whose
-payload the relay cannot give yet is such a gap. With several relays, `GapSearch` asks the others
-before a gap is reported, `GapExpiry` decides when it is given up, and `StreamAudit` finds what a
-relay withholds without leaving a gap.
-*Checkpoints* are saved too; by them `ResumeCheck` finds lanes that were begun again.
-*Lanes go* when the application has handled all up to a relay's `Progress` whose horizon is past
-their newest message. So the position follows what the relay stores, and not all that it ever had.
-*Contested slots*, whose sequence was signed twice, come with both contents; `HandledMessages` drops
-the one that was handled.
+Each `StreamFeed` reads a stream into one queue, and its `Reader` decides what goes there. What is
+*saved* follows the application and not those tasks: a message counts as handled when the next one
+is asked for, at `ack`, or when its receiver leaves the block without an error. Its record is then
+appended to the `PositionLog`, so a killed process loses nothing and repeats its last message. The
+blocking form takes most messages from a `ThreadHandover`, in the caller's thread.
+*Other changes* of the position wait in the same queue, behind the events that report them.
+*Lanes are retired* when the application has handled all up to a relay's `Progress` whose horizon is
+past their newest message. So the position follows what the relay stores, not all that it ever had.
 *Several topics* share a stream, as many as a relay takes in one, and all share the file, since
 positions are by lane. The file keeps those of a topic that a run leaves out.
 
@@ -30,6 +22,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from itertools import islice, takewhile
@@ -37,25 +30,21 @@ from typing import TYPE_CHECKING, Any, Final, TypeGuard, cast
 
 from luxrelay._model.events import Beyond, Live, Missed
 from luxrelay._model.topics import WATCHED_TOPICS_MAX
-from luxrelay.bus import NamespaceId
-from luxrelay.bus._kzg_blob import unverifiable
-from luxrelay.bus.answers import Gap
-from luxrelay.bus.seq_ranges import ToldGaps, inside
 from luxrelay.client._core.activity import Activity, Receiving
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize
 from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
+from luxrelay.client._core.reader.actions import LaneSnapshot, Passed
+from luxrelay.client._core.reader.lanes import ReaderMemory
+from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._core.senders import KnownSenders
-from luxrelay.client._core.subscriptions.feed import StreamFeed, lanes_max
+from luxrelay.client._core.subscriptions.feed import Queued, Reached, StreamFeed
 from luxrelay.client._core.subscriptions.handover import ThreadHandover
-from luxrelay.client._core.subscriptions.pattern_feed import PatternFeed
+from luxrelay.client._core.subscriptions.opening import FeedOpening, lanes_max
 from luxrelay.client._core.subscriptions.position import SubscriberPosition, message_record
-from luxrelay.client._core.subscriptions.queued import Passed, Queued, Reached, Unconfirmed
-from luxrelay.client._core.subscriptions.refill import GapRefill
 from luxrelay.client._core.subscriptions.start import StoredStart
-from luxrelay.client._core.subscriptions.sweeps import Sweeps
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import Began
 from luxrelay.client.session import LANES_MAX
@@ -72,19 +61,17 @@ _TOPICS_PER_STREAM: Final = 64
 def _topic_message(message: Message, topics: Topics, network: str) -> TopicMessage:
     payload = message.payload
     assert payload is not None
-    late = message.late or message.completes
-    return TopicMessage._of(payload, message.header, topics.of(message), network, late=late)  # noqa: SLF001
+    topic, late = topics.of(message), message.late
+    return TopicMessage._of(payload, message.header, topic, network, late=late)  # noqa: SLF001
 
 
 def _in_order(event: Queued) -> TypeGuard[Message]:
     """Return True for a message that only moves its lane forward."""
-    if not isinstance(event, Message):
-        return False
-    return event.blob is not None and not event.late and not event.completes
+    return isinstance(event, Message) and not event.late
 
 
 def _size_bytes(event: Queued) -> int:
-    message = event.event if isinstance(event, Passed) else event
+    message = event.message if isinstance(event, Passed) else event
     return len(message.blob or b"") if isinstance(message, Message) else 0
 
 
@@ -116,7 +103,7 @@ class ClientSubscription(Activity):
     ) -> None:
         super().__init__(core)
         self._core, self._topics, self._latest = core, topics, latest
-        self._start, self.senders = start, senders or KnownSenders()
+        self._start, self._senders = start, senders or KnownSenders()
         if isinstance(topics, Patterns):  # every lane without a position would be read again
             config = replace(config, lanes_max=None)
         self._on_event, self._config = on_event, config
@@ -124,18 +111,18 @@ class ClientSubscription(Activity):
         self.position = SubscriberPosition(self._log.topics)
         self._sweeps = Sweeps()
         self._relay_lanes_max = LANES_MAX
-        self._began = Began({})
-        """The times of the latest stream's relay."""
+        self._feeds: list[StreamFeed] = []
+        self._forgotten_ms = 0
+        """`Began.forgotten_ms` of the latest stream."""
         self._missed_until_ms = 0
         """`Missed` was reported for an absence up to here."""
-        self._reported = ToldGaps()
-        """The open gaps that were reported as final already."""
         self._waiting, self._full_at = 0, -math.inf
         """How many new messages wait for room in the queue, and when one last did."""
         self._files = ExitStack()
         self._queue: deque[Queued] = deque()
         """Includes what is handed over, until that is taken back."""
-        self._queued_bytes = 0
+        self._queued_bytes = self._drains = 0
+        """The second counts the times that the application has made room."""
         self._in_hand: Message | None = None
         self._receiving = Receiving()
         """The call that took it."""
@@ -147,37 +134,42 @@ class ClientSubscription(Activity):
 
     async def open(self) -> None:
         """Return once a relay has taken the subscription."""
-        feeds = self._feeds()
-        self._relay_lanes_max = lanes_max(self._core)
-        for feed in feeds:
-            self._spawn(partial(feed.run, self._spawn))
-        self._spawn(GapRefill(self._core, feeds, self.position, self._config.refill_s).run)
-        while not all(feed.subscribed for feed in feeds):
+        position, self._relay_lanes_max = self.position, lanes_max(self._core)
+        memory = ReaderMemory(deepcopy(position.ids), deepcopy(position.retired), self._senders)
+        openings = [
+            FeedOpening(self._core, topics, position, latest=self._latest, start=start)
+            for topics, start in self._streams()
+        ]
+        for opening in openings:
+            self._spawn(partial(self._prepare, opening))
+        # Their heads say which topic a lane has, where the position file does not.
+        while not all(each.is_prepared for each in openings):
+            await self._change()
+        self._feeds = [StreamFeed(self._core, each, memory, self) for each in openings]
+        for feed in self._feeds:
+            self._spawn(partial(feed.run, self._config.refill_s, self._spawn))
+        while not all(each.is_done for each in openings):
             await self._change()
         await self._log.compact()
         self._spawn(self._log.sync_periodically)
         self._spawn(partial(summarize, self._on_event, self._runtime))
 
-    def _feeds(self) -> list[StreamFeed]:
-        if isinstance(patterns := self._topics, Patterns):
-            return [PatternFeed(self._core, patterns, self, latest=self._latest, start=self._start)]
-        count_max = self._core.first_limits.number("subscriptionNamespacesMax", _TOPICS_PER_STREAM)
-        return [
-            StreamFeed(self._core, part, self, latest=self._latest, start=start)
-            for topics, start in self._by_start()
-            for part in topics.split(min(int(count_max), WATCHED_TOPICS_MAX))
-        ]
+    async def _prepare(self, opening: FeedOpening) -> None:
+        await opening.prepare()
+        self._changes.notify()
 
-    def _by_start(self) -> list[tuple[Topics, StoredStart | None]]:
-        """Return the topics that resume, and those that take the start: a stream has one start."""
-        if self._start is None:
-            return [(self._topics, None)]
+    def _streams(self) -> list[tuple[Topics, StoredStart | None]]:
+        """Return the topics of each stream; those that resume are apart, as it has one start."""
+        if isinstance(self._topics, Patterns):
+            return [(self._topics, self._start)]
         parts: dict[StoredStart | None, list[str]] = {}
         for topic, name in self._topics.names.items():
-            parts.setdefault(None if topic in self.position.sequences else self._start, []).append(
-                name
-            )
-        return [(Topics(names), start) for start, names in parts.items()]
+            start = None if topic in self.position.sequences else self._start
+            parts.setdefault(start, []).append(name)
+        most = self._core.first_limits.number("subscriptionNamespacesMax", _TOPICS_PER_STREAM)
+        whole = {x: Topics(y) if len(parts) > 1 else self._topics for x, y in parts.items()}
+        most = min(int(most), WATCHED_TOPICS_MAX)
+        return [(part, start) for start, topics in whole.items() for part in topics.split(most)]
 
     async def close(self, error: BaseException | None) -> None:
         """Save the position."""
@@ -186,7 +178,7 @@ class ClientSubscription(Activity):
         self._take_back()
         # What follows the last message; without it the next run might report a loss.
         for event in self._queue if self._in_hand is None else ():
-            if not isinstance(event, Reached | Passed | Live):
+            if not isinstance(event, Reached | Passed | LaneSnapshot | Live):
                 break
             self._note(event)
         await self._log.compact()
@@ -220,8 +212,7 @@ class ClientSubscription(Activity):
         first = self._in_hand
         if first and _in_order(first) and not self._log.needs_snapshot:
             # Half of the queue, so that the other half is read meanwhile.
-            queued, ids = islice(self._queue, self._config.queue_max // 2), self.position.ids
-            following = takewhile(lambda each: _in_order(each) and each.header not in ids, queued)
+            following = takewhile(_in_order, islice(self._queue, self._config.queue_max // 2))
             messages = [first, *cast("Iterable[Message]", following)]
             self._handover = ThreadHandover(messages, receiving, self._log)
 
@@ -259,50 +250,35 @@ class ClientSubscription(Activity):
         """Return whether a new message has had to wait for room in the queue since a time."""
         return bool(self._waiting) or self._full_at >= since
 
-    def began(self, began: Began, *, first: bool) -> None:
-        """Note that a stream has begun, and where the first one of a feed does."""
+    def began(self, began: Began) -> None:
+        """Note that a stream has begun."""
         self._relay_lanes_max = max(self._relay_lanes_max, began.positions_max)
-        self._began = replace(began, positions={}, timestamps={})
-        position = self.position
-        for lane, seq in began.positions.items() if first else ():
-            if seq or lane in position.topics:
-                position.sequences.setdefault(lane, seq)
+        self._forgotten_ms = began.forgotten_ms
         self._changes.notify()
 
-    async def put(self, event: Queued) -> None:
-        """Queue an event, once there is room."""
+    @property
+    def is_full(self) -> bool:
+        """Whether a feed has to await `room` before it reads on."""
         queue, config = self._queue, self._config
-        while queue and (
-            len(queue) >= config.queue_max or self._queued_bytes >= config.queue_bytes_max
-        ):
-            if _in_order(event):
-                self._waiting += 1
-            try:
+        is_over = len(queue) >= config.queue_max or self._queued_bytes >= config.queue_bytes_max
+        return is_over and bool(queue)
+
+    async def room(self, *, is_new: bool) -> None:
+        """Return once there was room, although a busier task may have taken it since."""
+        drains = self._drains
+        self._waiting += is_new
+        try:
+            while self.is_full and drains == self._drains:
                 await self._changes.wait()
-            finally:
-                if _in_order(event):
-                    self._waiting -= 1
-                    self._full_at = self._runtime.now()
-        # The name of its topic may have gone meanwhile; `GapRefill` then brings it again.
-        if not (
-            isinstance(event, Message) and event.completes and self._topics.find(event) is None
-        ):
-            self.put_now([event])
+        finally:
+            self._waiting -= is_new
+            self._full_at = self._runtime.now() if is_new else self._full_at
 
-    def put_now(self, events: Iterable[Queued]) -> None:
-        """Queue events without waiting; nobody makes room before the opening has ended."""
-        for event in events:
-            self._queued_bytes += _size_bytes(event)
-            self._queue.append(event)
+    def put(self, event: Queued) -> None:
+        """Queue an event without waiting, so that the queue has the order of the decisions."""
+        self._queued_bytes += _size_bytes(event)
+        self._queue.append(event)
         self._changes.notify()
-
-    def is_unknown(self, message: Message) -> bool:
-        """Return whether a message below the position is neither handled, queued nor in a gap."""
-        self._take_back()
-        header, read = message.header, (self._in_hand, *self._queue)
-        if not self.position.lacks(header) or self.position.is_missing(header):
-            return False
-        return not any(isinstance(each, Message) and each.header == header for each in read)
 
     # The queue.
 
@@ -318,6 +294,7 @@ class ClientSubscription(Activity):
     def _dequeue(self) -> None:
         self._queued_bytes -= _size_bytes(self._queue.popleft())
         if len(self._queue) <= self._config.queue_max // 2:  # the reader refills in batches
+            self._drains += not self.is_full
             self._changes.notify()
 
     async def _next(self, receiving: Receiving, until: float) -> TopicMessage | None:
@@ -328,20 +305,16 @@ class ClientSubscription(Activity):
                     return None
                 continue
             # An event leaves the queue only once it is recorded: the next one moves the position.
-            event, taken, reports = self._queue[0], None, list[Event]()
-            if not isinstance(event, Message):
-                reports = self._note(event)
-            elif event.blob is None:
-                reports = self._skip(event)
-            elif self.position.is_new(event):
+            if isinstance(event := self._queue[0], Message):
                 taken = _topic_message(event, self._topics, self._core.bound_network)
                 self._receiving, self._in_hand = receiving, event
-            elif event.contested or _in_order(event) or self.position.is_missing(event.header):
-                self._record(event)  # a repeat, but news for the position
-            self._dequeue()
-            if taken is not None:
+                self._dequeue()
                 return taken
-            self._report(reports)
+            report = self._note(event)
+            self._dequeue()
+            lane = getattr(report, "namespace_id", None)
+            if report is not None and self._senders.wants_lane(lane) is not False:
+                self._on_event(report)
         return None
 
     async def _await_event(self, until: float) -> bool:
@@ -350,81 +323,33 @@ class ClientSubscription(Activity):
             return True
         return await self._change(until - self._runtime.now())
 
-    def _report(self, events: Iterable[Event]) -> None:
-        for each in events:
-            if self.senders.wants_lane(getattr(each, "namespace_id", None)) is not False:
-                self._on_event(each)
-
     def _record(self, message: Message) -> None:
         for record in self.position.handled(message):
             self._log.add(record, at_once=True)
-        if not (message.late or message.completes):
+        if not message.late:
             self._log.add(message_record(message.header))
 
-    def _skip(self, message: Message) -> list[Event]:
-        """Move past a message without a verified payload; return the gap to report."""
-        lane, seq = message.header.namespace_id, message.header.seq
-        gap = Gap(lane, seq, seq, "coming", self._topics.find(message), message.parent)
-        if not unverifiable(message.header):
-            in_order = not message.late and not message.completes
-            return self._note(gap) if in_order else []
-        if not self.position.is_new(message):
-            return []
-        self._record(message)
-        return [replace(gap, reason="unverifiable")]
-
-    def _note(self, event: Queued) -> list[Event]:
-        """Record an event that is no message; return what ``on_event`` is to see of it."""
+    def _note(self, event: Queued) -> Event | None:
+        """Record an event that is no message; return it if ``on_event`` is to see it."""
         match event:
             case Reached():
                 self._reach(event)
-                return []
-            case Passed(passed):
-                if isinstance(passed, Message):
-                    self._record(passed)
-                else:
-                    self._pass_gap(passed)
-                return []
-            case Unconfirmed(gap, quietly):
-                parts = self._pass_gap(replace(gap, reason="unanswered"))
-                self._reported.tell(gap.namespace_id, gap.first, gap.last)
-                return [replace(each, reason=gap.reason) for each in parts if not quietly]
-            case Gap(lane):
-                known = self._reported.ranges.get(lane, ()) if event.final else ()
-                return [x for x in self._pass_gap(event) if not inside(known, x.first)]
+            case Passed(message):
+                self._record(message)
+            case LaneSnapshot(lane, parent):
+                # Every feed has a lane whose topic was unknown, and only one reads it.
+                if parent is not None or lane not in self.position.parents:
+                    self.position.set(event)
+                    self._log.add(self.position.lane_record(lane), at_once=True)
             case Beyond():
-                return self._beyond(event)
+                return replace(event, file=self._log.name)
             case Missed(since_ms):
-                if since_ms < self._missed_until_ms:  # another stream has reported this absence
-                    return []
-                self._missed_until_ms = self._began.forgotten_ms
-        return [event]
-
-    def _pass_gap(self, gap: Gap) -> list[Gap]:
-        if gap.reason == "displaced":
-            started = self.position.origins.get(gap.namespace_id, (0, 0))[0]
-            return [gap] if gap.last > started else []
-        lane, newest_ms = gap.namespace_id, self.position.newest_ms(gap.namespace_id)
-        if gap.expired and gap.first == 1 and gap.newest_ms > newest_ms and self._has_expired(lane):
-            # The stream has dropped the lane, which may have begun again since.
-            self.position.set_back(lane, 0)
-        parts = self.position.pass_gap(gap)
-        self._log.add(self.position.lane_record(lane), at_once=True)
-        if lane not in self.position.gaps.ranges:
-            self._reported.ranges.pop(lane, None)
-        return parts
-
-    def _has_expired(self, lane: NamespaceId) -> bool:
-        return 0 < self.position.newest_ms(lane) <= self._began.horizon_ms
-
-    def _beyond(self, event: Beyond) -> list[Event]:
-        lane = event.namespace_id
-        # A relay may forget such a lane, and its sender may begin again: neither is a fault.
-        expired = self._has_expired(lane)
-        if event.anew:
-            self.position.set_back(lane, min(event.held, self.position.sequences.get(lane, 0)))
-            self._log.add(self.position.lane_record(lane), at_once=True)
-        return [] if expired else [replace(event, file=self._log.name)]
+                if since_ms >= self._missed_until_ms:  # or another stream has reported this absence
+                    self._missed_until_ms = self._forgotten_ms
+                    return event
+            case _:
+                return event
+        return None
 
     def _reach(self, reached: Reached) -> None:
         progress = reached.progress
@@ -432,7 +357,8 @@ class ClientSubscription(Activity):
         if self._sweeps.is_due(len(self.position.sequences)):
             self._prune()
         queued = (each.parent for each in self._queue if isinstance(each, Message))
-        self._topics.forget_unused(progress.horizon_ms, progress.complete_ms, queued)
+        if not any(feed.searches for feed in self._feeds):  # their messages need names too
+            self._topics.forget_unused(progress.horizon_ms, progress.complete_ms, queued)
 
     @property
     def _lanes_max(self) -> int:

@@ -16,8 +16,12 @@ from luxrelay._model.topics import ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.client._core.ports import Probe
 
+TURN_PERIODS: Final = 12
+"""The length of a witness's turn; each change of the witness opens a socket."""
 CLAIMS_MAX: Final = 16_384
 """Lanes kept of one witness for one reader; the witness lists the others again in its next turn."""
+LOOKUPS_MAX: Final = 4
+"""Heads of one witness that one check looks up at the reader's relay."""
 UNPROVEN_MAX: Final = 4
 """Consecutive claims without a message, after which a witness is ignored for a turn."""
 
@@ -105,6 +109,15 @@ class HeadClaims:
         """Drop a claim; a later head of its lane begins to wait."""
         if self.accounts[witness].claims.pop(claim.end.lane, None) and claim.newest != claim.end:
             self.add(witness, [claim.newest], now)
+
+    def answered(
+        self, witness: int, claim: HeadClaim, now: float, turn_s: float, *, shows: bool | None
+    ) -> None:
+        """Note whether a witness has shown the message of a head; None if it has not answered."""
+        # After a failure the head stays: an honest witness does not repeat one that is unchanged.
+        if shows is False:
+            self.drop(witness, claim, now)
+        self.judge(witness, proven=bool(shows), ignored_until=now + turn_s * (shows is False))
 
     def judge(self, witness: int, *, proven: bool, ignored_until: float) -> None:
         """Count whether a witness has shown a message that it had claimed."""

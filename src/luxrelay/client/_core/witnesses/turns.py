@@ -5,7 +5,7 @@ Theory of operation
 A relay cannot be seen to withhold the end of a lane, except by asking another. So the other relays
 take turns as the *witness* of the relay that the client reads from. One stream on one socket serves
 all subscriptions of topics, and the witness pushes what changes, so an idle client asks nothing. A
-witness that does not push is polled. What the heads mean is left to each reader's `LagCheck`.
+witness that does not push is polled. What the heads mean is left to each reader.
 *Failures*: a witness that fails or floods loses its turn, and is tried again after a pause.
 *Time* is counted in periods of ``failover_s``. There is no timer here: readers call `attend` once a
 period, so that the blocking low-level client needs no further thread.
@@ -26,14 +26,12 @@ from luxrelay._model.topics import WATCHED_TOPICS_MAX, ReportedHead
 from luxrelay.bus import NamespaceId
 from luxrelay.client._core.ports import BasicRuntime, Probe, Stream
 from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._core.witnesses.claims import HeadClaims
+from luxrelay.client._core.witnesses.claims import TURN_PERIODS, HeadClaims
 from luxrelay.client._core.witnesses.polling import WitnessPoll
 from luxrelay.client._wire.events import HeadsReported
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, LuxRelayError
 from luxrelay.pause import doubled
 
-TURN_PERIODS: Final = 12
-"""The length of a turn; each change of the witness opens a socket."""
 _POLL_PERIODS: Final = 3
 """Between two polls: as long as the 30 s for a relay that is behind allow by default."""
 _REPORTS_MAX: Final = 1024

@@ -1,0 +1,87 @@
+"""What the reader says: items for the application's queue, and requests to its driver."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from luxrelay._model.events import Progress
+from luxrelay._model.topics import ReportedHead
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.client.values import Event, Message
+
+
+class LaneSnapshot(NamedTuple):
+    """What is saved of a lane; the fields are those of `Lane`."""
+
+    name: NamespaceId
+    parent: NamespaceId | None = None
+    seq: int = 0
+    dated_seq: int = 0
+    newest_ms: int = 0
+    origin: tuple[int, int] = 0, 0
+    gaps: SeqRanges = ()
+    quiet: SeqRanges = ()
+
+
+class Passed(NamedTuple):
+    """A message that moves the position, and that the application does not get."""
+
+    message: Message
+
+
+class Started(NamedTuple):
+    """The lanes that a start has passed over; they are saved before anything is delivered."""
+
+    lanes: Sequence[LaneSnapshot]
+
+
+Item = Event | Passed | LaneSnapshot | Started | Progress
+
+
+class FetchRanges(NamedTuple):
+    """Read the next page of some ranges; the reply is a `RangeAnswer`, or None after a failure."""
+
+    relay: int
+    lane: NamespaceId
+    ranges: SeqRanges
+    limit: int = 0
+    """The most messages that are wanted; 0 for a full page."""
+    since_ms: int = 0
+    stored_only: bool = False
+    """The relay's archive is not asked."""
+    is_urgent: bool = True
+    """Messages wait for it, so a relay that has just timed out is not asked."""
+
+
+class Prove(NamedTuple):
+    """Get the message of a witness's head, or the last before it if that is deleted.
+
+    The reply is as for `FetchRanges`.
+    """
+
+    relay: int
+    end: ReportedHead
+
+
+class Lacks(NamedTuple):
+    """Reply whether the stream's relay admits that it lacks a head; None after a failure."""
+
+    end: ReportedHead
+
+
+class Leave(NamedTuple):
+    """Continue at a witness, or at the next relay; reply whether that was done."""
+
+    witness: int | None
+    reason: str
+    withheld: NamespaceId | None = None
+    """The topic that the relay is to be named for. The driver refuses if the witness is impaired,
+    or if the reader's token does not allow that topic at the stream's relay."""
+
+
+Request = FetchRanges | Prove | Lacks | Leave
+_Result = TypeVar("_Result")
+Steps = Generator[Request, Any, _Result]
+"""Yields requests and is sent their replies."""

@@ -1,0 +1,450 @@
+"""`LaneTable`: one record for each lane, and the rules by which a message or a verdict changes it.
+
+Theory of operation
+-------------------
+*Decides* whether a message is new, in order or late, whether its lane has begun again, and whether
+a gap is reported. *Does not know* relays: `Reader` asks them, and closes every hole before the
+message above it gets here.
+*Order*: each change is emitted as it is made. The position file applies the same items once the
+application has handled them, so it is this table as it was a little earlier.
+*Interleaving*: the stream, the witnesses and the search for open gaps may bring one message in any
+order. So every rule depends on the record alone, and a repeat changes nothing.
+*Time* does not run backwards in a lane. A message at or below the position that is newer than all
+before it was therefore never read: its sender has begun again, or the position was false.
+
+Source: docs/development/reader.md; LP-6411 §2.3.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from luxrelay._model.events import Beyond
+from luxrelay._model.topics import ReportedHead
+from luxrelay.bus import NamespaceId
+from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus.answers import Gap, Head
+from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, inside, minus, union, within, without
+from luxrelay.client._core.reader.actions import Item, LaneSnapshot, Passed
+from luxrelay.client._core.reader.handled import HandledMessages, short_id
+from luxrelay.client._core.reader.retired import RetiredEnd, RetiredLanes
+from luxrelay.client._core.reader.sweeps import Sweeps
+from luxrelay.client._core.reader.verdicts import GapVerdict
+from luxrelay.client._core.senders import KnownSenders
+from luxrelay.client.values import Message
+
+CLOCK_ERROR_MS: Final = 60_000
+"""By how much a message's timestamp may differ from the client's clock."""
+_RECENT_MS: Final = 600_000
+"""No message as young as this is taken for one of a lane that was read and forgotten."""
+
+
+@dataclass(slots=True)
+class Lane:
+    """What a reader knows of one lane; the fields up to `quiet` are saved."""
+
+    parent: NamespaceId | None = None
+    seq: int = 0
+    """Up to here everything is delivered, precedes the start, or was a gap."""
+    dated_seq: int = 0
+    newest_ms: int = 0
+    """Nothing up to `dated_seq` is dated later; 0 if no date is known."""
+    origin: tuple[int, int] = 0, 0
+    """The start has passed over what is at or below this sequence and timestamp.
+
+    An excused gap sets only the sequence. A lane without any date gets only a time, to retire by.
+    """
+    gaps: SeqRanges = ()
+    """Those that are still asked for."""
+    quiet: SeqRanges = ()
+    """The parts of them whose end is no news: they were reported as final, or precede the start."""
+
+    is_fresh: bool = False
+    """This run has found it without a position, and has delivered nothing of it."""
+    start_ms: int = -1
+    """`TopicStart.start_ms`, once a message has needed it."""
+    cursor: int | None = None
+    """Where the stream stands while it is below `seq`."""
+    is_probed: bool = False
+    """The stream's next message shows whether the relay has the lane as it was read."""
+    repeats: tuple[int, int] = 0, 0
+    """What is at or below this sequence and timestamp may come again."""
+    moved_at: float = -math.inf
+    """When the stream last brought its next message."""
+    evicted_to: int = 0
+    """Up to here a stream has called it evicted, which a head does not say."""
+    skipped_by: int | None = None
+    """The relay that has left a hole in it without declaring a gap."""
+    wait: tuple[float, int] | None = None
+    """Since when a confirmation is awaited for its gaps, and up to which sequence."""
+    doubt: tuple[float, int, int] | None = None
+    """When it was seen to have begun again, at which sequence, and its newest date before that."""
+
+    @property
+    def date_ms(self) -> int:
+        """The time by which it is retired; 0 if it has none yet."""
+        return self.newest_ms or self.origin[1]
+
+    @property
+    def resume_after(self) -> tuple[int, int]:
+        """The sequence behind which the next stream begins, and the timestamp to name; or 0."""
+        # No signed message follows a gap at the end, so its messages may not even exist yet.
+        seq = self.gaps[-1][0] - 1 if self.gaps and self.gaps[-1][1] == self.seq else self.seq
+        return (seq, self.newest_ms) if self.cursor is None else (min(seq, self.cursor), 0)
+
+
+class TopicStart(NamedTuple):
+    """When the first run began to read a topic, Unix milliseconds."""
+
+    start_ms: int = 0
+    """What is dated up to here precedes the start, until its lane has a later message."""
+    passed_ms: int = 0
+    """What is dated up to here had expired by then."""
+
+
+class ReaderMemory(NamedTuple):
+    """What all streams of a subscription have read, also what waits in its queue."""
+
+    ids: HandledMessages
+    retired: RetiredLanes
+    senders: KnownSenders
+
+
+class LaneTable:
+    """The lanes of one stream.
+
+    Args:
+        saved: The lane that moved last is last.
+        topics: Their own namespaces are never retired; a record of one shows that it has begun.
+        memory: Is updated here.
+        start_of: Returns the start of a topic, given what is known of its id and its name.
+        emit: Takes each item for the application's queue.
+    """
+
+    def __init__(
+        self,
+        saved: Iterable[LaneSnapshot],
+        topics: Collection[NamespaceId],
+        memory: ReaderMemory,
+        start_of: Callable[[NamespaceId | None, str | None], TopicStart],
+        emit: Callable[[Item], None],
+    ) -> None:
+        self.lanes = OrderedDict((name, Lane(*rest)) for name, *rest in saved)  # type: ignore[arg-type]
+        self.unsettled = {name: None for name, lane in self.lanes.items() if lane.gaps}
+        """Includes all that have a gap or a doubt."""
+        self.topics, self.start_of, self.emit = topics, start_of, emit
+        self.ids, self._retired, self.senders = memory
+        self.now, self.clock_ms = 0.0, 0
+        """Monotonic seconds and the client's clock, as `Reader.set_time` has last given them."""
+        self.horizon_ms = self.relay_horizon_ms = 0
+        """Of the last progress, and of the start of the stream."""
+        self.is_rewound = False
+        """A cursor was set back, so the open stream has to be replaced."""
+        self._saved_forgotten_ms, self._began_at = self.forgotten_ms, math.inf
+        self._sweeps = Sweeps()
+
+    @property
+    def forgotten_ms(self) -> int:
+        """A lane without a record may have been read if it is dated up to here."""
+        return self._retired.forgotten_ms
+
+    def find(self, name: NamespaceId) -> Lane | None:
+        """Return the record of a lane, or what remains of it since it was retired."""
+        if (lane := self.lanes.get(name)) is None and (end := self._retired.get(name)):
+            seq, newest_ms, origin_seq = end
+            origin = (origin_seq, newest_ms) if origin_seq else (0, 0)
+            return Lane(None, seq, seq, newest_ms, origin, repeats=(seq, newest_ms))
+        return lane
+
+    def get(self, name: NamespaceId, parent: NamespaceId | None = None) -> Lane:
+        """Return the record of a lane, which is made if there is none."""
+        if (lane := self.lanes.get(name)) is None:
+            lane = self.lanes[name] = self.find(name) or Lane(is_fresh=True)
+            lane.parent = parent
+            if lane.origin[0]:  # the position may have retired it too
+                self.emit(self.position(name))
+        lane.parent = lane.parent or parent
+        return lane
+
+    def position(self, name: NamespaceId) -> LaneSnapshot:
+        """Return what is saved of a lane."""
+        x = self.lanes[name]
+        return LaneSnapshot(
+            name, x.parent, x.seq, x.dated_seq, x.newest_ms, x.origin, x.gaps, x.quiet
+        )
+
+    def start(self, name: NamespaceId, seq: int, newest_ms: int, until_ms: int) -> LaneSnapshot:
+        """Begin a lane behind a sequence that a relay has chosen, and that it dates so."""
+        if newest_ms > self.clock_ms + CLOCK_ERROR_MS:  # no witness could show that it is false
+            newest_ms = self.clock_ms
+        origin = (seq, max(newest_ms, until_ms)) if seq else (0, 0)
+        self.lanes[name] = Lane(None, seq, seq * bool(newest_ms), newest_ms, origin)
+        self.lanes[name].is_fresh = not seq
+        return self.position(name)
+
+    # Messages.
+
+    def restart(self, message: Message, *, fetched: bool) -> bool:
+        """Set a lane back if a message shows that it has begun again; return whether it has."""
+        header, name = message.header, message.header.namespace_id
+        lane, seq = self.get(name, message.parent), header.seq
+        if seq > lane.seq or message.contested or header in self.ids or inside(lane.gaps, seq):
+            return False
+        if not 0 < lane.date_ms < header.timestamp or self.precedes_start(lane, message):
+            return False
+        if seq > 1:  # the relay may have left out the first messages of the new lane
+            lane.doubt, self.unsettled[name] = lane.doubt or (self.now, seq, lane.date_ms), None
+        if message.late or message.completes or (lane.is_probed and not fetched):
+            return False
+        same = seq - 1 if fetched or lane.cursor is None else min(lane.cursor, seq - 1)
+        # The stream sends the candidates for one slot one after another.
+        self.set_back(name, same, is_news=seq < lane.seq or lane.cursor is not None)
+        return True
+
+    def set_back(self, name: NamespaceId, seq: int, *, is_news: bool = True) -> None:
+        """Forget what lies above a sequence, because it was signed again."""
+        lane = self.lanes[name]
+        if is_news:
+            self.report_beyond(Beyond(name, seq, lane.seq, anew=True))
+        self._expect_repeats(lane)
+        lane.seq, lane.dated_seq = seq, min(lane.dated_seq, seq)
+        lane.gaps, lane.quiet = within(lane.gaps, 1, seq), within(lane.quiet, 1, seq)
+        lane.cursor, lane.is_probed = None, False
+        self.emit(self.position(name))
+
+    def take(self, message: Message, *, fetched: bool = False, is_old: bool = False) -> bool:
+        """Take a message that has no hole below it; return whether it was new and wanted.
+
+        Args:
+            message: Verified, and of the reader's topics.
+            fetched: It has not come on the stream.
+            is_old: It may be of a lane that was read and forgotten.
+        """
+        header, name = message.header, message.header.namespace_id
+        lane, seq, time_ms = self.get(name, message.parent), header.seq, header.timestamp
+        is_next = seq > lane.seq
+        is_missing = not is_next and inside(lane.gaps, seq)
+        is_new = not (
+            header in self.ids
+            or self.precedes_start(lane, message)
+            or (is_old and lane.is_fresh and time_ms <= self.read_ms)
+            or (not is_missing and self._was_read(lane, message))
+        )
+        is_late = is_missing or (not is_next and self._is_late(lane, message, fetched=fetched))
+        if not (fetched or message.late or message.completes or message.contested):
+            if lane.is_probed and is_new and not (is_next or is_missing):
+                self._read_probed_lanes_again()
+                return False
+            lane.cursor, lane.is_probed = seq if seq < lane.seq else None, False
+        is_wanted = self.senders.wants(message) and is_new
+        if is_wanted and message.blob is None and not unverifiable(header):
+            if is_next and not message.contested:
+                self.settle(GapVerdict(Gap(name, seq, seq, "coming"), False, 0, True))
+            return False
+        if message.contested:  # it moves nothing, for the slot's other content may still be owed
+            if self.ids.add_contested(short_id(header)):
+                self._pass_on(replace(message, late=True), is_wanted=is_wanted)
+            return is_wanted
+        if not (is_new or is_next or is_missing):
+            return False
+        if is_late != message.late or message.completes:
+            message = replace(message, late=is_late, completes=False)
+        self._pass_on(message, is_wanted=is_wanted)
+        self._advance(lane, message, fetched=fetched)
+        lane.is_fresh &= not is_new
+        return is_wanted
+
+    def _pass_on(self, message: Message, *, is_wanted: bool) -> None:
+        if is_wanted and message.blob is None:
+            header = message.header
+            place = header.namespace_id, header.seq, header.seq
+            self.emit(Gap(*place, "unverifiable", None, message.parent))
+        self.emit(message if is_wanted and message.blob is not None else Passed(message))
+
+    def _advance(self, lane: Lane, message: Message, *, fetched: bool) -> None:
+        header, name, seq = message.header, message.header.namespace_id, message.header.seq
+        self.ids.add(short_id(header), header.timestamp)
+        lane.dated_seq = max(lane.dated_seq, seq)
+        lane.newest_ms = max(lane.newest_ms, header.timestamp)
+        if seq > lane.seq:
+            lane.seq = seq
+            self.lanes.move_to_end(name)
+        elif lane.gaps:
+            lane.gaps = without(lane.gaps, seq)[-GAPS_MAX:]
+            if lane.quiet and seq <= lane.origin[0]:  # what was excused above it is now a hole
+                lane.quiet = within(lane.quiet, 1, seq - 1)
+                self.emit(self.position(name))
+        if fetched:
+            self._expect_repeats(lane)
+
+    def precedes_start(self, lane: Lane, message: Message) -> bool:
+        """Return whether a message was published before the first run began."""
+        header = message.header
+        if lane.start_ms < 0:
+            lane.start_ms = self.start_of(message.parent, None).start_ms
+        if header.timestamp > lane.start_ms and header.timestamp > lane.origin[1]:
+            return False
+        end = ReportedHead(header.namespace_id, message.parent, header.seq, header.timestamp)
+        return self._is_before(lane, end, lane.start_ms)
+
+    def _is_before(self, lane: Lane, end: ReportedHead, start_ms: int) -> bool:
+        origin_seq, origin_ms = lane.origin
+        # A lane that has begun again is below its origin, and a relay may have kept the old one.
+        if origin_seq and end.timestamp <= origin_ms and end.seq <= origin_seq:
+            return True
+        # If the clock has gone back since the start, new messages are dated before it.
+        start_ms = min(start_ms, self.clock_ms - CLOCK_ERROR_MS)
+        has_begun = not lane.is_fresh and lane.newest_ms > start_ms and end.seq > lane.seq
+        return end.timestamp <= start_ms and not has_begun
+
+    def _was_read(self, lane: Lane, message: Message) -> bool:
+        """Judge by its sequence a message that is too old for the remembered ids to tell."""
+        seq, time_ms = message.header.seq, message.header.timestamp
+        if message.contested or (time_ms > self.ids.forgotten_ms and lane.date_ms):
+            return False
+        if seq <= lane.repeats[0] and time_ms <= lane.repeats[1]:
+            return True
+        # In a topic's own namespace several keys may have one slot.
+        may_share = lane.moved_at > -math.inf or message.header.namespace_id == message.parent
+        is_candidate = message.late or (seq == lane.seq and may_share)
+        return seq <= lane.seq and not is_candidate and not 0 < lane.date_ms < time_ms
+
+    def _is_late(self, lane: Lane, message: Message, *, fetched: bool) -> bool:
+        is_next_candidate = message.header.seq == lane.seq and lane.cursor is None
+        return fetched or message.late or message.completes or not is_next_candidate
+
+    def _expect_repeats(self, lane: Lane) -> None:
+        lane.repeats = max(lane.repeats[0], lane.seq), lane.newest_ms
+
+    # Gaps.
+
+    def settle(
+        self, verdict: GapVerdict, *, is_excused: bool = False, is_news: bool = True
+    ) -> None:
+        """Take a part of a gap that no relay has given.
+
+        Args:
+            verdict: What the relays say of it.
+            is_excused: It precedes the first run, or was read, so it is never reported.
+            is_news: False if it is reported only once it is final.
+        """
+        gap, name = verdict.gap, verdict.gap.namespace_id
+        lane = self.get(name, gap.parent_id)
+        before, parts = self.position(name), within(lane.gaps, gap.first, gap.last)
+        if gap.first <= lane.seq + 1 <= gap.last:
+            parts = union(parts, [(lane.seq + 1, gap.last)])
+            lane.seq = gap.last
+            lane.origin = (gap.last, 0) if is_excused and lane.is_fresh else lane.origin
+            self.lanes.move_to_end(name)
+            if gap.newest_ms and (gap.final or is_excused):
+                lane.dated_seq, lane.newest_ms = gap.last, max(lane.newest_ms, gap.newest_ms)
+        if not is_excused and (is_news or gap.final):
+            for first, last in minus(parts, lane.quiet):
+                self.emit(replace(gap, first=first, last=last, parent_id=lane.parent))
+        if verdict.is_confirmed:
+            lane.gaps, lane.quiet = minus(lane.gaps, parts), minus(lane.quiet, parts)
+        elif parts:
+            lane.gaps, self.unsettled[name] = union(lane.gaps, parts)[-GAPS_MAX:], None
+            if gap.final or is_excused:
+                lane.quiet = union(lane.quiet, parts)[-GAPS_MAX:]
+        if (after := self.position(name))[2:] != before[2:]:
+            self.emit(after)
+
+    # Reading again.
+
+    def rewind(self, name: NamespaceId, seq: int) -> bool:
+        """Note that the stream is behind a sequence; False unless that lowers its cursor."""
+        lane = self.get(name)
+        if seq >= (lane.seq if lane.cursor is None else lane.cursor):
+            return False
+        lane.cursor = seq
+        self._expect_repeats(lane)
+        return True
+
+    def compare(self, heads: Mapping[NamespaceId, Head]) -> None:
+        """Set cursors back where a relay's lane may differ from the one that was read.
+
+        A stream begins one message before the relay's head or the position, whichever is lower,
+        and at 0 if the head is newer without being higher. No request is made for a single lane.
+        """
+        for name, lane in self.lanes.items():
+            if not (seq := lane.dated_seq) or not lane.seq:
+                continue
+            head = heads.get(name) or Head(namespace_id=name, parent_id=name)
+            held, is_newer = max(head.latest_seq, head.floor_seq), head.newest_ms > lane.newest_ms
+            after = 0 if is_newer and held <= seq else max(min(held, seq) - 1, head.floor_seq)
+            if after >= seq or (held >= seq and head.newest_ms == lane.newest_ms):
+                continue
+            self.is_rewound |= self.rewind(name, after)
+            lane.is_probed = bool(lane.cursor) and (is_newer or after < held)
+            if 0 < held < seq and not is_newer:
+                self.report_beyond(Beyond(name, held, lane.seq))
+
+    def _read_probed_lanes_again(self) -> None:
+        """One new stream serves them all, however many have begun again."""
+        for name, lane in self.lanes.items():
+            if lane.is_probed:
+                lane.is_probed = False
+                self.is_rewound |= self.rewind(name, 0)
+
+    def report_beyond(self, event: Beyond) -> None:
+        """Report it, unless the lane is so old that a relay may forget it and its sender too."""
+        lane = self.find(event.namespace_id) or Lane()
+        if not 0 < lane.date_ms <= max(self.horizon_ms, self.relay_horizon_ms):
+            self.emit(event)
+
+    # Witnesses.
+
+    def owes(self, end: ReportedHead) -> bool:
+        """Return whether the application lacks the message of a head, if it exists."""
+        if self.senders.wants_lane(end.lane) is False:
+            return False
+        lane = self.find(end.lane) or Lane(is_fresh=True)
+        if end.seq <= lane.seq and (
+            not 0 < lane.date_ms < end.timestamp or inside(lane.gaps, end.seq)
+        ):
+            return False
+        if lane.is_fresh and end.timestamp <= self.read_ms:
+            return False
+        return not self._is_before(lane, end, self.start_of(end.parent, None).start_ms)
+
+    @property
+    def read_ms(self) -> int:
+        """`forgotten_ms`, as far as no relay can have raised it to hide a message.
+
+        A relay can sign lanes of its own and have them retired. So this run's lanes count only
+        once every witness has had the time to show what was hidden before.
+        """
+        self._began_at = min(self._began_at, self.now)
+        has_settled = 1000 * (self.now - self._began_at) > _RECENT_MS
+        forgotten_ms = self.forgotten_ms if has_settled else self._saved_forgotten_ms
+        return min(forgotten_ms, self.horizon_ms, self.clock_ms - _RECENT_MS)
+
+    # Retiring.
+
+    def retire_old(self, horizon_ms: int) -> None:
+        """Retire the lanes that a horizon has passed, unless something is still asked for."""
+        self.horizon_ms = horizon_ms
+        if self._sweeps.is_due(len(self.lanes)):
+            for name, lane in list(self.lanes.items()):
+                if not lane.date_ms:
+                    lane.origin = lane.origin if lane.quiet else (0, self.clock_ms)
+                elif lane.date_ms <= horizon_ms and not (lane.gaps or lane.doubt):
+                    self._retire(name)
+
+    def limit(self, lanes_max: int) -> None:
+        """Retire the lanes that moved longest ago; one with an open gap is read again instead."""
+        while len(self.lanes) > max(lanes_max, len(self.topics)):
+            self._retire(next(each for each in self.lanes if each not in self.topics))
+
+    def _retire(self, name: NamespaceId) -> None:
+        if name not in self.topics:
+            lane = self.lanes.pop(name)
+            if lane.gaps or not lane.seq:
+                self._retired.discard(name)
+            else:
+                self._retired.add(name, RetiredEnd(lane.seq, lane.date_ms, lane.origin[0]))

@@ -1,0 +1,104 @@
+"""`RangeFetcher`: asks one relay for ranges of a lane, for a stream, a saved gap or a page."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from luxrelay._model.topics import ReportedHead
+from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within
+from luxrelay.client._core.backoff import patiently
+from luxrelay.client._core.ports import ReadRelay, Runtime
+from luxrelay.client._core.reader.actions import FetchRanges
+from luxrelay.client._core.reader.verdicts import RangeAnswer
+from luxrelay.client._core.relay_choice import FAULTS, RelayChoice
+from luxrelay.client._core.subscriptions.paging import RangePages
+from luxrelay.client._core.subscriptions.relay_heads import RelayHeads
+from luxrelay.client._core.topics import Topics
+from luxrelay.client._core.witnesses.lag_check import proof_of
+from luxrelay.client.calls import Query
+from luxrelay.client.values import Message
+
+
+def lacks_payload(message: Message) -> bool:
+    """Return whether a relay has sent only the header of a message."""
+    return message.blob is None and not unverifiable(message.header)
+
+
+async def with_payload(
+    runtime: Runtime, relays: RelayChoice[ReadRelay], message: Message
+) -> Message:
+    """Return a message with its payload, if any relay has it: a large one follows its header."""
+    header = message.header
+    if not lacks_payload(message):
+        return message
+    if not header.blob_len:
+        return replace(message, blob=b"")
+    for relay in (relays.current, *relays.responsive_others(relays.current)):
+        with suppress(*FAULTS):
+            blob = await patiently(runtime, partial(relay.blob, header.blob_commitment))
+            relay.checks.check(header, blob)
+            return replace(message, blob=blob)
+    return message
+
+
+class RangeFetcher:
+    """Errors are those of a call."""
+
+    def __init__(self, runtime: Runtime, topics: Topics, heads: RelayHeads) -> None:
+        self._runtime, self._topics, self._heads = runtime, topics, heads
+
+    async def fetch(
+        self, relay: ReadRelay, fetch: FetchRanges, *, descending: bool = False
+    ) -> RangeAnswer:
+        """Return the lowest messages that a relay has of the ranges, or the highest."""
+        head = await self._heads.head(relay, fetch.lane)
+        if head.latest_seq and not self._topics.includes(head.parent_id):
+            return RangeAnswer()  # for a run that names its topic
+        answer, ranges = RangeAnswer.of_head(head), fetch.ranges
+        if fetch.stored_only or not await self._heads.has_archive(relay):
+            ranges = within(ranges, head.earliest_seq, head.latest_seq * bool(head.earliest_seq))
+        if descending and ranges:  # a queue's page may have a hole after each message
+            spans: SeqRanges = [(ranges[0][0], ranges[-1][1])]
+        elif len(spans := ranges) > 1:
+            holes = await patiently(self._runtime, partial(relay.gaps, fetch.lane))
+            spans = minus(ranges, within(union(holes), head.floor_seq + 1, head.latest_seq))
+        query = Query(namespace_id=fetch.lane, from_ms=fetch.since_ms, descending=descending)
+        query = replace(query, limit=fetch.limit or query.limit)
+        for first, last in spans:
+            pages = RangePages(replace(query, after_seq=first - 1, to_seq=last))
+            while pages.has_more:
+                page = await patiently(self._runtime, partial(pages.read, relay.page))
+                own = [x for x in page.messages if self._is_asked(x, fetch, first, last)]
+                # A page of history lists a message without its payload; a stream waits for it.
+                whole = [x for x in own if descending or not lacks_payload(x)]
+                if page.unanswered or len(whole) < len(own):
+                    answer = RangeAnswer()
+                if whole:
+                    whole.sort(key=lambda each: each.header.seq, reverse=descending)
+                    has_more = page.has_more or last < spans[-1][1]
+                    return answer._replace(messages=whole, has_more=has_more)
+        return answer
+
+    async def prove(self, relay: ReadRelay, end: ReportedHead) -> Message | None:
+        """Return the message of a head, or the last before it if the relay has deleted that."""
+        if (proof := await proof_of(relay, end)) is None:
+            head = await self._heads.head(relay, end.lane)
+            if head.messages and end.seq <= RangeAnswer.of_head(head).deleted_to:
+                below = FetchRanges(0, end.lane, [(1, end.seq - 1)], limit=1, stored_only=True)
+                return next(iter((await self.fetch(relay, below, descending=True)).messages), None)
+            return None
+        await self._topics.look_up(relay, proof.parent)
+        return proof if self._topics.is_parent(proof) else None
+
+    def _is_asked(self, message: Message, fetch: FetchRanges, first: int, last: int) -> bool:
+        header = message.header
+        return (
+            header.namespace_id == fetch.lane
+            and first <= header.seq <= last
+            and inside(fetch.ranges, header.seq)
+            and header.timestamp >= fetch.since_ms
+            and self._topics.is_parent(message)
+        )

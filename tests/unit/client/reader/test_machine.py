@@ -1,0 +1,130 @@
+"""What the reader's model does not draw: long backlogs, floods, and tables that overflow."""
+
+from dataclasses import dataclass, replace
+
+import pytest
+import trio
+from tests.unit.client.test_core import take, virtual
+from tests.unit.client.test_forgetting import FLEETING, LANE, ScriptedRelay, T, gap, message, run
+from tests.unit.client.test_witnesses import PERIOD_S, TURN_S, Padding, Sender, cluster, reading
+from tests.unit.client.virtual import MemoryRelay, opened, true_ms
+
+from luxrelay._model.events import Progress
+from luxrelay.client import Beyond, Gap, Reconnected, SubscriberConfig, Withheld
+from luxrelay.client._core.reader import handled, retired
+
+
+@dataclass(eq=False)
+class Counting(MemoryRelay):
+    given: int = 0
+
+    async def page(self, query):
+        page = await super().page(query)
+        self.given += len(messages := page.messages[: query.limit])
+        return replace(page, messages=messages, has_more=len(page.messages) > query.limit)
+
+
+def busy_pair():
+    options = {"pushes_heads": True, "document": {"archive": ""}}
+    return Padding(log=(log := []), **options), Counting(log=log, **options)
+
+
+@virtual
+async def test_a_backlog_on_a_slow_link_is_read_once_and_in_order():
+    a, b = busy_pair()
+    a.log += [*Sender().signs(1100, true_ms() - 9000), *Sender().signs(100, true_ms() - 5000)]
+    got = []
+    async with reading((await opened(a, b))[0]) as reader:
+        for at in range(0, 1200, 25):
+            a.script += a.log[at : at + 25]
+            got += await reader.gets(1)
+    assert got == [each.header.seq for each in a.log]
+    assert (b.given, reader.events) == (0, [])
+
+
+@pytest.mark.parametrize(("age_ms", "bound_s"), [(0, 4 * PERIOD_S), (9000, TURN_S + 3 * PERIOD_S)])
+@virtual
+async def test_a_flood_that_outruns_the_application_hides_nothing(age_ms, bound_s):
+    (a, b), flood = busy_pair(), Sender()
+    a.log += (hidden := Sender().signs(3))
+    began_ms, got = true_ms(), []
+    async with reading((await opened(a, b))[0], config=SubscriberConfig(queue_max=2)) as reader:
+        while trio.current_time() < bound_s:
+            a.script += flood.signs(2, began_ms - age_ms if age_ms else true_ms() + 1)
+            got.append((await take(reader.reader)).header)
+            await trio.sleep(0.5)
+    assert [x for x in got if x.namespace_id != flood.lane] == [x.header for x in hidden]
+    assert not reader.of(Withheld | Reconnected)
+
+
+@virtual
+async def test_a_busy_relay_that_hides_more_than_is_fetched_is_left_without_being_named():
+    a, b = busy_pair()
+    a.log += Sender().signs(400)
+    async with reading((await opened(a, b))[0]) as reader:
+        assert await reader.gets(TURN_S + 3 * PERIOD_S) == list(range(1, 401))
+    assert (b.given < 250, reader.of(Withheld), len(reader.of(Reconnected))) == (True, [], 1)
+
+
+@virtual
+async def test_a_lane_whose_end_was_overstated_goes_on_in_the_stream(tmp_path):
+    async with run(ScriptedRelay(), file := tmp_path / "position") as first:
+        await first.gets(message(1, T), replace(gap(1000, 0, "missing"), first=2))
+    (relay := ScriptedRelay()).has(message(1, T))
+    async with run(relay, file) as second:
+        assert await second.gets(message(2, T + 1)) == [2]
+    assert relay.frames[-1]["positions"][LANE.hex()] == 1
+
+
+@virtual
+async def test_what_fills_the_hole_of_an_earlier_rewind_is_a_repeat(monkeypatch):
+    """The relay lost 5 to 10, then came back at 8, and only then got 6 from a peer."""
+    monkeypatch.setattr(handled, "RECENT_MIN", 1)
+    async with run(relay := ScriptedRelay()) as reader:
+        await reader.gets(*(message(seq, T) for seq in range(1, 11)))
+        for held in (4, 8):
+            relay.listed, relay.up = [], False
+            relay.has(message(held, T))
+            await trio.sleep(1)
+            relay.up = True
+            await trio.sleep(5)
+        assert await reader.gets(replace(message(6, T), late=True), message(11, T)) == [11]
+    assert [each.held for each in reader.events if isinstance(each, Beyond)] == [4, 8]
+
+
+@virtual
+async def test_an_excused_gap_is_a_hole_once_a_message_below_it_is_delivered():
+    (a, b), sender = cluster(2, ScriptedRelay), Sender()
+    first, _, third = sender.signs(3)
+    a.log, b.up = [], False
+    async with reading((await opened(a, b))[0]) as reader:
+        a.script += [Gap(sender.lane, 1, 2, "expired", newest_ms=T - 500), third]
+        assert (await reader.gets(20), reader.of(Gap)) == ([3], [])
+        b.log[:], b.up = [first, third], True
+        a.script.append(Progress(true_ms() + 9000, true_ms()))
+        assert await reader.gets(2 * TURN_S) == [1]
+    assert [(each.first, each.last) for each in reader.of(Gap)] == [(2, 2)]
+
+
+@pytest.mark.parametrize(("remembered", "reported"), [(2, [(3, 3)]), (1, [])])
+@virtual
+async def test_a_lane_beyond_the_retired_ones_goes_on_without_an_alarm(
+    monkeypatch, remembered, reported
+):
+    monkeypatch.setattr(retired, "RETIRED_MAX", remembered)
+    (*read, _, fourth), other = Sender().signs(4), Sender().signs()
+    async with reading((await opened(relay := ScriptedRelay(began=FLEETING)))[0]) as reader:
+        relay.script += [*read, *other, Progress(true_ms() + 9, true_ms() + 5), fourth]
+        assert await reader.gets(1) == [1, 2, 1, 4]
+    assert [(each.first, each.last) for each in reader.of(Gap)] == reported
+
+
+@virtual
+async def test_lanes_of_its_own_do_not_let_a_relay_hide_a_sender(monkeypatch):
+    monkeypatch.setattr(retired, "RETIRED_MAX", 1)
+    a, b = cluster(2, ScriptedRelay)
+    a.began, a.log = FLEETING, []
+    b.log += Sender().signs(2, true_ms() - 3_600_000)
+    async with reading((await opened(a, b))[0]) as reader:
+        a.script += [*Sender().signs(), *Sender().signs(), Progress(T + 9000, T + 5000)]
+        assert await reader.gets(4 * PERIOD_S) == [1, 1, 1, 2]
