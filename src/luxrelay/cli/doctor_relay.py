@@ -78,33 +78,49 @@ def _of_gateway(
 ) -> Iterator[Finding]:
     urls = chosen_relays(arguments).urls
     if len(urls) == 1:
-        yield from _of_relay(arguments, urls[0], network, topics)
+        yield from _of_relay(arguments, urls[0], network, topics, {})
         return
+    addresses: dict[str, str] = {}
     for url in urls:  # without failover, which would hide the one that is down
         try:
-            for finding in _of_relay(arguments, url, network, topics):
+            for finding in _of_relay(arguments, url, network, topics, addresses):
                 yield replace(finding, found=f"{url}: {finding.found}")
         except (ClientRefusedError, ClientRemoteError, ClientUnreachableError) as error:
             yield Finding("node", "fail", f"{url}: {error.what}", error.hint)
 
 
 def _of_relay(
-    arguments: argparse.Namespace, url: str, network: str | None, topics: _Topics
+    arguments: argparse.Namespace,
+    url: str,
+    network: str | None,
+    topics: _Topics,
+    addresses: dict[str, str],
 ) -> Iterator[Finding]:
+    """``addresses`` has the first address of each peer id, and gets this one."""
     with _client(arguments, url) as client:
         asked_ms, status = _now_ms(), client.described("/v1/status")
         yield from diagnosis.of_status(status, asked_ms, _now_ms(), arguments.network or network)
-        yield from _of_topics(arguments, client, status, topics)
+        limits = client.described("/v1/limits")
+        if (first := addresses.setdefault(limits.get("peerId") or url, url)) != url:
+            what = f"it is the same relay as {first}, so neither checks or replaces the other"
+            yield Finding(
+                "identity", "note", what, "list each relay once, by an address of its own"
+            )
+        yield from _of_topics(arguments, client, status, limits, topics)
 
 
 def _of_topics(
-    arguments: argparse.Namespace, client: RelayClient, status: JsonObject, listed: _Topics
+    arguments: argparse.Namespace,
+    client: RelayClient,
+    status: JsonObject,
+    limits: JsonObject,
+    listed: _Topics,
 ) -> Iterator[Finding]:
     for clash in client.described("/v1/peers").get("clashes", ()):
         # What a stranger can cause is no failure of this node.
         state = "fail" if clash["kind"] in {"own_identity", "own_address"} else "note"
         yield Finding("identity", state, clash["text"], clash["remedy"])
-    yield diagnosis.of_rates(client.described("/v1/limits"))
+    yield diagnosis.of_rates(limits)
     policies = client.described("/v1/policies")["policies"]
     topics = _chosen(arguments, listed, policies)
     if not topics and status.get("carry") != "open" and not status.get("patterns"):
@@ -222,7 +238,8 @@ def _of_folder(
     if runtime.gateway and not config.gateway.tls_certificate:
         try:
             with _client(arguments, local_address(runtime.gateway)) as client:
-                yield from _of_topics(arguments, client, status, listed)
+                limits = client.described("/v1/limits")
+                yield from _of_topics(arguments, client, status, limits, listed)
                 return
         except (ClientRefusedError, ClientUnreachableError) as error:
             why = error.what

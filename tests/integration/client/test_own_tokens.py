@@ -132,6 +132,18 @@ def test_commands_take_a_token_file_for_each_relay(taps, capsys, saved):
     require_apart(taps)
 
 
+@pytest.mark.parametrize("is_one", [False, True])
+def test_the_doctor_finds_one_relay_under_two_addresses(taps, capsys, is_one):
+    first, second = taps[0], taps[0 if is_one else 1]
+    Path("a").write_text(first.token)
+    Path("b").write_text(second.token)
+    urls = f"{first.url},{second.url.replace('127.0.0.1', 'localhost')}"
+
+    main(["doctor", "--gateway", urls, "--token-file", "a,b"])
+
+    assert ("it is the same relay as" in capsys.readouterr().out) == is_one
+
+
 @pytest.mark.usefixtures("taps")
 def test_of_a_repeated_token_file_the_last_counts_even_with_a_comma_in_its_name():
     for name in ("old", "new", "old,new"):

@@ -180,6 +180,23 @@ async def test_false_heads_move_nobody_and_cost_few_requests():
     assert names([b]).count("page") <= 4 * 600 / TURN_S
 
 
+@pytest.mark.parametrize(("ids", "warned"), [("abc", 0), ("aba", 1), (["", "", ""], 0)])
+@virtual
+async def test_one_relay_under_two_addresses_is_a_warning(caplog, ids, warned):
+    class Distant(MemoryRelay):
+        async def limits(self):
+            await trio.sleep(2)  # opening does not wait for it
+            return await super().limits()
+
+    kinds = MemoryRelay, MemoryRelay, Distant
+    relays = [kind(document={"peerId": each}) for kind, each in zip(kinds, ids, strict=True)]
+    core, _ = await opened(*relays)
+    async with reading(core), reading(core):
+        await trio.sleep(10)
+    assert sum("relay-0 and relay-2 are one relay" in each for each in caplog.messages) == warned
+    assert len(caplog.messages) == warned
+
+
 @virtual
 async def test_a_witness_that_floods_loses_its_turn():
     a, b, _ = relays = cluster()

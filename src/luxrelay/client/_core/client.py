@@ -96,6 +96,8 @@ class ClientCore(Generic[Port]):
         self._is_bound_by_choice = False
         self._votes: dict[str, str] = {}
         """What each relay, by its address, has last said of `bound_network`."""
+        self._peer_ids: dict[str, object] = {}
+        """Likewise of its peer id, when it first answered."""
         self.first_limits = Limits()
         """Of the relay that answered first."""
         self.is_open = False
@@ -183,6 +185,7 @@ class ClientCore(Generic[Port]):
             if self.is_open:
                 self._admit(relays.index(relay), limits)
             known.limits, known.answered_at = limits, self.runtime.now()
+            self._note_identity(relays.place(relay), limits.document.get("peerId"))
             self.clocks.heard(relays.index(relay), limits.time_ms, asked_at)
             relays.note(relay, limits.impaired)
             if not relays.several:
@@ -191,6 +194,19 @@ class ClientCore(Generic[Port]):
             known.asking = False
             known.answered.notify()
         return limits
+
+    def _note_identity(self, place: str, peer_id: object) -> None:
+        if peer_id and place not in self._peer_ids:
+            if same := next((x for x, each in self._peer_ids.items() if each == peer_id), None):
+                LOG.warning("%s and %s are one relay, so neither checks the other", same, place)
+            self._peer_ids[place] = peer_id
+
+    async def identify_all(self) -> None:
+        """Ask the relays that opening has not waited for who they are."""
+        for relay in self.relays.probes:
+            if self._known[self.relays.index(relay)].limits is None:
+                with suppress(*FAULTS):
+                    await self._limits(self.relays, relay, fresh=False)
 
     async def _learn_network(self, relays: RelayChoice[Port], relay: Port) -> None:
         """Open the client, after ``relay`` has answered."""

@@ -152,6 +152,7 @@ class ClientSubscription(Activity):
             await self._change()
         await self._log.compact()
         self._spawn(self._log.sync_periodically)
+        self._spawn(self._core.identify_all)
         self._spawn(partial(summarize, self._on_event, self._runtime))
 
     async def _prepare(self, opening: FeedOpening) -> None:
