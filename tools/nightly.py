@@ -242,6 +242,11 @@ PARTS: dict[str, Part] = {
         "setup npm history SEEDS=1-3 'ARGS=--workloads packs_spark --settle 300'",
         "SEEDS=1",
     ),
+    "history-spark-liar": Part(
+        "Spark and the archive get every record beside a relay that lies; needs Java",
+        "setup history SEEDS=1-2 'ARGS=--workloads spark_liar --seconds 240 --settle 300'",
+        "SEEDS=1",
+    ),
     "history-erasure": Part(
         "what is erased is in no file and reaches no reader, and all else arrives",
         "history SEEDS=1-4 'ARGS=--workloads erasure'",

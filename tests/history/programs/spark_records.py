@@ -12,7 +12,7 @@ def take(batch, _):
     rows = batch.select("namespace", "seq", "content_id", "index", "payload", "late").collect()
     for _, message in groupby(sorted(rows, key=lambda row: row[:4]), lambda row: row.content_id):
         records = list(message)
-        words = [each.payload.decode().strip() for each in records]
+        words = [each.payload.partition(b" ")[0].decode() for each in records]
         tell("records", words=words, late=records[0].late)
 
 
@@ -20,7 +20,8 @@ if __name__ == "__main__":
     tell("opened")
     options = {"relays": SETTINGS["sync"], "topics": SETTINGS["topic"], "rows": "records"}
     # A wiped relay may take with it a planned message that nobody had acknowledged.
-    options |= {"lateColumn": "true", "holePatienceMs": "5000", "failOnDataLoss": "false"}
+    options["failOnDataLoss"] = str(SETTINGS.get("strict", False))
+    options |= {"lateColumn": "true", "holePatienceMs": "5000"}
     with ArchiveSession() as session:
         stream = session.spark.readStream.format("luxrelay").options(**options).load().writeStream
         stream = stream.option("checkpointLocation", str(Path(SETTINGS["files"], "checkpoint")))

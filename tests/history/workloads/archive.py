@@ -34,6 +34,15 @@ def archived(out: Path) -> Counter[tuple[str, str]]:
     )
 
 
+def archive_command(*words: str, codes: tuple[int, ...] = (0,)) -> str:
+    """Return the JSON that a subcommand of ``luxrelay archive`` prints."""
+    command = [sys.executable, "-m", "luxrelay", "archive", *words, "--json"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_S, check=False)
+    if done.returncode not in codes or not done.stdout:
+        raise StuckError(f"archive {words[0]} has failed: {done.stderr[-600:]}")
+    return done.stdout
+
+
 class Archive(Workload):
     """Its patience is short, so that lanes go on and their holes have to be fetched again."""
 
@@ -54,7 +63,7 @@ class Archive(Workload):
         self.unnamed = self._unnamed()  # before another run has made anything good
 
     def findings(self) -> list[Finding]:
-        self._command("ingest", *self.words)
+        archive_command("ingest", *self.words)
         counts = archived(self.out)
         wrong = [word for word in self._acknowledged() if counts[word] != 1]
         return [
@@ -76,7 +85,7 @@ class Archive(Workload):
     def _unnamed(self) -> list[tuple[str, str]]:
         """Return the messages that a relay has, the archive lacks, and the audit does not name."""
         stores = [stored_at(each, TOPIC).values() for each in self.run.cluster.relays]
-        audit = json.loads(self._command("audit", *self.place, codes=(0, 1)))
+        audit = json.loads(archive_command("audit", *self.place, codes=(0, 1)))
         named = [(x["namespaceId"][2:], x["first"], x["last"]) for x in audit["gaps"]]
         named += [(x["namespaceId"][2:], x["archived"] + 1, x["head"]) for x in audit["behind"]]
         lacking = self._acknowledged() - archived(self.out).keys()
@@ -87,15 +96,6 @@ class Archive(Workload):
             if (each.word, each.hash) in lacking
             and not any(each.lane == lane and a <= each.seq <= b for lane, a, b in named)
         ]
-
-    def _command(self, *words: str, codes: tuple[int, ...] = (0,)) -> str:
-        command = [sys.executable, "-m", "luxrelay", "archive", *words, "--json"]
-        done = subprocess.run(
-            command, capture_output=True, text=True, timeout=COMMAND_S, check=False
-        )
-        if done.returncode not in codes or not done.stdout:
-            raise StuckError(f"archive {words[0]} has failed: {done.stderr[-600:]}")
-        return done.stdout
 
     def _finding(self, promise: str, messages: list[tuple[str, str]]) -> list[Finding]:
         if not messages:

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pyarrow.parquet as pq
 import pytest
 from bare_relay import KEY, SIGNED_MS, bare_relay, header_of, lane_of
+from lying_sync_port import LIES, LyingSyncPort
 from planned_stream import PlannedStream
 
 from luxrelay import DeadLetter
@@ -170,3 +171,38 @@ def test_the_next_erasure_removes_the_files_of_one_that_was_cut_off(ordered, mon
 
     ordered.spark.spark.sql(f"UPDATE delta.`{ordered.out}/messages` SET copies = 2")  # noqa: S608
     assert ordered.erase(PURGED) == (0, [])
+
+
+@pytest.mark.spark
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_liar_leaves_no_hole_and_an_erasure_counts_only_under_its_order(spark, tmp_path, caplog):
+    out, file = tmp_path / "archive", tmp_path / "erasures.jsonl"
+    fifth = header_of(lane_of(ROOM), 5, SECRET)
+    order = Order(OrderScope.MESSAGE, fifth.content_id, SIGNED_MS, slot=fifth.message_id)
+
+    def take(order):
+        file.write_bytes(order.signed(OPERATOR).encode())
+        erase(spark, out=out, orders=file, signers=[OPERATOR.public_field])
+
+    with bare_relay(tmp_path / "relay") as relay, LyingSyncPort(relay.address) as liar:
+        options = {"relays": [liar.address, relay.address], "out": out}
+        relay.publish([ROOM], 1, 2)
+        liar.lies = [LIES["false payloads"]]
+        ingest(spark, **options, derived=False)
+        assert f"relay {liar.address} has served 2 invalid" in caplog.text
+        take(Order(OrderScope.TOPIC, topic_namespace(PURGED), SIGNED_MS))
+        liar.lies = [LIES["all erased"]]
+        ingest(spark, **options, derived=False)
+        liar.lies = []
+        relay.publish([ROOM], 3, 4, 6)
+        relay.publish([ROOM], 5, payload=SECRET)
+        obey(relay, order)
+        ingest(spark, **options, derived=False)
+
+        assert sorted(ArchiveReader(out).rows(["seq"])["seq"].to_pylist()) == [1, 2, 3, 4, 6]
+        assert [(gap.first, gap.last) for gap in audit(spark, **options).gaps] == [(5, 5)]
+        take(order)
+        ingest(spark, **options, derived=False)
+        assert audit(spark, **options).complete
+        assert f"relay {relay.address} has served" not in caplog.text

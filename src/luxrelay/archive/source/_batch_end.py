@@ -102,6 +102,8 @@ class BatchEnd:
         known = [x for x in expired if newness.get(x.namespace.hex()) is Newness.KNOWN]
         if start.horizon_ms:  # the start of a lane may have been read before the lane was dropped
             given_up, known = ([x for x in each if x.first > 1] for each in (given_up, known))
+        if self.survey.down and self.options.heads == "contiguous":
+            expired = []  # it is owed, or a relay has served it against its own head
         lost = sum(span.size for span in beside([*expired, *given_up], kept))
         unconfirmed = tuple(beside(kept, beside(kept, [*start.unconfirmed, *known])))
         return replace(end, owed=tuple(kept), unconfirmed=unconfirmed, lost=start.lost + lost)

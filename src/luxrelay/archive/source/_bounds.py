@@ -103,8 +103,10 @@ def first_offsets(options: SourceOptions, reach: Mapping[str, Reach], heads: Hea
     return offsets | found
 
 
-def last_offsets(options: SourceOptions, reach: Mapping[str, Reach], start: Offsets) -> Offsets:
-    """Return where a batch read ends.
+def last_offsets(
+    options: SourceOptions, reach: Mapping[str, Reach], start: Offsets, doubted: Mapping[str, int]
+) -> Offsets:
+    """Return where a batch read ends; the options may name sequences that are ``doubted``.
 
     Raises:
         ArchiveArgumentError: an offset of the options names nothing that can be read.
@@ -114,7 +116,7 @@ def last_offsets(options: SourceOptions, reach: Mapping[str, Reach], start: Offs
     # A stream's offset keeps a lane for a while after relays have stopped listing it.
     copied = options.starting_position.dates.keys() | options.ending_position.dates.keys()
     if not isinstance(options.starting, str) and options.fail_on_unknown is not False:
-        for name in sorted(options.starting.keys() - heads.keys() - copied)[:1]:
+        for name in sorted(options.starting.keys() - heads.keys() - doubted.keys() - copied)[:1]:
             raise ArchiveArgumentError(
                 f"startingOffsets names {name}, which is not among the namespaces that are read",
                 where=_WHERE,
@@ -123,7 +125,7 @@ def last_offsets(options: SourceOptions, reach: Mapping[str, Reach], start: Offs
     if options.ending is None:
         return advance(start, heads)
     for name, seq in options.ending.items():
-        first, last = start.get(name, 0), heads.get(name)
+        first, last = start.get(name, 0), doubted.get(name, heads.get(name))
         if name in copied and last is None:
             continue
         # What has expired before `earliest` was not asked for; only a given start can be wrong.

@@ -102,7 +102,11 @@ class Contests:
         """The relays that failed in the last poll."""
 
     def __iter__(self) -> Iterator[Contest]:
-        return iter(self._contests.values())
+        return filter(self._is_shown, self._contests.values())
+
+    def _is_shown(self, contest: Contest) -> bool:
+        """Return whether it has two signed messages, or every relay lists it."""
+        return len(contest.offers) > 1 or len(contest.received) == len(self._options.relays)
 
     def poll(self, relays: Iterable[str]) -> list[str]:
         """Fetch the new displaced messages, and return the relays that answered."""
@@ -129,7 +133,12 @@ class Contests:
 
     def forget(self, before_ms: int) -> None:
         """Forget the contests that had expired by then."""
-        self._contests = {key: x for key, x in self._contests.items() if x.expires_at > before_ms}
+        pending = {id(x) for winners in self._winners.values() for x in winners.values()}
+        self._contests = {
+            key: x
+            for key, x in self._contests.items()
+            if x.expires_at > before_ms and (self._is_shown(x) or id(x) in pending)
+        }
         self._lost_until = {x: at for x, at in self._lost_until.items() if at > before_ms}
         self.lost = {name: span for name, span in self.lost.items() if name in self._lost_until}
         self._lost_at = {x: by for x, by in self._lost_at.items() if x in self._lost_until}

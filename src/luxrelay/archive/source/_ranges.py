@@ -12,10 +12,19 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._agreement import deleted_by_carriers
 from luxrelay.archive.source._losses import data_loss, held_back
-from luxrelay.archive.source._position import Newness
+from luxrelay.archive.source._position import Newness, Position
+from luxrelay.archive.source._restarts import current
 from luxrelay.archive.source._survey import Survey
-from luxrelay.archive.source.offsets import Span, beside, described, expired_spans, lost_spans
+from luxrelay.archive.source.offsets import (
+    Span,
+    beside,
+    described,
+    expired_spans,
+    lost_spans,
+    spans_between,
+)
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.task_source import Planned
 
@@ -28,6 +37,27 @@ class Readable(NamedTuple):
     lenient: frozenset[bytes]
     """Namespaces in which a task may find further messages expired."""
     planned: Planned
+
+
+def refuse_unconfirmed(options: SourceOptions, survey: Survey, start: Position) -> None:
+    """Fail a batch read from given offsets for a loss that not all listed relays can confirm.
+
+    A stream keeps such a range open, but a batch read has no later chance.
+
+    Raises:
+        ArchiveError: ``archive.data_loss``.
+
+    """
+    if isinstance(options.starting, str) or not options.fail_on_data_loss or survey.listed == 1:
+        return
+    stated = current(start, survey.as_stated())
+    ends = {x: stated.reach[x].gone for x in start.lasts.keys() & stated.reach.keys()}
+    lost = expired_spans(spans_between(start.lasts, ends), stated.reach) if survey.down else []
+    lost += [] if survey.down else deleted_by_carriers(stated.heads, start.lasts, start.dates, {})
+    if options.ending is not None:
+        lost = beside(lost, beside(lost, spans_between({}, options.ending)))
+    if lost := beside(lost, stated.called_erased(lost) if options.pass_erasures else ()):
+        raise data_loss(lost, survey.down, stated.names_of(lost))
 
 
 def readable(

@@ -86,6 +86,7 @@ from luxrelay.archive.source._pyspark import (
     has_pyspark,
     require_pyspark,
 )
+from luxrelay.archive.source._ranges import refuse_unconfirmed
 from luxrelay.archive.source._reading import Window
 from luxrelay.archive.source._restarts import as_planned, current, view_of
 from luxrelay.archive.source._standings import standings_by_heads
@@ -237,7 +238,8 @@ class RelayBatchReader(DataSourceReader):
             require_known(options, survey.stated)
             begin, survey = view_of(options, _first_position(options, survey), survey)
             start = dict(begin.lasts)
-            end = last_offsets(options, survey.reach, start)
+            end = last_offsets(options, survey.reach, start, survey.doubted)
+            refuse_unconfirmed(options, survey, begin)
             spans = self._wanted.cut(spans_between(start, end))
             if warning := _doubts(survey, start):
                 _LOG.warning("source luxrelay: %s", warning)

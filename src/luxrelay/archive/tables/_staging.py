@@ -12,9 +12,11 @@ are ignored.
 from __future__ import annotations
 
 import json
+import logging
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
@@ -47,6 +49,8 @@ FILE_BYTES: Final = 32 * 1024 * 1024
 """Rows of one table that a task holds before it writes them."""
 COPIES_WITHIN: Final = 200_000
 """Messages that a task remembers at least; the copies of one stand far closer together."""
+WARNINGS_MAX: Final = 20
+"""Warnings that a task passes on."""
 _SPANS: Final = ("planned", "valid", "rejected", "whole", "bare", "passed")
 
 
@@ -77,6 +81,8 @@ class Note:
     """See `Planned.dates`; by namespace in hex."""
     times: dict[str, tuple[int, int, int]] = field(default_factory=dict)
     """For each namespace's valid messages: the lowest sequence, its timestamp, the newest one."""
+    warnings: list[str] = field(default_factory=list)
+    """What it has logged; an executor's log does not reach the operator of ``ingest``."""
 
     def write(self, place: Location, task: str) -> None:
         """Write it whole, or not at all."""
@@ -151,9 +157,9 @@ class StagingTask:
         from pyspark import TaskContext  # noqa: PLC0415  # heavy; an executor has it
 
         context = TaskContext.get()
-        with carried():
+        stage = _Stage(self)
+        with carried(), _kept_warnings(stage.warnings):
             self._require_folder()
-            stage = _Stage(self)
             for checked in self.check(read_tasks(batches, stage.plan) if self.tasks else batches):
                 yield stage.take(admitted(checked, self.barred, self.now_ms))
             stage.end(str(context.partitionId() if context else 0))
@@ -169,12 +175,30 @@ class StagingTask:
             )
 
 
+@contextmanager
+def _kept_warnings(kept: list[str]) -> Iterator[None]:
+    """Copy the archive's first warnings into a list; a Python worker runs one task at a time."""
+
+    def keep(record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.WARNING and len(kept) < WARNINGS_MAX:
+            kept.append(record.getMessage())
+        return True
+
+    logger = logging.getLogger("luxrelay.archive")
+    logger.addFilter(keep)
+    try:
+        yield
+    finally:
+        logger.removeFilter(keep)
+
+
 class _Stage:
     """One attempt of a task."""
 
     def __init__(self, task: StagingTask) -> None:
         self._task, self._place = task, stage_of(task.folder, task.txn)
         self._note = Note(at_ms=task.now_ms, merged=task.merged)
+        self.warnings = self._note.warnings
         self._groups = Counter[tuple[str, int]]()
         self._rows: dict[Table, list[pa.RecordBatch]] = {SERVED: [], REJECTS: []}
         self._seen, self._seen_before = set[bytes](), set[bytes]()

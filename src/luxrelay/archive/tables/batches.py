@@ -18,6 +18,7 @@ Source: 21-52; decisions J8, J11, P42.
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import Counter
@@ -42,6 +43,7 @@ from luxrelay.archive.tables.commits import WRITING, Txn, append, configured, sp
 from luxrelay.archive.tables.delta import erased_senders, erasures, txn_version
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import names_in, remove_folder
+from luxrelay.bus import Code
 from luxrelay.errors import LuxRelayError
 
 if TYPE_CHECKING:
@@ -89,6 +91,8 @@ class BatchCounts:
     """Rejected rows."""
     idle: bool = False
     """It had nothing to read, and only brings the checkpoint up to date."""
+    warnings: tuple[str, ...] = ()
+    """Those of its tasks, and the relays that have served bad copies."""
 
 
 class StreamStoppedError(Exception):
@@ -152,6 +156,8 @@ class BatchWriter:
         """Add a written batch to the totals, and report it."""
         if counts.idle:
             return
+        for warning in counts.warnings:
+            logging.getLogger("luxrelay.archive").warning("%s", warning)
         self.batches.append(counts.report)
         self.rows_by_relay.update(counts.rows_by_relay)
         self.rejected_by_code.update(counts.rejected_by_code)
@@ -236,6 +242,7 @@ class BatchTables:
             erased=sum(number for _, code, number in groups if code == CODE_ERASED),
             rejected_by_relay=dict(+bad),
             idle=self.numbered and batch > 0 and not (groups or any(x.planned for x in notes)),
+            warnings=(*dict.fromkeys(x for y in notes for x in y.warnings), *_bad_copies(groups)),
         )
 
     def _write(self, raw: DataFrame, batch: int) -> tuple[list[Note], int]:
@@ -283,6 +290,20 @@ class BatchTables:
 def _messages(raw: DataFrame, task: StagingTask) -> DataFrame:
     rows = raw.mapInArrow(task, MESSAGES.plain_ddl())
     return without_copies(rows) if task.copies else rows
+
+
+def _bad_copies(groups: Sequence[tuple[str, int, int]]) -> list[str]:
+    """Name the relays with false signatures or payloads; if all have some, the rules are wrong."""
+    bad: Counter[str] = Counter()
+    for relay, code, number in groups:
+        if code in {Code.INVALID_SIGNATURE, Code.BLOB_MISMATCH}:
+            bad[relay] += number
+    if bad.keys() >= {relay for relay, code, _ in groups if code != CODE_UNREAD}:
+        return []
+    return [
+        f"relay {relay} has served {number} invalid copies, which are in the table rejects"
+        for relay, number in bad.items()
+    ]
 
 
 def count_rows(
