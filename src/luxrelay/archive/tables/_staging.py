@@ -87,6 +87,8 @@ class Note:
     def write(self, place: Location, task: str) -> None:
         """Write it whole, or not at all."""
         value = asdict(self)
+        if not self.warnings:  # so that 0.4.0 can read the note after a rollback
+            del value["warnings"]
         value |= {key: [(x.hex(), first, last) for x, first, last in value[key]] for key in _SPANS}
         with reaching(place, "written to"):
             write_whole(place / f"{task}.json", json.dumps(value))
