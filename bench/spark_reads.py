@@ -93,6 +93,8 @@ class Job:
     @contextmanager
     def session(self, master: str = "local[2]", *options: tuple[str, str]) -> Iterator[None]:
         """Run Spark."""
+        # Spark's default: the archive's smaller batches would slow down the plain append.
+        options += (("spark.sql.parquet.columnarReaderBatchSize", "4096"),)
         config = SessionConfig(master=master, tasks=2, quick=False, options=options)
         with ArchiveSession(config) as session:
             self.spark = session.spark
