@@ -81,6 +81,8 @@ export class Entry {
   slot: Slot = "free";
   /** The refusal of one that found the slot free. */
   vacancy: Verdict | undefined;
+  /** The refusal of one that calls it erased. Whatever the others say, it gets no new header. */
+  erasure: Verdict | undefined;
   /** Headers that were sent for this payload and may turn up yet, the newest last. */
   earlier: readonly Header[] = [];
   /** Times that it got another sequence without proof. */
@@ -308,6 +310,7 @@ export class Outbox {
       const verdict = (entry.verdict = verdicts[index]);
       if (!verdict?.stored) {
         if (verdict?.code === Code.localFault) entry.holders.add(relay);
+        if (verdict?.code === Code.erased) entry.erasure = verdict;
         entry.refusedBy.add(relay);
         return !verdict?.retryAfterMs && !TRANSIENT.includes(verdict?.code ?? 0);
       }
@@ -341,7 +344,10 @@ export class Outbox {
       else if (seq <= fixedSeq) this.#sign(entry, seq);
       if (seq > fixedSeq) freeSeq = Math.min(freeSeq, seq);
     }
-    for (const entry of open) if (!entry.outcome && entry.header.seq >= freeSeq) this.#unsign(entry);
+    for (const entry of open.filter(({ outcome, header }) => !outcome && header.seq >= freeSeq)) {
+      if (entry.erasure) [entry.outcome, entry.verdict] = ["refused", entry.erasure];
+      else this.#unsign(entry);
+    }
     if (freeSeq < Infinity) this.#resumeSeq = freeSeq;
   }
 
@@ -427,7 +433,7 @@ export class Outbox {
   /** Takes a message's sequence away if the rule allows it; returns whether it has. */
   #renumbers(entry: Signed, unanimous: boolean): boolean {
     const { slot, header } = entry;
-    if (entry.verdict?.code === Code.erased || !mayRenumber(slot, unanimous, entry.unproven, this.shared)) return false;
+    if (entry.erasure || !mayRenumber(slot, unanimous, entry.unproven, this.shared)) return false;
     this.usedSeq = Math.max(this.usedSeq, header.seq);
     if (slot !== "other") entry.unproven++;
     if (slot === "twin") {
@@ -459,7 +465,7 @@ export class Outbox {
       entry.sendings--; // asking another relay has not made it old
       return false;
     } else if (slot !== "own" && entry.vacancy && !holders.size) {
-      entry.verdict = entry.vacancy;
+      entry.verdict = entry.erasure ?? entry.vacancy;
       return true;
     }
     this.usedSeq = Math.max(this.usedSeq, header.seq);
@@ -471,8 +477,8 @@ export class Outbox {
   }
 
   /** Returns whether a new header may pass where this one did not. */
-  #isOutdated({ header, sendings, verdict }: Signed, { head, policyHash }: LaneView): boolean {
-    if (header.policyHash !== policyHash) return verdict?.code !== Code.erased;
+  #isOutdated({ header, sendings, verdict, erasure }: Signed, { head, policyHash }: LaneView): boolean {
+    if (header.policyHash !== policyHash) return !erasure;
     const nowMs = this.ownClock() + this.#offsetMs;
     const overtaken = header.timestamp < head.latestTimestamp && head.latestTimestamp <= nowMs + TOLERANCE_MS;
     const aged = sendings > 1 || Math.abs(nowMs - header.timestamp) > AGED_MS;

@@ -63,6 +63,21 @@ for (const code of [1208, 1003]) {
   }
 }
 
+test("what one relay calls erased is not signed again when the last answer blames its age", async (t) => {
+  const network = new Network();
+  const publisher = await open(t, network, [a, b]);
+  const now = Date.now.bind(Date);
+  deny(network, 1216, 1, false);
+  network.onPublish.push(
+    ...Array(2).fill(() => {
+      t.mock.method(Date, "now", () => now() + 11_000);
+      return Response.json({ receipts: [{ verdict: "ignore", code: 1008, reason: "old" }] });
+    }),
+  );
+  await assert.rejects(publisher.publish("order"), /refused: no /);
+  assert.deepEqual(numbers(network), [1]);
+});
+
 test("a duplicate at the next relay is ours if the first has got the bytes", async (t) => {
   const network = new Network();
   const publisher = await open(t, network, [a, b]);

@@ -7,6 +7,7 @@ import trio
 
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, topic_namespace
 from luxrelay.bus.verdict import Receipt
+from luxrelay.channel.runtime.lanes import _not_stored
 from luxrelay.client import LaneSigner
 from luxrelay.client._core.lanes.inline import InlineLane
 from luxrelay.client._core.lanes.table import PublishLaneTable
@@ -99,6 +100,39 @@ async def test_without_proof_the_same_bytes_go_to_the_next_relay(code, reads, st
     await lane.publish(b"next")
     assert [each.blob for each in honest.log] == [b"order", b"next"]
     assert len({each for each in (*liar.sent, *honest.sent) if each.blob_len == 5}) == 1
+
+
+@pytest.mark.parametrize("code", [Code.TIMESTAMP_INVALID, Code.EXPIRED, Code.CONTENTION])
+@virtual
+async def test_what_one_relay_calls_erased_is_not_signed_again_for_another(code):
+    """The second relay has no order, and would take a new header."""
+    knowing = Relay(denials=1, code=Code.ERASED, stores=False)
+    other = Relay(denials=2, code=code, stores=False)
+    lane, _ = await with_key_file(knowing, other)
+
+    def goes_away():
+        knowing.up = False
+
+    knowing.fate = goes_away
+    other.fate = lambda: trio.lowlevel.current_clock().jump(11)  # so that the header has aged
+    await lane.send(b"order")
+    await lane.drain()
+
+    assert len({each for each in (*knowing.sent, *other.sent) if each.blob_len == 5}) == 1
+    state = lane._backlog.state()
+    assert state["signed"] == state["unsigned"] == []
+    with pytest.raises(PublishError) as refused:
+        await lane.raise_failed()
+    assert (refused.value.verdict_code, refused.value.payloads) == (Code.ERASED, (b"order",))
+
+
+@virtual
+async def test_a_channel_gives_up_what_is_erased():
+    _, lanes = await opened(Relay(denials=9, code=Code.ERASED, stores=False))
+    lane = lanes.lane(TOPIC)
+    await lane.send(b"order")
+    await lane.drain()
+    assert _not_stored(*lane._backlog.failed).code == "channel.refused"
 
 
 @pytest.mark.parametrize("whole_request", [False, True])

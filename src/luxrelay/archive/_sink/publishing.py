@@ -26,6 +26,7 @@ _FINAL: Final[dict[int, str]] = {
     Code.INVALID_NAMESPACE: "the relay does not carry the topic",
     Code.POLICY_VIOLATION: "the topic's policy forbids it",
     Code.BLOB_TOO_LARGE: "its payload is larger than the relay takes",
+    Code.ERASED: "an operator has erased it",
 }
 """Refusals that another attempt would meet again."""
 

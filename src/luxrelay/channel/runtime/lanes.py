@@ -132,9 +132,8 @@ async def _send_batch(lane: InlineLane) -> MessagingError | None:
 def _not_stored(message: QueuedMessage) -> MessagingError:
     assert message.receipt is not None
     # Without a header it was refused here: no quota pays for it.
-    return _refusal(
-        message.receipt, final=message.receipt.verdict == VerdictKind.REJECT or not message.header
-    )
+    final = message.receipt.verdict == VerdictKind.REJECT or not message.header
+    return _refusal(message.receipt, final=final or message.erasure is not None)
 
 
 def _refusal(receipt: Receipt, *, final: bool) -> MessagingError:

@@ -108,6 +108,8 @@ class PublishBacklog(SigningQueue):
                 self._end(message, "stored")
             else:
                 message.refused_by |= {relay}
+                if receipt.code == Code.ERASED:
+                    message.erasure = receipt
                 if not receipt.retry_after_ms:
                     message.slot = ShownSlot.FREE
                     unclear.append(message)
@@ -224,7 +226,7 @@ class PublishBacklog(SigningQueue):
         """Return whether a message is to get another sequence, and note that this one is spent."""
         assert message.receipt is not None
         slot, code = message.slot, message.receipt.code
-        if slot is ShownSlot.FREE or code == Code.ERASED or message.holders - {relay}:
+        if slot is ShownSlot.FREE or message.erasure or message.holders - {relay}:
             return False
         # A relay refuses an old message before it looks at the slot, which it may have itself.
         if message.in_doubt and code != Code.CONTENTION and slot is not ShownSlot.OTHER:
@@ -276,7 +278,7 @@ class PublishBacklog(SigningQueue):
             message.remark = f"{why}, and sequence {message.seq} is in use"
             self._end(message, "unknown")
         else:
-            message.receipt = message.vacancy
+            message.receipt = message.erasure or message.vacancy
             return True
         return False
 
@@ -307,7 +309,7 @@ class PublishBacklog(SigningQueue):
         assert message.receipt is not None
         header = MsgHeader.decode(message.header)
         if header.policy_hash != self.signer.policy_hash:
-            return message.receipt.code != Code.ERASED
+            return message.erasure is None
         if message.receipt.code == Code.FEE_TOO_LOW:
             return self.signer._pays_otherwise(header)  # noqa: SLF001
         aged = message.sendings > 1 or abs(now_ms - header.timestamp) > AGED_MS

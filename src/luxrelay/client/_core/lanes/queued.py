@@ -52,6 +52,8 @@ class QueuedMessage:
     """What the last of them has shown."""
     vacancy: Receipt | None = None
     """The refusal of one that found the slot free."""
+    erasure: Receipt | None = None
+    """The refusal of one that calls it erased. Whatever the others say, it gets no new header."""
     earlier: tuple[tuple[bytes, bytes], ...] = ()
     """Headers, with their sidecars, that were sent for this payload and may turn up yet."""
     unproven: int = 0

@@ -141,7 +141,7 @@ class SigningQueue:
         No request may be under way.
         """
         later = [each for each in self.signed if each.seq >= message.seq]
-        if message.seq <= self.spent or any(each.in_doubt or each.holders for each in later):
+        if message.seq <= self.spent or any(x.in_doubt or x.holders or x.erasure for x in later):
             return False
         for each in later:
             digest = MsgHeader.decode(each.header).digest
@@ -265,6 +265,9 @@ class SigningQueue:
                 self._end(message, "refused")
 
     def _sign_again(self, messages: Sequence[QueuedMessage], next_seq: int) -> None:
+        for message in [each for each in messages if each.erasure]:
+            self._end(message, "refused")
+        messages = [each for each in messages if not each.erasure]
         self.signed = [each for each in self.signed if each not in messages]
         for message in messages:
             message.recorded = True
@@ -296,7 +299,8 @@ class SigningQueue:
         """Return those of `unfinished` that belong in the state: all that were ever signed."""
         again = takewhile(lambda each: each.recorded, self._unsigned)
         messages = (*self.failed, *self.parked, *self.signed, *again)
-        return [each for each in messages if not each.returned]
+        # The next run would sign a refused message again, and so undo its erasure.
+        return [x for x in messages if not (x.returned or (x.outcome and x.erasure))]
 
     def _insert(self, messages: Sequence[QueuedMessage]) -> None:
         self.signed = sorted((*self.signed, *messages), key=lambda each: each.seq)
@@ -346,6 +350,7 @@ class SigningQueue:
         if outcome != "refused":
             self.spent, self._spent_header = max(self.spent, message.seq), message.header
         if outcome != "stored":
+            message.receipt = message.erasure or message.receipt
             self.failed.append(message)
         self.signed.remove(message)
         self.size_bytes -= message.size_bytes
