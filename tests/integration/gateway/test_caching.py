@@ -38,6 +38,8 @@ def test_a_shared_cache_keeps_a_blob_only_if_anybody_may_read(stand_with, settin
     ]:
         answer = stand.fetch(path, **token, **headers)
         assert (answer.status, answer.headers["Cache-Control"].split(",")[0]) == (status, audience)
+        # An erasure order reaches no cache.
+        assert ("max-age=60" in answer.headers["Cache-Control"]) == (audience == "public")
     for other in ("/v1/messages", "/v1/heads", f"/v1/blobs/{'ab' * 32}"):
         assert stand.fetch(other, **token).headers["Cache-Control"] == "no-store"
 

@@ -49,7 +49,9 @@ _HEADER_GAPS: Final = 100
 """Gaps that fit into the header of a binary page; the store ends such a page before more."""
 _HEADER_BYTES: Final = 8192
 _RANGE: Final = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})", re.ASCII)
-_IMMUTABLE: Final = "max-age=31536000, immutable"
+_PRIVATE: Final = "private, max-age=31536000, immutable"
+_PUBLIC: Final = "public, max-age=60"
+"""No erasure order reaches a shared cache, so it has to ask again soon."""
 _REFUSED: Final = {
     Code.STORE_FULL: "store.full",
     Code.LOCAL_FAULT: "store.io",
@@ -252,8 +254,8 @@ class Handlers:
         blob = await self._queries(request).blob(commitment)
         # A shared cache gives a public answer to anybody, even if a token fetched it (RFC 9111
         # §3.5). Loopback's exemption is not enough: a proxy on this machine may ask for a login.
-        audience = "public" if self._relay.config.anonymous == "anybody" else "private"
-        return _ranged(request.headers, blob, f'"{commitment.hex()}"', f"{audience}, {_IMMUTABLE}")
+        caching = _PUBLIC if self._relay.config.anonymous == "anybody" else _PRIVATE
+        return _ranged(request.headers, blob, f'"{commitment.hex()}"', caching)
 
     async def peers(self, request: HttpRequest) -> Response:
         """Return the connected peers."""
