@@ -105,6 +105,10 @@ class Append:
         rows[layout.SLOTS + message_id] = slot
         if blob:
             rows[layout.REFERENCES + message.header.blob_commitment + key] = _INLINE
+        elif message.header.blob_len:
+            rows[layout.LACKING + message.header.blob_commitment + key] = b""
+        if message.header.tfhe_sidecar is not None:  # a message with its sidecar is not appended
+            rows[layout.LACKING + message.header.tfhe_sidecar.commitment + key] = b""
         self._contents.append(content)
 
     def commit(self) -> bool:
